@@ -2,6 +2,7 @@
 //! and terminal output. It also defines rk's version and the outcome of a command.
 #![forbid(unsafe_code)]
 
+mod exiting_process;
 pub mod machine_name;
 pub mod paths;
 pub mod registries;

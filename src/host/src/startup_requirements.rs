@@ -1,8 +1,8 @@
 //! Preconditions for starting: root, an exclusive data directory and a free API port. `check` covers whether pods can
 //! run.
 
+use crate::exiting_process::retry_while_held;
 use anyhow::{Context, bail, ensure};
-use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::io::{self, Write as _};
@@ -27,35 +27,40 @@ pub fn create_private_dir(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Locks the data directory against other rk processes until the result is dropped. The lock file contains the PID.
+/// Waits briefly for a process that is exiting.
 pub fn lock_data_dir(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     let folder = data_dir.join("agent");
     create_private_dir(&folder)?;
     let path = folder.join("rk.pid");
     let place = || format!("lock {}", path.display());
-    let file =
-        fs::File::options().create(true).truncate(false).read(true).write(true).open(&path).with_context(place)?;
-    let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+    let lock = || {
+        let file = fs::File::options().create(true).truncate(false).read(true).write(true).open(&path)?;
+        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| io::Error::from(errno))
+    };
+    let is_locked = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+    let mut file = match retry_while_held(lock, is_locked) {
         Ok(locked) => locked,
-        Err((_, Errno::EWOULDBLOCK)) => bail!(
+        Err(error) if is_locked(&error) => bail!(
             "rk is already running as process {} with the data directory {}: stop it, or start this instance \
              with a different --data-dir, --state-dir and --cgroup-root",
             fs::read_to_string(&path).unwrap_or_default().trim(),
             data_dir.display()
         ),
-        Err((_, error)) => return Err(error).with_context(place),
+        Err(error) => return Err(error).with_context(place),
     };
     file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).with_context(place)?;
     Ok(file)
 }
 
-/// Binds the API port, or reports which process uses it.
+/// Binds the API port, or reports which process uses it. Waits briefly for a process that is exiting.
 pub fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    match TcpListener::bind(address) {
+    let is_in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
+    match retry_while_held(|| TcpListener::bind(address), is_in_use) {
         Ok(listener) => {
             listener.set_nonblocking(true).context("set the listener non-blocking")?;
             Ok(listener)
         }
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+        Err(error) if is_in_use(&error) => {
             let port = address.port();
             let owner = port_owner(port, Protocol::Tcp).unwrap_or_else(|| "another process".to_owned());
             bail!("port {port} is in use by {owner}: stop it, or choose another port with --https-listen-port")

@@ -9,11 +9,16 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
 
 use super::{Disk, DiskFile, Mode, SECTOR, write_zeros};
+
+/// How long to wait for a lock. A process that was just killed holds its locks until the kernel has closed its files.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Real files.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,8 +72,14 @@ impl Disk for Files {
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, TryLockError> {
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(TryLockError::Error)?;
-        file.try_lock()?;
-        Ok(Box::new(Locked(file)))
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(Box::new(Locked(file))),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_DELAY),
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     fn boot_id(&self) -> String {

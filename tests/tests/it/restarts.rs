@@ -1,6 +1,7 @@
 //! Crashes, restarts and network partitions: running pods continue, and the cluster recovers automatically.
 
 use nix::sys::signal::Signal;
+use rk_tests::cluster::Machine;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::process::Background;
 use rk_tests::{Cluster, beside_others, need, one_at_a_time};
@@ -76,6 +77,13 @@ fn warnings_and_errors(log: &str) -> Vec<&str> {
     log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect()
 }
 
+/// Starts rk right after `kill -9`, while the old process may still hold its ports and locks.
+fn kill_and_start_at_once(machine: &mut Machine) {
+    let killed = machine.process.take().expect("it runs");
+    killed.signal(Signal::SIGKILL);
+    machine.start();
+}
+
 #[test]
 fn pods_survive_agent_and_server_crashes() {
     if !need::met("pods_survive_agent_and_server_crashes", need::CLUSTER) {
@@ -86,12 +94,10 @@ fn pods_survive_agent_and_server_crashes() {
     let before = cluster.kubectl(|kubectl| [container(kubectl, "on-server"), container(kubectl, "on-edge")]);
     cluster.kubectl(|kubectl| answers(kubectl, "on-edge"));
 
-    cluster.agents[0].stop(Signal::SIGKILL);
-    cluster.agents[0].start();
+    kill_and_start_at_once(&mut cluster.agents[0]);
     cluster.kubectl(|kubectl| answers(kubectl, "on-edge"));
 
-    cluster.server.stop(Signal::SIGKILL);
-    cluster.server.start();
+    kill_and_start_at_once(&mut cluster.server);
     cluster.api_answers();
     cluster.kubectl(|kubectl| {
         answers(kubectl, "on-edge");
