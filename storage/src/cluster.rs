@@ -2,13 +2,16 @@
 //!
 //! openraft replicates the log. This module adds elections with pre-vote ([`election`]), forwarding to the leader
 //! ([`propose`]), linearizable reads ([`reads`]), the peer RPC server ([`serve`]), snapshot transfer
-//! ([`receive_snapshot`]), membership changes ([`membership_change`]) and client URLs ([`client_urls`]). openraft's
-//! timers are disabled, so that an idle single member never wakes up.
+//! ([`receive_snapshot`]), membership changes ([`membership_change`]), client URLs ([`client_urls`]), and the detection
+//! of a leader that cannot be dialled ([`reachability`]) and of a full disk ([`disk_space`]). openraft's timers are
+//! disabled, so that an idle single member never wakes up.
 
 pub(crate) mod client_urls;
+pub(crate) mod disk_space;
 pub(crate) mod election;
 pub(crate) mod membership_change;
 pub(crate) mod propose;
+pub(crate) mod reachability;
 pub(crate) mod reads;
 pub(crate) mod receive_snapshot;
 pub(crate) mod serve;
@@ -84,8 +87,9 @@ pub(crate) struct Cluster {
     pub(crate) sequence: AtomicU64,
     /// The time of the last contact with a leader.
     heard_leader: Mutex<Instant>,
-    /// Set once this member has logged that its disk is full.
-    full: AtomicBool,
+    followed: Mutex<Option<reachability::FollowedLeader>>,
+    /// Set while this member's disk is full.
+    pub(crate) failed_write: watch::Sender<Option<disk_space::FailedWrite>>,
     /// Set while this member campaigns.
     campaigning: AtomicBool,
     forwarded: Mutex<HashMap<MemberId, serve::Window>>,
@@ -137,7 +141,8 @@ impl Cluster {
             session,
             sequence: AtomicU64::new(0),
             heard_leader: Mutex::new(Instant::now()),
-            full: AtomicBool::new(false),
+            followed: Mutex::default(),
+            failed_write: watch::Sender::new(None),
             campaigning: AtomicBool::new(false),
             forwarded: Mutex::default(),
             processes: Mutex::default(),

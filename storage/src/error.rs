@@ -41,7 +41,7 @@ pub enum OpenError {
 #[non_exhaustive]
 pub enum StoreError {
     /// Nothing was written; writes work again once there is space.
-    #[error("no space left in {dir}: the store is read-only until space is freed", dir = dir.display())]
+    #[error("no space left in {dir}: the disk is full, and the store is read-only until space is freed", dir = dir.display())]
     DiskFull { dir: PathBuf },
     #[error("the key has {size} bytes; 1 to {max} are allowed")]
     KeySize { size: usize, max: usize },

@@ -1,6 +1,7 @@
 //! The [`Store`] handle, which is this crate's entry point.
 
 mod config;
+mod disk_space;
 mod leases;
 mod membership;
 
@@ -155,6 +156,7 @@ impl Store {
             tokio::spawn(cluster.clone().run_election_timers()).abort_handle(),
             tokio::spawn(cluster.clone().serve_reads(reads)).abort_handle(),
             tokio::spawn(cluster.clone().finish_corruption_recovery()).abort_handle(),
+            tokio::spawn(cluster.clone().watch_for_free_space()).abort_handle(),
         ];
         let writer = Writer::new(cluster.clone(), receiver, closed);
         let writer = Mutex::new(Some(tokio::spawn(writer.run())));

@@ -7,6 +7,7 @@ mod clients;
 mod cluster;
 mod leases;
 mod network;
+mod one_way;
 mod scaling;
 mod trace;
 
@@ -25,7 +26,7 @@ use crate::seeded::Seeded;
 use clients::Records;
 use cluster::{Members, member};
 use leases::Leases;
-use network::NetworkConditions;
+use network::{DialFailure, NetworkConditions};
 use trace::Trace;
 
 /// Timeout, in virtual time, for anything that must happen after all faults are removed.
@@ -68,6 +69,13 @@ pub fn traced(seed: u64) -> Result<(Tried, Vec<String>), Violation> {
 /// and odd seeds use power failures.
 pub fn run_growing(seed: u64) -> Result<Tried, Violation> {
     simulate(seed, async |run| run.grow(seed.is_multiple_of(2)).await).map(|(tried, _)| tried)
+}
+
+/// Runs one seed with partitions in which connections open in one direction only, and checks that the healthy members
+/// keep working. There are three members if the seed is even, else five.
+pub fn run_one_way(seed: u64) -> Result<Tried, Violation> {
+    let count = if seed.is_multiple_of(2) { 3 } else { 5 };
+    simulate(seed, async |run| run.one_way_partitions(count).await).map(|(tried, _)| tried)
 }
 
 fn simulate(
@@ -289,15 +297,26 @@ impl Run {
         Ok(())
     }
 
-    /// Partitions the members into two groups, or cuts one direction only.
+    /// Partitions the members into two groups. A one-way partition either loses all messages in one direction, or
+    /// keeps the other group from dialling the victim's group.
     fn partition(&mut self, all: &[MemberId], victim: MemberId) {
         self.tried.partitions += 1;
         let one_way = self.random.chance(30);
+        let dialing_only = one_way && self.tried.partitions.is_multiple_of(2);
         let random = &mut self.random;
         let side: Vec<_> = all.iter().copied().filter(|id| *id == victim || random.chance(30)).collect();
-        self.members.running.trace.note(|| format!("{side:?} are cut off{}", if one_way { " one way" } else { "" }));
+        let how = match (one_way, dialing_only) {
+            (_, true) => "cannot be dialled",
+            (true, false) => "are cut off one way",
+            (false, false) => "are cut off",
+        };
+        self.members.running.trace.note(|| format!("{side:?} {how}"));
         for one in &side {
             for other in all.iter().filter(|other| !side.contains(other)) {
+                if dialing_only {
+                    self.members.network.block_dialing(*other, *one, DialFailure::Dropped);
+                    continue;
+                }
                 self.members.network.cut(*one, *other);
                 if !one_way {
                     self.members.network.cut(*other, *one);

@@ -45,6 +45,6 @@ impl Cluster {
             // A candidate has no leader.
             false => leader != self.me() && self.heard_leader().elapsed() < self.timing.election.1,
         };
-        in_touch.then_some(leader)
+        (in_touch && !self.cannot_dial_leader()).then_some(leader)
     }
 }

@@ -3,6 +3,10 @@
 //! When the election timeout expires, a voter first runs a pre-vote. Members that still hear from a leader refuse it,
 //! so a partitioned or removed member does not disrupt the cluster when it returns. Only a successful pre-vote starts
 //! an election and a new term. All timers use the monotonic clock.
+//!
+//! A leader that a member cannot dial counts as lost for that member, even if its heartbeats arrive. If that is true of
+//! a majority, a pre-vote succeeds, and the new term makes the leader step down. Voters refuse a candidate that they
+//! cannot dial, so that leader is not elected again.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Cluster;
+use super::disk_space::FailedWrite;
 use crate::command::Command;
 use crate::member_types::{Member, MemberId};
 use crate::rpc::{Request, Response};
@@ -69,6 +74,7 @@ impl Cluster {
         let mut election_timeout = self.random_election_timeout();
         let mut leading = None;
         let mut lost = 0;
+        let mut next_campaign = Instant::now();
         let mut asked = None;
         let mut settling = JoinSet::new();
         loop {
@@ -89,6 +95,7 @@ impl Cluster {
                     settling.spawn(self.clone().finish_joint_consensus());
                 }
             }
+            let next_probe = self.probe_leader();
             let until = match self.duty() {
                 TimerAction::Idle => None,
                 TimerAction::ElectMyself => {
@@ -115,7 +122,9 @@ impl Cluster {
                     }
                 }
                 TimerAction::AwaitHeartbeat => {
-                    let due = *self.heard_leader() + election_timeout;
+                    // Probes also wake this loop, and must not shorten the delay between campaigns.
+                    let timeout = *self.heard_leader() + election_timeout;
+                    let due = if self.wants_other_leader() { next_campaign } else { timeout.max(next_campaign) };
                     if Instant::now() < due {
                         Some(due)
                     } else {
@@ -123,12 +132,12 @@ impl Cluster {
                         election_timeout = self.random_election_timeout();
                         // Not elected yet: retry soon, with jitter.
                         let soon = self.timing.heartbeat.max(self.election_time(lost) / 2);
-                        Some(Instant::now() + soon.mul_f64(0.5 + self.random_fraction()))
+                        next_campaign = Instant::now() + soon.mul_f64(0.5 + self.random_fraction());
+                        Some(next_campaign)
                     }
                 }
             };
-            let until =
-                self.ask_if_leaving(&mut asked).map_or(until, |again| Some(until.map_or(again, |due| due.min(again))));
+            let until = [until, next_probe, self.ask_if_leaving(&mut asked)].into_iter().flatten().min();
             let pause = async {
                 match until {
                     Some(until) => tokio::time::sleep_until(until).await,
@@ -178,13 +187,23 @@ impl Cluster {
             return true;
         }
         // A new leader must append at once, and a full disk would stop the Raft core.
-        if self.files.log().reserve(0).is_err_and(|error| is_full(&error)) {
+        let reserved = self.files.log().reserve(0);
+        if let Some(error) = reserved.err().filter(is_full) {
+            if !self.is_disk_full() {
+                self.record_full_disk(FailedWrite::Proposal(0), &error);
+            }
             return true;
         }
-        if !self.would_win().await || *self.heard_leader() + self.timing.election.0 > Instant::now() {
+        if !self.would_win().await {
             return true;
         }
-        tracing::info!(member = self.me(), "no heartbeat from the Raft leader; starting an election");
+        if self.heard_leader().elapsed() >= self.timing.election.0 {
+            tracing::info!(member = self.me(), "no heartbeat from the Raft leader; starting an election");
+        } else if self.wants_other_leader() {
+            tracing::info!(member = self.me(), "a majority cannot connect to the Raft leader; starting an election");
+        } else {
+            return true;
+        }
         let before = self.raft.metrics().borrow().current_term;
         self.campaigning.store(true, Ordering::Relaxed);
         self.trigger_election().await;
@@ -321,11 +340,33 @@ impl Cluster {
         won(&granted)
     }
 
-    /// Whether to grant a pre-vote to a member whose log ends with `last`. A campaigning member refuses, because with
-    /// slow disks two candidates could split the vote repeatedly.
-    pub(super) fn would_vote(&self, last: Option<openraft::LogId<u64>>) -> bool {
+    /// Whether this member would replace a leader that still sends heartbeats. With a full disk it would not, because
+    /// the new leader might need this member for its quorum.
+    fn wants_other_leader(&self) -> bool {
+        self.cannot_dial_leader() && !self.is_disk_full()
+    }
+
+    /// Whether to grant a pre-vote to a candidate whose log ends with `last`. This member must be able to dial the
+    /// candidate, unless there has been no leader for so long that a leader for some members is better than none.
+    pub(super) async fn grants_pre_vote(&self, candidate: MemberId, last: Option<openraft::LogId<u64>>) -> bool {
+        if !self.would_vote() || last < self.last_log_id() {
+            return false;
+        }
+        let leaderless_for = self.heard_leader().elapsed();
+        let member = self.metrics().borrow().membership_config.membership().get_node(&candidate).cloned();
+        match member {
+            Some(member) if leaderless_for < self.timing.election.1 * 3 => {
+                self.can_dial(candidate, member).await && self.would_vote()
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether this member would take part in an election. A campaigning member refuses, because with slow disks two
+    /// candidates could split the vote repeatedly.
+    fn would_vote(&self) -> bool {
         let silent = self.leading_term().is_none() && self.heard_leader().elapsed() >= self.timing.election.0 * 9 / 10;
-        silent && !self.campaigning.load(Ordering::Relaxed) && !self.files.recovering() && last >= self.last_log_id()
+        (silent || self.wants_other_leader()) && !self.campaigning.load(Ordering::Relaxed) && !self.files.recovering()
     }
 
     /// Takes over leadership at the leader's request. The first attempt makes the leader step down, and with three

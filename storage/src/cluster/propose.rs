@@ -13,6 +13,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::disk_space::FailedWrite;
 use super::{Cluster, LeaderLocation};
 use crate::command::{Batch, Reply};
 use crate::error::StoreError;
@@ -89,7 +90,7 @@ impl Cluster {
                 Attempt::NotTaken if self.raft_has_ended() => return Err(StoreError::Failed),
                 Attempt::NotTaken => {
                     if !self.leader_may_have_changed(self.leader_wait_deadline(arrived)).await {
-                        return Err(StoreError::NoLeader);
+                        return Err(self.unavailable_error());
                     }
                 }
             }
@@ -128,9 +129,14 @@ impl Cluster {
     }
 
     fn reserve(&self, size: usize) -> Result<(), StoreError> {
-        match self.files.log().reserve(Log::with_overhead(size)) {
+        let bytes = Log::with_overhead(size);
+        let reserved = self.files.log().reserve(bytes);
+        match reserved {
             Ok(()) => Ok(()),
-            Err(error) if is_full(&error) => Err(StoreError::DiskFull { dir: self.dir.clone() }),
+            Err(error) if is_full(&error) => {
+                self.record_full_disk(FailedWrite::Proposal(bytes), &error);
+                Err(self.disk_full_error())
+            }
             Err(error) => {
                 tracing::error!(%error, "cannot allocate a Raft log segment");
                 Err(StoreError::Failed)

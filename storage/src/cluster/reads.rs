@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::disk_space::FailedWrite;
 use super::{Cluster, LeaderLocation, ReadRequest};
 use crate::error::StoreError;
 use crate::rpc::{Request, Response};
@@ -28,21 +29,30 @@ impl Cluster {
     /// Waits until this member has applied everything acknowledged before the call.
     pub(crate) async fn barrier(&self) -> Result<(), StoreError> {
         let deadline = Instant::now() + self.timing.request;
-        let index = tokio::time::timeout_at(deadline, self.read_index()).await.unwrap_or(Err(StoreError::NoLeader))?;
+        let index = tokio::time::timeout_at(deadline, self.read_index()).await;
+        let index = index.unwrap_or_else(|_| Err(self.unavailable_error()))?;
         if self.has_applied(index, deadline).await {
             return Ok(());
         }
         let excluded = *self.link.excluded.borrow();
-        Err(excluded.map_or(StoreError::NoLeader, StoreError::Excluded))
+        Err(excluded.map_or_else(|| self.unavailable_error(), StoreError::Excluded))
     }
 
-    /// Waits until this member has applied an entry. Returns false on timeout or if the member was removed.
+    /// Waits until this member has applied an entry. Returns false on timeout, if the member was removed, or if its
+    /// disk has no space for the leader's entries.
     pub(super) async fn has_applied(&self, index: u64, deadline: Instant) -> bool {
         let mut excluded = self.link.excluded.subscribe();
+        let disk_full = async {
+            // The entry may be in the log already. The next heartbeat then reports that it is committed.
+            tokio::time::sleep(self.timing.heartbeat).await;
+            let mut failed = self.failed_write.subscribe();
+            failed.wait_for(|write| write.is_some_and(FailedWrite::blocks_replication)).await.is_ok()
+        };
         tokio::select! {
             biased;
             applied = self.shared.wait_applied(index, deadline) => applied,
             _ = excluded.wait_for(Option::is_some) => false,
+            true = disk_full => false,
         }
     }
 
@@ -85,7 +95,7 @@ impl Cluster {
                 return Ok(index);
             }
             if !self.leader_may_have_changed(self.leader_wait_deadline(begun)).await {
-                return Err(StoreError::NoLeader);
+                return Err(self.unavailable_error());
             }
         }
     }

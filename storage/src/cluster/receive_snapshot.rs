@@ -11,6 +11,7 @@ use bytes::Bytes;
 use openraft::Snapshot;
 
 use super::Cluster;
+use super::disk_space::FailedWrite;
 use crate::disk::{self, Disk, DiskFile, Mode};
 use crate::member_types::ClusterId;
 use crate::raft::{SnapshotFile, network};
@@ -106,7 +107,7 @@ impl Cluster {
                 *receiving = Some(begun);
                 Response::Have { vote, offset }
             }
-            Err(error) => self.refuse(&error, "cannot create a file for the incoming snapshot"),
+            Err(error) => self.refuse(FailedWrite::Snapshot, &error, "cannot create a file for the incoming snapshot"),
         }
     }
 
@@ -125,7 +126,7 @@ impl Cluster {
                 known.length = end;
                 Response::Have { vote, offset: end }
             }
-            Err(error) => self.refuse(&error, "cannot write a chunk of the incoming snapshot"),
+            Err(error) => self.refuse(FailedWrite::Snapshot, &error, "cannot write a chunk of the incoming snapshot"),
         }
     }
 
@@ -160,7 +161,7 @@ impl Cluster {
         let file = match blocking(&**disk, place).await {
             Ok(file) => file,
             Err(error) => {
-                return self.refuse(&error, "cannot move the received snapshot into place");
+                return self.refuse(FailedWrite::Snapshot, &error, "cannot move the received snapshot into place");
             }
         };
         self.shared.prepare(offer.meta.last_log_id, state);
@@ -169,7 +170,10 @@ impl Cluster {
         // The Raft core ignores a snapshot that is older than the state.
         self.shared.prepared();
         match installed {
-            Ok(response) => Response::Installed(response.vote),
+            Ok(response) => {
+                self.record_free_space(FailedWrite::blocks_replication);
+                Response::Installed(response.vote)
+            }
             Err(_) => Response::Refused(Refusal::Stopped),
         }
     }

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteResponse};
 
 use super::Cluster;
+use super::disk_space::FailedWrite;
 use crate::codec::Decoder;
 use crate::error::StoreError;
 use crate::member_types::Exclusion;
@@ -146,7 +146,7 @@ impl Cluster {
     async fn respond(&self, envelope: &Envelope, request: Request) -> Response {
         match request {
             Request::Vote(request) => self.vote(request).await,
-            Request::PreVote { last } => self.pre_vote(envelope, last),
+            Request::PreVote { last } => self.pre_vote(envelope, last).await,
             Request::Append(request) => self.append(request).await,
             Request::Offer(offer) => self.offered(*offer).await,
             Request::Chunk { crc, offset, data } => self.chunk(crc, offset, data).await,
@@ -232,12 +232,16 @@ impl Cluster {
         if size > 0
             && let Err(error) = self.files.log().reserve(size as u64)
         {
-            return self.refuse(&error, "cannot reserve log space for entries from the leader");
+            return self.refuse(
+                FailedWrite::Entries(size as u64),
+                &error,
+                "cannot reserve log space for entries from the leader",
+            );
         }
         match self.raft.append_entries(request).await {
             Ok(response) => {
-                if size > 0 && self.full.swap(false, Ordering::Relaxed) {
-                    tracing::info!("disk space is available again; resuming Raft replication");
+                if size > 0 && matches!(response, AppendEntriesResponse::Success) {
+                    self.record_free_space(FailedWrite::blocks_replication);
                 }
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.mark_leader_alive();
@@ -248,15 +252,13 @@ impl Cluster {
         }
     }
 
-    /// Rejects a request after a write error. The leader keeps retrying, so a full disk is logged only once.
-    pub(super) fn refuse(&self, error: &io::Error, what: &'static str) -> Response {
+    /// Rejects a request after a write error.
+    pub(super) fn refuse(&self, write: FailedWrite, error: &io::Error, what: &'static str) -> Response {
         if !is_full(error) {
             tracing::error!(%error, "{what}");
             return Response::Refused(Refusal::Stopped);
         }
-        if !self.full.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, dir = %self.dir.display(), "{what}: the disk is full; replication resumes when space is freed");
-        }
+        self.record_full_disk(write, error);
         Response::Refused(Refusal::DiskFull)
     }
 
@@ -277,7 +279,7 @@ impl Cluster {
         }
     }
 
-    fn pre_vote(&self, envelope: &Envelope, last: Option<openraft::LogId<u64>>) -> Response {
+    async fn pre_vote(&self, envelope: &Envelope, last: Option<openraft::LogId<u64>>) -> Response {
         // A removal takes effect only when it is committed. Until then it may be rolled back.
         let in_effect = self.check_member(envelope).is_ok();
         let removed = {
@@ -287,7 +289,7 @@ impl Cluster {
         };
         match removed {
             Some(index) => Response::Refused(Refusal::NotAMember(index)),
-            None => Response::PreVote(self.would_vote(last)),
+            None => Response::PreVote(self.grants_pre_vote(envelope.from, last).await),
         }
     }
 

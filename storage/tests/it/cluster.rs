@@ -8,5 +8,6 @@ mod leaderless;
 mod leases_and_coalescing;
 mod membership;
 pub(crate) mod net;
+mod one_way;
 mod replication;
 mod snapshots;

@@ -52,6 +52,11 @@ fn scaling_cluster_is_linearizable() {
     }
 }
 
+#[test]
+fn healthy_members_keep_working_during_one_way_partitions() {
+    by(simulation::run_one_way, 0..4);
+}
+
 /// Regression: a leader got a request from a member that it was still adding.
 #[test]
 fn joining_member_is_not_mistaken_for_removed() {

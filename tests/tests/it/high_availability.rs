@@ -15,6 +15,16 @@ const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need:
 const BARE: &[&str] = &["--disable-agent"];
 /// The longest acceptable write pause on a running server when another server fails.
 const MAX_WRITE_PAUSE: Duration = Duration::from_secs(10);
+/// The same for a leader that cannot be dialled, which takes longer to detect.
+const MAX_ONE_WAY_WRITE_PAUSE: Duration = Duration::from_secs(20);
+/// Drops the packets of incoming connections to the API port. Outgoing connections still work.
+const BLOCK_API_PORT: &str = "table inet one_way {
+    chain input {
+        type filter hook input priority 0;
+        iifname != \"lo\" tcp dport 6443 drop
+    }
+}
+";
 
 fn three() -> Cluster {
     let mut cluster = Cluster::start(BARE);
@@ -126,20 +136,26 @@ enum Failure {
     Killed,
     Stopped,
     Cut,
+    /// The other servers cannot connect to this one, but it can connect to them.
+    Undialable,
 }
 
 #[test]
 fn cluster_survives_loss_of_any_one_server() {
-    if !need::met("cluster_survives_loss_of_any_one_server", SERVERS) {
+    if !need::met("cluster_survives_loss_of_any_one_server", &[SERVERS, &[Need::Program("nft")]].concat()) {
         return;
     }
     let _turn = one_at_a_time();
     let mut cluster = three();
     // `failover_traffic.rs` covers a killed or frozen follower, and `cargo xtask chaos --model processes` covers all
     // cases.
-    for (mishap, leads) in
-        [(Failure::Killed, true), (Failure::Stopped, true), (Failure::Cut, true), (Failure::Cut, false)]
-    {
+    for (mishap, leads) in [
+        (Failure::Killed, true),
+        (Failure::Stopped, true),
+        (Failure::Cut, true),
+        (Failure::Cut, false),
+        (Failure::Undialable, true),
+    ] {
         let leading = leader(&cluster.server);
         let names: Vec<String> = cluster.all_servers().map(|server| server.name.clone()).collect();
         let victim = names.iter().find(|name| (**name == leading) == leads).expect("there is one").clone();
@@ -148,19 +164,23 @@ fn cluster_survives_loss_of_any_one_server() {
         let writer = Writer::start(cluster.named(&witness), &format!("{mishap:?}-{leads}").to_lowercase());
         writer.goes_on(3);
         let host = cluster.named(&victim).host.clone();
+        let nft = |arguments: &[&str], input| drop(check(host.command("nft").args(arguments), input).expect("run nft"));
         match mishap {
             Failure::Killed => cluster.named(&victim).stop(Signal::SIGKILL),
             Failure::Stopped => signal(cluster.named(&victim), Signal::SIGSTOP),
             Failure::Cut => cluster.network().set_link(&host, false),
+            Failure::Undialable => nft(&["-f", "-"], Some(BLOCK_API_PORT)),
         }
         let gap = writer.goes_on(5);
         println!("{mishap:?}, {}: longest wait of a write {gap:?}", if leads { "the leader" } else { "a follower" });
-        assert!(gap < MAX_WRITE_PAUSE, "{gap:?}");
+        let limit = if matches!(mishap, Failure::Undialable) { MAX_ONE_WAY_WRITE_PAUSE } else { MAX_WRITE_PAUSE };
+        assert!(gap < limit, "{gap:?}");
         cluster.named(&other).api_answers();
         match mishap {
             Failure::Killed => cluster.named(&victim).start(),
             Failure::Stopped => signal(cluster.named(&victim), Signal::SIGCONT),
             Failure::Cut => cluster.network().set_link(&host, true),
+            Failure::Undialable => nft(&["delete", "table", "inet", "one_way"], None),
         }
         all_well(cluster.named(&witness), 3);
         cluster.named(&victim).api_answers();

@@ -65,6 +65,8 @@ enum Model {
     Simulation,
     /// One member that others join and leave.
     Growing,
+    /// Three or five simulated members, some of which can open connections in one direction only.
+    OneWay,
     /// Clusters of three or five processes that are killed, paused, partitioned and run out of disk space.
     Processes,
     /// PVCs of the built-in provisioner on a server that is killed repeatedly.
@@ -77,6 +79,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Model::PowerCut => ("power-cut", run_seeds(args, 10_000, power_cut::run, power_cut::Tried::add)?),
         Model::Busy => ("busy", run_seeds(args, 10_000, power_cut::run_busy, power_cut::Tried::add)?),
         Model::Growing => ("growing", run_seeds(args, 500, simulation::run_growing, simulation::Tried::add)?),
+        Model::OneWay => ("one-way", run_seeds(args, 500, simulation::run_one_way, simulation::Tried::add)?),
         Model::Simulation => ("simulation", run_seeds(args, 500, simulation::run, simulation::Tried::add)?),
         Model::Processes => ("processes", clusters(args)?),
         Model::Claims => ("claims", claims(args)?),

@@ -20,11 +20,22 @@ pub(super) struct NetworkConditions {
     pub(super) delay: u64,
 }
 
+/// How an attempt to open a connection fails.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DialFailure {
+    Refused,
+    /// The packets are dropped, so the attempt times out.
+    Dropped,
+}
+
 #[derive(Debug)]
 struct State {
     random: Seeded,
     members: BTreeMap<MemberId, (Store, Arc<AtomicBool>)>,
+    /// Directions in which all messages are lost, both requests and responses.
     cuts: BTreeSet<(MemberId, MemberId)>,
+    /// Directions in which no connection can be opened. Responses to requests in the other direction still pass.
+    undialable: BTreeMap<(MemberId, MemberId), DialFailure>,
     /// Paused members, which neither send nor receive until the given time.
     stopped: BTreeMap<MemberId, Instant>,
     conditions: NetworkConditions,
@@ -48,7 +59,8 @@ impl Network {
     pub(super) fn new(random: Seeded, trace: Trace) -> Self {
         let conditions = NetworkConditions { loss: 0, delay: 2000 };
         let (members, cuts, stopped) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { state: Arc::new(Mutex::new(State { random, members, cuts, stopped, conditions })), trace }
+        let state = State { random, members, cuts, undialable: BTreeMap::new(), stopped, conditions };
+        Self { state: Arc::new(Mutex::new(state)), trace }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -68,6 +80,10 @@ impl Network {
         self.state().cuts.insert((from, to));
     }
 
+    pub(super) fn block_dialing(&self, from: MemberId, to: MemberId, failure: DialFailure) {
+        self.state().undialable.insert((from, to), failure);
+    }
+
     pub(super) fn stop(&self, id: MemberId, until: Instant) {
         self.state().stopped.insert(id, until);
     }
@@ -80,6 +96,7 @@ impl Network {
     pub(super) fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
+        state.undialable.clear();
         state.stopped.clear();
         state.conditions = NetworkConditions { loss: 0, delay: 2000 };
     }
@@ -107,6 +124,12 @@ impl Network {
 
     async fn carry(&self, from: MemberId, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
         self.trace.note(|| format!("{from} asks {to}: {} bytes", request.len()));
+        let failure = self.state().undialable.get(&(from, to)).copied();
+        match failure {
+            Some(DialFailure::Refused) => return Err(TransportError::Unreachable),
+            Some(DialFailure::Dropped) => std::future::pending().await,
+            None => {}
+        }
         if !self.simulate_transit(from, to).await {
             return Err(TransportError::Lost);
         }

@@ -111,6 +111,44 @@ async fn leader_with_full_disk_transfers_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn follower_reports_its_full_disk_until_space_is_freed() {
+    let members = Members::in_memory(3, Timing::default()).await;
+    let leader = members.leader().await;
+    let id = leader % 3 + 1;
+    let full = members.store(id);
+    // In the second round the leader purges its log, so the follower needs a snapshot.
+    for more_writes in [0, 20] {
+        fill(&members, id).await;
+        for _ in 0..more_writes {
+            members.store(leader).txn(put("key", vec![b'x'; 60_000])).await.unwrap();
+        }
+        timeout(WAIT_TIMEOUT, full.wait_for_disk_full(true)).await.unwrap();
+        for _ in 0..20 {
+            let began = Instant::now();
+            let read = full.read_barrier().await;
+            assert!(matches!(read, Err(StoreError::DiskFull { .. })), "{read:?}");
+            assert!(began.elapsed() < Duration::from_secs(1), "refused after {:?}", began.elapsed());
+        }
+        assert!(!members.store(leader).is_disk_full());
+        members.disk(id).set_full(false);
+        timeout(Duration::from_secs(3), full.wait_for_disk_full(false)).await.unwrap();
+        full.read_barrier().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_member_detects_free_space_without_a_write() {
+    let members = Members::in_memory(1, Timing::default()).await;
+    let store = members.store(1);
+    members.disk(1).set_full(true);
+    while store.txn(put("key", vec![b'x'; 60_000])).await.is_ok() {}
+    sleep(Duration::from_secs(10)).await;
+    assert!(store.is_disk_full());
+    members.disk(1).set_full(false);
+    timeout(Duration::from_secs(1), store.wait_for_disk_full(false)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn writes_fail_fast_while_quorum_is_full_and_then_resume() {
     let members = Members::in_memory(3, Timing::default()).await;
     let leader = members.leader().await;

@@ -45,6 +45,8 @@ pub(crate) struct Faults {
 pub(crate) struct Net {
     stores: Mutex<BTreeMap<MemberId, Store>>,
     cuts: Mutex<HashSet<(MemberId, MemberId)>>,
+    /// Directions in which no connection can be opened. Responses to requests in the other direction still pass.
+    undialable: Mutex<HashSet<(MemberId, MemberId)>>,
     /// If set, requests over a cut link are dropped silently. Otherwise they fail immediately.
     cuts_swallow: AtomicBool,
     faults: Mutex<Faults>,
@@ -88,7 +90,8 @@ impl Net {
         if let Some(answer) = self.instead.lock().unwrap().get(&to).cloned() {
             return answer.ok_or(TransportError::Lost);
         }
-        let Some(store) = self.target(wire.from, to) else {
+        let dialable = !self.undialable.lock().unwrap().contains(&(wire.from, to));
+        let Some(store) = self.target(wire.from, to).filter(|_| dialable) else {
             if self.cuts_swallow.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
@@ -134,6 +137,10 @@ impl Net {
         self.cuts.lock().unwrap().insert((from, to));
     }
 
+    pub(crate) fn block_dialing(&self, from: MemberId, to: MemberId) {
+        self.undialable.lock().unwrap().insert((from, to));
+    }
+
     pub(crate) fn isolate(&self, one: MemberId, others: &[MemberId]) {
         others.iter().filter(|other| **other != one).for_each(|other| self.cut(one, *other));
     }
@@ -145,6 +152,7 @@ impl Net {
 
     pub(crate) fn heal(&self) {
         self.cuts.lock().unwrap().clear();
+        self.undialable.lock().unwrap().clear();
     }
 
     pub(crate) fn faults(&self, faults: Faults) {
