@@ -54,6 +54,12 @@ fn write_until_refused(kubectl: &Kubectl<'_>, folder: &Path) -> String {
     format!("{:#}", refused.expect("such a disk takes no more"))
 }
 
+fn assert_reports_full_disk(kubectl: &Kubectl<'_>) {
+    let checks = kubectl.fails(&["get", "--raw", "/readyz"], None);
+    assert!(checks.contains("disk-space failed: the disk is full"), "{checks}");
+    assert_eq!(kubectl.ok(&["get", "--raw", "/livez"]), "ok");
+}
+
 #[test]
 fn full_disk_is_reported_and_loses_no_data() {
     if !need::met("full_disk_is_reported_and_loses_no_data", need::CLUSTER) {
@@ -72,7 +78,9 @@ fn full_disk_is_reported_and_loses_no_data() {
         let error = write_until_refused(kubectl, folder.path());
         assert!(error.contains("no space left"), "{error}");
         assert_eq!(kubectl.ok(&["get", "configmap", "before", "-o", "jsonpath={.data.k}"]), "v", "reads go on");
+        assert_reports_full_disk(kubectl);
         std::fs::remove_file(&ballast).expect("free space");
+        kubectl.until(TIMEOUT, &["get", "--raw", "/readyz"], |text| text == "ok");
         kubectl.until(TIMEOUT, &["create", "configmap", "after", "--from-literal=k=v"], |_| true);
     });
     cluster.server.stop(Signal::SIGKILL);
@@ -81,6 +89,42 @@ fn full_disk_is_reported_and_loses_no_data() {
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["get", "configmap", "before", "after"]);
     });
+}
+
+#[test]
+fn server_with_a_full_disk_leaves_the_endpoints_until_space_is_freed() {
+    if !need::met("server_with_a_full_disk_leaves_the_endpoints_until_space_is_freed", need::CLUSTER) {
+        return;
+    }
+    let _turn = beside_others();
+    let folder = tempfile::tempdir().expect("make a folder");
+    let mut cluster = Cluster::prepare(&["--disable-agent"]);
+    let place = cluster.server.data_dir();
+    let _disk = Mounted::small(&place, 96);
+    cluster.server.start();
+    cluster.api_answers();
+    for name in ["two", "three"] {
+        cluster.join_server(name, &["--disable-agent"]);
+    }
+    let until_listed = |listed: bool| {
+        let get = ["get", "endpointslice", "kubernetes", "-o", "jsonpath={.endpoints[*].addresses[0]}"];
+        let accept = |text: &str| {
+            let addresses: Vec<_> = text.split(' ').collect();
+            addresses.len() == 2 + usize::from(listed)
+                && addresses.contains(&cluster.server.host.address.as_str()) == listed
+        };
+        cluster.servers[0].kubectl(|kubectl| kubectl.until(TIMEOUT, &get, accept));
+    };
+    until_listed(true);
+    let ballast = fill(&place);
+    let error = cluster.kubectl(|kubectl| write_until_refused(kubectl, folder.path()));
+    assert!(error.contains("the disk is full"), "{error}");
+    until_listed(false);
+    cluster.kubectl(assert_reports_full_disk);
+    assert!(cluster.server.log().contains("the datastore's disk is full"), "{}", cluster.server.log());
+    std::fs::remove_file(ballast).expect("free space");
+    until_listed(true);
+    cluster.api_answers();
 }
 
 /// The server's file system is backed by a file on a full file system, so writes are lost and the kernel reports that

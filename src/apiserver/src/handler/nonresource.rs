@@ -13,7 +13,7 @@ use http::{
 };
 use objects::status::{Status, quote};
 use serde_json::json;
-use storage::StoreError::{Excluded, NoLeader, Unknown};
+use storage::StoreError::{DiskFull, Excluded, NoLeader, Unknown};
 
 use crate::{
     handler::{
@@ -26,6 +26,9 @@ use crate::{
 
 /// The same as upstream's timeout for the etcd health check.
 const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The readiness check that fails while the datastore's disk is full.
+const DISK_SPACE_CHECK: &str = "disk-space";
 
 /// Upstream's health check names. They pass once this server has written the bootstrap objects.
 const BOOTSTRAP_CHECKS: [&str; 20] = [
@@ -161,9 +164,10 @@ async fn checks(handler: &ApiHandler, path: &str) -> Vec<(&'static str, bool)> {
     let ready = path.starts_with("/readyz");
     let store =
         tokio::time::timeout(STORE_CHECK_TIMEOUT, handler.config.store.read_barrier()).await.unwrap_or(Err(NoLeader));
-    // Restarting this server does not help if its peers are unreachable, but it does help after a disk failure.
+    // Restarting this server does not help if its peers are unreachable or its disk is full, but it does help after a
+    // disk failure.
     let store_works = match &store {
-        Err(NoLeader | Unknown | Excluded(_)) => path.starts_with("/livez"),
+        Err(NoLeader | Unknown | Excluded(_) | DiskFull { .. }) => path.starts_with("/livez"),
         Err(_) => false,
         Ok(_) => true,
     };
@@ -174,6 +178,7 @@ async fn checks(handler: &ApiHandler, path: &str) -> Vec<(&'static str, bool)> {
             Err(_) => false,
         };
         checks.push(("informer-sync", current));
+        checks.push((DISK_SPACE_CHECK, !handler.config.store.is_disk_full()));
     }
     // A server that is not ready yet is still live.
     let done = path.starts_with("/livez") || handler.ready.load(Ordering::Acquire);
@@ -221,6 +226,7 @@ fn report(checks: &[(&str, bool)], excluded: &[&str]) -> String {
     let line = |(name, ok): &(&str, bool)| match ok {
         _ if excluded.contains(name) => format!("[+]{name} excluded: ok\n"),
         true => format!("[+]{name} ok\n"),
+        false if *name == DISK_SPACE_CHECK => format!("[-]{name} failed: the disk is full (no space left)\n"),
         false => format!("[-]{name} failed: reason withheld\n"),
     };
     let mut text: String = checks.iter().map(line).collect();

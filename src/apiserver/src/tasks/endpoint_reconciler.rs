@@ -2,8 +2,8 @@
 //! clients find them.
 //!
 //! With several servers, each keeps its own key in the store under a 15-second lease. The key is removed when the
-//! server stops or leaves the cluster, and expires if the server crashes. The leader updates the endpoints whenever the
-//! set changes. A single server needs no key: it writes its own endpoint, and no timer runs.
+//! server stops, leaves the cluster or has a full disk, and expires if the server crashes. The leader updates the
+//! endpoints whenever the set changes. A single server needs no key: it writes its own endpoint, and no timer runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +36,7 @@ const LEASE_TTL: Duration = Duration::from_secs(15);
 /// The lease renewal interval. Renewals do not write to disk.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The timeout for revoking the lease at shutdown.
+/// The timeout for revoking the lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 const ENDPOINTS: &str = "endpoints";
 const SLICES: &str = "discovery.k8s.io/endpointslices";
@@ -61,7 +61,7 @@ fn is_reachable(address: SocketAddr) -> bool {
     !address.ip().is_loopback() && !address.ip().is_unspecified()
 }
 
-/// Keeps this server's lease alive until it stops.
+/// Keeps this server's lease alive until it stops, except while its disk is full.
 pub(crate) async fn maintain_lease(api: Arc<Api>) {
     let mut own = api.advertise.subscribe();
     let address = *own.borrow();
@@ -76,12 +76,19 @@ pub(crate) async fn maintain_lease(api: Arc<Api>) {
         let address = *own.borrow_and_update();
         // An unreachable address may later be replaced by a reachable one.
         let several = members.current().len() > 1 && is_reachable(address);
-        let kept = async { if several { renew_or_register(&api, &mut lease, address).await } else { Duration::MAX } };
+        let full = store.is_disk_full();
+        if let Some(lease) = lease.take_if(|_| full) {
+            // The other servers commit the revocation, so it needs no space on this one.
+            revoke_lease(store, lease).await;
+        }
+        let listed = several && !full;
+        let kept = async { if listed { renew_or_register(&api, &mut lease, address).await } else { Duration::MAX } };
         let Some(pause) = api.stop.run_until_cancelled(kept).await else { break };
         tokio::select! {
             () = api.stop.cancelled() => break,
             // A single server only waits for new members.
-            () = tokio::time::sleep(pause), if several => {}
+            () = tokio::time::sleep(pause), if listed => {}
+            () = store.wait_for_disk_full(!full) => {}
             changed = members.next() => if changed.is_none() { return },
             // Write the key again, under a new lease.
             Ok(()) = own.changed() => lease = None,
@@ -97,7 +104,7 @@ async fn revoke_lease(store: &Store, lease: LeaseId) {
     if store.reachable_leader().is_none()
         || !matches!(tokio::time::timeout(REVOKE_TIMEOUT, store.lease_revoke(lease)).await, Ok(Ok(())))
     {
-        tracing::debug!("cannot revoke the server lease at shutdown; the endpoint is removed when the lease expires");
+        tracing::debug!("cannot revoke the server lease; the endpoint is removed when the lease expires");
     }
 }
 
@@ -122,6 +129,8 @@ async fn renew_or_register(api: &Api, lease: &mut Option<LeaseId>, address: Sock
 
 async fn register(api: &Api, address: SocketAddr) -> Result<LeaseId, StoreError> {
     let store = &api.config.store;
+    // A server that has not caught up cannot serve requests.
+    store.read_barrier().await?;
     let lease = store.lease_grant(0, LEASE_TTL).await?.id;
     let value = serde_json::to_vec(&Server { address }).unwrap_or_default().into();
     let put = Op::Put { key: key_of(store.node_id()), value, lease, prev_kv: false };

@@ -10,6 +10,7 @@ use std::{
 use apiserver::ApiServer;
 use jiff::Timestamp;
 use pki::Ca;
+use proof::disk::MemoryDisk;
 use storage::{Answer, Bytes, ClusterId, Member, MemberId, PeerIdentity, Store, Timing, Transport, TransportError};
 use tempfile::TempDir;
 
@@ -71,20 +72,31 @@ pub(crate) struct Cluster {
     servers: BTreeMap<MemberId, ApiServer>,
     cluster: ClusterId,
     small: bool,
+    /// The simulated disks, by member ID. The other members use real files.
+    disks: BTreeMap<MemberId, MemoryDisk>,
 }
 
 impl Cluster {
     /// Starts this many servers, all voters and all ready.
     pub(crate) async fn start(servers: u64) -> Cluster {
-        Cluster::with(servers, false).await
+        Cluster::with(servers, false, BTreeMap::new()).await
     }
 
     /// Starts a cluster whose stores snapshot early and keep one second of history.
     pub(crate) async fn with_small_files(servers: u64) -> Cluster {
-        Cluster::with(servers, true).await
+        Cluster::with(servers, true, BTreeMap::new()).await
     }
 
-    async fn with(servers: u64, small: bool) -> Cluster {
+    /// Like [`Cluster::with_small_files`], on simulated disks that a test can fill.
+    pub(crate) async fn with_simulated_disks(servers: u64) -> Cluster {
+        Cluster::with(servers, true, (1..=servers).map(|id| (id, MemoryDisk::new(id))).collect()).await
+    }
+
+    pub(crate) fn disk(&self, id: MemberId) -> &MemoryDisk {
+        &self.disks[&id]
+    }
+
+    async fn with(servers: u64, small: bool, disks: BTreeMap<MemberId, MemoryDisk>) -> Cluster {
         let mut this = Cluster {
             net: Arc::default(),
             keys: tempfile::tempdir().unwrap(),
@@ -92,6 +104,7 @@ impl Cluster {
             servers: BTreeMap::new(),
             cluster: ClusterId { id: 0, generation: 0 },
             small,
+            disks,
         };
         this.open_store(1).await;
         this.cluster = this.store(1).cluster();
@@ -121,6 +134,10 @@ impl Cluster {
         if self.small {
             config.segment_bytes = 64 << 10;
             config.snapshot_after_bytes = 64 << 10;
+        }
+        if let Some(disk) = self.disks.get(&id) {
+            config.disk = Arc::new(disk.clone());
+            config.dir = "/data/store".into();
         }
         let store = Store::open(config).await.unwrap();
         self.net.stores.lock().unwrap().insert(id, store);

@@ -439,6 +439,34 @@ async fn kubernetes_service_lists_every_live_server() {
 }
 
 #[tokio::test]
+async fn server_with_a_full_disk_leaves_the_endpoints_and_reports_the_disk() {
+    let cluster = Cluster::with_simulated_disks(3).await;
+    until_endpoints(&cluster, 1, &[1, 2, 3]).await;
+    let mut number = 0;
+    for full in [cluster.follower().await, cluster.leader().await] {
+        let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != full).collect();
+        cluster.disk(full).set_full(true);
+        // These writes are larger than a log segment, so they need new space.
+        for _ in 0..3 {
+            number += 1;
+            let large = json!({"metadata": {"name": format!("large{number}")}, "data": {"x": "x".repeat(100_000)}});
+            cluster.admin(others[0]).post(MAPS, large).await;
+        }
+        let left = until_endpoints(&cluster, others[0], &others).await;
+        assert!(left < Duration::from_secs(8), "the lease is revoked before it expires: {left:?}");
+        let (code, refused) = cluster.admin(full).post(MAPS, map("refused")).await;
+        assert!(code == 503 && refused["message"].as_str().unwrap().contains("the disk is full"), "{refused}");
+        let anonymous = cluster.anonymous(full);
+        let (code, checks) = crate::non_resource::text(&anonymous, "/readyz").await;
+        assert!(code == 500 && checks.contains("[-]disk-space failed: the disk is full"), "{checks}");
+        assert_eq!(text(&anonymous, "/livez").await, 200);
+        cluster.disk(full).set_full(false);
+        until_endpoints(&cluster, full, &[1, 2, 3]).await;
+        assert_eq!(text(&anonymous, "/readyz").await, 200);
+    }
+}
+
+#[tokio::test]
 async fn history_is_compacted_once_for_all_servers() {
     let cluster = Cluster::with_small_files(3).await;
     let follower = cluster.follower().await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::server::{Client, Server};
 
-async fn text(client: &Client, path: &str) -> (u16, String) {
+pub(crate) async fn text(client: &Client, path: &str) -> (u16, String) {
     let response = client.send(Method::GET, path, "application/json", None).await;
     let code = response.status().as_u16();
     let bytes = response.into_body().collect().await.unwrap().to_bytes();

@@ -52,6 +52,7 @@ pub async fn publish(store: &Store, own: Option<SecondaryCidrs>) -> anyhow::Resu
             Ok(false) => {}
             Err(error) => match error.downcast_ref() {
                 Some(StoreError::NoLeader | StoreError::Unknown) => {}
+                Some(StoreError::DiskFull { .. }) if !store.is_sole_member() => {}
                 // The task that handles this server's removal cancels this one.
                 Some(StoreError::Excluded(_)) => std::future::pending().await,
                 _ => return Err(error),

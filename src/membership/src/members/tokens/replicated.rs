@@ -88,6 +88,7 @@ impl ClusterTokens {
                 Ok(false) => {}
                 Err(error) => match error.downcast_ref() {
                     Some(TokensError::Store(StoreError::NoLeader | StoreError::Unknown)) => {}
+                    Some(TokensError::Store(StoreError::DiskFull { .. })) if !self.inner.store.is_sole_member() => {}
                     // The task that handles this server's removal cancels this one.
                     Some(TokensError::Store(StoreError::Excluded(_))) => std::future::pending().await,
                     _ => return Err(error),

@@ -16,7 +16,8 @@ impl Server {
             if let Ok(risen) = tokio::time::timeout(SLOW_START_THRESHOLD, &mut rising).await {
                 return risen;
             }
-            let Some(what) = self_registration::waiting_for(&self.store.status()) else { continue };
+            let space = self.store.is_disk_full().then(|| "free space: the datastore's disk is full".to_owned());
+            let Some(what) = space.or_else(|| self_registration::waiting_for(&self.store.status())) else { continue };
             if what != last_reason {
                 tracing::warn!("waiting for {what}");
                 self.api.waits_for(&what);
@@ -35,7 +36,7 @@ impl Server {
         loop {
             match self.store.read_barrier().await {
                 Ok(_) => break,
-                Err(StoreError::NoLeader | StoreError::Unknown) => {}
+                Err(StoreError::NoLeader | StoreError::Unknown | StoreError::DiskFull { .. }) => {}
                 // The task that handles this server's removal cancels this one.
                 Err(StoreError::Excluded(_)) => std::future::pending().await,
                 Err(error) => return Err(error).context("read the datastore"),
