@@ -1,18 +1,23 @@
 //! The server side of the Ingress controller. Every server compiles Ingresses and Gateways into routing tables and
-//! streams them to nodes. The leader also writes their status and Events.
+//! streams them to nodes. The leader also writes their status and Events, and records host name ownership.
 //!
 //! Services, EndpointSlices and referenced Secrets are watched only while rk has an Ingress to serve.
 
+mod excluded_nodes;
 mod gateway_services;
+mod host_recorder;
 mod informers;
+mod record_store;
 mod report;
 
 use self::informers::{GatewayApi, SYNC_TIMEOUT, Sources};
+use self::record_store::RecordStore;
 use self::report::StatusReporter;
 use crate::acme::CertificateRenewer;
 use crate::classes::{is_served, missing};
 use crate::compile::{Compiled, Problem, class_config_maps, config_maps, secrets};
 use crate::gateways::{Gateways, ReservedPorts, StatusUpdate};
+use crate::hosts::records::{HostRecords, HostUse};
 use crate::table_delta::{Line, TableEntries, difference};
 use crate::traefik::Traefik;
 use bytes::Bytes;
@@ -49,6 +54,10 @@ struct RoutingState {
     gateway_services: gateway_services::ServiceNames,
     /// Nodes that are excluded from serving ingress traffic.
     excluded_nodes: BTreeSet<String>,
+    /// The hosts and ports in use, earliest first.
+    host_uses: Vec<HostUse>,
+    /// Whether `host_uses` covers all kinds.
+    is_complete: bool,
 }
 
 impl RoutingState {
@@ -139,7 +148,8 @@ impl IngressServer {
         self.state.get_or_init(begin).clone()
     }
 
-    /// A streaming response for a node that lasts as long as the connection.
+    /// A streaming response for a node that lasts as long as the connection. It contains private keys, so the caller
+    /// must check that the node is registered.
     pub fn stream(&self, node: &str) -> impl Stream<Item = Bytes> + Send + use<> {
         let feed = NodeStream::new(node, self.subscribe(), self.enabled);
         stream::unfold(feed, |mut feed| async move {
@@ -148,13 +158,20 @@ impl IngressServer {
         })
     }
 
-    /// Writes status and events until `stop`.
+    /// Writes status, events and records until `stop`.
     pub async fn report(self, client: Client, stop: CancellationToken) {
         if self.enabled {
             let reporter = StatusReporter::new(client.clone(), self.informers.of(), self.pool.clone());
-            let issuer = CertificateRenewer::new(client);
-            let work =
-                async { tokio::join!(reporter.run(self.subscribe()), issue_certificates(issuer, self.subscribe())) };
+            let issuer = CertificateRenewer::new(client.clone());
+            let store = RecordStore::new(client.clone(), &self.informers);
+            let work = async {
+                tokio::join!(
+                    host_recorder::run(store.clone(), self.subscribe()),
+                    excluded_nodes::run(client, store, self.informers.of()),
+                    reporter.run(self.subscribe()),
+                    issue_certificates(issuer, self.subscribe())
+                )
+            };
             stop.run_until_cancelled(Box::pin(work)).await;
         }
     }
@@ -218,7 +235,9 @@ async fn run(
     let classes: Informer<IngressClass> = informers.of();
     let wake = Arc::new(Notify::new());
     let _classes = classes.notify_on_change(&wake);
-    tokio::join!(ingresses.synced(), classes.synced());
+    let records = record_store::informer(&informers);
+    let _records = records.notify_on_change(&wake);
+    tokio::join!(ingresses.synced(), classes.synced(), records.synced());
     // Wait for the Gateway API after a restart. A first table with only Ingresses would make nodes stop serving
     // Gateways.
     tokio::time::timeout(SYNC_TIMEOUT, defined.wait_for(|defined| *defined)).await.ok();
@@ -228,13 +247,14 @@ async fn run(
         if api.is_none() && *defined.borrow() {
             api = Some(GatewayApi::open(&informers, &wake).await);
         }
+        let is_complete = api.as_ref().is_some_and(GatewayApi::has_all_hosts);
         let gateways = api.as_ref().map(GatewayApi::list).unwrap_or_default();
         let classes = classes.list();
         let mut served = ingresses.list();
         served.retain(|ingress| ingress.metadata.deletion_timestamp.is_none() && is_served(ingress, &classes));
         let traefik = api.as_ref().map(|api| api.traefik(&classes)).unwrap_or_default();
         let named = class_config_maps(&classes);
-        let world = if served.is_empty() && traefik.is_idle() && gateways.is_idle() && named.is_empty() {
+        let mut world = if served.is_empty() && traefik.is_idle() && gateways.is_idle() && named.is_empty() {
             let gateway_services = sources.take().map(|sources| sources.gateway_services()).unwrap_or_default();
             RoutingState { findings: gateways.accepted(), gateway_services, ..RoutingState::default() }
         } else {
@@ -244,8 +264,10 @@ async fn run(
             sources.set_references(secrets, maps).await;
             let (namespaces, own_ports) = (sources.namespaces(), own_ports.clone());
             let gateways = Gateways { namespaces, own_ports, pool, ..gateways };
-            sources.compile(&served, &classes, &gateways, &traefik)
+            sources.compile(&served, &classes, &gateways, &traefik, HostRecords::read(&records.list()))
         };
+        world.is_complete = is_complete;
+        world.excluded_nodes.extend(excluded_nodes::recorded(&records));
         state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &classes))));
         let alive = tokio::select! {
             change = changes.next() => change.is_some(),
@@ -299,5 +321,43 @@ mod tests {
             () = run(informers, true, (ReservedPorts::default(), false), defined.subscribe(), sender) => panic!("it has ended"),
             world = state_channel.wait_for(Option::is_some) => assert_eq!(world.unwrap().clone().unwrap().findings.len(), 1),
         }
+    }
+
+    /// The namespaces that the table names as owners of `shop.example`, once an object has been refused.
+    async fn owners_after_conflict(server: &IngressServer) -> Vec<String> {
+        let has_conflict = |state: &Option<Arc<RoutingState>>| {
+            state.iter().flat_map(|state| &state.compiled.problems).any(|problem| problem.reason == "HostTaken")
+        };
+        let state = server.subscribe().wait_for(has_conflict).await.unwrap().clone().unwrap();
+        crate::table_delta::table(&state.compiled.pieces).hosts["shop.example"].clone()
+    }
+
+    #[tokio::test]
+    async fn server_that_starts_later_finds_the_recorded_owner() {
+        let fake = FakeApi::new();
+        let put = |namespace: &str, day: u8, host: &str| {
+            let created = format!("2026-01-0{day}T00:00:00Z");
+            let metadata = serde_json::json!({"namespace": namespace, "name": "web", "creationTimestamp": created});
+            let spec = serde_json::json!({"ingressClassName": "nginx", "rules": [{"host": host}]});
+            let ingress = serde_json::json!({"metadata": metadata, "spec": spec});
+            fake.put(&serde_json::from_value::<Ingress>(ingress).unwrap()).unwrap();
+        };
+        let start = || {
+            let (informers, ports) = (Informers::new(fake.client()), ReservedPorts::default());
+            let server = IngressServer::new(informers, Handle::current(), true, ports, AddressPool::default());
+            server.gateways_are_defined();
+            server
+        };
+        put("a", 1, "mine.example");
+        put("b", 2, "shop.example");
+        let (leader, stop) = (start(), CancellationToken::new());
+        tokio::spawn(leader.clone().report(fake.client(), stop.clone()));
+        let is_committed =
+            |fake: &FakeApi| fake.get::<k8s_openapi::api::core::v1::ConfigMap>("kube-system", "rk-hosts");
+        assert!(fake.wait_for(is_committed).await.is_some());
+        stop.cancel();
+        put("a", 1, "shop.example");
+        put("b", 2, "shop.example");
+        assert_eq!(owners_after_conflict(&start()).await, ["b"]);
     }
 }

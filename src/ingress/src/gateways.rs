@@ -1,7 +1,7 @@
 //! Compiles Gateways and their routes into the proxy's table, and computes their status. It does no I/O.
 //!
 //! All Gateways share the nodes' ports: 80 is for HTTP, 443 for HTTPS and TLS, and any other port uses the protocol of
-//! its oldest listener.
+//! the namespace that used it first.
 
 mod addresses;
 mod attach;
@@ -45,6 +45,7 @@ pub(super) use self::listener_sets::ListenerSetView;
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
 use super::compile::{CompileInputs, age};
+use super::hosts::listener_port;
 use super::namespace_budgets::TOO_LARGE;
 use super::reference_grants::permit;
 use super::table_delta::{TableEntries, TableEntry};
@@ -231,35 +232,17 @@ impl Gateways {
     pub fn compile(&self, inputs: &CompileInputs<'_>) -> (TableEntries, Vec<StatusUpdate>) {
         let mut pieces = TableEntries::new();
         let mut findings = self.accepted();
-        let (gateways, mut listeners) = (self.own(), Vec::new());
-        let (mut entrances, mut claims) = (ListenerPorts::default(), AcceptedListeners::default());
+        let (gateways, mut owners) = (self.own(), Vec::new());
         let (seats, sets) = (self.bindings(&gateways, inputs), self.sets(&gateways));
         for (at, (gateway, binding)) in gateways.iter().copied().zip(&seats).enumerate() {
             // An empty entry opens the ports even if there are no routes.
             pieces.insert(format!("route/{}/gateway", age(&gateway.metadata)), TableEntry::Routes(Vec::new()));
-            for listener in &gateway.spec.listeners {
-                let whose = ListenerOwner { kind: "Gateway", gateway, root: gateway, at, binding };
-                listeners.push(self.resolve_listener(
-                    whose,
-                    listener,
-                    inputs,
-                    &mut pieces,
-                    (&mut entrances, &mut claims),
-                ));
-            }
+            owners.push(ListenerOwner { kind: "Gateway", gateway, root: gateway, at, binding });
         }
         for ListenerSetView { gateway, root, at, .. } in sets.iter().filter(|set| set.is_allowed) {
-            for listener in &gateway.spec.listeners {
-                let whose = ListenerOwner { kind: "ListenerSet", gateway, root, at: *at, binding: &seats[*at] };
-                listeners.push(self.resolve_listener(
-                    whose,
-                    listener,
-                    inputs,
-                    &mut pieces,
-                    (&mut entrances, &mut claims),
-                ));
-            }
+            owners.push(ListenerOwner { kind: "ListenerSet", gateway, root, at: *at, binding: &seats[*at] });
         }
+        let (listeners, entrances) = self.resolve_listeners(&owners, inputs, &mut pieces);
         if !entrances.http_ports.is_empty() {
             pieces.insert("doors".to_owned(), TableEntry::Doors(entrances.http_ports));
         }
@@ -272,7 +255,7 @@ impl Gateways {
         }
         let scene = ListenerIndex { listeners, by_owner, policies: Policies::new(&self.policies), identities };
         let mut guests: Vec<_> = self.route_views().collect();
-        guests.sort_by_key(|guest| age(guest.meta));
+        guests.sort_by_cached_key(|guest| inputs.hosts.precedence(guest.meta, guest.hosts));
         let mut entered = Attachments::default();
         for guest in &guests {
             findings.extend(self.attach(guest, &scene, inputs, &mut pieces, &mut entered));
@@ -294,6 +277,27 @@ impl Gateways {
         findings.extend(of_sets);
         findings.extend(self.policy_statuses(&scene.policies, &entered.reached, inputs));
         (pieces, findings)
+    }
+
+    /// Resolves the listeners of `owners`, and returns them in that order. A port goes to the namespace that used it
+    /// first, and then to the first listener.
+    fn resolve_listeners<'a>(
+        &self,
+        owners: &[ListenerOwner<'a>],
+        inputs: &CompileInputs<'_>,
+        pieces: &mut TableEntries,
+    ) -> (Vec<ResolvedListener<'a>>, ListenerPorts) {
+        let all = owners.iter().flat_map(|owner| owner.gateway.spec.listeners.iter().map(|one| (*owner, one)));
+        let mut all: Vec<_> = all.enumerate().collect();
+        all.sort_by_cached_key(|(_, (owner, listener))| {
+            inputs.hosts.later_position(&owner.root.metadata, &listener_port(listener)?)
+        });
+        let (mut ports, mut accepted) = (ListenerPorts::default(), AcceptedListeners::default());
+        let mut resolved = BTreeMap::new();
+        for (index, (owner, listener)) in all {
+            resolved.insert(index, self.resolve_listener(owner, listener, inputs, pieces, (&mut ports, &mut accepted)));
+        }
+        (resolved.into_values().collect(), ports)
     }
 
     /// Resolves a listener and its certificates.
@@ -409,6 +413,7 @@ impl<'a> ListenerIndex<'a> {
 }
 
 /// The owner of a listener: a Gateway, or a ListenerSet that belongs to the Gateway `root`.
+#[derive(Clone, Copy)]
 struct ListenerOwner<'a> {
     kind: &'static str,
     gateway: &'a Gateway,

@@ -1,14 +1,21 @@
 //! Host name ownership. Anyone who serves one path of a host can obtain certificates for the whole host, so each host
-//! belongs to one namespace: that of the oldest Ingress, Gateway or route that names the host or a wildcard domain
-//! above it. Administrators can share hosts with an IngressClass annotation.
+//! belongs to one namespace: the first that used the host, or a wildcard domain above it, and still uses it. The order
+//! is read from [`records`], because an object's age says nothing about when a host was added to it. Administrators can
+//! share and assign hosts with IngressClass annotations.
+
+pub(crate) mod records;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::gateway::Listener;
+use objects::traefik::IngressRouteSpec;
 use proxy::Certificate;
 
+use self::records::{HostRecords, HostUse};
 use super::annotations::additional_hosts;
 use super::classes::is_own;
 use super::compile::age;
@@ -20,47 +27,103 @@ use super::traefik::{Traefik, hosts};
 /// The IngressClass annotation that lists shared hosts, or `*` for all. A wildcard entry shares only the wildcard
 /// itself, and the hosts under it keep their owners.
 pub(super) const SHARED: &str = "rk.io/shared-hosts";
+/// The IngressClass annotation that assigns hosts to namespaces, such as `shop.example=shop`. It overrides records.
+const ASSIGNED: &str = "rk.io/host-owners";
+
+/// The position of a host that is not recorded yet. It follows all recorded positions.
+const UNRECORDED: u64 = u64::MAX;
 
 /// The limit on a host's length, because ownership is checked for each of its parent domains.
 pub(super) const MAX_HOST_LENGTH: usize = 253;
 
 #[derive(Default)]
 pub struct Hosts {
+    records: HostRecords,
     owners: BTreeMap<String, HostOwner>,
     shared: BTreeSet<String>,
+    /// The namespace that an administrator has assigned each host to.
+    assigned: BTreeMap<String, String>,
     /// Hosts that Ingresses have in addition to those of their rules.
     aliases: BTreeSet<String>,
+    /// The hosts and ports in use, by namespace and name, whether or not the namespace owns them.
+    uses: BTreeMap<(String, String), UseOrder>,
+    /// The lowest position of each name in `uses`.
+    earliest: BTreeMap<String, u64>,
 }
 
-#[derive(Clone)]
-struct HostOwner {
+/// Orders the objects that use a host, earliest first. Every server computes the same order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct UseOrder {
+    /// The recorded position of the object's namespace.
+    position: u64,
+    /// The object's resourceVersion, until the position is recorded. An edit therefore counts from when it was made.
+    revision: u64,
+    /// Orders the objects of one namespace, and all objects of a cluster that has no records yet.
     age: String,
+}
+
+struct HostOwner {
+    order: UseOrder,
     namespace: String,
     /// The namespaces of the route's Gateways. Routes that those Gateways accept may use the host too.
     gateways: BTreeSet<String>,
 }
 
+/// The hosts of an Ingress's rules and certificates.
+pub(super) fn ingress_hosts(ingress: &Ingress) -> impl Iterator<Item = &String> {
+    let spec = ingress.spec.as_ref();
+    let rules = spec.into_iter().flat_map(|spec| spec.rules.iter().flatten()).filter_map(|rule| rule.host.as_ref());
+    let tls = spec.into_iter().flat_map(|spec| spec.tls.iter().flatten()).flat_map(|tls| tls.hosts.iter().flatten());
+    rules.chain(tls)
+}
+
+/// The name under which a listener's port is recorded, unless all Gateways share the port.
+pub(super) fn listener_port(listener: &Listener) -> Option<String> {
+    let protocol = if listener.protocol == "UDP" { "udp" } else { "tcp" };
+    (!matches!(listener.port, 80 | 443)).then(|| format!(":{}/{protocol}", listener.port))
+}
+
+/// The names under which the entry points of a Traefik TCP or UDP route are recorded.
+pub(super) fn entry_points(spec: &IngressRouteSpec) -> Vec<String> {
+    spec.entry_points.iter().map(|name| format!(":{}", name.to_ascii_lowercase())).collect()
+}
+
 impl Hosts {
-    /// Computes ownership from all objects that rk serves.
+    /// Computes ownership from all objects that rk serves, as if nothing were recorded: the oldest object wins.
     pub fn new(ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>], gateways: &Gateways) -> Self {
-        let own = classes.iter().filter(|class| is_own(class));
-        let listed = own.filter_map(|class| class.metadata.annotations.as_ref()?.get(SHARED));
-        let shared = listed.flat_map(|hosts| hosts.split(',')).map(|host| host.trim().to_ascii_lowercase()).collect();
-        let mut all = Self { shared, ..Self::default() };
+        Self::from_records(HostRecords::default(), ingresses, classes, gateways)
+    }
+
+    pub(crate) fn from_records(
+        records: HostRecords,
+        ingresses: &[Arc<Ingress>],
+        classes: &[Arc<IngressClass>],
+        gateways: &Gateways,
+    ) -> Self {
+        let listed = |key: &'static str| {
+            let own = classes.iter().filter(|class| is_own(class));
+            let lists = own.filter_map(move |class| class.metadata.annotations.as_ref()?.get(key));
+            lists.flat_map(|list| list.split(',')).map(|item| item.trim().to_ascii_lowercase())
+        };
+        let mut all = Self { records, shared: listed(SHARED).collect(), ..Self::default() };
+        for item in listed(ASSIGNED) {
+            let Some((host, namespace)) = item.split_once('=') else { continue };
+            // This entry reserves the host until an object of the namespace replaces it.
+            let order = UseOrder { position: UNRECORDED, revision: u64::MAX, age: String::new() };
+            let owner = HostOwner { order, namespace: namespace.to_owned(), gateways: BTreeSet::new() };
+            all.owners.insert(host.to_owned(), owner);
+            all.assigned.insert(host.to_owned(), namespace.to_owned());
+        }
         for ingress in ingresses {
-            let spec = ingress.spec.as_ref();
-            let rules =
-                spec.into_iter().flat_map(|spec| spec.rules.iter().flatten()).filter_map(|rule| rule.host.as_ref());
-            let tls =
-                spec.into_iter().flat_map(|spec| spec.tls.iter().flatten()).flat_map(|tls| tls.hosts.iter().flatten());
-            all.claim(rules.chain(tls), &ingress.metadata, BTreeSet::new());
+            all.claim(ingress_hosts(ingress), &ingress.metadata, BTreeSet::new());
         }
         all.claim_gateway_hosts(gateways);
         all.claim_aliases(ingresses);
         all
     }
 
-    /// Claims alias hosts. As in nginx, a rule for a host takes precedence over an alias, even if the rule is newer.
+    /// Claims alias hosts. As in nginx, a rule for a host takes precedence over an alias, unless the rule is in another
+    /// namespace and the alias was recorded first.
     fn claim_aliases(&mut self, ingresses: &[Arc<Ingress>]) {
         let wanted = ingresses.iter().map(|ingress| (ingress, additional_hosts(ingress)));
         let wanted: Vec<_> = wanted.filter(|(_, hosts)| !hosts.is_empty()).collect();
@@ -71,8 +134,11 @@ impl Hosts {
         let named: BTreeSet<String> = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_ascii_lowercase())).collect();
         for (ingress, mut hosts) in wanted {
             let home = ingress.metadata.namespace.as_deref().unwrap_or_default();
-            let is_own = |host: &String| self.owners.get(host).is_none_or(|holder| holder.namespace == home);
-            hosts.retain(|host| !named.contains(host) && (is_own(host) || self.aliases.contains(host)));
+            hosts.retain(|host| match self.owners.get(host).filter(|owner| owner.namespace != home) {
+                _ if self.aliases.contains(host) => true,
+                Some(other) => self.position(home, host) < other.order.position,
+                None => !named.contains(host),
+            });
             self.claim(hosts.iter(), &ingress.metadata, BTreeSet::new());
             self.aliases.extend(hosts);
         }
@@ -90,6 +156,10 @@ impl Hosts {
         }
         for route in &traefik.tcp_routes {
             self.claim(hosts(&route.spec).iter(), &route.metadata, BTreeSet::new());
+            self.use_ports(entry_points(&route.spec), &route.metadata);
+        }
+        for route in &traefik.udp_routes {
+            self.use_ports(entry_points(&route.spec), &route.metadata);
         }
         self
     }
@@ -99,11 +169,13 @@ impl Hosts {
         let sets = gateways.sets(&all);
         let mut own = BTreeSet::new();
         for gateway in &all {
+            self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &gateway.metadata);
             let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
             self.claim(hosts, &gateway.metadata, BTreeSet::new());
             own.insert((gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref()));
         }
-        for ListenerSetView { gateway, .. } in sets.iter().filter(|set| set.is_allowed) {
+        for ListenerSetView { gateway, root, .. } in sets.iter().filter(|set| set.is_allowed) {
+            self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &root.metadata);
             let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
             self.claim(hosts, &gateway.metadata, BTreeSet::new());
             own.insert((gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref()));
@@ -120,22 +192,97 @@ impl Hosts {
     }
 
     fn claim<'h>(&mut self, hosts: impl Iterator<Item = &'h String>, meta: &ObjectMeta, gateways: BTreeSet<String>) {
-        let holder = HostOwner { age: age(meta), namespace: meta.namespace.clone().unwrap_or_default(), gateways };
+        let namespace = meta.namespace.as_deref().unwrap_or_default();
         for host in hosts.filter(|host| !host.is_empty()).map(|host| host.to_ascii_lowercase()) {
-            if self.owners.get(&host).is_none_or(|other| holder.age < other.age) {
-                self.owners.insert(host, holder.clone());
+            let order = self.add_use(&host, meta);
+            let assigned = self.deciding_names(&host).last().and_then(|name| self.assigned.get(name));
+            let is_first = self.owners.get(&host).is_none_or(|other| order < other.order);
+            if is_first && assigned.is_none_or(|assigned| assigned == namespace) {
+                let owner = HostOwner { order, namespace: namespace.to_owned(), gateways: gateways.clone() };
+                self.owners.insert(host, owner);
             }
         }
     }
 
-    /// The oldest object that names the host or a wildcard domain that contains it.
-    fn owner(&self, host: &str) -> Option<&HostOwner> {
-        if self.shared.contains("*") {
-            return None;
+    /// Ports have no owner, but the records decide conflicts over them.
+    fn use_ports(&mut self, ports: impl IntoIterator<Item = String>, meta: &ObjectMeta) {
+        for port in ports {
+            self.add_use(&port, meta);
         }
+    }
+
+    fn add_use(&mut self, name: &str, meta: &ObjectMeta) -> UseOrder {
+        let namespace = meta.namespace.clone().unwrap_or_default();
+        let position = self.position(&namespace, name);
+        let revision = meta.resource_version.as_ref().filter(|_| position == UNRECORDED && self.records.exist());
+        let revision = revision.and_then(|text| text.parse().ok()).unwrap_or_default();
+        let order = UseOrder { position, revision, age: age(meta) };
+        let earliest = self.earliest.entry(name.to_owned()).or_insert(position);
+        *earliest = position.min(*earliest);
+        let known = self.uses.entry((namespace, name.to_owned())).or_insert_with(|| order.clone());
+        if order < *known {
+            known.clone_from(&order);
+        }
+        order
+    }
+
+    /// When the namespace first used the host. A wildcard counts for the hosts under it, so that a namespace keeps
+    /// those that it names when it removes the wildcard.
+    fn position(&self, namespace: &str, host: &str) -> u64 {
+        let domains = self.deciding_names(host);
+        let names = std::iter::once(host).chain(domains.iter().map(String::as_str));
+        names.filter_map(|name| self.records.position(namespace, name)).min().unwrap_or(UNRECORDED)
+    }
+
+    /// The host and the wildcard domains that contain it, most specific first. The list ends before a shared name and
+    /// after an assigned name.
+    fn deciding_names(&self, host: &str) -> Vec<String> {
         let domains = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
-        let names = std::iter::once(host.to_owned()).chain(domains).take_while(|name| !self.shared.contains(name));
-        names.filter_map(|name| self.owners.get(&name)).min_by(|one, other| one.age.cmp(&other.age))
+        let names = std::iter::once(host.to_owned()).chain(domains);
+        let mut names: Vec<String> =
+            names.take_while(|name| !self.shared.contains("*") && !self.shared.contains(name)).collect();
+        if let Some(at) = names.iter().position(|name| self.assigned.contains_key(name)) {
+            names.truncate(at + 1);
+        }
+        names
+    }
+
+    /// The earliest user of the host or of a wildcard domain that contains it.
+    fn owner(&self, host: &str) -> Option<&HostOwner> {
+        let names = self.deciding_names(host);
+        names.iter().filter_map(|name| self.owners.get(name)).min_by(|one, other| one.order.cmp(&other.order))
+    }
+
+    /// What to record, earliest first.
+    pub(crate) fn uses(&self) -> Vec<HostUse> {
+        let mut uses: Vec<_> = self.uses.iter().collect();
+        uses.sort_by_key(|(_, order)| *order);
+        let uses = uses.into_iter().map(|((namespace, name), order)| HostUse {
+            namespace: namespace.clone(),
+            name: name.clone(),
+            position: Some(order.position).filter(|position| *position != UNRECORDED),
+        });
+        uses.collect()
+    }
+
+    /// The namespace's position for a host or port, if another namespace used it earlier.
+    pub(super) fn later_position(&self, meta: &ObjectMeta, name: &str) -> Option<u64> {
+        let name = name.to_ascii_lowercase();
+        let earliest = *self.earliest.get(&name)?;
+        let own = self.uses.get(&(meta.namespace.clone().unwrap_or_default(), name))?.position;
+        (earliest < own).then_some(own)
+    }
+
+    /// A key that sorts older objects first, for conflicts on shared hosts and ports. If another namespace used one of
+    /// `names` earlier, the object counts as created when its own namespace began to use that name.
+    pub(super) fn precedence<'n>(&self, meta: &ObjectMeta, names: impl IntoIterator<Item = &'n String>) -> String {
+        let age = age(meta);
+        let Some(position) = names.into_iter().filter_map(|name| self.later_position(meta, name)).max() else {
+            return age;
+        };
+        let time = i64::try_from(position / 1000).ok().and_then(|second| Timestamp::from_second(second).ok());
+        // `~` sorts after every time, and after the objects that were created in the same second.
+        format!("{}~{position:020}/{age}", time.map(|time| time.to_string()).unwrap_or_default()).max(age)
     }
 
     /// The table entries that tell nodes which namespace gets a host's unmatched requests. Call this before anything
@@ -262,5 +409,136 @@ mod tests {
             TableEntries::from([host_owner_entry("*.x", &[]), host_owner_entry("pay.x", &["pay".to_owned()])])
         );
         assert!(hosts(&named, "*").table_entries(&Budgets::default()).is_empty());
+    }
+
+    /// Ingresses that are created and edited, and their records.
+    #[derive(Default)]
+    struct History {
+        ingresses: BTreeMap<String, Arc<Ingress>>,
+        annotations: serde_json::Value,
+        records: HostRecords,
+        revision: u64,
+    }
+
+    impl History {
+        /// Creates or edits the namespace's Ingress. Each write is one day after the previous one.
+        fn write(&mut self, namespace: &str, hosts: &[&str], alias: &str) {
+            self.revision += 1;
+            let created = self.ingresses.get(namespace).map(|one| json!(one.metadata.creation_timestamp));
+            let metadata = json!({
+                "namespace": namespace, "name": "web", "resourceVersion": self.revision.to_string(),
+                "creationTimestamp": created.unwrap_or_else(|| json!(self.now().to_string())),
+                "annotations": {"nginx.ingress.kubernetes.io/server-alias": alias},
+            });
+            let rules: Vec<_> = hosts.iter().map(|host| json!({"host": host})).collect();
+            let ingress = serde_json::from_value(json!({"metadata": metadata, "spec": {"rules": rules}})).unwrap();
+            self.ingresses.insert(namespace.to_owned(), Arc::new(ingress));
+        }
+
+        fn now(&self) -> Timestamp {
+            format!("2026-01-{:02}T00:00:00Z", self.revision).parse().unwrap()
+        }
+
+        fn record(&mut self) {
+            self.records = self.records.updated(&self.hosts().uses(), self.now());
+        }
+
+        fn write_and_record(&mut self, writes: &[(&str, &[&str])]) {
+            for (namespace, hosts) in writes {
+                self.write(namespace, hosts, "");
+                self.record();
+            }
+        }
+
+        fn hosts(&self) -> Hosts {
+            let class = json!({"metadata": {"annotations": self.annotations}, "spec": {"controller": "rk.io/ingress"}});
+            let classes = [Arc::new(serde_json::from_value(class).unwrap())];
+            let ingresses: Vec<_> = self.ingresses.values().cloned().collect();
+            Hosts::from_records(self.records.clone(), &ingresses, &classes, &Gateways::default())
+        }
+
+        fn owner(&self, host: &str) -> String {
+            self.hosts().conflicting_owner(host, &[]).unwrap_or_default().to_owned()
+        }
+    }
+
+    #[test]
+    fn editing_an_older_object_does_not_take_a_host() {
+        for (taken, is_recorded) in [("shop.x", true), ("*.x", true), ("shop.x", false), ("*.x", false)] {
+            let mut history = History::default();
+            history.write_and_record(&[("a", &["mine.x"])]);
+            history.write("b", &["shop.x"], "");
+            if is_recorded {
+                history.record();
+            }
+            history.write("a", &[taken], "");
+            assert_eq!(history.owner("shop.x"), "b", "{taken}");
+            history.record();
+            history.write_and_record(&[("b", &["shop.x", "other.y"])]);
+            assert_eq!(history.owner("shop.x"), "b", "{taken}");
+            history.write_and_record(&[("b", &[]), ("b", &["shop.x"])]);
+            assert_eq!(history.owner("shop.x"), "a", "ownership ends when the host is no longer used");
+        }
+    }
+
+    #[test]
+    fn first_records_keep_the_owners_by_age() {
+        let mut history = History::default();
+        history.write("b", &["mine.x"], "");
+        history.write("a", &["shop.x"], "");
+        history.write("b", &["shop.x"], "");
+        assert_eq!(history.owner("shop.x"), "b");
+        history.record();
+        assert_eq!(history.owner("shop.x"), "b");
+    }
+
+    #[test]
+    fn hosts_under_a_removed_wildcard_stay_with_their_namespace() {
+        let mut history = History::default();
+        history.write_and_record(&[("b", &["*.x"]), ("a", &["*.x", "pay.x"]), ("b", &["pay.x"])]);
+        assert_eq!([history.owner("pay.x"), history.owner("new.x")], ["b", "a"]);
+    }
+
+    #[test]
+    fn shared_wildcard_gives_no_right_to_hosts_under_it() {
+        let mut history = History { annotations: json!({SHARED: "*.x"}), ..History::default() };
+        history.write_and_record(&[("a", &["*.x"]), ("b", &["pay.x"]), ("a", &["*.x", "pay.x"])]);
+        assert_eq!(history.owner("pay.x"), "b");
+    }
+
+    #[test]
+    fn rule_does_not_take_an_alias_of_another_namespace() {
+        let mut history = History::default();
+        history.write_and_record(&[("a", &["mine.x"])]);
+        history.write("b", &["shop.x"], "www.x");
+        history.record();
+        history.write_and_record(&[("a", &["www.x"])]);
+        assert!(history.owner("www.x") == "b" && history.hosts().is_alias("www.x"));
+        history.write("a", &["mine.x"], "shop.x");
+        assert!(history.owner("shop.x") == "b" && !history.hosts().is_alias("shop.x"));
+    }
+
+    #[test]
+    fn administrator_moves_and_reserves_hosts() {
+        let mut history = History::default();
+        history.write_and_record(&[("a", &["*.x", "shop.x", "old.y"]), ("b", &["shop.x"])]);
+        history.annotations = json!({ASSIGNED: "shop.x=b, *.y=c,pay.y=d"});
+        assert_eq!(["shop.x", "new.x", "old.y", "pay.y"].map(|host| history.owner(host)), ["b", "a", "c", "d"]);
+    }
+
+    #[test]
+    fn edited_object_counts_as_newer_on_a_shared_host() {
+        let mut history = History { annotations: json!({SHARED: "shop.x"}), ..History::default() };
+        history.write_and_record(&[("a", &["mine.x"]), ("b", &["shop.x"])]);
+        history.write("a", &["shop.x"], "");
+        let order = |history: &History| {
+            let (hosts, mut all) = (history.hosts(), history.ingresses.iter().collect::<Vec<_>>());
+            all.sort_by_key(|(_, one)| hosts.precedence(&one.metadata, ingress_hosts(one)));
+            all.into_iter().map(|(namespace, _)| namespace.clone()).collect::<Vec<_>>()
+        };
+        assert_eq!(order(&history), ["b", "a"]);
+        history.record();
+        history.write_and_record(&[("c", &["shop.x"])]);
+        assert_eq!(order(&history), ["b", "a", "c"]);
     }
 }

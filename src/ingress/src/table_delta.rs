@@ -18,7 +18,7 @@ pub const PATH: &str = "/rk/v1/ingress";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TableEntry {
-    /// The routes of one Ingress. Keys sort by creation time, so the older of two conflicting routes comes first.
+    /// The routes of one Ingress. Keys sort by precedence, so the older of two conflicting routes comes first.
     Routes(Vec<Route>),
     /// The tunnels of one TLSRoute.
     Tunnels(Vec<Tunnel>),

@@ -10,7 +10,7 @@ use proxy::{Affinity, Conditions, Options, PathRule, Protocol, Route, WITHIN_ELE
 use serde_json::Value;
 
 use super::priorities::{Priority, has_unsupported_priority};
-use super::{Compiler, SourceObject, age};
+use super::{Compiler, SourceObject};
 use crate::annotations::{ParsedAnnotations, is_token};
 use crate::gateways::{Share, split};
 use crate::reference_grants::TRAEFIK;
@@ -32,8 +32,9 @@ pub(super) struct WeightedBackend {
 impl Compiler<'_> {
     pub(super) fn add_route(&mut self, route: &IngressRoute) {
         let (meta, spec) = (&route.metadata, &route.spec);
+        let hosts = hosts(spec);
         // An Ingress may have the same name, so include the kind.
-        let age = format!("{}/IngressRoute", age(meta));
+        let age = format!("{}/IngressRoute", self.inputs.hosts.precedence(meta, &hosts));
         let subject = |parsed| SourceObject {
             kind: "IngressRoute",
             namespace: meta.namespace.as_deref().unwrap_or_default(),
@@ -71,7 +72,7 @@ impl Compiler<'_> {
             let message = "no rule is served, because a rule that restricts access cannot be applied";
             self.report(&whole, "NotServed", message.to_owned());
         }
-        self.read_route_certificate(&whole, spec, hosts(spec).into_iter().collect());
+        self.read_route_certificate(&whole, spec, hosts.into_iter().collect());
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());
         self.output.pieces.insert(key, TableEntry::Routes(routes));

@@ -9,12 +9,13 @@ use objects::traefik::{IngressRouteSpec, Rule};
 use proxy::{L4Protocol, Tunnel, TunnelAccess};
 
 use super::settings::{TCP, UDP, class_problem, referenced_config_map};
-use super::{Compiler, SourceObject, age, endpoints, find};
+use super::{Compiler, SourceObject, endpoints, find};
 use crate::annotations::ParsedAnnotations;
 use crate::classes;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::{ListenPorts, TableEntry};
 use crate::traefik::sni_hosts;
+use crate::{hosts, traefik};
 
 /// Defines named ports, such as `postgres=5432,dns=53/udp`.
 const ENTRY_POINTS: &str = "rk.io/entry-points";
@@ -123,7 +124,10 @@ impl Compiler<'_> {
         ports: &EntryPoints,
         doors: &mut ListenPorts,
     ) {
-        let age = format!("{}/{kind}", age(meta));
+        // Routes with host names can share an entry point.
+        let named = traefik::hosts(spec);
+        let names = if named.is_empty() { hosts::entry_points(spec) } else { named.into_iter().collect() };
+        let age = format!("{}/{kind}", self.inputs.hosts.precedence(meta, &names));
         let subject = SourceObject {
             kind,
             namespace: meta.namespace.as_deref().unwrap_or_default(),

@@ -5,6 +5,7 @@ use crate::acme::{self, CHALLENGES};
 use crate::compile::{CompileInputs, compile};
 use crate::gateways::Gateways;
 use crate::hosts::Hosts;
+use crate::hosts::records::HostRecords;
 use crate::namespace_budgets::{Budgets, Patterns};
 use crate::table_delta::TableEntry;
 use crate::traefik::Traefik;
@@ -171,7 +172,9 @@ impl Sources {
         classes: &[Arc<IngressClass>],
         gateways: &Gateways,
         traefik: &Traefik,
+        records: HostRecords,
     ) -> RoutingState {
+        let hosts = Hosts::from_records(records, served, classes, gateways).with_traefik(traefik);
         let slices = self.slices.list();
         let around = CompileInputs {
             classes,
@@ -180,7 +183,7 @@ impl Sources {
             secret: &|namespace, name| self.secrets.get(namespace, name),
             config_map: &|namespace, name| self.config_maps.get(namespace, name),
             grants: &gateways.grants,
-            hosts: &Hosts::new(served, classes, gateways).with_traefik(traefik),
+            hosts: &hosts,
             traefik,
             budgets: Budgets::with_patterns(std::mem::take(&mut self.patterns)),
         };
@@ -205,6 +208,8 @@ impl Sources {
             gateways: own,
             gateway_services,
             excluded_nodes,
+            host_uses: hosts.uses(),
+            is_complete: false,
         }
     }
 
@@ -305,6 +310,15 @@ impl GatewayApi {
             tcp_middlewares,
             _followed: followed,
         }
+    }
+
+    /// Whether the kinds that use host names or ports have been listed.
+    pub(super) fn has_all_hosts(&self) -> bool {
+        let gateways = [self.classes.is_synced(), self.gateways.is_synced(), self.listener_sets.is_synced()];
+        let routes = [self.routes.is_synced(), self.grpc_routes.is_synced(), self.tls_routes.is_synced()];
+        let traefik =
+            [self.ingress_routes.is_synced(), self.ingress_tcp_routes.is_synced(), self.ingress_udp_routes.is_synced()];
+        [gateways, routes, traefik] == [[true; 3]; 3]
     }
 
     pub(super) fn traefik(&self, classes: &[Arc<IngressClass>]) -> Traefik {

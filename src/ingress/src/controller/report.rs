@@ -1,5 +1,6 @@
 //! Writes the status and Events of Ingresses, Gateways and routes. Runs only on the leader.
 
+use super::excluded_nodes::is_excluded;
 use super::gateway_services::GatewayServices;
 use super::{RoutingState, StateReceiver};
 use crate::compile::Problem;
@@ -12,14 +13,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
 use kube::{Client, Resource};
 use objects::gateway::{
-    BackendTLSPolicy, CLOSED_PORTS_ANNOTATION, GRPCRoute, Gateway, GatewayClass, HTTPRoute, INGRESS_DISABLED_LABEL,
-    ListenerSet, TCPRoute, TLSRoute, UDPRoute,
+    BackendTLSPolicy, CLOSED_PORTS_ANNOTATION, GRPCRoute, Gateway, GatewayClass, HTTPRoute, ListenerSet, TCPRoute,
+    TLSRoute, UDPRoute,
 };
 use objects::load_balancers::AddressPool;
 use objects::nodes::is_ready;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -244,16 +246,20 @@ fn set_transition_times(wanted: &mut Value, current: &Value, now: &Value) {
     }
 }
 
-/// The addresses of the serving nodes in status format: ExternalIPs if there are any, otherwise InternalIPs.
+/// The addresses of the serving nodes in status format. Each node contributes its ExternalIPs, or else its InternalIPs,
+/// so that what one node reports does not remove the others.
 fn node_addresses(nodes: &[Arc<Node>]) -> Value {
-    let of = |kind: &str| -> BTreeSet<String> {
-        let ready = nodes.iter().filter(|node| serves_ingress(node)).filter_map(|node| node.status.as_ref());
-        let addresses = ready.flat_map(|status| status.addresses.iter().flatten());
-        addresses.filter(|address| address.type_ == kind).map(|address| address.address.clone()).collect()
+    let of = |node: &Node, kind: &str| -> Vec<String> {
+        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        // The API server would reject the whole status for one invalid address.
+        let ips = addresses.filter(|one| one.type_ == kind).filter_map(|one| one.address.parse::<IpAddr>().ok());
+        ips.map(|ip| ip.to_canonical().to_string()).collect()
     };
-    let outside = of("ExternalIP");
-    let addresses = if outside.is_empty() { of("InternalIP") } else { outside };
-    addresses.iter().map(|address| json!({"ip": address})).collect()
+    let addresses = nodes.iter().filter(|node| serves_ingress(node)).flat_map(|node| {
+        let external = of(node, "ExternalIP");
+        if external.is_empty() { of(node, "InternalIP") } else { external }
+    });
+    addresses.collect::<BTreeSet<String>>().iter().map(|address| json!({"ip": address})).collect()
 }
 
 /// The ports that none of the serving nodes could open.
@@ -268,11 +274,9 @@ fn unavailable_ports(nodes: &[Arc<Node>]) -> BTreeSet<i32> {
 
 /// Whether the node is Ready and not excluded from ingress traffic.
 fn serves_ingress(node: &Node) -> bool {
-    let is_left_out = |labels: &BTreeMap<String, String>| {
-        labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
-            || labels.get(INGRESS_DISABLED_LABEL.0).is_some_and(|value| value == INGRESS_DISABLED_LABEL.1)
-    };
-    is_ready(node) && !node.metadata.labels.as_ref().is_some_and(is_left_out)
+    let mut labels = node.metadata.labels.iter().flatten();
+    let is_left_out = labels.any(|(key, _)| key == "node.kubernetes.io/exclude-from-external-load-balancers");
+    is_ready(node) && !is_left_out && !is_excluded(node)
 }
 
 #[cfg(test)]
@@ -290,8 +294,9 @@ mod tests {
         let mut nodes =
             vec![node("True", inside("10.0.0.2")), node("True", inside("10.0.0.1")), node("False", inside("10.0.0.3"))];
         assert_eq!(node_addresses(&nodes), json!([{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]));
-        nodes.push(node("True", json!([{"type": "ExternalIP", "address": "192.0.2.1"}])));
-        assert_eq!(node_addresses(&nodes), json!([{"ip": "192.0.2.1"}]));
+        let external = |ip: &str| json!({"type": "ExternalIP", "address": ip});
+        nodes.push(node("True", json!([external("192.0.2.1"), external("invalid"), inside("10.0.0.4")[0]])));
+        assert_eq!(node_addresses(&nodes), json!([{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}, {"ip": "192.0.2.1"}]));
     }
 
     #[test]

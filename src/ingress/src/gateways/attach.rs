@@ -17,7 +17,7 @@ use super::{
     CONTROLLER, Gateways, HOST_TAKEN, HOST_TAKEN_MESSAGE, ListenerIndex, ResolvedListener, StatusUpdate, condition,
     grpc, names,
 };
-use crate::compile::{CompileInputs, age};
+use crate::compile::CompileInputs;
 use crate::hosts::Hosts;
 use crate::table_delta::{TableEntries, TableEntry};
 
@@ -123,7 +123,7 @@ impl Gateways {
             *attachments.counts.entry(at).or_default() += 1;
         }
         if !places.is_empty() {
-            pieces.insert(format!("route/{}/{kind}", age(meta)), piece);
+            pieces.insert(format!("route/{}/{kind}", inputs.hosts.precedence(meta, route_view.hosts)), piece);
         }
         let own = parents.into_iter().map(|(parent, refusal, _)| {
             let mut conditions = match refusal {

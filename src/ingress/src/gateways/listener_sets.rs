@@ -14,7 +14,7 @@ use super::{Gateways, ListenerIndex, StatusUpdate, age, condition, gateway_statu
 pub(crate) struct ListenerSetView<'a> {
     pub(crate) gateway: Gateway,
     /// The parent Gateway, and its index among rk's Gateways.
-    pub(super) root: &'a Gateway,
+    pub(crate) root: &'a Gateway,
     pub(super) at: usize,
     pub(crate) is_allowed: bool,
 }
