@@ -29,6 +29,7 @@ mod pvc_resize;
 pub(crate) mod quota;
 mod reinvocation;
 mod request;
+mod reserved_ports;
 mod resource_claim_status;
 mod rules;
 mod service_account;
@@ -211,10 +212,13 @@ async fn mutate_built_in(review: &mut AdmissionContext<'_>, draft: &mut Draft) -
         Ok(())
     } else if review.is_main("scheduling.k8s.io", "podgroups", AdmissionOperation::Create) {
         pod_groups::mutate(review, draft.tree_mut()?)
-    } else if review.operation == AdmissionOperation::Create {
-        defaults::mutate(review, draft)
     } else {
-        Ok(())
+        if review.is("", "services") {
+            reserved_ports::mutate(review, draft.tree()?).await;
+        } else if review.is("", "nodes") {
+            node_restriction::load_balancer_labels::mutate(review, draft.tree()?)?;
+        }
+        if review.operation == AdmissionOperation::Create { defaults::mutate(review, draft) } else { Ok(()) }
     }
 }
 
@@ -239,6 +243,7 @@ pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&
     } else if review.is("", "namespaces") {
         pod_security::namespace(review, object).await?;
     } else if review.is("", "services") {
+        reserved_ports::validate(review, object)?;
         external_addresses::validate(review, object).await?;
     } else if review.is("", "secrets") {
         tls_secrets::warn(review, object);

@@ -7,6 +7,7 @@
 
 mod plan;
 mod requested_ips;
+mod reserved_ports;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -29,6 +30,9 @@ use crate::runner::{Next, Reconcile};
 
 /// Finalizers of upstream's service controller and k3s's ServiceLB. There is nothing for them to clean up.
 const FINALIZERS: [&str; 2] = ["service.kubernetes.io/load-balancer-cleanup", "svccontroller.k3s.cattle.io/daemonset"];
+
+/// The reason of the event and of the false condition of a Service that may not use a reserved port.
+const PORT_NOT_ALLOWED: &str = "PortNotAllowed";
 
 struct Controller {
     context: Context,
@@ -70,7 +74,7 @@ fn affects_assignment(change: &Change<Service>) -> bool {
             let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
             ports.any(|port| port.node_port.is_some_and(|number| number > 0))
         };
-        shared::is_ours(service) || shared::served_by(service).is_some() || has_node_port()
+        shared::is_ours(service) || own_condition(service).is_some() || has_node_port()
     };
     is_of_interest(change.object()) || change.old().is_some_and(|old| is_of_interest(old))
 }
@@ -98,10 +102,13 @@ impl Reconcile for Controller {
         let (mut ours, mut served) = (services.clone(), services.clone());
         let is_on = self.context.config.load_balancers.is_some();
         ours.retain(|service| is_on && shared::is_ours(service));
-        served.retain(|service| shared::served_by(service).is_some() && !(is_on && shared::is_ours(service)));
+        served.retain(|service| own_condition(service).is_some() && !(is_on && shared::is_ours(service)));
         let mut failed = None;
         if let Some(pool) = &self.context.config.load_balancers {
-            let view = ClusterSnapshot { services: &services, slices: &slices, nodes: &nodes, pool };
+            let config = &self.context.config;
+            let pod_cidrs: Vec<_> = std::iter::once(config.cluster_cidr).chain(config.second_cidr).collect();
+            let view =
+                ClusterSnapshot { services: &services, slices: &slices, nodes: &nodes, pool, pod_cidrs: &pod_cidrs };
             let assignments = plan(&view);
             let remarks = warnings(&view, &assignments);
             self.forget(&assignments, &remarks);
@@ -140,6 +147,7 @@ impl Controller {
         let reason = match &why {
             AssignmentProblem::NoNode | AssignmentProblem::NoCommonNode(_) => Some("UnAvailableLoadBalancer"),
             AssignmentProblem::RequestIgnored(..) => Some("LoadBalancerIPIgnored"),
+            AssignmentProblem::PortNotAllowed(..) => Some(PORT_NOT_ALLOWED),
             _ => None,
         };
         let known = self.reported().insert(ObjectKey::of(service), why.clone());
@@ -155,15 +163,17 @@ impl Controller {
     /// Updates the Service's status if it differs from the assignment.
     async fn apply_assignment(&self, service: &Service, assignment: Assignment) -> Result<(), ReconcileError> {
         match assignment {
-            Assignment::Addresses(ips, reason) => {
-                if shared::all_published(service) == ips && shared::served_by(service) == Some(reason) {
+            Assignment::Addresses(ips, reason, note) => {
+                let note = note.map(|note| format!("; {note}")).unwrap_or_default();
+                let condition = Some(condition("True", reason, format!("rk serves this load balancer{note}")));
+                if shared::all_published(service) == ips && has_condition(service, condition.as_ref()) {
                     return Ok(());
                 }
                 let is_new = shared::served_by(service).is_none() || shared::all_published(service).is_empty();
                 if is_new {
                     self.events.event(service, EventType::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
                 }
-                self.write(service, &ips, Some(reason)).await?;
+                self.write(service, &ips, condition).await?;
                 let (event, text) = if is_new {
                     ("EnsuredLoadBalancer", "Ensured load balancer")
                 } else {
@@ -173,12 +183,14 @@ impl Controller {
                 Ok(())
             }
             Assignment::Unassigned(why) => {
+                let is_refused = matches!(why, AssignmentProblem::PortNotAllowed(..));
+                let condition = is_refused.then(|| condition("False", PORT_NOT_ALLOWED, why.to_string()));
                 self.report(service, why);
                 // Another load balancer may have written it before.
                 let has_some = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
                 let has_some = has_some.is_some_and(|balancer| balancer.ingress.iter().flatten().next().is_some());
-                if has_some || shared::served_by(service).is_some() {
-                    self.write(service, &[], None).await
+                if has_some || !has_condition(service, condition.as_ref()) {
+                    self.write(service, &[], condition).await
                 } else {
                     Ok(())
                 }
@@ -198,11 +210,11 @@ impl Controller {
         Ok(())
     }
 
-    async fn write(&self, service: &Service, ips: &[IpAddr], reason: Option<&str>) -> Result<(), ReconcileError> {
+    async fn write(&self, service: &Service, ips: &[IpAddr], own: Option<Condition>) -> Result<(), ReconcileError> {
         let meta = &service.metadata;
         let api = self.context.api::<Service>(meta.namespace.as_deref().unwrap_or_default());
         let patch = json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version},
-                           "status": status(service, ips, reason, Timestamp::now())});
+                           "status": status(service, ips, own)});
         let name = meta.name.as_deref().unwrap_or_default();
         match client::retry::optional(api.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await) {
             Ok(_) => Ok(()),
@@ -235,18 +247,33 @@ impl Controller {
     }
 }
 
-/// The status with these addresses. Conditions set by other controllers are kept.
-fn status(service: &Service, ips: &[IpAddr], reason: Option<&str>, now: Timestamp) -> Value {
-    let known = service.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let mut conditions: Vec<Condition> = known.iter().filter(|one| one.type_ != shared::CONDITION).cloned().collect();
-    conditions.extend(reason.map(|reason| Condition {
-        last_transition_time: Time(now),
-        message: "rk serves this load balancer".to_owned(),
+/// The condition that this controller has written.
+fn own_condition(service: &Service) -> Option<&Condition> {
+    service.status.as_ref()?.conditions.as_ref()?.iter().find(|one| one.type_ == shared::CONDITION)
+}
+
+/// Whether the Service already has the desired condition, apart from its time.
+fn has_condition(service: &Service, desired: Option<&Condition>) -> bool {
+    let content = |one: &Condition| [one.status.clone(), one.reason.clone(), one.message.clone()];
+    own_condition(service).map(content) == desired.map(content)
+}
+
+fn condition(status: &str, reason: &str, message: String) -> Condition {
+    Condition {
+        last_transition_time: Time(Timestamp::now()),
+        message,
         observed_generation: None,
         reason: reason.to_owned(),
-        status: "True".to_owned(),
+        status: status.to_owned(),
         type_: shared::CONDITION.to_owned(),
-    }));
+    }
+}
+
+/// The status with these addresses. Conditions set by other controllers are kept.
+fn status(service: &Service, ips: &[IpAddr], own: Option<Condition>) -> Value {
+    let known = service.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    let mut conditions: Vec<Condition> = known.iter().filter(|one| one.type_ != shared::CONDITION).cloned().collect();
+    conditions.extend(own);
     let ingress: Vec<Value> = ips.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
     json!({"loadBalancer": {"ingress": if ingress.is_empty() { Value::Null } else { json!(ingress) }},
            "conditions": if conditions.is_empty() { Value::Null } else { json!(conditions) }})
@@ -294,7 +321,7 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": ready}]}}))
             .unwrap()
         };
-        let balanced = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
+        let balanced = json!({"type": "LoadBalancer", "ports": [{"port": 8080}]});
         fake.put(&service(balanced)).unwrap();
         fake.put(&node("True")).unwrap();
         addresses(&fake, &[[192, 0, 2, 1]]).await;
@@ -309,16 +336,32 @@ mod tests {
         stop.cancel();
     }
 
+    #[tokio::test]
+    async fn refused_port_is_explained_until_the_service_changes() {
+        let fake = FakeApi::new();
+        let stop = running(&fake, Some(AddressPool::default()));
+        fake.put(&service(json!({"type": "LoadBalancer", "ports": [{"port": 443}]}))).unwrap();
+        let current = |fake: &FakeApi| fake.get::<Service>("n", "web");
+        let mut refused = fake.wait_for(|fake| current(fake).filter(|one| own_condition(one).is_some())).await.unwrap();
+        let condition = own_condition(&refused).unwrap();
+        assert_eq!((condition.status.as_str(), condition.reason.as_str()), ("False", PORT_NOT_ALLOWED));
+        assert!(condition.message.contains("rk.io/allowed-ports=443"), "{condition:?}");
+        refused.spec.as_mut().unwrap().type_ = Some("ClusterIP".to_owned());
+        fake.put(&refused).unwrap();
+        assert!(fake.wait_for(|fake| current(fake).filter(|one| own_condition(one).is_none())).await.is_some());
+        stop.cancel();
+    }
+
     #[test]
     fn keeps_other_conditions() {
         let mut service = service(json!({}));
         let other = json!([{"type": "Other", "status": "True", "reason": "R", "message": "",
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
         service.status = serde_json::from_value(json!({"conditions": other})).unwrap();
-        let now = Timestamp::UNIX_EPOCH;
-        let written = status(&service, &[IpAddr::from([192, 0, 2, 1])], Some(shared::REASON_NODE_ADDRESSES), now);
+        let own = condition("True", shared::REASON_NODE_ADDRESSES, String::new());
+        let written = status(&service, &[IpAddr::from([192, 0, 2, 1])], Some(own));
         assert_eq!(written["conditions"].as_array().map(Vec::len), Some(2));
         assert_eq!(written["loadBalancer"], json!({"ingress": [{"ip": "192.0.2.1", "ipMode": "VIP"}]}));
-        assert_eq!(status(&service, &[], None, now)["conditions"], other);
+        assert_eq!(status(&service, &[], None)["conditions"], other);
     }
 }

@@ -1,13 +1,14 @@
-//! The NodeRestriction plugin: upstream's limits on what a node may write, plus two rules of rk's own.
+//! The NodeRestriction plugin: upstream's limits on what a node may write, plus some rules of rk's own.
 //!
 //! A node may change only its own Node, and not the Kubernetes labels, taints or pod CIDRs. It may not claim an address
 //! of a pod or Service ([`addresses`]). It may update the status of its own pods and create only [`mirror`] pods. It
 //! may write its own Lease, CSINode and ResourceSlices, and request certificates in its own name. See also [`token`]
 //! for service account tokens and [`certificate`] for pod certificates. Only the node itself may set its WireGuard
-//! public key.
+//! public key. See [`load_balancer_labels`] for the labels that select load balancer nodes.
 
 mod addresses;
 mod certificate;
+pub(super) mod load_balancer_labels;
 mod mirror;
 mod node;
 mod token;

@@ -115,6 +115,65 @@ async fn load_balancer_may_publish_node_ips_but_not_cluster_addresses() {
     send_for_messages(&admin, Method::PATCH, &format!("{SERVICES}/lb2/status"), &status("203.0.113.5"), 200).await;
 }
 
+fn load_balancer(name: &str, ports: &[u16], allowed: Option<&str>) -> Value {
+    let ports: Vec<Value> = ports.iter().map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    let annotations = allowed.map(|list| json!({"rk.io/allowed-ports": list}));
+    json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"type": "LoadBalancer", "ports": ports}})
+}
+
+fn allowed_ports(service: &Value) -> Option<&str> {
+    service["metadata"]["annotations"]["rk.io/allowed-ports"].as_str()
+}
+
+/// The status that the load balancer controller writes.
+fn on_node_addresses() -> Value {
+    let condition = json!({"type": "rk.io/LoadBalancer", "status": "True", "reason": "NodeAddresses", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    json!({"status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.5"}]}, "conditions": [condition]}})
+}
+
+#[tokio::test]
+async fn reserved_ports_are_allowed_only_with_permission() {
+    let server = Server::start().await;
+    let (admin, jane) = (server.admin(), server.client("jane", &[]));
+    bind(&admin, "jane", "ClusterRole", "edit").await;
+    jane.until(SERVICES, |code, _| code == 200).await;
+    let path = |name: &str| format!("{SERVICES}/{name}");
+    assert_eq!(allowed_ports(&admin.create(SERVICES, load_balancer("own", &[80, 81], None)).await), Some("80"));
+    let (_, edited) = jane.patch(&path("own"), MERGE, load_balancer("own", &[80, 443], None)).await;
+    assert_eq!(allowed_ports(&edited), Some("80"), "a tenant neither removes nor extends it: {edited}");
+
+    assert_eq!(allowed_ports(&jane.create(SERVICES, load_balancer("a", &[80], None)).await), None);
+    let (_, labelled) = admin.patch(&path("a"), MERGE, json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!(allowed_ports(&labelled), None, "an unrelated update allows nothing");
+    let forged = load_balancer("a", &[80], Some("80"));
+    let warnings = send_for_messages(&jane, Method::PATCH, &path("a"), &forged, 200).await;
+    assert!(warnings[0].contains("services/reservedports"), "{warnings:?}");
+    assert_eq!(allowed_ports(&admin.get(&path("a")).await.1), Some(""));
+    assert_eq!(allowed_ports(&admin.patch(&path("a"), MERGE, forged).await.1), Some("80"));
+
+    // Nodes would forward a port that is added to a published Service at once.
+    jane.create(SERVICES, load_balancer("b", &[8080], None)).await;
+    send_for_messages(&admin, Method::PATCH, &path("b/status"), &on_node_addresses(), 200).await;
+    let refused =
+        send_for_messages(&jane, Method::PATCH, &path("b"), &load_balancer("b", &[22], Some("22")), 403).await;
+    assert!(refused[0].contains("port 22 is reserved"), "{refused:?}");
+    let rule =
+        json!({"apiGroups": [""], "resources": ["services/reservedports"], "verbs": ["use"], "resourceNames": ["22"]});
+    admin.create(&format!("{ROLES}/roles"), json!({"metadata": {"name": "ssh"}, "rules": [rule]})).await;
+    bind(&admin, "jane", "Role", "ssh").await;
+    assert_eq!(allowed_ports(&jane.patch(&path("b"), MERGE, load_balancer("b", &[22], None)).await.1), Some("22"));
+    send_for_messages(&jane, Method::PATCH, &path("b"), &load_balancer("b", &[22, 443], None), 403).await;
+
+    // A Service that an earlier release published keeps its port, even while it has no addresses.
+    jane.create(SERVICES, load_balancer("old", &[443], None)).await;
+    send_for_messages(&admin, Method::PATCH, &path("old/status"), &on_node_addresses(), 200).await;
+    let withdrawn = json!({"status": {"loadBalancer": {"ingress": null}, "conditions": null}});
+    assert_eq!(allowed_ports(&admin.patch(&path("old/status"), MERGE, withdrawn).await.1), Some("443"));
+    let revoked = admin.patch(&path("old"), MERGE, load_balancer("old", &[443], Some(""))).await.1;
+    assert_eq!(allowed_ports(&revoked), Some(""));
+}
+
 #[tokio::test]
 async fn quota_can_restrict_critical_priority_classes() {
     let server = Server::start().await;

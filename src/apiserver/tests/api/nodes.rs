@@ -306,3 +306,38 @@ async fn node_manages_only_its_own_local_volumes() {
     let (code, answer) = agent.patch(&format!("{volumes}/own"), MERGE, gone).await;
     assert_eq!(code, 200, "{answer}");
 }
+
+#[tokio::test]
+async fn node_cannot_change_which_nodes_serve_load_balancers() {
+    const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
+    const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
+    const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+    let server = Server::start().await;
+    let (admin, agent) = (server.admin(), node(&server, "n1"));
+    let with = |name: &str, labels: Value| json!({"metadata": {"name": name, "labels": labels}});
+    let first = agent.create("/api/v1/nodes", with("n1", json!({ENABLED: "true", POOL: "east"}))).await;
+    assert_eq!(first["metadata"]["labels"], json!({POOL: "east"}), "it would be the only load balancer node");
+    for path in ["/api/v1/nodes/n1", "/api/v1/nodes/n1/status"] {
+        let (code, written) = agent.patch(path, MERGE, with("n1", json!({ENABLED: "true", POOL: "west"}))).await;
+        assert_eq!((code, &written["metadata"]["labels"]), (200, &json!({POOL: "east"})));
+    }
+    let given = json!({ENABLED: "true", POOL: "west", EXCLUDED: ""});
+    assert_eq!(admin.patch("/api/v1/nodes/n1", MERGE, with("n1", given.clone())).await.0, 200);
+    let (_, written) = agent.patch("/api/v1/nodes/n1", MERGE, with("n1", Value::Null)).await;
+    assert_eq!(written["metadata"]["labels"], given);
+    let second = node(&server, "n2").create("/api/v1/nodes", with("n2", json!({ENABLED: "true"}))).await;
+    assert_eq!(second["metadata"]["labels"], json!({ENABLED: "true"}), "it only adds itself");
+}
+
+#[tokio::test]
+async fn node_cannot_register_with_an_owner_or_many_addresses() {
+    let server = Server::start().await;
+    let agent = node(&server, "n1");
+    let owner = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSINode", "name": "n1", "uid": "u"});
+    let owned = json!({"metadata": {"name": "n1", "ownerReferences": [owner]}});
+    assert_forbidden(agent.post("/api/v1/nodes", owned).await, "is not allowed to set ownerReferences");
+    let addresses: Vec<_> =
+        (1..=17).map(|at| json!({"type": "ExternalIP", "address": format!("192.0.2.{at}")})).collect();
+    let many = json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}});
+    assert_forbidden(agent.post("/api/v1/nodes", many).await, "more than 16 IP addresses");
+}

@@ -1,8 +1,9 @@
 //! Assigns addresses to LoadBalancer Services. No I/O.
 //!
-//! A Service keeps its current addresses while they remain valid; otherwise older Services win. Each address and port
-//! has one owner, and the other Services get an event that names it. A pool address belongs to one namespace unless all
-//! its Services opt in to sharing. A dual-stack Service gets an address of each available family.
+//! The addresses and ports in the status of Services are reserved first, so that no edit takes them from another
+//! Service. Older Services get the free ones. Each address and port has one owner, and the other Services get an event
+//! that names it. A pool address belongs to one namespace unless all its Services opt in to sharing. A dual-stack
+//! Service gets an address of each available family. What a node reports affects only its own addresses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -11,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use client::ObjectKey;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use objects::load_balancers::{
@@ -18,7 +20,8 @@ use objects::load_balancers::{
 };
 
 use super::AddressPool;
-use super::requested_ips::{ignored_request, requested_addresses};
+use super::requested_ips::{ignored_request, requested_addresses, unknown_address_note};
+use super::reserved_ports::{ALLOWED_PORTS, refused_ports};
 
 /// Annotations with the key by which Services of different namespaces share an address.
 const SHARING: [&str; 2] = ["metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip"];
@@ -29,13 +32,14 @@ pub(super) struct ClusterSnapshot<'a> {
     pub(super) nodes: &'a [Arc<Node>],
     /// If empty, Services get the nodes' addresses.
     pub(super) pool: &'a AddressPool,
+    pub(super) pod_cidrs: &'a [IpNet],
 }
 
 /// The addresses assigned to a Service, or why it has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Assignment {
-    /// The addresses and their source: the nodes or the pool.
-    Addresses(Vec<IpAddr>, &'static str),
+    /// The addresses, their source (the nodes or the pool), and a note for the Service's condition.
+    Addresses(Vec<IpAddr>, &'static str, Option<String>),
     Unassigned(AssignmentProblem),
 }
 
@@ -44,6 +48,8 @@ pub(super) enum AssignmentProblem {
     NoNode,
     /// A port conflict: the address or node, the port, the protocol and the owner.
     PortConflict(String, u16, String, PortOwner),
+    /// The Service's reserved ports, of which at least one is not allowed.
+    PortNotAllowed(ObjectKey, BTreeSet<u16>),
     OutsidePool(IpAddr),
     /// A Service in another namespace has the address, and they do not both opt in to sharing.
     NotShared(IpAddr, ObjectKey),
@@ -79,6 +85,16 @@ impl fmt::Display for AssignmentProblem {
                     }
                     PortOwner::Host => f.write_str("in use by a process on the node or a pod's hostPort"),
                 }
+            }
+            Self::PortNotAllowed(service, ports) => {
+                let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+                write!(
+                    f,
+                    "the Service needs permission to use reserved ports ({ports}) on the nodes' addresses: use other \
+                     ports or an Ingress, or ask an administrator to run `kubectl annotate --overwrite -n {} service \
+                     {} {ALLOWED_PORTS}={ports}`",
+                    service.namespace, service.name
+                )
             }
             Self::OutsidePool(ip) => write!(f, "{ip} is not in --load-balancer-pool"),
             Self::NotShared(ip, other) => write!(
@@ -119,6 +135,15 @@ pub(super) fn plan<'a>(view: &ClusterSnapshot<'a>) -> Vec<(&'a Arc<Service>, Ass
         let has_none = shared::served_by(service).is_none() || shared::all_published(service).is_empty();
         (has_none, meta.creation_timestamp.clone(), ObjectKey::of(&***service))
     });
+    // If two Services have the same address and port, one was just edited. The unchanged one keeps them.
+    let mut by_last_change = services.clone();
+    by_last_change.sort_by_cached_key(|service| {
+        let revision = service.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok());
+        (shared::served_by(service).is_none(), revision)
+    });
+    for service in by_last_change {
+        allocator.reserve_published(service);
+    }
     let shares = services.into_iter().map(|service| {
         let share = if view.pool.is_empty() {
             allocator.assign_node_addresses(service)
@@ -139,8 +164,7 @@ const FAMILIES: [bool; 2] = [true, false];
 struct Candidate {
     /// Why the node cannot serve it.
     conflict: Option<AssignmentProblem>,
-    external: Vec<IpAddr>,
-    internal: Vec<IpAddr>,
+    addresses: Vec<IpAddr>,
 }
 
 /// The Service that holds a port on each address. Ports that were always published together share one map, so that
@@ -153,6 +177,9 @@ struct AddressAllocator<'v, 'a> {
     homes: EndpointNodes<'a>,
     holders: HashMap<Port, Holders>,
     used: BTreeSet<IpAddr>,
+    /// The published pool addresses that each Service may keep.
+    kept: HashMap<ObjectKey, Vec<IpAddr>>,
+    node_addresses: BTreeSet<IpAddr>,
     /// Per family, the pool addresses that automatic assignment has not tried yet.
     untried: [Box<dyn Iterator<Item = IpAddr> + 'a>; 2],
     /// The Services on each pool address, by namespace.
@@ -185,10 +212,9 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
             let wishes = requested_addresses(service);
             FAMILIES.map(|is_ipv4| wishes.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4)).into_iter().flatten()
         });
-        let reserved = requested.chain(view.nodes.iter().flat_map(|node| {
-            let (external, internal) = addresses(node);
-            external.into_iter().chain(internal)
-        }));
+        let of_nodes = view.nodes.iter().flat_map(|node| [reported(node, "ExternalIP"), reported(node, "InternalIP")]);
+        let node_addresses: BTreeSet<IpAddr> = of_nodes.flatten().collect();
+        let reserved = requested.chain(node_addresses.iter().copied()).collect();
         let taken: BTreeMap<&str, BTreeSet<Port>> = view.nodes.iter().map(|node| (name(node), taken(node))).collect();
         let pool: &'a AddressPool = view.pool;
         Self {
@@ -196,14 +222,39 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
             homes: EndpointNodes::new(view.services, view.slices),
             holders: HashMap::new(),
             used: BTreeSet::new(),
+            kept: HashMap::new(),
+            node_addresses,
             untried: FAMILIES
                 .map(|is_ipv4| -> Box<dyn Iterator<Item = IpAddr> + 'a> { Box::new(pool.addresses(is_ipv4)) }),
             tenants: HashMap::new(),
             shared_addresses: HashMap::new(),
-            reserved: reserved.collect(),
+            reserved,
             node_ports,
             taken_somewhere: taken.values().flatten().cloned().collect(),
             taken,
+        }
+    }
+
+    /// Reserves the addresses in the Service's status, including pool addresses that another load balancer assigned.
+    fn reserve_published(&mut self, service: &'a Service) {
+        let (own, pool, mut ips) = (ObjectKey::of(service), self.view.pool, shared::all_published(service));
+        let holders = self.port_holders(service);
+        ips.retain(|ip| conflict(&holders, *ip, &own).is_none());
+        // `record` would copy the maps that are still referenced here.
+        drop(holders);
+        if !pool.is_empty() {
+            ips.retain(|ip| pool.contains(*ip) && self.sharing_conflict(service, *ip).is_none());
+            self.record_pool_addresses(service, &ips);
+            self.kept.insert(own, ips);
+        } else if shared::served_by(service) == Some(REASON_NODE_ADDRESSES) && refused_ports(service).is_none() {
+            self.record(service, &ips);
+        }
+    }
+
+    fn record_pool_addresses(&mut self, service: &'a Service, ips: &[IpAddr]) {
+        self.record(service, ips);
+        for ip in ips {
+            self.tenants.entry(*ip).or_default().entry(namespace_of(service)).or_default().push(service);
         }
     }
 
@@ -258,25 +309,35 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
     }
 
     fn assign_node_addresses(&mut self, service: &Service) -> Assignment {
+        if let Some(ports) = refused_ports(service) {
+            return Assignment::Unassigned(AssignmentProblem::PortNotAllowed(ObjectKey::of(service), ports));
+        }
         let nodes = shared::nodes_of(service, self.view.nodes, &self.homes);
         let (own, contested, holders) = (ObjectKey::of(service), self.contested(service), self.port_holders(service));
         let nodes: Vec<Candidate> = nodes
             .into_iter()
-            .map(|node| {
-                let (external, internal) = addresses(node);
-                Candidate { conflict: self.conflict_on(&own, &contested, node), external, internal }
+            .map(|node| Candidate {
+                conflict: self.conflict_on(&own, &contested, node),
+                addresses: addresses_to_publish(node, self.view.pod_cidrs),
             })
             .collect();
+        // Like other implementations, ignore a requested address that no node has.
+        let note = unknown_address_note(service, &self.node_addresses);
+        let requested = if note.is_none() { requested_addresses(service) } else { Vec::new() };
         let (mut chosen, mut why) = (BTreeSet::new(), None);
         for is_ipv4 in FAMILIES {
-            chosen.append(&mut free_on(&nodes, service, &holders, is_ipv4, &mut why));
+            let mut free = free_on(&nodes, service, &holders, is_ipv4, &mut why);
+            if requested.iter().any(|ip| free.contains(ip)) {
+                free.retain(|ip| requested.contains(ip));
+            }
+            chosen.append(&mut free);
         }
         if chosen.is_empty() {
             return Assignment::Unassigned(why.unwrap_or(AssignmentProblem::NoNode));
         }
         let chosen: Vec<IpAddr> = chosen.into_iter().collect();
         self.record(service, &chosen);
-        Assignment::Addresses(chosen, REASON_NODE_ADDRESSES)
+        Assignment::Addresses(chosen, REASON_NODE_ADDRESSES, note)
     }
 
     fn assign_pool_addresses(&mut self, service: &'a Service) -> Assignment {
@@ -291,24 +352,25 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
         if given.is_empty() {
             return Assignment::Unassigned(why.unwrap_or(AssignmentProblem::PoolExhausted));
         }
-        self.record(service, &given);
-        for ip in &given {
-            self.tenants.entry(*ip).or_default().entry(namespace_of(service)).or_default().push(service);
-        }
+        self.record_pool_addresses(service, &given);
         if let Some(company) = sharing_group(service) {
             for ip in &given {
                 self.shared_addresses.entry((company.clone(), ip.is_ipv4())).or_insert(*ip);
             }
         }
-        Assignment::Addresses(given, REASON_POOL_ADDRESS)
+        Assignment::Addresses(given, REASON_POOL_ADDRESS, None)
     }
 
     /// The address of the Service's sharing group, if its ports are free there.
     fn shared_address(&self, service: &Service, is_ipv4: bool) -> Option<IpAddr> {
         let ip = *self.shared_addresses.get(&(sharing_group(service)?, is_ipv4))?;
-        let is_free =
-            self.sharing_conflict(service, ip).is_none() && conflict(&self.port_holders(service), ip).is_none();
-        is_free.then_some(ip)
+        self.pool_conflict(service, ip).is_none().then_some(ip)
+    }
+
+    /// Why the Service cannot have the pool address. Services with different ports may share it.
+    fn pool_conflict(&self, service: &Service, ip: IpAddr) -> Option<AssignmentProblem> {
+        let port_conflict = || conflict(&self.port_holders(service), ip, &ObjectKey::of(service));
+        self.sharing_conflict(service, ip).or_else(port_conflict)
     }
 
     /// An address from the pool; `None` if the Service does not use that IP family.
@@ -321,18 +383,13 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
         let requested = requested_addresses(service).into_iter().find(|ip| ip.is_ipv4() == is_ipv4);
         Some(match requested {
             Some(ip) if !pool.contains(ip) => Err(AssignmentProblem::OutsidePool(ip)),
-            // Services with different ports may share the address.
-            Some(ip) => {
-                let conflict = self.sharing_conflict(service, ip).or_else(|| conflict(&self.port_holders(service), ip));
-                conflict.map_or(Ok(ip), Err)
-            }
+            Some(ip) => self.pool_conflict(service, ip).map_or(Ok(ip), Err),
             None if pool.addresses(is_ipv4).next().is_none() => {
                 Err(AssignmentProblem::FamilyNotInPool(if is_ipv4 { "IPv4" } else { "IPv6" }))
             }
             None => {
-                // Keep the published address, even if another load balancer assigned it.
-                let mut known = shared::all_published(service).into_iter().filter(|ip| ip.is_ipv4() == is_ipv4);
-                let kept = known.find(|ip| pool.contains(*ip) && !self.used.contains(ip));
+                let mut kept = self.kept.get(&ObjectKey::of(service)).into_iter().flatten().copied();
+                let kept = kept.find(|ip| ip.is_ipv4() == is_ipv4);
                 let kept = kept.or_else(|| self.shared_address(service, is_ipv4));
                 let Self { untried, used, reserved, .. } = self;
                 let free = || {
@@ -345,9 +402,10 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
     }
 }
 
-/// The port conflict on the address, if any.
-fn conflict(holders: &[(Port, Holders)], ip: IpAddr) -> Option<AssignmentProblem> {
-    let ((protocol, port), owner) = holders.iter().find_map(|(port, list)| Some((port, list.get(&ip)?)))?;
+/// The port conflict on the address with a Service other than `own`, if any.
+fn conflict(holders: &[(Port, Holders)], ip: IpAddr, own: &ObjectKey) -> Option<AssignmentProblem> {
+    let mut owners = holders.iter().filter_map(|(port, list)| Some((port, list.get(&ip)?)));
+    let ((protocol, port), owner) = owners.find(|(_, owner)| ***owner != *own)?;
     Some(AssignmentProblem::PortConflict(
         ip.to_string(),
         *port,
@@ -356,8 +414,7 @@ fn conflict(holders: &[(Port, Holders)], ip: IpAddr) -> Option<AssignmentProblem
     ))
 }
 
-/// The nodes' external addresses, or their internal addresses if no node has an external one. Only the Service's IP
-/// families are included.
+/// The nodes' addresses of one IP family on which the Service's ports are free.
 fn free_on(
     nodes: &[Candidate],
     service: &Service,
@@ -366,23 +423,16 @@ fn free_on(
     why: &mut Option<AssignmentProblem>,
 ) -> BTreeSet<IpAddr> {
     let is_wanted = |ip: &IpAddr| ip.is_ipv4() == is_ipv4 && shared::has_family_of(service, *ip);
-    let is_outside = nodes.iter().any(|node| node.external.iter().any(is_wanted));
-    let mut free = BTreeSet::new();
+    let (own, mut free) = (ObjectKey::of(service), BTreeSet::new());
     for node in nodes {
-        let addresses = if is_outside { &node.external } else { &node.internal };
-        for ip in addresses.iter().copied().filter(is_wanted) {
-            match node.conflict.clone().or_else(|| conflict(holders, ip)) {
+        for ip in node.addresses.iter().copied().filter(is_wanted) {
+            match node.conflict.clone().or_else(|| conflict(holders, ip, &own)) {
                 None => {
                     free.insert(ip);
                 }
                 Some(conflict) => *why = why.take().or(Some(conflict)),
             }
         }
-    }
-    // Like other implementations, ignore a requested address that no node has.
-    let wishes = requested_addresses(service);
-    if wishes.iter().any(|ip| free.contains(ip)) {
-        free.retain(|ip| wishes.contains(ip));
     }
     free
 }
@@ -434,7 +484,7 @@ pub(super) fn warnings<'a>(
     let reported: HashSet<_> = all.iter().map(|(service, _)| Arc::as_ptr(service)).collect();
     let others = shares.iter().filter(|(service, _)| !reported.contains(&Arc::as_ptr(service)));
     all.extend(others.filter_map(|(service, share)| {
-        let Assignment::Addresses(given, _) = share else { return None };
+        let Assignment::Addresses(given, ..) = share else { return None };
         Some((*service, AssignmentProblem::RequestIgnored(ignored_request(service, given)?, !view.pool.is_empty())))
     }));
     all
@@ -448,13 +498,20 @@ fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// A node's external and internal addresses.
-fn addresses(node: &Node) -> (Vec<IpAddr>, Vec<IpAddr>) {
-    let of = |kind: &str| {
-        let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        all.filter(|address| address.type_ == kind).filter_map(|address| address.address.parse().ok()).collect()
-    };
-    (of("ExternalIP"), of("InternalIP"))
+/// A node's IP addresses of one type.
+fn reported(node: &Node, kind: &str) -> Vec<IpAddr> {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.filter(|address| address.type_ == kind).filter_map(|address| address.address.parse().ok()).collect()
+}
+
+/// For each IP family, the node's external addresses, or else its internal ones. Addresses that a load balancer cannot
+/// have are omitted, because the API server would reject the addresses of all other nodes with them.
+fn addresses_to_publish(node: &Node, pod_cidrs: &[IpNet]) -> Vec<IpAddr> {
+    let is_usable = |ip: &IpAddr| !egress::is_special(*ip) && !pod_cidrs.iter().any(|cidr| cidr.contains(ip));
+    let usable = |kind: &str| reported(node, kind).into_iter().filter(is_usable).collect::<Vec<_>>();
+    let (external, mut internal) = (usable("ExternalIP"), usable("InternalIP"));
+    internal.retain(|ip| external.iter().all(|other| other.is_ipv4() != ip.is_ipv4()));
+    [external, internal].concat()
 }
 
 fn taken(node: &Node) -> BTreeSet<Port> {
@@ -474,7 +531,8 @@ mod tests {
     use super::*;
 
     fn service(name: &str, port: u16, extra: Value) -> Arc<Service> {
-        let mut object = json!({"metadata": {"namespace": "n", "name": name},
+        let annotations = json!({ALLOWED_PORTS: "22,80,443,6443"});
+        let mut object = json!({"metadata": {"namespace": "n", "name": name, "annotations": annotations},
         "spec": {"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}]}});
         merge(&mut object, extra);
         Arc::new(serde_json::from_value(object).unwrap())
@@ -511,9 +569,10 @@ mod tests {
     /// What each Service gets, by name: its addresses, or the reason.
     fn assignments(services: &[Arc<Service>], nodes: &[Arc<Node>], pool: &str) -> BTreeMap<String, String> {
         let pool = AddressPool::parse([pool]).unwrap();
-        let shares = plan(&ClusterSnapshot { services, slices: &[], nodes, pool: &pool });
+        let pod_cidrs = ["10.42.0.0/16".parse().unwrap()];
+        let shares = plan(&ClusterSnapshot { services, slices: &[], nodes, pool: &pool, pod_cidrs: &pod_cidrs });
         let text = |share: Assignment| match share {
-            Assignment::Addresses(ips, _) => ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+            Assignment::Addresses(ips, ..) => ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
             Assignment::Unassigned(why) => why.to_string(),
         };
         shares.into_iter().map(|(service, share)| (service.metadata.name.clone().unwrap(), text(share))).collect()
@@ -551,7 +610,73 @@ mod tests {
         {"type": "InternalIP", "address": "192.0.2.3"}, {"type": "ExternalIP", "address": "198.51.100.3"}]}});
         let mut nodes = two_nodes();
         nodes.push(node("c", "", outside));
-        assert_eq!(assignments(&[service("web", 80, json!({}))], &nodes, "")["web"], "198.51.100.3");
+        assert_eq!(
+            assignments(&[service("web", 80, json!({}))], &nodes, "")["web"],
+            "192.0.2.1 192.0.2.2 198.51.100.3"
+        );
+    }
+
+    #[test]
+    fn unusable_address_of_one_node_is_not_published() {
+        for ip in ["127.0.0.1", "169.254.0.9", "224.0.0.1", "10.42.9.9"] {
+            let nodes = [node("a", "192.0.2.1", json!({})), node("b", ip, json!({}))];
+            assert_eq!(assignments(&[service("web", 80, json!({}))], &nodes, "")["web"], "192.0.2.1", "{ip}");
+        }
+    }
+
+    #[test]
+    fn node_that_reports_an_ignored_address_does_not_replace_the_others() {
+        let mut extra = served("192.0.2.1", REASON_NODE_ADDRESSES);
+        merge(&mut extra, json!({"spec": {"loadBalancerIP": "192.0.2.2"}}));
+        let note = unknown_address_note(&service("web", 80, extra.clone()), &BTreeSet::new());
+        extra["status"]["conditions"][0]["message"] = json!(note.unwrap());
+        assert_eq!(assignments(&[service("web", 80, extra.clone())], &two_nodes(), "")["web"], "192.0.2.1 192.0.2.2");
+        extra["spec"]["loadBalancerIP"] = json!("192.0.2.1");
+        assert_eq!(assignments(&[service("web", 80, extra)], &two_nodes(), "")["web"], "192.0.2.1");
+    }
+
+    #[test]
+    fn reserved_ports_on_node_addresses_must_be_allowed() {
+        let given = |port: u16, allowed: Option<&str>, more: Value, pool: &str| {
+            let mut extra = json!({"metadata": {"annotations": allowed.map(|list| json!({ALLOWED_PORTS: list}))}});
+            merge(&mut extra, more);
+            assignments(&[service("web", port, extra)], &two_nodes()[..1], pool)["web"].clone()
+        };
+        let published = || served("192.0.2.1", REASON_NODE_ADDRESSES);
+        for port in [22, 80, 443, 6443] {
+            let advice = format!("annotate --overwrite -n n service web rk.io/allowed-ports={port}`");
+            assert!(given(port, None, json!({}), "").ends_with(&advice));
+            assert!(given(port, Some("8"), published(), "").ends_with(&advice), "revoked");
+            assert!(given(port, None, served("192.0.2.9", REASON_POOL_ADDRESS), "").ends_with(&advice));
+            assert_eq!(given(port, Some("22, 80,443,6443"), json!({}), ""), "192.0.2.1");
+            assert_eq!(given(port, None, published(), ""), "192.0.2.1", "an earlier release published it");
+            assert_eq!(given(port, None, json!({"metadata": {"namespace": "kube-system"}}), ""), "192.0.2.1");
+            assert_eq!(given(port, None, json!({}), "192.0.2.9"), "192.0.2.9");
+        }
+        assert_eq!(given(8080, None, json!({}), ""), "192.0.2.1");
+    }
+
+    #[test]
+    fn editing_an_older_service_takes_nothing_from_a_live_one() {
+        let pair = |reason: &str, old_ip: &str, edit: Value| {
+            let meta = |namespace: &str, day: u8, revision: &str| {
+                let created = format!("2026-01-0{day}T00:00:00Z");
+                json!({"metadata": {"namespace": namespace, "creationTimestamp": created, "resourceVersion": revision}})
+            };
+            let (mut old, mut live) = (meta("a", 1, "10"), meta("b", 2, "9"));
+            merge(&mut old, served(old_ip, reason));
+            merge(&mut old, edit);
+            merge(&mut live, served("192.0.2.2", reason));
+            [service("old", 8080, old), service("live", 8080, live)]
+        };
+        let request = json!({"spec": {"loadBalancerIP": "192.0.2.2"}});
+        for (old_ip, edit) in [("192.0.2.1", json!({})), ("192.0.2.1", request.clone()), ("192.0.2.2", json!({}))] {
+            let given = assignments(&pair(REASON_NODE_ADDRESSES, old_ip, edit), &two_nodes(), "");
+            assert!(given["live"] == "192.0.2.2" && given["old"] == "192.0.2.1", "{given:?}");
+        }
+        let given = assignments(&pair(REASON_POOL_ADDRESS, "192.0.2.1", request), &[], "192.0.2.1-192.0.2.3");
+        assert_eq!(given["live"], "192.0.2.2");
+        assert!(given["old"].starts_with("192.0.2.2 belongs to Service b/live"), "{given:?}");
     }
 
     #[test]
@@ -584,9 +709,9 @@ mod tests {
         let nodes: Vec<_> =
             (1..=200).map(|last| node(&format!("n{last}"), &format!("192.0.2.{last}"), json!({}))).collect();
         let (services, pool) = ([wide, service("web", 80, json!({}))], AddressPool::default());
-        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &nodes, pool: &pool };
+        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &nodes, pool: &pool, pod_cidrs: &[] };
         let mut book = AddressAllocator::new(&view, &services.iter().collect::<Vec<_>>());
-        assert!(matches!(book.assign_node_addresses(&services[0]), Assignment::Addresses(ips, _) if ips.len() == 200));
+        assert!(matches!(book.assign_node_addresses(&services[0]), Assignment::Addresses(ips, ..) if ips.len() == 200));
         let holders: HashSet<_> = book.holders.values().map(Rc::as_ptr).collect();
         assert_eq!((book.holders.len(), holders.len()), (5_000, 1));
         let refused = book.assign_node_addresses(&services[1]);
@@ -601,7 +726,7 @@ mod tests {
         let mut services: Vec<_> = (0..500).map(|at| service(&format!("s{at}"), 80, json!({}))).collect();
         services.push(service("both", 80, json!({"spec": {"ports": [{"port": 80}, {"port": 443}]}})));
         let pool = AddressPool::parse(["198.51.100.0/22"]).unwrap();
-        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &[], pool: &pool };
+        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &[], pool: &pool, pod_cidrs: &[] };
         let mut book = AddressAllocator::new(&view, &services.iter().collect::<Vec<_>>());
         for service in &services {
             assert!(matches!(book.assign_pool_addresses(service), Assignment::Addresses(..)));
@@ -717,7 +842,7 @@ mod tests {
         };
         let (services, nodes, pool) = ([local("mqtt", 1883), local("web", 80)], two_nodes(), AddressPool::default());
         let told = |slices: &[Arc<EndpointSlice>]| {
-            let view = ClusterSnapshot { services: &services, slices, nodes: &nodes, pool: &pool };
+            let view = ClusterSnapshot { services: &services, slices, nodes: &nodes, pool: &pool, pod_cidrs: &[] };
             unreachable_services(&view)
                 .into_iter()
                 .map(|(one, _)| one.metadata.name.clone().unwrap())
@@ -735,7 +860,7 @@ mod tests {
         };
         let told = |services: &[Arc<Service>], pool: &str| {
             let (nodes, pool) = (two_nodes(), AddressPool::parse([pool]).unwrap());
-            let view = ClusterSnapshot { services, slices: &[], nodes: &nodes, pool: &pool };
+            let view = ClusterSnapshot { services, slices: &[], nodes: &nodes, pool: &pool, pod_cidrs: &[] };
             let remarks = warnings(&view, &plan(&view));
             remarks
                 .into_iter()

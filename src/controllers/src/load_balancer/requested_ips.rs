@@ -1,5 +1,6 @@
 //! Reads the load balancer addresses that a Service requests.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
@@ -15,6 +16,15 @@ fn texts(service: &Service) -> impl Iterator<Item = &str> {
 
 pub(super) fn requested_addresses(service: &Service) -> Vec<IpAddr> {
     texts(service).filter_map(|text| text.parse().ok()).collect()
+}
+
+/// A note for the Service's condition if no node had the requested address. The note stays until the request changes,
+/// because a node could otherwise remove the Service from all other nodes by reporting that address.
+pub(super) fn unknown_address_note(service: &Service, node_addresses: &BTreeSet<IpAddr>) -> Option<String> {
+    let requested = requested_addresses(service);
+    let note = format!("the requested address {} was not the address of a node", requested.first()?);
+    let is_noted = super::own_condition(service).is_some_and(|condition| condition.message.ends_with(&note));
+    (is_noted || !requested.iter().any(|ip| node_addresses.contains(ip))).then_some(note)
 }
 
 /// The first requested address that was not assigned, valid or not. A Gateway's requests are reported in its own

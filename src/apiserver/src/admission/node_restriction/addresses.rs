@@ -6,14 +6,20 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use objects::status::Status;
+use objects::{load_balancers::REASON_POOL_ADDRESS, status::Status};
 use serde_json::Value;
 
 use super::{AdmissionContext, AdmissionOperation};
 use crate::{
-    admission::external_addresses::{external_ips, load_balancer_ips},
+    admission::{
+        external_addresses::{external_ips, load_balancer_ips},
+        reserved_ports::address_source,
+    },
     state::alloc::service_cidrs,
 };
+
+/// The limit on a node's IP addresses, because each is copied into the status of every load balancer and Ingress.
+const MAX_ADDRESSES: usize = 16;
 
 /// The reason to deny the node's addresses, if any. Pod CIDRs that are assigned later are protected by the hosts
 /// themselves.
@@ -21,6 +27,9 @@ pub(super) fn denial_reason(review: &AdmissionContext<'_>, object: Option<&Value
     let fresh = new_addresses(object, review.old);
     if fresh.is_empty() {
         return Ok(None);
+    }
+    if object.is_some_and(|node| addresses(node).len() > MAX_ADDRESSES) {
+        return Ok(Some(format!("a node cannot report more than {MAX_ADDRESSES} IP addresses")));
     }
     let watch_cache = &review.api.watch_cache;
     let mut taken = service_cidrs::all(review.api)?;
@@ -53,9 +62,11 @@ fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     ranges.filter_map(|range| range.parse().ok()).collect()
 }
 
-/// A load balancer may publish node addresses, so a node that registers again may find its own address there.
+/// A load balancer may publish node addresses, so a node that registers again may find its own address there. That
+/// does not apply to pool addresses, which the other nodes would stop forwarding.
 fn service_addresses(service: &Value, operation: AdmissionOperation) -> Vec<IpNet> {
-    let balanced = if operation == AdmissionOperation::Create { Vec::new() } else { load_balancer_ips(service) };
+    let may_be_own = operation == AdmissionOperation::Create && address_source(service) != Some(REASON_POOL_ADDRESS);
+    let balanced = if may_be_own { Vec::new() } else { load_balancer_ips(service) };
     let all = external_ips(service).into_iter().chain(balanced);
     all.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| IpNet::from(ip.to_canonical())).collect()
 }
@@ -88,5 +99,8 @@ mod tests {
             service_addresses(&service, AdmissionOperation::Update),
             [net("203.0.113.5/32"), net("192.0.2.1/32")]
         );
+        let condition = json!({"type": "rk.io/LoadBalancer", "status": "True", "reason": REASON_POOL_ADDRESS});
+        let pooled = json!({"status": {"conditions": [condition], "loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}});
+        assert_eq!(service_addresses(&pooled, AdmissionOperation::Create), [net("192.0.2.9/32")]);
     }
 }

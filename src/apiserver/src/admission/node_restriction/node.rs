@@ -27,6 +27,10 @@ pub(super) fn denial_reason(
         if !is_unchanged(review, object, "/spec/configSource") {
             return Some(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
         }
+        // Deleting the owner would delete the Node, and the node could register again without its labels and taints.
+        if !is_unchanged(review, object, "/metadata/ownerReferences") {
+            return Some(format!("node {node:?} is not allowed to set ownerReferences"));
+        }
         return (!labels.is_empty())
             .then(|| format!("node {node:?} is not allowed to set the following labels: {labels}"));
     }
