@@ -21,6 +21,7 @@ pub(crate) mod node_startup;
 mod node_tunnels;
 mod pod_index_server;
 mod reaper;
+mod registered_nodes;
 mod registry_mirror;
 pub(crate) mod routes;
 pub(crate) mod server;

@@ -3,11 +3,9 @@
 //! Their kinds are CRDs, so each kind is watched only while it is served.
 
 use super::pod_index_server::json_line;
-use apiserver::Body;
 use bytes::Bytes;
 use client::{EventRecorder, EventType, Informer, Informers, Observed, Scope, Subscription};
-use futures::stream;
-use http::Response;
+use futures::{Stream, stream};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
 use node::network::policies::admin_policies::{ClusterPolicy, policy_warnings};
@@ -63,18 +61,18 @@ impl AdminPolicyServer {
     }
 
     /// A streaming response for a node that lasts as long as the connection.
-    pub(crate) fn stream(&self) -> Response<Body> {
+    pub(crate) fn stream(&self) -> impl Stream<Item = Bytes> + Send + use<> {
         let mut snapshots = self.subscribe();
         snapshots.mark_changed();
-        Response::new(Body::stream(stream::unfold(snapshots, |mut snapshots| async move {
+        stream::unfold(snapshots, |mut snapshots| async move {
             loop {
                 snapshots.changed().await.ok()?;
                 let text = snapshots.borrow_and_update().as_ref().map(|known| known.text.clone());
                 if let Some(text) = text {
-                    return Some((Ok(text), snapshots));
+                    return Some((text, snapshots));
                 }
             }
-        })))
+        })
     }
 
     /// Records events until `stop`.

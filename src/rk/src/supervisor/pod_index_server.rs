@@ -1,11 +1,9 @@
 //! Streams the names, labels and addresses of all pods to nodes, for NetworkPolicy enforcement. The `node` crate's pod
 //! index defines the line format.
 
-use apiserver::Body;
 use bytes::Bytes;
 use client::{Informer, Informers, Subscription};
-use futures::stream;
-use http::Response;
+use futures::{Stream, stream};
 use k8s_openapi::api::core::v1::Pod;
 use node::network::policies::pod_index::PodIndexEvent;
 use runtime::block_in_place;
@@ -32,14 +30,18 @@ impl PodIndexServer {
         Self { informers, enforced }
     }
 
+    pub(super) fn informers(&self) -> &Informers {
+        &self.informers
+    }
+
     /// A streaming response that lasts as long as the connection.
-    pub(crate) fn stream(&self) -> Response<Body> {
+    pub(crate) fn stream(&self) -> impl Stream<Item = Bytes> + Send + use<> {
         let pods = self.informers.of();
         let feed = if self.enforced { StreamState::Initial(pods) } else { StreamState::Disabled(pods) };
-        Response::new(Body::stream(stream::unfold(feed, |feed| async move {
+        stream::unfold(feed, |feed| async move {
             let (lines, feed) = next(feed).await?;
-            Some((Ok(Bytes::from(lines)), feed))
-        })))
+            Some((Bytes::from(lines), feed))
+        })
     }
 }
 

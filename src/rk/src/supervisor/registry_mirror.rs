@@ -6,6 +6,7 @@
 //! marks. Each node gets proofs that are valid only for that node.
 
 use super::dialer::KubeletDialer;
+use super::registered_nodes::RegisteredNodes;
 use apiserver::{Body, NodeDialer, RequestBody, User};
 use bytes::Bytes;
 use client::ServerList;
@@ -48,6 +49,7 @@ pub(crate) fn peers(caller: ClientFactory, servers: ServerList) -> Peers {
 #[derive(Clone)]
 pub(crate) struct RegistryMirror {
     dialer: KubeletDialer,
+    registered: RegisteredNodes,
 }
 
 /// A node's request for a manifest or blob.
@@ -62,6 +64,10 @@ pub(crate) struct MirrorRequest {
 }
 
 impl MirrorRequest {
+    pub(crate) fn requester(&self) -> &str {
+        &self.requester
+    }
+
     /// `None` if the user is not a node or the path is invalid.
     pub(crate) fn from_request(request: &Request<RequestBody>, user: &Arc<User>) -> Option<Self> {
         let shown = request.headers().get(MARKS).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -78,13 +84,15 @@ impl MirrorRequest {
 }
 
 impl RegistryMirror {
-    pub(crate) fn new(dialer: KubeletDialer) -> Self {
-        Self { dialer }
+    pub(crate) fn new(dialer: KubeletDialer, registered: RegisteredNodes) -> Self {
+        Self { dialer, registered }
     }
 
     /// `None` if no other node has the content and allows this request.
     pub(crate) async fn fetch(&self, wanted: &MirrorRequest) -> Option<Response<Body>> {
-        let others = self.dialer.nodes().into_iter().filter(|node| *node != wanted.requester);
+        let mut others = self.dialer.nodes();
+        // A deleted node may still have a tunnel.
+        others.retain(|node| *node != wanted.requester && self.registered.contains(node));
         let having = stream::iter(others).map(|node| async move {
             let asked = tokio::time::timeout(LOOKUP_TIMEOUT, self.send_to_node(&node, Method::HEAD, wanted)).await;
             matches!(asked, Ok(Ok(answer)) if answer.status().is_success()).then_some(node)

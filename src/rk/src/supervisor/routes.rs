@@ -5,12 +5,13 @@
 use super::admin_policy_server::AdminPolicyServer;
 use super::dialer::KubeletDialer;
 use super::pod_index_server::PodIndexServer;
+use super::registered_nodes::RegisteredNodes;
 use super::registry_mirror::{MirrorRequest, RegistryMirror};
 use apiserver::{Body, ExtraRoute, RequestBody, SERVERS, User};
 use backup::snapshot::{Snapshotter, save_api};
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::{Stream, StreamExt as _};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
@@ -49,6 +50,7 @@ pub(crate) struct Routes {
     membership: MembershipApi,
     snapshots: Snapshotter,
     joining: Arc<Semaphore>,
+    registered: RegisteredNodes,
     sharing: RegistryMirror,
     pod_index: PodIndexServer,
     ingresses: IngressServer,
@@ -76,9 +78,17 @@ impl ExtraRoute for Routes {
                     let wanted = MirrorRequest::from_request(&request, &user);
                     routes.images(wanted).await
                 }
-                (&Method::GET, PODS_PATH) => routes.pods(&user),
-                (&Method::GET, INGRESS_PATH) => routes.ingresses(&user),
-                (&Method::GET, POLICIES_PATH) => routes.policies(&user),
+                (&Method::GET, PODS_PATH) => {
+                    routes.node_stream(&user, "pods with `kubectl get pods -A`", |_| routes.pod_index.stream()).await
+                }
+                (&Method::GET, INGRESS_PATH) => {
+                    let instead = "Ingresses with `kubectl get ingress -A`";
+                    routes.node_stream(&user, instead, |node| routes.ingresses.stream(node)).await
+                }
+                (&Method::GET, POLICIES_PATH) => {
+                    let instead = "the policies with `kubectl get clusternetworkpolicies`";
+                    routes.node_stream(&user, instead, |_| routes.policies.stream()).await
+                }
                 (_, CERTIFICATES_PATH) => routes.certificates(request, &user).await,
                 (_, ENCRYPTION_PATH) => routes.encryption(request, &user).await,
                 (method, path) if path.starts_with(NODES_PATH) => routes.nodes(method, path, &user).await,
@@ -101,8 +111,10 @@ impl Routes {
         ingresses: IngressServer,
         policies: AdminPolicyServer,
     ) -> Self {
-        let (tunnels, sharing) = (dialer.tunnels().clone(), RegistryMirror::new(dialer));
+        let registered = RegisteredNodes::new(pod_index.informers().clone());
+        let (tunnels, sharing) = (dialer.tunnels().clone(), RegistryMirror::new(dialer, registered.clone()));
         Self {
+            registered,
             sharing,
             pod_index,
             ingresses,
@@ -122,39 +134,25 @@ impl Routes {
                 "only the cluster's nodes may fetch images from other nodes",
             );
         };
+        if self.registered.authorize(wanted.requester()).await.is_none() {
+            return not_registered(wanted.requester());
+        }
         let found = self.sharing.fetch(&wanted).await;
         found.unwrap_or_else(|| status_response(StatusCode::NOT_FOUND, "no other node provides this image"))
     }
 
-    fn pods(&self, user: &User) -> Response<Body> {
-        match user.node_name() {
-            Some(_) => self.pod_index.stream(),
-            None => status_response(
-                StatusCode::FORBIDDEN,
-                "only the cluster's nodes may use this path: list pods with `kubectl get pods -A`",
-            ),
-        }
-    }
-
-    /// Only for nodes, because the stream contains TLS private keys.
-    fn ingresses(&self, user: &User) -> Response<Body> {
-        match user.node_name() {
-            Some(node) => Response::new(Body::stream(self.ingresses.stream(node).map(Ok))),
-            None => status_response(
-                StatusCode::FORBIDDEN,
-                "only the cluster's nodes may use this path: list Ingresses with `kubectl get ingress -A`",
-            ),
-        }
-    }
-
-    fn policies(&self, user: &User) -> Response<Body> {
-        match user.node_name() {
-            Some(_) => self.policies.stream(),
-            None => status_response(
-                StatusCode::FORBIDDEN,
-                "only the cluster's nodes may use this path: list the policies with `kubectl get \
-                 clusternetworkpolicies`",
-            ),
+    /// Streams data to a registered node until its Node is deleted. Other users are told to list `instead`.
+    async fn node_stream<S>(&self, user: &User, instead: &str, open: impl FnOnce(&str) -> S) -> Response<Body>
+    where
+        S: Stream<Item = Bytes> + Send + 'static,
+    {
+        let Some(node) = user.node_name() else {
+            let message = format!("only the cluster's nodes may use this path: list {instead}");
+            return status_response(StatusCode::FORBIDDEN, &message);
+        };
+        match self.registered.authorize(node).await {
+            Some(deleted) => Response::new(Body::stream(open(node).take_until(deleted).map(Ok))),
+            None => not_registered(node),
         }
     }
 
@@ -314,6 +312,11 @@ async fn read_small_body(body: RequestBody) -> Option<Bytes> {
 async fn read_body(body: RequestBody, limit: usize, timeout: Duration) -> Option<Bytes> {
     let body = tokio::time::timeout(timeout, Limited::new(body, limit).boxed_unsync().collect()).await;
     body.ok()?.ok().map(|body| body.to_bytes())
+}
+
+fn not_registered(node: &str) -> Response<Body> {
+    let message = format!("node {node:?} is not registered: restart rk on it to register it again");
+    status_response(StatusCode::FORBIDDEN, &message)
 }
 
 fn busy() -> Response<Body> {
