@@ -68,6 +68,7 @@ use tokio_util::sync::CancellationToken;
 pub use helm_chart::Settings as HelmCharts;
 pub use load_balancer::{AddressPool, REQUESTED_IP_ANNOTATIONS};
 pub use metrics::Metrics;
+pub use node_lifecycle::FastFailover;
 
 /// Cluster configuration for the controllers.
 #[derive(Clone, Debug)]
@@ -84,6 +85,8 @@ pub struct Config {
     pub terminated_pod_threshold: usize,
     /// The node monitor grace period: how long a node may be unresponsive before it is marked unreachable.
     pub node_grace: Duration,
+    /// `None` keeps upstream's eviction behavior.
+    pub fast_failover: Option<FastFailover>,
     /// The CA that signs approved CSRs. `None` leaves them to an external signer.
     pub signer: Option<pki::Ca>,
     /// API server addresses besides the endpoints. Nodes never get certificates for these.
@@ -108,6 +111,7 @@ impl Config {
             second_cidr: None,
             terminated_pod_threshold: 12_500,
             node_grace: Duration::from_secs(50),
+            fast_failover: None,
             signer: None,
             api_addresses: Vec::new(),
             local_storage: None,

@@ -6,6 +6,7 @@
 //! observed counts.
 
 mod eviction;
+mod fast_failover;
 mod health;
 mod plan;
 mod taints;
@@ -24,6 +25,7 @@ use objects::nodes::is_ready;
 use serde_json::json;
 use tokio::time::Instant;
 
+pub use self::fast_failover::FastFailover;
 use self::health::{Liveness, NodeHealthMap, Transition};
 use self::zones::{Admission, ZoneRateLimiter};
 use crate::context::{Context, synced};
@@ -65,7 +67,9 @@ pub(crate) fn start(context: &Context) {
     });
     let ready = vec![synced(&nodes), synced(&leases), synced(&pods)];
     let events = context.recorder("node-controller");
-    let zones = Mutex::default();
+    // Upstream's default tolerations leave enough time to reconnect after an outage. Short ones do not.
+    let recovery_period = context.config.fast_failover.map_or(Duration::ZERO, |_| context.config.node_grace);
+    let zones = Mutex::new(ZoneRateLimiter::new(recovery_period));
     context.run(queue, Controller { context: context.clone(), nodes, leases, pods, health, zones, events }, ready);
 }
 
@@ -143,6 +147,10 @@ impl Controller {
 
     fn may_evict(&self, node: &Node, now: Instant) -> (bool, Option<Duration>) {
         if taints::eviction_key(node).is_none() {
+            let mut zones = lock(&self.zones);
+            if zones.is_in_outage() {
+                zones.observe(&zones::count(&self.nodes.list()), now);
+            }
             return (false, None);
         }
         let counts = zones::count(&self.nodes.list());
@@ -212,12 +220,14 @@ impl Reconcile for Controller {
 mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::apps::v1::ReplicaSet;
     use k8s_openapi::api::coordination::v1::LeaseSpec;
     use k8s_openapi::api::core::v1::{Event, NodeStatus, Toleration};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
     use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::controller_ref::controller_reference;
     use crate::pods::fixture;
     use crate::{Config, conditions};
 
@@ -324,6 +334,99 @@ mod tests {
         assert_eq!(taints(&fake, "lone"), ["unreachable:NoSchedule"]);
         let pod = fake.get::<Pod>("ns", "pod").unwrap();
         assert!(!pods::is_terminating(&pod) && !pods::is_ready(&pod));
+    }
+
+    fn started_with_fast_failover(fake: &FakeApi) -> CancellationToken {
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let fast_failover = Some(FastFailover::DEFAULT);
+        started_with(fake, Config { node_grace: FastFailover::NODE_GRACE, fast_failover, ..config })
+    }
+
+    /// Reports the node as ready, and renews its Lease every 10 s from now on.
+    fn connect(fake: &FakeApi, name: &'static str) {
+        let fake = fake.clone();
+        let mut ready = fake.get::<Node>("", name).unwrap_or_else(|| node(name, "True"));
+        ready.status = node(name, "True").status;
+        fake.put(&ready).unwrap();
+        tokio::spawn(async move {
+            for second in 101.. {
+                fake.put(&lease(name, second)).unwrap();
+                tokio::time::sleep(Duration::from_secs(10)).await;
+            }
+        });
+    }
+
+    /// Creates a pod that tolerates an unreachable node, and its ReplicaSet, whose template may have the toleration.
+    fn replica(fake: &FakeApi, name: &str, node: &str, seconds: i64, is_in_template: bool) {
+        let toleration = json!({"key": taints::UNREACHABLE, "operator": "Exists", "effect": "NoExecute",
+            "tolerationSeconds": seconds});
+        let tolerations: Vec<Toleration> = vec![serde_json::from_value(toleration).unwrap()];
+        let template = json!({"spec": {"containers": [], "tolerations": is_in_template.then_some(&tolerations)}});
+        let set =
+            json!({"metadata": {"name": name, "namespace": "ns"}, "spec": {"selector": {}, "template": template}});
+        fake.put(&serde_json::from_value::<ReplicaSet>(set).unwrap()).unwrap();
+        let mut pod = fixture::ready(name, node, 0);
+        pod.metadata.owner_references = Some(vec![controller_reference(&fake.get::<ReplicaSet>("ns", name).unwrap())]);
+        pod.spec.as_mut().unwrap().tolerations = Some(tolerations);
+        fake.put(&pod).unwrap();
+    }
+
+    fn evicted(fake: &FakeApi) -> Vec<String> {
+        fake.list::<Pod>().into_iter().filter(pods::is_terminating).filter_map(|pod| pod.metadata.name).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fast_failover_shortens_only_default_tolerations() {
+        for is_fast in [true, false] {
+            let fake = FakeApi::new();
+            connect(&fake, "alive");
+            fake.put(&node("dead", "True")).unwrap();
+            replica(&fake, "new", "dead", FastFailover::DEFAULT.unreachable_toleration_seconds, false);
+            replica(&fake, "old", "dead", 300, false);
+            replica(&fake, "written", "dead", 300, true);
+            replica(&fake, "patched", "dead", 600, false);
+            let _stop = if is_fast { started_with_fast_failover(&fake) } else { started(&fake) };
+            // The rest of the 30 s is for a leader election and for starting the replacements.
+            tokio::time::sleep(Duration::from_secs(29) - FastFailover::ELECTION.lease).await;
+            assert_eq!(evicted(&fake), if is_fast { vec!["new", "old"] } else { Vec::new() });
+            tokio::time::sleep(Duration::from_secs(200)).await;
+            assert_eq!(evicted(&fake), if is_fast { vec!["new", "old"] } else { vec!["new"] });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fast_failover_gives_nodes_a_grace_period_under_a_new_leader() {
+        let fake = FakeApi::new();
+        connect(&fake, "server");
+        fake.put(&node("agent", "True")).unwrap();
+        fake.put(&lease("agent", 0)).unwrap();
+        replica(&fake, "web", "agent", 300, false);
+        let almost = FastFailover::NODE_GRACE - Duration::from_secs(1);
+        let first = started_with_fast_failover(&fake);
+        tokio::time::sleep(almost).await;
+        first.cancel();
+        let _second = started_with_fast_failover(&fake);
+        tokio::time::sleep(almost).await;
+        connect(&fake, "agent");
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert!(evicted(&fake).is_empty() && pods::is_ready(&fake.get::<Pod>("ns", "web").unwrap()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fast_failover_waits_during_and_after_a_cluster_wide_outage() {
+        let fake = FakeApi::new();
+        for name in ["first", "late", "dead"] {
+            fake.put(&node(name, "True")).unwrap();
+            replica(&fake, name, name, 300, false);
+        }
+        let _stop = started_with_fast_failover(&fake);
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        connect(&fake, "first");
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        connect(&fake, "late");
+        assert!(evicted(&fake).is_empty());
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(evicted(&fake), ["dead"]);
     }
 
     #[tokio::test(start_paused = true)]

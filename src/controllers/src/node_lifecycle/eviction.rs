@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use tokio::time::Instant;
 
+use super::fast_failover::DefaultTolerations;
 use super::lock;
 use super::plan::{EvictionDecision, PendingEviction, decide};
 use super::taints::{NO_EXECUTE, taints_of};
@@ -24,6 +25,7 @@ struct Controller {
     context: Context,
     nodes: Informer<Node>,
     pods: Informer<Pod>,
+    defaults: Option<DefaultTolerations>,
     pending_evictions: Mutex<HashMap<ObjectKey, PendingEviction>>,
     events: EventRecorder,
 }
@@ -47,9 +49,12 @@ pub(super) fn start(context: &Context) {
         }
         on.on_node(node.metadata.name.as_deref().unwrap_or_default()).iter().map(|pod| ObjectKey::of(&**pod)).collect()
     });
-    let ready = vec![synced(&nodes), synced(&pods)];
+    let defaults = DefaultTolerations::new(context);
+    let mut ready = vec![synced(&nodes), synced(&pods)];
+    ready.extend(defaults.iter().flat_map(|defaults| [synced(&defaults.replica_sets), synced(&defaults.jobs)]));
     let events = context.recorder("taint-eviction-controller");
-    let controller = Controller { context: context.clone(), nodes, pods, pending_evictions: Mutex::default(), events };
+    let controller =
+        Controller { context: context.clone(), nodes, pods, defaults, pending_evictions: Mutex::default(), events };
     context.run(queue, controller, ready);
 }
 
@@ -61,10 +66,11 @@ impl Controller {
     fn decide(&self, key: &ObjectKey, pod: &Pod) -> EvictionDecision {
         let node = pods::node_name(pod).and_then(|node| self.nodes.get("", node));
         let taints = node.as_deref().map(evicting).unwrap_or_default();
+        let updated = self.defaults.as_ref().and_then(|defaults| defaults.apply(pod));
         let mut evictions = lock(&self.pending_evictions);
         let mut pending = evictions.remove(key);
         let pending_uid = pending.as_ref().map(|s| s.uid.clone());
-        let fate = decide(pod, &taints, &mut pending, Instant::now());
+        let fate = decide(updated.as_ref().unwrap_or(pod), &taints, &mut pending, Instant::now());
         if let Some(pending) = pending {
             evictions.insert(key.clone(), pending);
         }

@@ -85,9 +85,30 @@ pub(super) enum Admission {
 #[derive(Debug, Default)]
 pub(super) struct ZoneRateLimiter {
     last: HashMap<Zone, Instant>,
+    /// How long no node is tainted after a cluster-wide outage, so that the remaining nodes can reconnect.
+    recovery_period: Duration,
+    is_in_outage: bool,
+    outage_ended: Option<Instant>,
 }
 
 impl ZoneRateLimiter {
+    pub(super) fn new(recovery_period: Duration) -> Self {
+        Self { recovery_period, ..Self::default() }
+    }
+
+    /// Whether no node was ready at the last call of [`Self::observe`].
+    pub(super) fn is_in_outage(&self) -> bool {
+        self.is_in_outage
+    }
+
+    /// Records the start or the end of a cluster-wide outage.
+    pub(super) fn observe(&mut self, counts: &HashMap<Zone, ZoneCounts>, now: Instant) {
+        let is_in_outage = counts.values().all(|count| count.state() == ZoneState::Full);
+        if std::mem::replace(&mut self.is_in_outage, is_in_outage) && !is_in_outage {
+            self.outage_ended = Some(now);
+        }
+    }
+
     /// Nodes that are already `tainted` stay tainted, unless the whole cluster is down.
     pub(super) fn admit(
         &mut self,
@@ -96,7 +117,8 @@ impl ZoneRateLimiter {
         tainted: bool,
         now: Instant,
     ) -> Admission {
-        if counts.values().all(|count| count.state() == ZoneState::Full) {
+        self.observe(counts, now);
+        if self.is_in_outage {
             return Admission::Held;
         }
         if tainted {
@@ -104,8 +126,9 @@ impl ZoneRateLimiter {
         }
         let zone = zone_of(node);
         let Some(interval) = counts.get(&zone).copied().unwrap_or_default().interval() else { return Admission::Held };
-        let wait =
-            self.last.get(&zone).map_or(Duration::ZERO, |last| interval.saturating_sub(now.duration_since(*last)));
+        let after_last = self.last.get(&zone).map(|last| *last + interval);
+        let after_outage = self.outage_ended.map(|ended| ended + self.recovery_period);
+        let wait = after_last.max(after_outage).map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         if wait.is_zero() {
             self.last.insert(zone, now);
             return Admission::Now;

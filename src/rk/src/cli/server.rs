@@ -5,6 +5,7 @@ use super::node_flags::NodeArgs;
 use super::{audit, authentication, encryption, snapshot};
 use crate::config::ip_families::{AddressPair, CidrPair};
 use clap::Args;
+use controllers::FastFailover;
 use membership::network_settings::PodNetwork;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -27,19 +28,36 @@ pub(crate) struct TimeoutArgs {
     #[arg(long, env = "RK_EVENT_TTL", default_value = "1h", value_parser = parse_event_ttl)]
     #[arg(help_heading = heading::API_SERVER)]
     pub(crate) event_ttl: Duration,
+    /// Replace a dead node's pods within 30 seconds; must be the same on all servers. Changes the defaults of the node
+    /// monitor grace period to 20s, of the unreachable toleration to 3 and of the NotReady toleration to 20
+    #[arg(long, env = "RK_FAST_FAILOVER", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
+    #[arg(help_heading = heading::EVICTION)]
+    pub(crate) fast_failover: bool,
     /// Seconds before a pod is evicted from a NotReady node, unless the pod has its own toleration; applies to new pods
     #[arg(long, env = "RK_DEFAULT_NOT_READY_TOLERATION_SECONDS", default_value_t = 300)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..), help_heading = heading::EVICTION)]
+    #[arg(default_value_if("fast_failover", "true", "20"))]
     pub(crate) default_not_ready_toleration_seconds: i64,
     /// Seconds before a pod is evicted from an unreachable node, unless the pod has its own toleration; applies to new
     /// pods
     #[arg(long, env = "RK_DEFAULT_UNREACHABLE_TOLERATION_SECONDS", default_value_t = 300)]
     #[arg(value_parser = clap::value_parser!(i64).range(0..), help_heading = heading::EVICTION)]
+    #[arg(default_value_if("fast_failover", "true", "3"))]
     pub(crate) default_unreachable_toleration_seconds: i64,
     /// Time without a heartbeat before a node is marked unreachable; must be the same on all servers
     #[arg(long, env = "RK_NODE_MONITOR_GRACE_PERIOD", default_value = "50s", value_parser = parse_grace_period)]
     #[arg(help_heading = heading::EVICTION)]
+    #[arg(default_value_if("fast_failover", "true", "20s"))]
     pub(crate) node_monitor_grace_period: Duration,
+}
+
+impl TimeoutArgs {
+    pub(crate) fn fast_failover(&self) -> Option<FastFailover> {
+        self.fast_failover.then_some(FastFailover {
+            not_ready_toleration_seconds: self.default_not_ready_toleration_seconds,
+            unreachable_toleration_seconds: self.default_unreachable_toleration_seconds,
+        })
+    }
 }
 
 fn parse_event_ttl(text: &str) -> Result<Duration, String> {
@@ -170,4 +188,30 @@ pub(crate) struct ServerArgs {
     #[arg(long, num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::COMPONENTS)]
     pub(crate) demo: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    fn parse(flags: &[&str]) -> TimeoutArgs {
+        let command = TimeoutArgs::augment_args(clap::Command::new("rk").no_binary_name(true));
+        TimeoutArgs::from_arg_matches(&command.try_get_matches_from(flags).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn fast_failover_changes_only_the_defaults() {
+        let fast = parse(&["--fast-failover"]);
+        assert_eq!(fast.fast_failover(), Some(FastFailover::DEFAULT));
+        assert_eq!(fast.node_monitor_grace_period, FastFailover::NODE_GRACE);
+        let explicit = parse(&["--fast-failover=true", "--default-unreachable-toleration-seconds=9"]);
+        let expected = FastFailover { unreachable_toleration_seconds: 9, ..FastFailover::DEFAULT };
+        assert_eq!(explicit.fast_failover(), Some(expected));
+        for upstream in [parse(&[]), parse(&["--fast-failover=false"])] {
+            assert_eq!((upstream.fast_failover(), upstream.default_unreachable_toleration_seconds), (None, 300));
+            assert_eq!(upstream.node_monitor_grace_period, Duration::from_secs(50));
+        }
+    }
 }

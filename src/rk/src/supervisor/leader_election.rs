@@ -3,6 +3,7 @@
 //! Invariant: a server's identity is stable across restarts, so it resumes its Leases immediately.
 
 use client::Election;
+use client::election::Timing;
 use kube::Client;
 use std::time::Duration;
 use storage::Store;
@@ -33,12 +34,13 @@ impl Candidate {
     }
 
     /// Runs `work` whenever this server holds the Lease, until shutdown.
-    pub(super) fn run<W, F>(&self, lease: &str, client: Client, mut work: W) -> JoinHandle<()>
+    pub(super) fn run<W, F>(&self, lease: &str, timing: Timing, client: Client, mut work: W) -> JoinHandle<()>
     where
         W: FnMut(CancellationToken) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let election = Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone());
+        let election =
+            Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone()).with_timing(timing);
         let work = move |leading| {
             let work = work(leading);
             async move {

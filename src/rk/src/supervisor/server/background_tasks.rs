@@ -6,6 +6,7 @@ use crate::config::ServerConfig;
 use crate::manifests;
 use crate::supervisor::heap_trim;
 use crate::supervisor::leader_election::{self, Candidate};
+use client::election::Timing;
 use client::restart_on_panic::run_with_restart;
 use pki::{Ca, Identity};
 use tokio::task::JoinHandle;
@@ -22,6 +23,7 @@ impl Server {
         let mut settings = controllers::Config::new(self.ca.cert_pem().to_owned(), config.network.cluster_cidr);
         settings.second_cidr = config.network.second.map(|second| second.cluster_cidr);
         settings.node_grace = config.waits.node_monitor_grace_period;
+        settings.fast_failover = config.waits.fast_failover();
         settings.signer = Some(self.ca.clone());
         settings.api_addresses = self.serving.names().iter().filter_map(|name| name.parse().ok()).collect();
         settings.local_storage.clone_from(&config.local_storage);
@@ -50,8 +52,9 @@ impl Server {
             }
         };
         let candidate = Candidate::new(&self.store, &config.name, stop);
+        let timing = settings.fast_failover.map_or_else(Timing::default, |_| controllers::FastFailover::ELECTION);
         vec![
-            candidate.run(leader_election::CONTROLLERS, controllers.clone(), move |leading| {
+            candidate.run(leader_election::CONTROLLERS, timing, controllers.clone(), move |leading| {
                 let (client, informers, settings, ca) =
                     (controllers.clone(), watched.clone(), settings.clone(), ca.clone());
                 let reports = ingresses.clone().report(reporter.clone(), leading.clone());
@@ -65,7 +68,7 @@ impl Server {
                     tokio::join!(controllers, reports, findings);
                 }
             }),
-            candidate.run(leader_election::SCHEDULER, scheduler.clone(), move |leading| {
+            candidate.run(leader_election::SCHEDULER, Timing::default(), scheduler.clone(), move |leading| {
                 let (scheduler, informers, scheduling) = (scheduler.clone(), informers.borrowed(), scheduling.clone());
                 run_with_restart("scheduler", move || {
                     scheduler::run(scheduler.clone(), informers.clone(), scheduling.clone(), leading.clone())
