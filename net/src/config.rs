@@ -254,7 +254,7 @@ impl Peer {
     }
 
     /// Returns the node's gateway addresses in its pod CIDRs.
-    pub(crate) fn gateways(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         self.ranges().map(|range| match range {
             IpNet::V4(range) => ipam::gateway(range).into(),
             IpNet::V6(range) => ipam::gateway6(range).into(),

@@ -30,6 +30,7 @@ mod listening_ports;
 mod netlink;
 mod netns;
 mod nft;
+mod peer_probes;
 mod pod_network;
 mod pods;
 mod policies;
@@ -53,6 +54,7 @@ pub use ipam::placeholder_cidr;
 pub use kernel_features::{MissingFeature, probe, probe_wireguard};
 pub use l2_announcer::{Announcer, Role};
 pub use links::dummy_interface::ALIAS as STAND_ALIAS;
+pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
 pub use policies::{
     AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
 };

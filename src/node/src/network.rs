@@ -10,6 +10,7 @@ pub(crate) mod firewall;
 pub(crate) mod ingress;
 pub mod ip_family;
 pub(crate) mod load_balancers;
+pub(crate) mod peer_liveness;
 mod pod_cidrs;
 pub mod policies;
 pub(crate) mod rebuild_throttle;
@@ -98,11 +99,16 @@ pub(crate) async fn resume(context: &NetworkContext) {
     }
 }
 
-fn validated_cidrs(context: &NetworkContext) -> ValidatedCidrs {
-    let config = context.net.config();
+/// The cluster CIDR of each IP family.
+fn cluster_cidrs(config: &NetConfig) -> Vec<IpNet> {
     let first = Some(IpNet::V4(config.cluster_cidr)).filter(|_| !config.ipv6_alone);
     let second = config.second.as_ref().map(|second| IpNet::V6(second.cluster_cidr));
-    let cluster: Vec<IpNet> = first.into_iter().chain(second).collect();
+    first.into_iter().chain(second).collect()
+}
+
+fn validated_cidrs(context: &NetworkContext) -> ValidatedCidrs {
+    let config = context.net.config();
+    let cluster = cluster_cidrs(config);
     let mut ranges = pod_cidrs::validate(&context.node.list(), &context.config.name, &cluster, &host_networks(config));
     if config.ipv6_alone {
         ranges.own = ranges.own6.map(|_| net::placeholder_cidr());

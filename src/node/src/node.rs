@@ -148,6 +148,8 @@ impl Node {
         for (what, task) in TASKS {
             begin(what, *task);
         }
+        // It comes first, so that no table includes a peer that was dead before the restart.
+        crate::network::peer_liveness::start(&subsystems.network, &subsystems.peer_liveness);
         crate::network::services::spawn(&subsystems.services);
         crate::network::load_balancers::start(&subsystems.load_balancers);
         crate::network::policies::start(&subsystems.policies);

@@ -201,7 +201,7 @@ impl Host for Node {
     }
 
     fn services(&self) -> String {
-        self.subsystems.services.proxy_status.metrics()
+        self.subsystems.services.proxy_status.metrics() + &self.subsystems.peer_liveness.metrics()
     }
 
     async fn gpus(&self) -> Vec<gpu::Sample> {

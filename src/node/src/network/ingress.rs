@@ -23,6 +23,7 @@ use proxy::Proxy;
 use tokio::sync::watch;
 
 use crate::context::{Context, deref_to_base};
+use crate::network::peer_liveness::PeerLiveness;
 use crate::network::services::nodes_changed;
 
 /// The handles that the Ingress proxy needs.
@@ -31,6 +32,7 @@ pub(crate) struct IngressContext {
     pub(crate) net: Net,
     pub(crate) services: Informer<Service>,
     pub(crate) ingresses: Arc<Ingresses>,
+    pub(crate) peer_liveness: PeerLiveness,
 }
 
 deref_to_base!(IngressContext);
@@ -111,14 +113,16 @@ fn proxy(context: &IngressContext) -> Option<&Arc<Proxy>> {
     slot.get()
 }
 
-/// Applies each table, and applies it again when the node's addresses change.
+/// Applies each table, and applies it again when the node's addresses or its dead peers change.
 async fn follow(context: &IngressContext, desired: &watch::Sender<DesiredListeners>) {
     let (tables, mut received) = watch::channel(None);
     let apply = async {
         let (mut nodes, mut here) = (context.node.subscribe(), node_addresses(context));
+        let mut dead_peers = context.peer_liveness.subscribe();
         loop {
             let is_alive = tokio::select! {
                 changed = received.changed() => changed.is_ok(),
+                changed = dead_peers.changed() => changed.is_ok(),
                 // A cloud controller may report an address long after the node has joined.
                 is_alive = nodes_changed(&mut nodes, || node_addresses(context) != here) => is_alive,
             };
@@ -138,6 +142,8 @@ fn set(context: &IngressContext, pieces: &TableEntries, desired: &watch::Sender<
     let mut table = table_delta::table(pieces);
     let (outside, inside) = node_addresses(context);
     table_delta::add_local_addresses(&mut table, &outside, &inside);
+    let dead = context.peer_liveness.subscribe().borrow().clone();
+    table.backends.values_mut().for_each(|endpoints| dead.retain_reachable(endpoints));
     let (listeners, datagrams) = (table_delta::listen_ports(pieces), table_delta::datagrams(pieces));
     // Do not create a proxy if there is nothing to serve.
     let is_needed = !listeners.is_empty() || !datagrams.is_empty() || context.ingresses.proxy.get().is_some();

@@ -22,6 +22,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::context::{Context, deref_to_base};
+use crate::network::peer_liveness::{DeadPeers, PeerLiveness};
 use crate::network::services::{ServiceInformers, endpoints};
 use crate::network::sleep;
 
@@ -38,6 +39,7 @@ pub(crate) struct LoadBalancerContext {
     pub(crate) net: Net,
     /// Whether the node's Lease was renewed recently.
     pub(crate) lease_fresh: watch::Sender<bool>,
+    pub(crate) peer_liveness: PeerLiveness,
 }
 
 deref_to_base!(LoadBalancerContext);
@@ -54,17 +56,20 @@ async fn run(context: &LoadBalancerContext) {
         (sources.subscribe(), context.node.subscribe(), context.lease_fresh.subscribe());
     tokio::join!(sources.synced(), context.node.synced());
     let announcer = Announcer::start();
+    let mut dead_peers = context.peer_liveness.subscribe();
     loop {
+        let dead = dead_peers.borrow_and_update().clone();
         let lease_fresh = *lease_freshness.borrow_and_update();
         let mut services = sources.services.list();
         services.retain(|service| is_ours(service));
         let own = context.config.name.as_str();
-        announcer.set(&roles(&services, &sources.slices.list(), &context.node.list(), own, lease_fresh));
+        announcer.set(&roles(&services, &sources.slices.list(), &context.node.list(), own, lease_fresh, &dead));
         let pause = publish_ports_in_use(context, &services).await;
         let is_alive = tokio::select! {
             is_alive = changes.next() => is_alive,
             change = nodes.next() => change.is_some(),
             changed = lease_freshness.changed() => changed.is_ok(),
+            changed = dead_peers.changed() => changed.is_ok(),
             () = sleep(pause) => true,
         };
         if !is_alive {
@@ -81,9 +86,10 @@ fn roles(
     nodes: &[Arc<NodeObject>],
     own: &str,
     lease_fresh: bool,
+    dead: &DeadPeers,
 ) -> BTreeMap<IpAddr, Role> {
     let placement = AnnouncerCandidates::new(services, nodes, &EndpointNodes::new(services, slices));
-    let role = |ip: IpAddr, nodes: &[&NodeObject]| match ranked(nodes, ip).iter().position(|name| *name == own)? {
+    let role = |ip: IpAddr, nodes: &[&NodeObject]| match dead.announcer_rank(&ranked(nodes, ip), own)? {
         0 if lease_fresh => Some(Role::First),
         0 | 1 => Some(Role::Deputy),
         _ => None,
@@ -180,7 +186,7 @@ mod tests {
             service("web", "192.0.2.10", REASON_POOL_ADDRESS, "Cluster"),
             service("own", "192.0.2.1", "NodeAddresses", "Cluster"),
         ];
-        let of = |own: &str, lease_fresh: bool| roles(&services, &[], &nodes, own, lease_fresh);
+        let of = |own: &str, lease_fresh: bool| roles(&services, &[], &nodes, own, lease_fresh, &DeadPeers::default());
         let ip = IpAddr::from([192, 0, 2, 10]);
         let all: Vec<Option<Role>> = ["a", "b", "c"].iter().map(|own| of(own, true).get(&ip).copied()).collect();
         let count = |role: Option<Role>| all.iter().filter(|one| **one == role).count();
@@ -198,8 +204,11 @@ mod tests {
         let mut services = vec![service("web", ip, REASON_POOL_ADDRESS, "Local")];
         let slices = [slice("web", "b"), slice("tls", "b"), slice("tls", "c")];
         let first = |services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]| {
-            let is_first =
-                |own: &&str| roles(services, slices, &nodes, own, true).values().any(|role| *role == Role::First);
+            let is_first = |own: &&str| {
+                roles(services, slices, &nodes, own, true, &DeadPeers::default())
+                    .values()
+                    .any(|role| *role == Role::First)
+            };
             ["a", "b", "c"].into_iter().filter(is_first).collect::<Vec<_>>()
         };
         assert_eq!(first(&services, &slices), ["b"]);

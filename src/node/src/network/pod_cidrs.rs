@@ -23,6 +23,8 @@ pub(super) struct ValidatedCidrs {
     pub(super) own: Option<Ipv4Net>,
     pub(super) own6: Option<Ipv6Net>,
     pub(super) peers: Vec<Peer>,
+    /// The node that owns each of the peers' CIDRs.
+    pub(super) owners: BTreeMap<IpNet, String>,
     /// The rejected CIDRs, by node.
     pub(super) ignored: BTreeMap<(String, IpNet), CidrRejection>,
 }
@@ -83,6 +85,7 @@ pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: 
             // A tunnel to this host would loop each packet until its TTL expires.
             sorted.ignored.insert((one.name.to_owned(), one.range), CidrRejection::SameAddress(ip));
         } else {
+            sorted.owners.insert(one.range, one.name.to_owned());
             others.entry(one.name).or_insert_with(|| RemoteNode::new(one.node)).add(one.range, ip);
         }
     }

@@ -1,6 +1,6 @@
 //! The Service proxy, rk's counterpart of kube-proxy. [`table`] builds the whole service table from Services,
-//! EndpointSlices and the node's zone, and it is passed to the `net` crate whenever it changes. A dual-stack cluster
-//! has two tables.
+//! EndpointSlices, the node's zone and its dead peers, and it is passed to the `net` crate whenever it changes. A
+//! dual-stack cluster has two tables.
 //!
 //! The loop is level-triggered: only the informers' contents matter, not individual events.
 
@@ -30,6 +30,7 @@ pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::ingress::{Ingresses, ProxyRedirects};
 use crate::network::ip_family::Family;
+use crate::network::peer_liveness::PeerLiveness;
 use crate::network::rebuild_throttle::RebuildThrottle;
 use crate::network::{dual_stack, sleep};
 
@@ -46,6 +47,7 @@ pub(crate) struct ServiceContext {
     pub(crate) net: Net,
     pub(crate) ingresses: Arc<Ingresses>,
     pub(crate) proxy_status: Arc<ProxyStatus>,
+    pub(crate) peer_liveness: PeerLiveness,
 }
 
 deref_to_base!(ServiceContext);
@@ -235,6 +237,7 @@ async fn run(context: &ServiceContext) {
     let (config, sources) = (&context.config, ServiceInformers::new(&context.informers));
     let (mut changes, mut nodes) = (sources.subscribe(), context.node.subscribe());
     let (mut here, mut led) = (context.dual_stack.subscribe(), context.ingresses.subscribe_redirects());
+    let mut dead_peers = context.peer_liveness.subscribe();
     tokio::join!(sources.synced(), context.node.synced());
     let mut place = NodeTopology { node: config.name.clone(), zone: None };
     let skip = SkippedServices { dns: config.cluster_dns.clone() };
@@ -248,6 +251,7 @@ async fn run(context: &ServiceContext) {
         context.proxy_status.sync_started(began);
         led.mark_unchanged();
         let inputs = NodeInputs::current(context);
+        let dead = dead_peers.borrow_and_update().clone();
         place.zone.clone_from(&inputs.zone);
         let (mut services, slices) = (sources.services.list(), sources.slices.list());
         if !context.net.config().services {
@@ -257,10 +261,10 @@ async fn run(context: &ServiceContext) {
             health_check_node_port::health_by_port(&services, &slices, &place.node),
             dual_stack::wildcard_address(&context.net),
         );
-        let (first, mut omitted) = table::build_within_bounds(&services, &slices, &place, &skip);
+        let (first, mut omitted) = table::build_reachable(&services, &slices, &place, &skip, &dead);
         let first = inputs.ipv4.add_node_entries(first, config.kubelet_port);
         let second = inputs.ipv6.as_ref().map(|side| {
-            let (second, more) = table::build_within_bounds(&services, &slices, &place, &skip);
+            let (second, more) = table::build_reachable(&services, &slices, &place, &skip, &dead);
             omitted.extend(more);
             side.add_node_entries(second, config.kubelet_port)
         });
@@ -285,6 +289,7 @@ async fn run(context: &ServiceContext) {
                 alive = nodes_changed(&mut nodes, || NodeInputs::current(context) != inputs) => alive,
                 Ok(()) = here.changed() => true,
                 Ok(()) = led.changed() => true,
+                Ok(()) = dead_peers.changed() => true,
                 () = sleep(retry) => true,
             }
         };

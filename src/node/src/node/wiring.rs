@@ -25,6 +25,7 @@ use crate::network::cni_networks::CniNetworks;
 use crate::network::dns::{DnsContext, DnsServerMetrics};
 use crate::network::ingress::IngressContext;
 use crate::network::load_balancers::LoadBalancerContext;
+use crate::network::peer_liveness::PeerLiveness;
 use crate::network::policies::PolicyContext;
 use crate::network::self_test::RuntimeReadiness;
 use crate::network::services::ServiceContext;
@@ -54,6 +55,7 @@ pub(crate) struct Subsystems {
     pub(crate) node_status: Arc<NodeStatusContext>,
     pub(crate) heartbeat: Arc<HeartbeatContext>,
     pub(crate) network: Arc<NetworkContext>,
+    pub(crate) peer_liveness: PeerLiveness,
     pub(crate) services: Arc<ServiceContext>,
     pub(crate) load_balancers: Arc<LoadBalancerContext>,
     pub(crate) policies: Arc<PolicyContext>,
@@ -92,6 +94,7 @@ impl Subsystems {
         let pods = pod_context(&base, runtime, statics, &devices, &network);
         let (net, health) = (&network.net, &network.health);
         let (ingresses, lease_fresh) = (Arc::default(), watch::Sender::new(false));
+        let peer_liveness = PeerLiveness::default();
         Self {
             static_pods: static_pod_context(&pods),
             volumes: pods.volume_context.clone(),
@@ -113,8 +116,14 @@ impl Subsystems {
                 net: net.clone(),
                 ingresses: Arc::clone(&ingresses),
                 proxy_status: Arc::default(),
+                peer_liveness: peer_liveness.clone(),
             }),
-            load_balancers: Arc::new(LoadBalancerContext { base: base.clone(), net: net.clone(), lease_fresh }),
+            load_balancers: Arc::new(LoadBalancerContext {
+                base: base.clone(),
+                net: net.clone(),
+                lease_fresh,
+                peer_liveness: peer_liveness.clone(),
+            }),
             policies: Arc::new(PolicyContext {
                 base: base.clone(),
                 net: net.clone(),
@@ -125,6 +134,7 @@ impl Subsystems {
                 net: net.clone(),
                 services: pods.services.clone(),
                 ingresses,
+                peer_liveness: peer_liveness.clone(),
             }),
             dns: Arc::new(DnsContext {
                 base: base.clone(),
@@ -147,6 +157,7 @@ impl Subsystems {
             pods,
             devices,
             network,
+            peer_liveness,
         }
     }
 }

@@ -14,6 +14,7 @@ use objects::endpoints::{self, SlicesByService};
 
 use super::endpoints::{protocol, target_ports};
 use crate::network::ip_family::Family;
+use crate::network::peer_liveness::DeadPeers;
 
 /// Another proxy handles a Service with this label.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
@@ -60,6 +61,17 @@ pub fn build_within_bounds<A: Family>(
     topology: &NodeTopology,
     skip: &SkippedServices,
 ) -> (ServiceTable<A>, BTreeSet<ObjectKey>) {
+    build_reachable(services, slices, topology, skip, &DeadPeers::default())
+}
+
+/// Like [`build_within_bounds`], and omits the endpoints on dead peers from each port that has other endpoints.
+pub(crate) fn build_reachable<A: Family>(
+    services: &[Arc<Service>],
+    slices: &[Arc<EndpointSlice>],
+    topology: &NodeTopology,
+    skip: &SkippedServices,
+    dead: &DeadPeers,
+) -> (ServiceTable<A>, BTreeSet<ObjectKey>) {
     let slices = SlicesByService::new(slices);
     let api = slices.api::<A>();
     let mut services: Vec<&Arc<Service>> = services.iter().collect();
@@ -67,7 +79,7 @@ pub fn build_within_bounds<A: Family>(
     let (mut taken, mut omitted) = (HashMap::<&str, usize>::new(), BTreeSet::new());
     let ports = services.iter().flat_map(|service| {
         let addresses = taken.entry(service.metadata.namespace.as_deref().unwrap_or_default()).or_default();
-        let (rows, is_complete) = rows::<A>(service, slices.for_service(service), topology, skip, addresses);
+        let (rows, is_complete) = rows::<A>(service, slices.for_service(service), topology, skip, dead, addresses);
         if !is_complete {
             omitted.insert(ObjectKey::of(&***service));
         }
@@ -97,6 +109,7 @@ fn rows<A: Family>(
     slices: &[&EndpointSlice],
     topology: &NodeTopology,
     skip: &SkippedServices,
+    dead: &DeadPeers,
     addresses: &mut usize,
 ) -> (Vec<ServicePort<A>>, bool) {
     let Some(spec) = service.spec.as_ref() else { return (Vec::new(), true) };
@@ -122,7 +135,7 @@ fn rows<A: Family>(
             None => format!("{namespace}/{service_name}"),
         };
         let node_port = port.node_port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p != 0);
-        let sets = EndpointSets::<A>::new(&slices, port.name.as_deref(), protocol, topology);
+        let sets = EndpointSets::<A>::new(&slices, port.name.as_deref(), protocol, topology, dead);
         let draining = sets.draining.iter().copied().collect();
         let row = ServicePort { name, protocol, port: number, node_port, lasting: draining, ..base.clone() };
         let outside = row.external_ips.len() + row.load_balancer_ips.len() + row.source_ranges.len();
@@ -220,6 +233,16 @@ struct Candidate<'a, A: Family> {
     slice: &'a SliceEndpoint,
 }
 
+impl<A: Family> Candidate<'_, A> {
+    /// The endpoints of the `kubernetes` Service have no node name.
+    fn is_on(&self, dead: &DeadPeers) -> bool {
+        match &self.slice.node_name {
+            Some(node) => dead.contains_node(node),
+            None => dead.contains_ip(self.endpoint.ip.into()),
+        }
+    }
+}
+
 /// A slice and its target ports.
 type SliceWithPorts<'a> = (&'a EndpointSlice, HashMap<(&'a str, Protocol), Option<u16>>);
 
@@ -233,6 +256,7 @@ impl<A: Family> EndpointSets<A> {
         port: Option<&str>,
         protocol: Protocol,
         topology: &NodeTopology,
+        dead: &DeadPeers,
     ) -> EndpointSets<A> {
         let mut candidates = Vec::new();
         for (slice, ports) in slices {
@@ -244,9 +268,14 @@ impl<A: Family> EndpointSets<A> {
             }
         }
         let local: Vec<&Candidate<'_, A>> = candidates.iter().filter(|c| c.endpoint.local).collect();
-        let usable = usable(&candidates.iter().collect::<Vec<_>>());
+        // Dead peers are removed before hints apply, so that a zone without a live endpoint uses the other zones.
+        let mut reachable: Vec<_> = candidates.iter().filter(|c| !c.is_on(dead)).collect();
+        if usable(&reachable).is_empty() {
+            reachable = candidates.iter().collect();
+        }
+        let usable = usable(&reachable);
         let (cluster, local) = (addresses(&filter_by_hints(usable, topology)), addresses(&self::usable(&local)));
-        let answer = candidates.iter().filter(|c| protocol == Protocol::Udp && endpoints::is_serving(c.slice));
+        let answer = reachable.iter().filter(|c| protocol == Protocol::Udp && endpoints::is_serving(c.slice));
         let draining = answer.map(|c| c.endpoint).filter(|endpoint| !cluster.contains(endpoint)).collect();
         EndpointSets { cluster, local, draining, examined: candidates.len() }
     }
@@ -393,6 +422,37 @@ mod tests {
         assert_eq!(rows.len(), 1);
         assert_eq!((rows[0].name.as_str(), rows[0].port), ("default/web:http", 80));
         assert_eq!(ips(&rows[0]), ["10.42.0.2:8080*", "10.42.1.2:8080"]);
+    }
+
+    /// The entry of a UDP port while the node `dead`, with the address 10.99.0.12, is dead.
+    fn with_dead_peer(endpoints: Value) -> ServicePort {
+        let spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 53, "protocol": "UDP"}]});
+        let slices = [slice(json!({"port": 53, "protocol": "UDP"}), endpoints)];
+        let dead = DeadPeers::new([("dead".to_owned(), vec!["10.99.0.12/32".parse().unwrap()])]);
+        build_reachable(&[service(spec)], &slices, &topology(), &SkippedServices::default(), &dead).0.ports.remove(0)
+    }
+
+    #[test]
+    fn endpoints_on_dead_peers_lose_new_and_udp_traffic() {
+        let server = |ip: &str| json!({"addresses": [ip]});
+        let pods = with_dead_peer(json!([endpoint("10.42.1.2", "dead"), endpoint("10.42.2.2", "there")]));
+        assert_eq!((ips(&pods), pods.lasting), (vec!["10.42.2.2:53".to_owned()], Vec::new()));
+        assert_eq!(ips(&with_dead_peer(json!([server("10.99.0.11"), server("10.99.0.12")]))), ["10.99.0.11:53"]);
+    }
+
+    #[test]
+    fn last_endpoints_are_kept_even_on_dead_peers() {
+        let unready = json!({"addresses": ["10.42.2.2"], "nodeName": "there", "conditions": {"ready": false}});
+        assert_eq!(ips(&with_dead_peer(json!([endpoint("10.42.1.2", "dead"), unready]))), ["10.42.1.2:53"]);
+    }
+
+    #[test]
+    fn terminating_endpoints_and_other_zones_replace_dead_peers() {
+        let endpoints = json!([endpoint("10.42.1.2", "dead"), terminating("10.42.2.2", "there")]);
+        assert_eq!(ips(&with_dead_peer(endpoints)), ["10.42.2.2:53"]);
+        let in_zone = |ip, node, zone: &str| with(endpoint(ip, node), json!({"hints": {"forZones": [{"name": zone}]}}));
+        let endpoints = json!([in_zone("10.42.1.2", "dead", "east"), in_zone("10.42.2.2", "there", "west")]);
+        assert_eq!(ips(&with_dead_peer(endpoints)), ["10.42.2.2:53"]);
     }
 
     #[test]

@@ -1,0 +1,254 @@
+//! Finds dead peers with [`net::Prober`], so that Services, the Ingress proxy and pool addresses can avoid them. It needs
+//! only the Node objects, which may come from the offline cache. The result is local and changes no API object.
+
+mod dead_peers;
+mod targets;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use client::{Api, Change, Subscription, format_error};
+use exposition::Exposition;
+use k8s_openapi::api::core::v1::Node as NodeObject;
+use kube::api::{Patch, PatchParams};
+use net::{PROBE_PORT, ProbeKey, Prober};
+use serde_json::json;
+use tokio::sync::watch;
+
+pub(crate) use self::dead_peers::DeadPeers;
+use self::targets::{KEY_ANNOTATION, MonitoredPeer, ProbePath};
+use crate::network::{NetworkContext, cluster_cidrs, sleep, validated_cidrs};
+
+const KEY_FILE: &str = "probe.key";
+/// The names of the dead peers, one per line, so that a restart of rk sends no traffic to them.
+const DEAD_PEERS_FILE: &str = "dead-peers";
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The node's current dead peers. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct PeerLiveness(watch::Sender<DeadPeers>);
+
+impl PeerLiveness {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<DeadPeers> {
+        self.0.subscribe()
+    }
+
+    /// The metrics in the Prometheus text format.
+    pub(crate) fn metrics(&self) -> String {
+        let mut text = String::new();
+        let help = "Number of other nodes that do not respond to this node's probes.";
+        text.single("rk_unreachable_peers", "gauge", help, self.0.borrow().names().len());
+        text
+    }
+}
+
+/// Probes the peers until the node stops. The dead peers of the previous process are published before this returns.
+pub(crate) fn start(context: &Arc<NetworkContext>, liveness: &PeerLiveness) {
+    let directory = &context.net.config().state_dir;
+    let key = match ProbeKey::open(&directory.join(KEY_FILE)) {
+        Ok(key) => key,
+        Err(error) => {
+            tracing::error!(error = %format_error(&error), "cannot load the probe key; this node does not detect dead nodes");
+            return;
+        }
+    };
+    let (public_key, file) = (STANDARD.encode(key.public_key()), directory.join(DEAD_PEERS_FILE));
+    let mut monitor = Monitor {
+        context: Arc::clone(context),
+        liveness: liveness.clone(),
+        dead: std::fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect(),
+        key,
+        file,
+        prober: None,
+        peers: BTreeMap::new(),
+        bind_failed: false,
+        reported_blocked: false,
+    };
+    monitor.configure();
+    monitor.publish();
+    let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
+    let work = async move { tokio::join!(monitor.run(), publish_key(&context, &public_key)) };
+    tasks.spawn(stop.run_until_cancelled_owned(Box::pin(work)));
+}
+
+struct Monitor {
+    context: Arc<NetworkContext>,
+    liveness: PeerLiveness,
+    key: ProbeKey,
+    file: PathBuf,
+    /// `None` until the node has an address to probe from.
+    prober: Option<Prober>,
+    peers: BTreeMap<String, MonitoredPeer>,
+    /// The names that were last published and saved.
+    dead: BTreeSet<String>,
+    bind_failed: bool,
+    reported_blocked: bool,
+}
+
+impl Monitor {
+    async fn run(mut self) {
+        let context = Arc::clone(&self.context);
+        let (mut nodes, mut health, mut ip) =
+            (context.node.subscribe(), context.health.subscribe(), context.ip.subscribe());
+        // The network may have become ready before the subscription.
+        health.mark_changed();
+        loop {
+            let retry = self.bind_failed.then_some(RETRY_DELAY);
+            let is_offline = !context.node.is_synced_from_server();
+            let must_configure = tokio::select! {
+                () = changed(self.prober.as_mut()) => false,
+                is_running = peers_changed(&mut nodes) => if is_running { true } else { return },
+                Ok(()) = health.changed() => true,
+                Ok(()) = ip.changed() => true,
+                () = context.node.synced_from_server(), if is_offline => true,
+                () = sleep(retry) => true,
+            };
+            if must_configure {
+                while nodes.try_next().is_some() {}
+                self.configure();
+            }
+            self.publish();
+        }
+    }
+
+    fn has_cni(&self) -> bool {
+        self.context.cni_networks.has_external_primary()
+    }
+
+    /// The address at which peers probe this node.
+    fn own_ip(&self) -> Option<IpAddr> {
+        let net = &self.context.net;
+        if self.has_cni() {
+            Some(net.node_ip())
+        } else if net.config().ipv6_alone {
+            net.gateway6().map(IpAddr::V6)
+        } else {
+            net.gateway().map(IpAddr::V4)
+        }
+    }
+
+    /// Applies this node's current address and the current Node objects.
+    fn configure(&mut self) {
+        let address = self.own_ip().map(|ip| SocketAddr::new(ip, PROBE_PORT));
+        if self.prober.as_ref().map(Prober::address) != address {
+            self.prober = address.and_then(|address| self.bind(address));
+        }
+        let context = &self.context;
+        let cidrs = (!self.has_cni()).then(|| validated_cidrs(context));
+        let path = cidrs.as_ref().map_or(ProbePath::NodeAddresses(context.net.node_ip()), ProbePath::PodNetwork);
+        let cluster = cluster_cidrs(context.net.config());
+        self.peers = targets::monitored_peers(&context.node.list(), &context.config.name, &cluster, &path);
+        if let Some(prober) = &mut self.prober {
+            prober.set_targets(self.peers.values().map(|peer| peer.target.clone()), &self.dead);
+        }
+    }
+
+    fn bind(&mut self, address: SocketAddr) -> Option<Prober> {
+        let result = Prober::bind(address, &self.context.config.name, self.key.clone());
+        let failed_before = std::mem::replace(&mut self.bind_failed, result.is_err());
+        if let Err(error) = &result
+            && !failed_before
+        {
+            tracing::warn!(%address, %error, "cannot open the probe port, so this node does not detect dead nodes; retrying");
+        }
+        result.ok()
+    }
+
+    /// The peers to treat as dead.
+    fn current_dead(&mut self) -> BTreeSet<String> {
+        let Some(prober) = &self.prober else { return BTreeSet::new() };
+        let dead = prober.dead();
+        // Probes between node addresses need a firewall rule. Until one succeeds, the control plane decides if it can.
+        if dead.is_empty() || !self.has_cni() || prober.has_received_ack() || !self.context.node.is_synced_from_server()
+        {
+            return dead;
+        }
+        if !std::mem::replace(&mut self.reported_blocked, true) {
+            tracing::warn!(
+                port = PROBE_PORT,
+                "no other node responds to probes; allow this UDP and TCP port between nodes"
+            );
+        }
+        BTreeSet::new()
+    }
+
+    fn publish(&mut self) {
+        let dead = self.current_dead();
+        let networks = |name: &String| Some((name.clone(), self.peers.get(name)?.networks.clone()));
+        let current = DeadPeers::new(dead.iter().filter_map(networks));
+        self.liveness.0.send_if_modified(|old| std::mem::replace(old, current.clone()) != current);
+        if dead != self.dead {
+            self.log_changes(&dead);
+            self.save(dead);
+        }
+    }
+
+    fn log_changes(&self, dead: &BTreeSet<String>) {
+        for node in dead.difference(&self.dead) {
+            tracing::warn!(%node, "node does not respond to probes; sending its traffic to other nodes");
+        }
+        for node in self.dead.difference(dead).filter(|node| self.peers.contains_key(*node)) {
+            tracing::info!(%node, "node is reachable again; sending traffic to it");
+        }
+    }
+
+    /// No flush is needed: after a power failure, probes find the dead peers again.
+    fn save(&mut self, dead: BTreeSet<String>) {
+        let lines: Vec<&str> = dead.iter().map(String::as_str).collect();
+        if let Err(error) = std::fs::write(&self.file, lines.join("\n")) {
+            tracing::debug!(file = %self.file.display(), %error, "cannot save the dead peers");
+        }
+        self.dead = dead;
+    }
+}
+
+async fn changed(prober: Option<&mut Prober>) {
+    match prober {
+        Some(prober) => prober.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for a Node change that affects probes. Returns false if the informer has stopped.
+async fn peers_changed(nodes: &mut Subscription<NodeObject>) -> bool {
+    while let Some(change) = nodes.next().await {
+        if matches!(change, Change::Deleted(_)) || change.old().is_none_or(|old| targets::differs(old, change.object()))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Keeps the public key in this node's annotation. Peers start probing when they see it, so the network comes first.
+async fn publish_key(context: &NetworkContext, key: &str) {
+    if context.health.subscribe().wait_for(|health| health.network_ready).await.is_err() {
+        return;
+    }
+    let (api, name) = (Api::<NodeObject>::all(context.client.clone()), &context.config.name);
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {KEY_ANNOTATION: key}}}));
+    while context.node.until("", name, |node| targets::published_key(node) != Some(key)).await {
+        if let Err(error) = api.patch(name, &PatchParams::default(), &patch).await {
+            tracing::debug!(error = %format_error(&error), "cannot publish the probe key; retrying");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metric_counts_dead_peers() {
+        let liveness = PeerLiveness::default();
+        assert!(liveness.metrics().ends_with("\nrk_unreachable_peers 0\n"));
+        liveness.0.send_replace(DeadPeers::new([("a".to_owned(), Vec::new())]));
+        assert!(liveness.metrics().ends_with("\nrk_unreachable_peers 1\n"));
+    }
+}

@@ -1,0 +1,88 @@
+//! The set of dead peers, and how it changes the choice of endpoints and announcers. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+
+/// The nodes that do not respond to this node's probes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DeadPeers {
+    names: BTreeSet<String>,
+    /// The pod CIDRs and node addresses, by their first address. They do not overlap.
+    networks: BTreeMap<IpAddr, IpNet>,
+}
+
+impl DeadPeers {
+    /// Takes each node's name and networks.
+    pub(crate) fn new(nodes: impl IntoIterator<Item = (String, Vec<IpNet>)>) -> Self {
+        let mut dead = Self::default();
+        for (name, networks) in nodes {
+            dead.names.insert(name);
+            dead.networks.extend(networks.into_iter().map(|network| (network.network(), network)));
+        }
+        dead
+    }
+
+    pub(super) fn names(&self) -> &BTreeSet<String> {
+        &self.names
+    }
+
+    pub(crate) fn contains_node(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
+    /// Whether this is the address of a dead peer or of one of its pods.
+    pub(crate) fn contains_ip(&self, ip: IpAddr) -> bool {
+        self.networks.range(..=ip).next_back().is_some_and(|(_, network)| network.contains(&ip))
+    }
+
+    /// Removes the endpoints on dead peers, unless none would remain.
+    pub(crate) fn retain_reachable(&self, endpoints: &mut Vec<SocketAddr>) {
+        let is_reachable = |endpoint: &SocketAddr| !self.contains_ip(endpoint.ip());
+        if endpoints.iter().any(is_reachable) {
+            endpoints.retain(is_reachable);
+        }
+    }
+
+    /// The position of `own` among the ranked candidates for a pool address: 0 is the primary, and 1 the standby. Dead
+    /// peers are skipped, except the primary, because the standby takes over from the primary by ARP probing.
+    pub(crate) fn announcer_rank(&self, ranked: &[&str], own: &str) -> Option<usize> {
+        let candidates = ranked.iter().enumerate().filter(|(rank, name)| *rank == 0 || !self.contains_node(name));
+        candidates.map(|(_, name)| *name).position(|name| name == own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn dead() -> DeadPeers {
+        let networks = |all: &[&str]| all.iter().map(|network| network.parse().unwrap()).collect();
+        DeadPeers::new([
+            ("a".to_owned(), networks(&["10.42.1.0/24", "fd42:0:0:1::/64", "192.0.2.1/32"])),
+            ("b".to_owned(), networks(&["10.42.3.0/24"])),
+        ])
+    }
+
+    #[test]
+    fn removes_endpoints_on_dead_peers_but_never_the_last() {
+        let parse = |all: &[&str]| -> Vec<SocketAddr> { all.iter().map(|one| one.parse().unwrap()).collect() };
+        let lost = parse(&["10.42.1.255:80", "10.42.3.2:80", "192.0.2.1:80", "[fd42:0:0:1::2]:80"]);
+        let live = parse(&["10.42.0.2:80", "10.42.2.0:80", "192.0.2.2:80", "[fd42:0:0:2::2]:80", "[fd41::2]:80"]);
+        let mut endpoints = [lost.clone(), live.clone()].concat();
+        dead().retain_reachable(&mut endpoints);
+        assert_eq!(endpoints, live);
+        let mut endpoints = lost.clone();
+        dead().retain_reachable(&mut endpoints);
+        assert_eq!(endpoints, lost);
+    }
+
+    #[test]
+    fn standby_is_the_first_live_node_after_the_primary() {
+        for primary in ["a", "live"] {
+            let rank = |own| dead().announcer_rank(&[primary, "b", "c", "d"], own);
+            assert_eq!([rank(primary), rank("c"), rank("d"), rank("e")], [Some(0), Some(1), Some(2), None]);
+        }
+    }
+}
