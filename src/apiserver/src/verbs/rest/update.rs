@@ -326,13 +326,16 @@ fn is_heartbeat(resource: &Resource, new: &Value, old: &Value) -> bool {
             && managed_fields::only_times_differ(&without_heartbeats(new), &without_heartbeats(old))
 }
 
-/// Whether the same holder renews a Lease well before it expires. A change of holder, or a late renewal, must not be
-/// delayed.
+/// Whether the same holder renews a Lease well before it expires. A change of holder, a late renewal, or the renewal
+/// of a short Lease must not be delayed.
 fn is_renewed(new: &Value, old: &Value) -> bool {
+    /// The store delays a heartbeat for up to half of this time.
+    const MIN_LEASE_SECONDS: i32 = 10;
     let spec = |lease: &Value| lease.get("spec").and_then(|spec| decode_ref::<LeaseSpec>(spec).ok());
     let (Some(new), Some(old)) = (spec(new), spec(old)) else { return false };
     let passed = new.renew_time.zip(old.renew_time).map(|(new, old)| new.0.duration_since(old.0));
-    let half = new.lease_duration_seconds.map(|seconds| SignedDuration::from_secs(i64::from(seconds)) / 2);
+    let seconds = new.lease_duration_seconds.filter(|seconds| *seconds >= MIN_LEASE_SECONDS);
+    let half = seconds.map(|seconds| SignedDuration::from_secs(i64::from(seconds)) / 2);
     let in_time = passed.zip(half).is_some_and(|(passed, half)| passed < half && !passed.is_negative());
     in_time && new.holder_identity == old.holder_identity
 }
@@ -409,6 +412,9 @@ mod tests {
         let waits = |new: Value, old: Value| is_heartbeat(&resource, &new, &old);
         assert!(waits(lease("a", 5), lease("a", 0)));
         assert!(!waits(lease("a", 8), lease("a", 0)), "late");
+        let mut short = lease("a", 1);
+        short["spec"]["leaseDurationSeconds"] = 5.into();
+        assert!(!waits(short, lease("a", 0)), "it would expire during the delay");
         assert!(!waits(lease("b", 5), lease("a", 0)), "another holder");
         assert!(!waits(lease("", 5), lease("a", 0)), "given up");
         assert!(!waits(lease("a", 5), serde_json::json!({"spec": {}})), "nobody's before");
