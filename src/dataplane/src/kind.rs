@@ -44,8 +44,8 @@ impl Kind {
     /// The cgroup's memory limit. Workers limit their own memory, so this only contains bugs and intruders.
     pub(crate) fn memory_limit(self, config_bytes: usize) -> usize {
         let base = match self {
-            // The rest is for compiled regular expressions, socket buffers and fragmentation.
-            Self::Proxy => proxy::MEMORY_BUDGET + (384 << 20),
+            // The budget counts estimates. The rest is for compiled regular expressions, socket buffers and fragmentation.
+            Self::Proxy => 3 * proxy::MEMORY_BUDGET,
             Self::Dns => 128 << 20,
             Self::Announcer => 64 << 20,
         };

@@ -30,6 +30,7 @@ mod leader_election;
 mod manual;
 mod node_certificates;
 mod ownership;
+mod peer_failure;
 mod persistent_volumes;
 mod pod_failures;
 mod power_cuts;

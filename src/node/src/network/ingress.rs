@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use self::ports::ProxyPorts;
 pub(crate) use self::redirects::{Ingresses, ProxyRedirects};
 use crate::context::{Context, deref_to_base};
+use crate::network::peer_liveness::PeerLiveness;
 use crate::network::services::nodes_changed;
 use crate::network::sleep;
 
@@ -39,6 +40,7 @@ pub(crate) struct IngressContext {
     pub(crate) services: Informer<Service>,
     pub(crate) ingresses: Arc<Ingresses>,
     pub(crate) data_plane: Arc<DataPlane>,
+    pub(crate) peer_liveness: PeerLiveness,
 }
 
 deref_to_base!(IngressContext);
@@ -63,7 +65,7 @@ async fn run(context: &IngressContext) {
     );
 }
 
-/// Applies each table, and applies it again when the node's addresses change or a port may have become free.
+/// Applies each table, and applies it again when the node's addresses or dead peers change, or a port may be free.
 async fn configure_proxy(
     context: &IngressContext,
     mut tables: watch::Receiver<Option<TableEntries>>,
@@ -74,7 +76,7 @@ async fn configure_proxy(
     }
     let (mut nodes, mut ip, mut ipv6) =
         (context.node.subscribe(), context.ip.subscribe(), context.dual_stack.subscribe());
-    let mut ports = ProxyPorts::default();
+    let (mut ports, mut dead_peers) = (ProxyPorts::default(), context.peer_liveness.subscribe());
     loop {
         let external_ips = external_addresses(context);
         let (config, redirects) = {
@@ -83,6 +85,8 @@ async fn configure_proxy(
             ports.update(context, &table_delta::listen_ports(entries), &table_delta::datagrams(entries));
             let mut table = table_delta::table(entries);
             table_delta::add_local_addresses(&mut table, &external_ips, &context.ips());
+            let dead = dead_peers.borrow_and_update();
+            table.backends.values_mut().for_each(|endpoints| dead.retain_reachable(endpoints));
             tracing::debug!(routes = table.routes.len(), "updating Ingress routes");
             (Config::proxy(table, ports.modes()), ports.redirects(table_delta::addresses(entries)))
         };
@@ -95,6 +99,7 @@ async fn configure_proxy(
             changed = tables.changed() => changed.is_ok(),
             // A cloud controller may report an address long after the node has joined.
             is_alive = nodes_changed(&mut nodes, || external_addresses(context) != external_ips) => is_alive,
+            Ok(()) = dead_peers.changed() => true,
             Ok(()) = ip.changed() => true,
             Ok(()) = ipv6.changed() => true,
             () = sleep((!ports.are_all_open()).then_some(RETRY_INTERVAL)) => true,
