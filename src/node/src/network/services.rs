@@ -8,6 +8,7 @@ pub mod endpoints;
 mod health_check_node_port;
 mod kube_proxy_compat;
 pub(crate) mod kubelet_port;
+mod own_addresses;
 mod programming_latency;
 pub mod table;
 
@@ -257,6 +258,7 @@ async fn run(context: &ServiceContext) {
         if !context.net.config().services {
             services.clear();
         }
+        own_addresses::retain(&mut services, context.own_node().as_deref(), &context.ips());
         checks.set(
             health_check_node_port::health_by_port(&services, &slices, &place.node),
             dual_stack::wildcard_address(&context.net),
