@@ -6,9 +6,12 @@
 //! themselves, with [`system_roots()`] and [`tls::Verifier`]. [`websocket`] implements WebSocket connections. This
 //! crate depends on no other rk crate.
 //!
+//! A host that a tenant chose must be dialled with [`Route::dial`] or resolved with [`AddressPolicy::resolve`].
+//!
 //! Proxy credentials never appear in errors or in printable types.
 #![forbid(unsafe_code)]
 
+mod address_policy;
 mod compat;
 mod connection;
 mod happy_eyeballs;
@@ -24,6 +27,7 @@ pub mod tls;
 mod tunnel;
 pub mod websocket;
 
+pub use address_policy::{AddressPolicy, DialError};
 #[allow(deprecated)]
 pub use compat::AnyServer;
 pub use compat::*;

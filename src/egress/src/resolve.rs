@@ -30,18 +30,27 @@ pub enum ResolveError {
 /// Returns at least one address of `host`, of both families. An IP address, with or without brackets, resolves to
 /// itself.
 pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, ResolveError> {
+    match resolve_without_dns(host).await {
+        Some(addresses) => Ok(addresses),
+        None => resolve_with_dns(host).await,
+    }
+}
+
+/// Resolves an IP address, a name in /etc/hosts, or `localhost`.
+pub(crate) async fn resolve_without_dns(host: &str) -> Option<Vec<IpAddr>> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = host.parse() {
-        return Ok(vec![address]);
+        return Some(vec![address]);
     }
     let file = tokio::fs::read(HOSTS).await.unwrap_or_default();
     let listed = hosts::find(&String::from_utf8_lossy(&file), host);
     if !listed.is_empty() {
-        return Ok(listed);
+        return Some(listed);
     }
-    if host.eq_ignore_ascii_case("localhost") {
-        return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
-    }
+    host.eq_ignore_ascii_case("localhost").then(|| vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()])
+}
+
+pub(crate) async fn resolve_with_dns(host: &str) -> Result<Vec<IpAddr>, ResolveError> {
     let families = [LookupIpStrategy::Ipv6Only, LookupIpStrategy::Ipv4Only];
     let mut looking: FuturesUnordered<_> = families.into_iter().map(|family| look_up(host, family)).collect();
     let (mut found, mut failure) = (Vec::new(), None);
