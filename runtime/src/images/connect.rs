@@ -3,7 +3,7 @@
 
 use super::{Identity, ImageError, RegistriesConfig, registries};
 use egress::tls::{Exemption, Verifier};
-use egress::{Proxies, Route};
+use egress::{AddressPolicy, DialError, Proxies, Route};
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -61,14 +61,19 @@ impl Dialer {
         host: &str,
         port: u16,
         security: TransportSecurity,
+        policy: AddressPolicy,
     ) -> Result<Box<dyn Io>, ImageError> {
         let unreachable = |reason: String| ImageError::Unreachable { host: format!("{host}:{port}"), reason };
         let dialing = async {
-            let addresses = egress::resolve(route.next()).await.map_err(|error| unreachable(error.to_string()))?;
-            let line = Box::pin(route.connect(&addresses)).await.map_err(|error| match error {
+            let barred = |reason: String| ImageError::Barred { host: format!("{host}:{port}"), reason };
+            let line = route.dial(policy).await.map_err(|error| match error {
+                DialError::ForbiddenAddress(_) => barred(format!(
+                    "{error}; to use a local registry with a local token server, list the registry as an endpoint in \
+                     registries.yaml"
+                )),
                 // A 4xx from the proxy is permanent.
-                egress::Error::Refused { status: 400..500, .. } => {
-                    ImageError::Barred { host: format!("{host}:{port}"), reason: error.to_string() }
+                DialError::InvalidHost(_) | DialError::Connect(egress::Error::Refused { status: 400..500, .. }) => {
+                    barred(error.to_string())
                 }
                 other => unreachable(other.to_string()),
             })?;

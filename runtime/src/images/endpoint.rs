@@ -3,6 +3,7 @@
 use super::RegistriesConfig;
 use super::connect::{TransportSecurity, is_loopback};
 use super::peer_registry::PEERS_PATH;
+use egress::AddressPolicy;
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -25,6 +26,18 @@ pub(super) struct Endpoint {
     /// For a mirror, the upstream registry, which is sent as the `ns` parameter.
     pub namespace: Option<String>,
     pub insecure: bool,
+    pub origin: EndpointOrigin,
+}
+
+/// Where an endpoint's address comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EndpointOrigin {
+    /// Only from an image name, which any tenant can choose.
+    ImageName,
+    /// From an image name, and an administrator has configured credentials or TLS for that registry.
+    Settings,
+    /// From an administrator's list of mirror endpoints.
+    Mirror,
 }
 
 impl Endpoint {
@@ -34,13 +47,15 @@ impl Endpoint {
         let insecure = config.is_insecure(domain);
         let open = insecure || is_loopback(split_port(authority).0);
         let security = (!open).then_some(TransportSecurity::Verified);
-        Self { authority: authority.to_owned(), security, root: ROOT.to_owned(), namespace: None, insecure }
+        let origin = if config.has_settings(domain) { EndpointOrigin::Settings } else { EndpointOrigin::ImageName };
+        Self { authority: authority.to_owned(), security, root: ROOT.to_owned(), namespace: None, insecure, origin }
     }
 
     /// The endpoint for a registry's images on the cluster's other nodes.
     pub(super) fn of_peers(domain: &str) -> Self {
         let (authority, root, namespace) = (PEERS.to_owned(), PEERS_PATH.to_owned(), Some(domain.to_owned()));
-        Self { authority, security: Some(TransportSecurity::Plain), root, namespace, insecure: false }
+        let security = Some(TransportSecurity::Plain);
+        Self { authority, security, root, namespace, insecure: false, origin: EndpointOrigin::ImageName }
     }
 
     pub(super) fn is_peers(&self) -> bool {
@@ -54,7 +69,7 @@ impl Endpoint {
             url.trim().split_once("://").map_or((None, url.trim()), |(scheme, rest)| (Some(scheme), rest));
         let uri: Uri = format!("http://{rest}").parse().map_err(|error| format!("is not a valid URL: {error}"))?;
         let authority = uri.authority().ok_or("is not a valid URL: it has no host")?.as_str();
-        let own = Self::of_registry(authority, config);
+        let own = Self { origin: EndpointOrigin::Mirror, ..Self::of_registry(authority, config) };
         let security = match scheme.map(str::to_ascii_lowercase).as_deref() {
             None => own.security,
             Some("http") => Some(TransportSecurity::Plain),
@@ -81,6 +96,22 @@ impl Endpoint {
             (host.to_ascii_lowercase(), port.unwrap_or(usual))
         };
         self.root == other.root && place(self) == place(other)
+    }
+
+    /// The addresses that a request to `host` and `port` may use. That is either this endpoint, or a token realm or
+    /// redirect target that the endpoint has named.
+    pub(super) fn address_policy(&self, host: &str, port: u16) -> AddressPolicy {
+        let (own_host, own_port) = split_port(&self.authority);
+        let is_own_host = host.eq_ignore_ascii_case(own_host);
+        let is_own_port = own_port.map_or(matches!(port, 80 | 443), |own| own == port);
+        match self.origin {
+            EndpointOrigin::Mirror if is_own_host => AddressPolicy::Unrestricted,
+            EndpointOrigin::Mirror if is_loopback(own_host) => AddressPolicy::AllowLoopback,
+            EndpointOrigin::Settings if is_own_host && is_own_port => AddressPolicy::Unrestricted,
+            // `localhost:5000` may be a tenant's node port, so it must not lead to any other port.
+            EndpointOrigin::ImageName if is_own_host && is_own_port => AddressPolicy::AllowLoopback,
+            _ => AddressPolicy::Restricted,
+        }
     }
 
     /// The request path and query for a part of a repository.
@@ -110,6 +141,30 @@ mod tests {
         assert_eq!(hub.security, Some(TransportSecurity::Verified));
         assert_eq!(hub.target("library/a", "manifests/1"), "/v2/library/a/manifests/1");
         assert_eq!(Endpoint::of_registry("127.0.0.1:5000", &config).security, None);
+    }
+
+    #[test]
+    fn only_configured_endpoints_lead_to_other_local_addresses() {
+        use AddressPolicy::{AllowLoopback, Restricted, Unrestricted};
+        let insecure = vec!["*".to_owned(), "open.lab:5000".to_owned()];
+        let config = RegistriesConfig { insecure, ..RegistriesConfig::default() };
+        let named = |domain| Endpoint::of_registry(domain, &config);
+        let mirror = |url| Endpoint::of_mirror(url, "quay.io", &config).unwrap().remove(0);
+        for (endpoint, host, port, expected) in [
+            (named("localhost:5000"), "localhost", 5000, AllowLoopback),
+            (named("localhost:5000"), "localhost", 5001, Restricted),
+            (named("localhost:5000"), "localhost", 80, Restricted),
+            (named("localhost:5000"), "127.0.0.2", 5000, Restricted),
+            (named("tenant.example"), "tenant.example", 443, AllowLoopback),
+            (named("tenant.example"), "localhost", 443, Restricted),
+            (named("open.lab:5000"), "open.lab", 5000, Unrestricted),
+            (named("open.lab:5000"), "open.lab", 5001, Restricted),
+            (mirror("https://mirror.lab"), "mirror.lab", 5001, Unrestricted),
+            (mirror("https://mirror.lab"), "localhost", 5001, Restricted),
+            (mirror("http://localhost:5000"), "127.0.0.1", 5001, AllowLoopback),
+        ] {
+            assert_eq!(endpoint.address_policy(host, port), expected, "{} to {host}:{port}", endpoint.authority);
+        }
     }
 
     #[test]

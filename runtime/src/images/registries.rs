@@ -83,6 +83,16 @@ impl RegistriesConfig {
         names(host).any(|name| self.insecure.iter().any(|known| known == name))
     }
 
+    /// Whether the host has settings of its own. The wildcard does not count, because it matches any image name.
+    pub(super) fn has_settings(&self, host: &str) -> bool {
+        names(host).filter(|name| *name != ANY).any(|name| {
+            self.insecure.iter().any(|known| known == name)
+                || self.ca_files.contains_key(name)
+                || self.identities.contains_key(name)
+                || self.auth.contains_key(name)
+        })
+    }
+
     pub(super) fn auth_of(&self, host: &str) -> Auth {
         lookup(&self.auth, host).cloned().unwrap_or_default()
     }

@@ -52,14 +52,15 @@ impl Client {
         Self { dialer: Dialer::new(config), peers: PeerConnector::default(), security: Mutex::default() }
     }
 
-    /// Sends one request on a new connection.
+    /// Sends one request on a new connection, to `endpoint` or to a token realm or redirect target that it named.
     async fn send(
         &self,
+        endpoint: &Endpoint,
         authority: &str,
         security: TransportSecurity,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, ImageError> {
-        let stream = self.connect(authority, security, &mut request).await?;
+        let stream = self.connect(endpoint, authority, security, &mut request).await?;
         exchange(authority, stream, request).await
     }
 
@@ -74,6 +75,7 @@ impl Client {
 
     async fn connect(
         &self,
+        endpoint: &Endpoint,
         authority: &str,
         security: TransportSecurity,
         request: &mut Request<Full<Bytes>>,
@@ -82,7 +84,7 @@ impl Client {
         let port = port.unwrap_or(if security == TransportSecurity::Plain { 80 } else { 443 });
         let route = self.dialer.route(host, port, security)?;
         route.adapt(request);
-        self.dialer.dial(&route, host, port, security).await
+        self.dialer.dial(&route, host, port, security, endpoint.address_policy(host, port)).await
     }
 
     /// Like [`Client::send`], but detects the endpoint's scheme if necessary: TLS first, then plain HTTP.
@@ -96,12 +98,12 @@ impl Client {
         }
         let known = endpoint.security.or_else(|| lock(&self.security).get(&endpoint.authority).copied());
         if let Some(security) = known {
-            return Ok((self.send(&endpoint.authority, security, request.clone()).await?, security));
+            return Ok((self.send(endpoint, &endpoint.authority, security, request.clone()).await?, security));
         }
         let first = if endpoint.insecure { TransportSecurity::Unverified } else { TransportSecurity::Verified };
         let mut outcome = Err(ImageError::Unsupported("a connection without any usable transport".into()));
         for security in [first, TransportSecurity::Plain] {
-            outcome = self.send(&endpoint.authority, security, request.clone()).await.map(|a| (a, security));
+            outcome = self.send(endpoint, &endpoint.authority, security, request.clone()).await.map(|a| (a, security));
             if outcome.is_ok() {
                 lock(&self.security).insert(endpoint.authority.clone(), security);
                 break;
@@ -251,7 +253,7 @@ impl Session<'_> {
             {
                 next.headers_mut().insert(AUTHORIZATION, authorization);
             }
-            response = self.client.send(&authority, security, next).await?;
+            response = self.client.send(&self.endpoint, &authority, security, next).await?;
         }
         Err(ImageError::Unsupported(format!("more than {MAX_REDIRECTS} redirects from {}", self.endpoint.authority)))
     }

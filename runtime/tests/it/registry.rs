@@ -1,5 +1,6 @@
 //! Tests of pulls from a mock registry on loopback: plain and TLS, anonymous and authenticated, healthy and failing.
 
+mod local_addresses;
 mod transport;
 
 use crate::support::{Host, busybox_layer, can_run, config_json, gzip, sha256};
@@ -42,6 +43,10 @@ struct Registry {
     leaked_credentials: Mutex<Vec<String>>,
     /// Paths that contain this string get this status, with a `Retry-After` of two hours.
     trouble: Option<(&'static str, u16)>,
+    /// The address of the token server, if it is not the registry itself.
+    token_server: Option<String>,
+    /// The address to which blob requests are redirected.
+    blob_server: Option<String>,
 }
 
 impl Registry {
@@ -104,17 +109,16 @@ impl Registry {
 
     fn route(&self, request: &Request<Incoming>, safe: bool) -> Response<Full<Bytes>> {
         let digest = request.uri().path().split_once("/blobs/").map(|(_, digest)| digest);
+        if let Some(server) = self.blob_server.as_ref().filter(|_| digest.is_some()) {
+            return redirect(server, request);
+        }
         let Some(digest) = digest.filter(|_| self.moves_blobs) else { return self.answer(request) };
         if !safe {
             let shown = request.headers().get("authorization").and_then(|v| v.to_str().ok());
             self.leaked_credentials.lock().unwrap().extend(shown.map(str::to_owned));
             return self.blob(request, &self.blobs[digest]);
         }
-        let mut response = Response::new(Full::default());
-        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        let place = format!("http://{}{}", self.address, request.uri().path());
-        response.headers_mut().insert("location", place.parse().unwrap());
-        response
+        redirect(&self.address, request)
     }
 
     fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
@@ -149,7 +153,8 @@ impl Registry {
             AuthMode::Open => ("", String::new()),
             AuthMode::Basic => (good, "Basic realm=\"r\"".to_owned()),
             AuthMode::Bearer => {
-                ("Bearer t0ken", format!("Bearer realm=\"http://{}/token\",service=\"s\"", self.address))
+                let server = self.token_server.as_ref().unwrap_or(&self.address);
+                ("Bearer t0ken", format!("Bearer realm=\"http://{server}/token\",service=\"s\""))
             }
         };
         if shown != wanted {
@@ -192,6 +197,15 @@ impl Registry {
     fn count(&self, part: &str) -> usize {
         self.requests.lock().unwrap().iter().filter(|p| p.contains(part)).count()
     }
+}
+
+/// Redirects to the same path at `address`, over plain HTTP.
+fn redirect(address: &str, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::default());
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    let location = format!("http://{address}{}", request.uri().path());
+    response.headers_mut().insert("location", location.parse().unwrap());
+    response
 }
 
 fn take(counter: &Mutex<u32>) -> bool {

@@ -70,7 +70,7 @@ impl Session<'_> {
                 *request.body_mut() = Full::from(form);
                 let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
                 request.headers_mut().insert(http::header::CONTENT_TYPE, kind);
-                self.client.send(&authority, security, request).await?
+                self.client.send(&self.endpoint, &authority, security, request).await?
             }
             other => {
                 let own = realm.query().map_or(String::new(), |q| format!("{q}&"));
@@ -81,7 +81,7 @@ impl Session<'_> {
                 {
                     request.headers_mut().insert(AUTHORIZATION, value);
                 }
-                self.client.send(&authority, security, request).await?
+                self.client.send(&self.endpoint, &authority, security, request).await?
             }
         };
         let status = answer.status();
