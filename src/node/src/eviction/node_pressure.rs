@@ -35,6 +35,8 @@ use message::Shortage;
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of pods that are measured concurrently.
 const MAX_CONCURRENT_SCANS: usize = 4;
+/// How long after the node's start the image import may suspend the disk checks.
+const MAX_PRELOAD_GRACE: Duration = Duration::from_secs(600);
 
 /// The handles that eviction and ephemeral storage limits need.
 pub(crate) struct EvictionContext {
@@ -78,11 +80,11 @@ async fn run(context: Arc<EvictionContext>) {
     let mut ticks = tokio::time::interval(context.config.timing.pressure_check);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last_seen, mut memory_limit) = (PressureLastSeen::default(), PodsMemoryLimit::default());
+    let started_at = Instant::now();
     loop {
         ticks.tick().await;
         let left_to_pods = memory_limit.enforce(&context).unwrap_or(u64::MAX);
-        // The import at startup holds a temporary copy of an archive. That copy must not cost images or pods.
-        let checks_disk = !context.runtime.images().is_preloading();
+        let checks_disk = checks_disk(context.runtime.images().is_preloading(), started_at.elapsed());
         let mut sample = sample_now(&context);
         if checks_disk
             && sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100))
@@ -119,6 +121,12 @@ async fn run(context: Arc<EvictionContext>) {
             evict(&context, "ephemeral-storage", disk_shortage(&context)).await;
         }
     }
+}
+
+/// The import at startup holds a temporary copy of an archive, and that copy should not cost images or pods. But an
+/// import that is stuck must not leave the disk unprotected.
+fn checks_disk(is_preloading: bool, uptime: Duration) -> bool {
+    !is_preloading || uptime >= MAX_PRELOAD_GRACE
 }
 
 /// When each kind of pressure was last observed. The condition stays true a while longer, so that pods are not
@@ -321,6 +329,12 @@ mod tests {
             [0, 1, 4, 5, 40].map(time_limit_per_pod),
             [10_000, 10_000, 10_000, 5_000, 1_000].map(Duration::from_millis)
         );
+    }
+
+    #[test]
+    fn stuck_import_suspends_disk_checks_for_ten_minutes() {
+        let after = |is_preloading, seconds| checks_disk(is_preloading, Duration::from_secs(seconds));
+        assert_eq!([after(true, 0), after(true, 599), after(true, 600), after(false, 0)], [false, false, true, true]);
     }
 
     #[test]
