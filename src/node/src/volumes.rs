@@ -7,6 +7,7 @@
 
 mod atomic_writer;
 mod block;
+pub(crate) mod bound_files;
 pub(crate) mod csi;
 mod empty_dir;
 mod fs_group;

@@ -92,6 +92,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// The bytes used by the files that rk binds into a pod's containers, such as `/etc/hosts`.
+    fn bound_file_bytes(&self, _uid: &str) -> u64 {
+        0
+    }
+
     /// The host's log directory.
     fn logs(&self) -> PathBuf {
         PathBuf::from("/var/log")

@@ -23,7 +23,7 @@ use crate::images::pull_authorization;
 use crate::node_status::machine::{self, meminfo};
 use crate::pods::termination_metrics::TerminationCounts;
 use crate::volumes::local::inventory;
-use crate::volumes::volume_stats;
+use crate::volumes::{bound_files, volume_stats};
 use crate::{ContainerHandle, GpuUse, HistoryQuery, KeptFolder, LookupError, Node, NodeHistory};
 
 impl Api {
@@ -100,6 +100,10 @@ impl Host for Node {
 
     fn image_disk(&self) -> Option<(u64, u64, u64)> {
         self.runtime().images().fs_usage().ok()
+    }
+
+    fn bound_file_bytes(&self, uid: &str) -> u64 {
+        bound_files::measure(&self.config().pod_root(uid)).total()
     }
 
     fn pods(&self) -> Vec<Arc<Pod>> {

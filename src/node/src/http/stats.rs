@@ -184,8 +184,9 @@ pub(super) async fn summary(host: &dyn Host, query: &str) -> Response<Body> {
         let (stats, now) = (stats?, Timestamp::now());
         let mut summary = pod(&status, &stats, rates, now);
         block_in_place::run(|| add_files(&mut summary, &status, &stats, disk, now));
+        let bound_files = block_in_place::run(|| host.bound_file_bytes(id));
         summary.ephemeral_storage =
-            Some(filesystem::ephemeral_storage(&summary, specified.get(id).copied(), &volumes, disk, now));
+            Some(filesystem::ephemeral_storage(&summary, specified.get(id).copied(), &volumes, bound_files, disk, now));
         summary.volumes = volumes.into_iter().map(|stats| volume(stats, now)).collect();
         summary.network = NetworkStats::from_counters(interface_counters::for_pod(&status), now);
         summary.process_stats = Some(ProcessStats { process_count: stats.pids });

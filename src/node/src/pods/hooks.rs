@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
+use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use runtime::ContainerId;
 
 use crate::pods::probes::ProbeContext;
@@ -25,6 +25,7 @@ const MAX_HOOK_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// Runs the hook to completion. The caller sets the timeout.
 pub(super) async fn run(
     context: &ProbeContext,
+    pod: &Pod,
     container: &Container,
     id: &ContainerId,
     hook: &LifecycleHandler,
@@ -37,9 +38,9 @@ pub(super) async fn run(
     let action = if let Some(exec) = &hook.exec {
         ProbeAction::exec(exec)
     } else if let Some(http) = &hook.http_get {
-        ProbeAction::http(http, container, pod_ips, Purpose::Hook)?
+        ProbeAction::http(http, pod, container, pod_ips, Purpose::Hook)?
     } else if let Some(tcp) = &hook.tcp_socket {
-        ProbeAction::tcp(tcp, container, pod_ips)?
+        ProbeAction::tcp(tcp, pod, container, pod_ips)?
     } else {
         return Err(HookError::Invalid);
     };

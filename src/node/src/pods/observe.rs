@@ -12,9 +12,9 @@ use super::container_users::ContainerUsers;
 use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
 use crate::pods::PodContext;
 use crate::spec::pod::labels;
+use crate::volumes::bound_files::MAX_MESSAGE_BYTES;
 
-/// The maximum size of a termination message from its file and from the log.
-const MAX_MESSAGE_BYTES: u64 = 4096;
+/// The maximum size of a termination message that is taken from the log.
 const MAX_LOG_MESSAGE_BYTES: u64 = 2048;
 const MAX_LOG_LINES: usize = 80;
 /// The exit code of a container that could not be run.

@@ -251,7 +251,7 @@ impl Prober {
             ticks.tick().await;
             let started_at = Instant::now();
             let counts = started_at >= counted_from;
-            let action = ProbeAction::from_probe(&self.probe, &self.container, &self.ips.borrow());
+            let action = ProbeAction::from_probe(&self.probe, &self.pod, &self.container, &self.ips.borrow());
             let outcome = match action {
                 Ok(action) => Box::pin(action::perform(&self.context, &self.id, &action, timeout)).await,
                 Err(error) => ProbeOutcome::failed(error.to_string()),

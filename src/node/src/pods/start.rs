@@ -24,7 +24,7 @@ use crate::spec::container::{self as spec, ContainerInput};
 use crate::spec::env::{self, EnvError, EnvInput, EnvSources};
 use crate::spec::pod::has_user_namespace;
 use crate::spec::security::SecurityError;
-use crate::volumes::{self, VolumeError, mounts};
+use crate::volumes::{self, VolumeError, bound_files, mounts};
 
 /// The delay before retrying a container that could not be created.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_secs(10);
@@ -287,7 +287,7 @@ impl PodWorker {
         let config = &self.context.config;
         let volume_error = |source| ContainerConfigError::Volume { container: container.name.clone(), source };
         let devices = mounts::devices(container, &self.volumes.mounted).map_err(volume_error)?;
-        let termination = config.pod_root(&self.uid).join("containers").join(&container.name);
+        let termination = bound_files::termination_log_root(&config.pod_root(&self.uid)).join(&container.name);
         let termination_log = termination.join(format!("{}-{:08x}", start.attempt, rand::random::<u32>()));
         make_file(&termination_log)?;
         let log_path = spec::log_path(&config.pod_logs, pod, &container.name, start.attempt);
@@ -336,7 +336,7 @@ impl PodWorker {
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         if let Some(hook) = hook {
             let ips = self.sync_state.pod_ips.clone();
-            let ran = hooks::run(&self.context.probe_context, container, id, hook, &ips);
+            let ran = hooks::run(&self.context.probe_context, pod, container, id, hook, &ips);
             let ending = self.termination_requested();
             let result = tokio::select! {
                 result = ran => result,

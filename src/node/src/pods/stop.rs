@@ -22,7 +22,7 @@ use crate::plan::view::ContainerView;
 use crate::pods::PodContext;
 use crate::spec::{self, ContainerRole, container as container_spec};
 use crate::status;
-use crate::volumes::tear_down;
+use crate::volumes::{bound_files, tear_down};
 
 /// The minimum time after the stop signal, even if the preStop hook used the whole grace period.
 const MIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ impl ContainerStop {
         let ContainerStop { context, container, id, .. } = self;
         let hook = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref());
         let Some(hook) = hook.filter(|_| *deadline.borrow() > Instant::now()) else { return Ok(()) };
-        hooks::run(&context.probe_context, container, id, hook, &self.pod_ips).await
+        hooks::run(&context.probe_context, &self.pod, container, id, hook, &self.pod_ips).await
     }
 }
 
@@ -341,6 +341,9 @@ impl PodWorker {
         self.warn_on_error("cannot detach the pod from the pod network", self.context.net.detach(&self.uid).await);
         self.volumes_ready = false;
         cleanup::remove_exited_container_files(&self.context.runtime, &id).await;
+        let truncated =
+            runtime::block_in_place::run(|| bound_files::truncate(&self.context.config.pod_root(&self.uid)));
+        self.warn_on_error("cannot truncate the pod's hosts file and termination logs", truncated);
         tear_down::volumes(&self.context.volume_context, &self.uid).await;
         self.context.csi.tear_down(&self.uid).await;
     }

@@ -9,7 +9,7 @@ use nix::mount::MsFlags;
 use runtime::block_in_place;
 use runtime::spec::{Device, Mount, MountKind, Propagation};
 
-use super::{MountedVolume, VolumeError, hung_io, io_error, mountinfo, subpath};
+use super::{MountedVolume, VolumeError, bound_files, hung_io, io_error, mountinfo, subpath};
 use crate::config::NodeConfig;
 use crate::spec::container::bind;
 use crate::spec::containers;
@@ -66,9 +66,7 @@ pub(crate) async fn container_mounts(
         }
         mounts.push(mount(wanted, volume, source));
     }
-    for (path, file) in
-        [("/etc/hosts", "etc-hosts"), ("/etc/hostname", "hostname"), ("/etc/resolv.conf", "resolv.conf")]
-    {
+    for (path, file) in bound_files::SHARED_FILES {
         let taken = mounts.iter().any(|m| m.destination.as_os_str() == path);
         let source = root.join(file);
         if !taken && source.exists() {

@@ -2,7 +2,10 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty};
 use k8s_openapi::api::core::v1::Pod;
 use runtime::PodId;
 use serde_json::json;
@@ -36,6 +39,55 @@ fn pods_over_their_storage_limit_are_evicted_and_others_stay() {
             machine.event(name, "Evicted", message).await;
         }
         machine.pod("neighbour", "readiness", is_ready).await;
+        (machine, rk)
+    });
+}
+
+#[test]
+fn files_that_rk_binds_count_toward_the_storage_limit() {
+    on_test_host(|machine, rk| async move {
+        let files = [
+            ("hosts", "/etc/hosts"),
+            ("hostname", "/etc/hostname"),
+            ("resolver", "/etc/resolv.conf"),
+            ("message", "/dev/termination-log"),
+        ];
+        for (name, file) in files {
+            let mut writer = shell("c", &format!("busybox dd if=/dev/zero bs=1M count=8 >> {file}; {SERVE}"));
+            writer["resources"] = json!({"limits": {"ephemeral-storage": "4Mi"}});
+            machine.create(name, json!({"containers": [writer]}));
+        }
+        for (name, _) in files {
+            machine.pod(name, "the eviction", is_phase("Failed")).await;
+            machine.event(name, "Evicted", "exceeds the total limit of containers 4Mi").await;
+            // The files are truncated after the status is reported.
+            let directory = machine.path("agent/pods").join(machine.uid(name));
+            let (started, mut ticks) = (Instant::now(), tokio::time::interval(Duration::from_millis(20)));
+            while runtime::disk_usage(&directory).used_bytes > 1 << 20 {
+                assert!(started.elapsed() < Duration::from_secs(30), "the eviction of {name} freed no disk space");
+                ticks.tick().await;
+            }
+        }
+        (machine, rk)
+    });
+}
+
+#[test]
+fn summary_reports_the_files_that_rk_binds() {
+    on_test_host(|machine, rk| async move {
+        let write = "for f in /etc/hosts /dev/termination-log; do busybox dd if=/dev/zero bs=1M count=2 >> $f; done";
+        let mut writer = shell("c", &format!("{write}; : > /done; {SERVE}"));
+        writer["readinessProbe"] = json!({"exec": {"command": ["busybox", "test", "-f", "/done"]}, "periodSeconds": 1});
+        machine.create("writer", json!({"containers": [writer]}));
+        machine.pod("writer", "readiness", is_ready).await;
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let node = rk.node.clone();
+        tokio::spawn(async move { node.serve(server).await });
+        let request = http::Request::get("/stats/summary").body(Empty::<Bytes>::new()).unwrap();
+        let body = egress::http1::send(client, request).await.unwrap().collect().await.unwrap().to_bytes();
+        let summary: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        let used = summary["pods"][0]["ephemeral-storage"]["usedBytes"].as_u64().unwrap();
+        assert_eq!(used >> 20, 4, "{used} bytes");
         (machine, rk)
     });
 }

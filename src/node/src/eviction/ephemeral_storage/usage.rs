@@ -1,4 +1,5 @@
-//! Measures a pod's ephemeral storage usage: writable layers, logs and local ephemeral volumes.
+//! Measures a pod's ephemeral storage usage: writable layers, logs, local ephemeral volumes, and the files that rk binds
+//! into containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,26 +12,28 @@ use tokio::task::JoinHandle;
 
 use crate::eviction::node_pressure::EvictionContext;
 use crate::spec::container::log_directory;
-use crate::volumes::{PV_LINK_KIND, mountinfo};
+use crate::volumes::{PV_LINK_KIND, bound_files, mountinfo};
 
 /// Bytes by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StorageUsage {
     pub(super) volumes: BTreeMap<String, u64>,
-    /// Per container: the writable layer of its newest instance plus all its logs.
+    /// Per container: the writable layer of its newest instance plus all its logs and termination logs.
     pub(crate) containers: BTreeMap<String, u64>,
+    /// The files that all containers share, such as `/etc/hosts`.
+    pub(super) shared_files: u64,
 }
 
 impl StorageUsage {
     pub(crate) fn total(&self) -> u64 {
-        self.volumes.values().chain(self.containers.values()).sum()
+        self.volumes.values().chain(self.containers.values()).sum::<u64>() + self.shared_files
     }
 }
 
 /// Walks the pod's files on a blocking thread. If `time_limit` expires, the files seen so far count.
 pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<Duration>) -> JoinHandle<StorageUsage> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let volumes = context.config.pod_root(uid).join("volumes");
+    let root = context.config.pod_root(uid);
     let logs = log_directory(&context.config.pod_logs, pod);
     let mut containers = context.runtime.pod_status(&PodId::new(uid)).map(|s| s.containers).unwrap_or_default();
     // The newest instance of each container comes last and overwrites the others.
@@ -43,14 +46,14 @@ pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<D
             Some(end) => runtime::disk_usage_until(path, end).used_bytes,
             None => runtime::disk_usage(path).used_bytes,
         };
-        let containers = layers.into_iter().map(|(name, layer)| {
+        let files = bound_files::measure(&root);
+        let mut containers = files.termination_logs;
+        for (name, layer) in layers {
             let bytes = layer.map_or(0, |layer| disk(&layer)) + disk(&logs.join(&name));
-            (name, bytes)
-        });
-        StorageUsage {
-            containers: containers.collect(),
-            volumes: on_disk(&volumes).into_iter().map(|(name, path)| (name, disk(&path))).collect(),
+            *containers.entry(name).or_default() += bytes;
         }
+        let volumes = on_disk(&root.join("volumes")).into_iter().map(|(name, path)| (name, disk(&path))).collect();
+        StorageUsage { volumes, containers, shared_files: files.shared }
     };
     tokio::task::spawn_blocking(walk)
 }

@@ -65,6 +65,7 @@ pub(super) fn ephemeral_storage(
     summary: &PodSummary,
     pod: Option<&Pod>,
     volumes: &[VolumeStats],
+    bound_file_bytes: u64,
     disk: Option<DiskStats>,
     time: Timestamp,
 ) -> FsStats {
@@ -72,7 +73,7 @@ pub(super) fn ephemeral_storage(
     let written: u64 = containers.map(|used| used.used_bytes).sum();
     let is_ephemeral = |name: &str| pod.is_some_and(|pod| is_disk_empty_dir(pod, name));
     let volumes = volumes.iter().filter(|volume| is_ephemeral(&volume.name)).filter_map(|volume| volume.bytes.used);
-    FsStats::for_consumer(written + volumes.sum::<u64>(), None, disk, time)
+    FsStats::for_consumer(written + bound_file_bytes + volumes.sum::<u64>(), None, disk, time)
 }
 
 /// Whether the volume is a disk-backed emptyDir.

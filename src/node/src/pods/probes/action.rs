@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use client::format_error;
-use k8s_openapi::api::core::v1::{Container, ExecAction, HTTPGetAction, Probe, TCPSocketAction};
+use egress::AddressPolicy;
+use k8s_openapi::api::core::v1::{Container, ExecAction, HTTPGetAction, Pod, Probe, TCPSocketAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use runtime::{ContainerId, ExecSpec, Runtime};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -13,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::http::Purpose;
 use super::{dial, grpc, http};
 use crate::pods::probes::ProbeContext;
+use crate::pods::static_pods::is_static;
 use crate::spec::expand::expand;
 
 /// Bytes of output that are kept for the event.
@@ -47,6 +49,7 @@ pub(crate) enum ProbeAction {
 pub(crate) struct TargetHost {
     /// A host name or IP address, as it appears in messages.
     pub(crate) name: String,
+    pub(crate) policy: AddressPolicy,
     /// The pod's address in the other IP family, on which its server may be listening instead.
     pub(crate) fallback: Option<IpAddr>,
 }
@@ -77,6 +80,7 @@ impl ProbeOutcome {
 impl ProbeAction {
     pub(crate) fn from_probe(
         probe: &Probe,
+        pod: &Pod,
         container: &Container,
         pod_ips: &[String],
     ) -> Result<ProbeAction, ActionError> {
@@ -84,14 +88,14 @@ impl ProbeAction {
             return Ok(ProbeAction::Exec(expanded(exec, container)));
         }
         if let Some(get) = &probe.http_get {
-            return ProbeAction::http(get, container, pod_ips, Purpose::Probe);
+            return ProbeAction::http(get, pod, container, pod_ips, Purpose::Probe);
         }
         if let Some(tcp) = &probe.tcp_socket {
-            return ProbeAction::tcp(tcp, container, pod_ips);
+            return ProbeAction::tcp(tcp, pod, container, pod_ips);
         }
         let grpc = probe.grpc.as_ref().ok_or(ActionError::Missing)?;
         let port = u16::try_from(grpc.port).map_err(|_| ActionError::BadPort(grpc.port))?;
-        let TargetHost { name, fallback } = host(None, pod_ips)?;
+        let TargetHost { name, fallback, .. } = host(None, pod, pod_ips)?;
         let to = SocketAddr::new(name.parse().map_err(|_| ActionError::NoAddress)?, port);
         let fallback = fallback.map(|ip| SocketAddr::new(ip, port));
         Ok(ProbeAction::Grpc { to, fallback, service: grpc.service.clone().unwrap_or_default() })
@@ -103,19 +107,21 @@ impl ProbeAction {
 
     pub(crate) fn tcp(
         tcp: &TCPSocketAction,
+        pod: &Pod,
         container: &Container,
         ips: &[String],
     ) -> Result<ProbeAction, ActionError> {
-        Ok(ProbeAction::Tcp { host: host(tcp.host.as_deref(), ips)?, port: port(&tcp.port, container)? })
+        Ok(ProbeAction::Tcp { host: host(tcp.host.as_deref(), pod, ips)?, port: port(&tcp.port, container)? })
     }
 
     pub(crate) fn http(
         get: &HTTPGetAction,
+        pod: &Pod,
         container: &Container,
         ips: &[String],
         purpose: Purpose,
     ) -> Result<ProbeAction, ActionError> {
-        let (host, port) = (host(get.host.as_deref(), ips)?, port(&get.port, container)?);
+        let (host, port) = (host(get.host.as_deref(), pod, ips)?, port(&get.port, container)?);
         let tls = get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
         let path = get.path.as_deref().unwrap_or_default();
         let request =
@@ -134,12 +140,16 @@ fn expanded(exec: &ExecAction, container: &Container) -> Vec<String> {
     exec.command.iter().flatten().map(|word| expand(word, |name| values.get(name).copied())).collect()
 }
 
-fn host(given: Option<&str>, pod_ips: &[String]) -> Result<TargetHost, ActionError> {
+fn host(given: Option<&str>, pod: &Pod, pod_ips: &[String]) -> Result<TargetHost, ActionError> {
     if let Some(given) = given.filter(|host| !host.is_empty()) {
-        return Ok(TargetHost { name: given.to_owned(), fallback: None });
+        // A host-network pod can reach the node's local addresses itself, and only administrators write static pods.
+        let is_trusted = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) || is_static(pod);
+        let policy = if is_trusted { AddressPolicy::Unrestricted } else { AddressPolicy::Restricted };
+        return Ok(TargetHost { name: given.to_owned(), policy, fallback: None });
     }
     let name = pod_ips.first().ok_or(ActionError::NoAddress)?.clone();
-    Ok(TargetHost { name, fallback: pod_ips.get(1).and_then(|ip| ip.parse().ok()) })
+    let fallback = pod_ips.get(1).and_then(|ip| ip.parse().ok());
+    Ok(TargetHost { name, policy: AddressPolicy::Unrestricted, fallback })
 }
 
 fn port(port: &IntOrString, container: &Container) -> Result<u16, ActionError> {
@@ -170,7 +180,7 @@ pub(crate) async fn perform(
         }
         ProbeAction::Http(request) => http::get(request, timeout).await,
         ProbeAction::Tcp { host, port } => {
-            match tokio::time::timeout(timeout, dial::connect(&host.name, host.fallback, *port)).await {
+            match tokio::time::timeout(timeout, dial::connect(&host.name, host.policy, host.fallback, *port)).await {
                 Ok(Ok(_)) => ProbeOutcome::succeeded(""),
                 Ok(Err(error)) => ProbeOutcome::failed(error.to_string()),
                 Err(_) => ProbeOutcome::failed(format!("dial tcp {}:{port}: i/o timeout", host.name)),
@@ -241,6 +251,7 @@ mod tests {
     fn action(probe: serde_json::Value) -> Result<ProbeAction, ActionError> {
         ProbeAction::from_probe(
             &serde_json::from_value(probe).unwrap(),
+            &Pod::default(),
             &container(),
             &["10.42.0.7".to_owned(), "fd42::7".to_owned()],
         )
@@ -251,7 +262,8 @@ mod tests {
         let ProbeAction::Tcp { host, port } = action(json!({"tcpSocket": {"port": "web"}})).unwrap() else {
             panic!("not tcp")
         };
-        let pod = TargetHost { name: "10.42.0.7".to_owned(), fallback: Some("fd42::7".parse().unwrap()) };
+        let fallback = Some("fd42::7".parse().unwrap());
+        let pod = TargetHost { name: "10.42.0.7".to_owned(), policy: AddressPolicy::Unrestricted, fallback };
         assert_eq!((host, port), (pod, 8080));
         let get = json!({"httpGet": {"port": 81, "host": "127.0.0.1", "path": "/x", "scheme": "HTTPS"}});
         let ProbeAction::Http(request) = action(get).unwrap() else { panic!("not http") };
@@ -262,6 +274,15 @@ mod tests {
         assert!(matches!(action(json!({"tcpSocket": {"port": "none"}})), Err(ActionError::NoPort(_))));
         assert!(matches!(action(json!({"tcpSocket": {"port": 70000}})), Err(ActionError::BadPort(70000))));
         assert!(matches!(action(json!({})), Err(ActionError::Missing)));
+    }
+
+    #[test]
+    fn only_host_network_and_static_pods_may_name_local_hosts() {
+        let policy = |pod| host(Some("127.0.0.1"), &serde_json::from_value(pod).unwrap(), &[]).unwrap().policy;
+        assert_eq!(policy(json!({"spec": {"containers": []}})), AddressPolicy::Restricted);
+        assert_eq!(policy(json!({"spec": {"containers": [], "hostNetwork": true}})), AddressPolicy::Unrestricted);
+        let static_pod = json!({"metadata": {"uid": "0123456789abcdef0123456789abcdef"}});
+        assert_eq!(policy(static_pod), AddressPolicy::Unrestricted);
     }
 
     #[test]

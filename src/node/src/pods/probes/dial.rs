@@ -2,9 +2,9 @@
 //! for those texts.
 
 use std::io::{Error, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
-use egress::ResolveError;
+use egress::{AddressPolicy, ResolveError};
 use tokio::net::TcpStream;
 
 #[derive(Debug, thiserror::Error)]
@@ -15,19 +15,24 @@ pub(super) enum DialError {
     Lookup { host: String, source: Box<ResolveError> },
     #[error("dial tcp: lookup {0}: no addresses")]
     NoAddress(String),
+    #[error("dial tcp: {0}; to connect to the pod itself, remove `host` from the probe or hook")]
+    Forbidden(Box<egress::DialError>),
 }
 
 /// Connects to the first reachable address of `host`, or else to the fallback address. An error is that of the primary
 /// addresses.
-pub(super) async fn connect(host: &str, fallback: Option<IpAddr>, port: u16) -> Result<TcpStream, DialError> {
-    let addresses = match host {
-        "localhost" => vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
-        // Resolve every time, because the target and the host's resolvers may change.
-        _ => {
-            let lookup = Box::pin(egress::resolve(host)).await;
-            lookup.map_err(|source| DialError::Lookup { host: host.to_owned(), source: Box::new(source) })?
-        }
-    };
+pub(super) async fn connect(
+    host: &str,
+    policy: AddressPolicy,
+    fallback: Option<IpAddr>,
+    port: u16,
+) -> Result<TcpStream, DialError> {
+    let name = if host == "localhost" { "127.0.0.1" } else { host };
+    // Resolve every time, because the target and the host's resolvers may change.
+    let addresses = policy.resolve(name).await.map_err(|error| match error {
+        egress::DialError::Resolve(source) => DialError::Lookup { host: host.to_owned(), source },
+        other => DialError::Forbidden(Box::new(other)),
+    })?;
     let mut last = DialError::NoAddress(host.to_owned());
     for ip in addresses {
         let to = SocketAddr::new(ip, port);
@@ -55,13 +60,17 @@ pub(super) fn describe(to: SocketAddr, error: &Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use egress::AddressPolicy::Unrestricted;
 
     #[tokio::test]
     async fn falls_back_to_the_pods_other_address() {
         let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let (port, other) = (listener.local_addr().unwrap().port(), IpAddr::from([127, 0, 0, 2]));
-        assert_eq!(connect("127.0.0.1", Some(other), port).await.unwrap().peer_addr().unwrap().ip(), other);
-        let refused = connect("127.0.0.1", Some(other), 1).await.unwrap_err().to_string();
+        assert_eq!(
+            connect("127.0.0.1", Unrestricted, Some(other), port).await.unwrap().peer_addr().unwrap().ip(),
+            other
+        );
+        let refused = connect("127.0.0.1", Unrestricted, Some(other), 1).await.unwrap_err().to_string();
         assert!(refused.starts_with("dial tcp 127.0.0.1:"), "{refused}");
     }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use bytes::Bytes;
+use egress::AddressPolicy;
 use http::header::LOCATION;
 use http_body_util::{BodyExt, Empty, Limited};
 use rustls::pki_types::ServerName;
@@ -34,6 +35,7 @@ pub(crate) struct ProbeRequest {
     url: Url,
     headers: Vec<(String, String)>,
     purpose: Purpose,
+    policy: AddressPolicy,
     fallback: Option<IpAddr>,
 }
 
@@ -79,14 +81,14 @@ impl ProbeRequest {
         purpose: Purpose,
     ) -> Result<ProbeRequest, ParseError> {
         let scheme = if tls { "https" } else { "http" };
-        let TargetHost { name: host, fallback } = host;
+        let TargetHost { name: host, policy, fallback } = host;
         let host = if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() };
         let mut url = Url::parse(&format!("{scheme}://{host}:{port}"))?;
         let path = path.split_once('#').map_or(path, |(path, _)| path);
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         url.set_path(path);
         url.set_query(query);
-        Ok(ProbeRequest { url, headers: Vec::new(), purpose, fallback: *fallback })
+        Ok(ProbeRequest { url, headers: Vec::new(), purpose, policy: *policy, fallback: *fallback })
     }
 
     pub(crate) fn with_headers(mut self, headers: impl IntoIterator<Item = (String, String)>) -> ProbeRequest {
@@ -205,7 +207,7 @@ async fn follow_redirects(first: &ProbeRequest) -> Result<ProbeResponse, GetErro
 
 async fn exchange(request: &ProbeRequest) -> Result<ProbeResponse, GetError> {
     let host = request.host().trim_start_matches('[').trim_end_matches(']');
-    let stream = connect(host, request.fallback, request.port()).await?;
+    let stream = connect(host, request.policy, request.fallback, request.port()).await?;
     if request.url.scheme() != "https" {
         return send(request, stream).await;
     }
@@ -275,7 +277,7 @@ mod tests {
     }
 
     fn host(name: &str) -> TargetHost {
-        TargetHost { name: name.to_owned(), fallback: None }
+        TargetHost { name: name.to_owned(), policy: AddressPolicy::Unrestricted, fallback: None }
     }
 
     fn request(to: SocketAddr, purpose: Purpose) -> ProbeRequest {
@@ -305,6 +307,18 @@ mod tests {
         let outcome = probe([away]).await;
         assert!(outcome.success && outcome.warning, "{outcome:?}");
         assert!(probe([here; 10]).await.output.ends_with("stopped after 10 redirects"));
+    }
+
+    #[tokio::test]
+    async fn restricted_request_does_not_reach_loopback() {
+        let port = serve([GOOD]).await.port();
+        for name in ["127.0.0.1", "localhost", "127.1", "::ffff:127.0.0.1", "pod.example@127.0.0.1"] {
+            for purpose in [Purpose::Probe, Purpose::Hook] {
+                let host = TargetHost { policy: AddressPolicy::Restricted, ..host(name) };
+                let outcome = get(&ProbeRequest::new(false, &host, port, "/", purpose).unwrap(), TIMEOUT).await;
+                assert!(!outcome.success && outcome.output.contains("is not allowed"), "{name}: {outcome:?}");
+            }
+        }
     }
 
     #[tokio::test]
