@@ -22,7 +22,7 @@ use crate::netns::Netns;
 use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
 use crate::pods::host_ports;
-use crate::policies::{AttachedPods, Policies, PolicyTable};
+use crate::policies::{AttachedPods, PodNetwork, Policies, PolicyTable};
 use crate::service::ServiceTable;
 use crate::service_rules::ServiceRules;
 use crate::{ActiveLinks, Inner, LinkState, Net, ipam, remove};
@@ -52,7 +52,7 @@ impl Ipv6Network {
         let inputs = Inputs::new(&config.bridge, ranges.cluster_cidr, ranges.service_cidr, node_ip);
         let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip6, config.table.clone());
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, true);
-        let pods = (config.bridge.as_str(), ranges.cluster_cidr);
+        let pods = PodNetwork::new(config, ranges.cluster_cidr, ranges.service_cidr);
         let policies = Policies::new(host, &config.table, pods, config.ipv6_alone).doing(opening)?;
         Ok(Self {
             ranges,

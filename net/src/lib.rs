@@ -78,7 +78,7 @@ use crate::netlink::nftables::Family;
 use crate::netns::Netns;
 use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
-use crate::policies::{AttachedPods, Policies};
+use crate::policies::{AttachedPods, PodNetwork, Policies};
 use crate::service_rules::ServiceRules;
 use crate::wireguard::WireguardState;
 
@@ -142,7 +142,7 @@ impl Net {
         let inputs = Inputs::new(&config.bridge, config.cluster_cidr, config.service_cidr, config.node_ip);
         let alone = config.ipv6_alone;
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, alone);
-        let pods = (config.bridge.as_str(), config.cluster_cidr);
+        let pods = PodNetwork::new(&config, config.cluster_cidr, config.service_cidr);
         let policies = Policies::new(&host, &config.table, pods, !alone).doing(opening)?;
         let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host)).transpose()?;
         let pod_cidr = config.pod_cidr;

@@ -10,26 +10,26 @@ mod admin_rules;
 mod anti_spoofing;
 mod l2_isolation;
 mod render;
+mod reverse_path;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tracing::debug;
 
 pub use self::admin_rules::{AdminRuleAction, AdminRuleGroup, AdminRuleList, PodAdminTiers, Tiers};
 use self::anti_spoofing::{AntiSpoofing, SUFFIXES};
 use self::l2_isolation::L2Isolation;
-use self::render::{ChainIds, prerouting_chain, render, without_ranges};
-use crate::config::Protocol;
+use self::render::{ChainIds, render, without_ranges};
+use crate::config::{NetConfig, Protocol};
 use crate::error::NetError;
 use crate::family::{self, Address};
 use crate::ipam::Ipam;
 use crate::netlink;
 use crate::netns::Netns;
 use crate::nft::apply::Firewall;
-use crate::nft::model::{Chain, Ruleset};
 
 /// Appended to the Service table's name.
 const SUFFIX: &str = "-policies";
@@ -148,13 +148,36 @@ impl AttachedPods {
     }
 }
 
+/// One IP family's part of the pod network.
+pub(crate) struct PodNetwork {
+    bridge: String,
+    cluster_cidr: IpNet,
+    service_cidr: IpNet,
+    /// Whether pods have no address of the other family.
+    is_single_stack: bool,
+}
+
+impl PodNetwork {
+    pub(crate) fn new<N: Into<IpNet>>(config: &NetConfig, cluster_cidr: N, service_cidr: N) -> Self {
+        Self {
+            bridge: config.bridge.clone(),
+            cluster_cidr: cluster_cidr.into(),
+            service_cidr: service_cidr.into(),
+            is_single_stack: config.second.is_none() || config.ipv6_alone,
+        }
+    }
+
+    /// A placeholder for removing tables.
+    fn unused<N: Into<IpNet> + Default>() -> Self {
+        Self::new(&NetConfig::default(), N::default(), N::default())
+    }
+}
+
 /// Programs one IP family's policy rules into the kernel.
 pub(crate) struct Policies<A: Address = Ipv4Addr> {
     firewall: Firewall,
     l2_isolation: L2Isolation,
     anti_spoofing: AntiSpoofing<A>,
-    /// The prerouting chain, which does not depend on the pods.
-    prerouting: Chain,
     /// `None` until the first update; a previous process's rules stay in effect until then.
     desired: Option<PolicyTable<A>>,
     numbers: ChainIds,
@@ -167,18 +190,17 @@ pub(crate) struct Policies<A: Address = Ipv4Addr> {
 }
 
 impl<A: Address> Policies<A> {
-    /// `table` is the Service table's name, `range` the cluster CIDR, and `bridge` the pod bridge.
+    /// `table` is the Service table's name.
     pub(crate) fn new(
         host: &Netns,
         table: &str,
-        (bridge, range): (&str, A::Net),
+        network: PodNetwork,
         manages_l2_isolation: bool,
     ) -> netlink::Result<Self> {
-        let anti_spoofing = AntiSpoofing::new(host.nftables()?, table, range);
+        let anti_spoofing = AntiSpoofing::new(host, table, network)?;
         let table = format!("{table}{SUFFIX}");
         Ok(Self {
             anti_spoofing,
-            prerouting: prerouting_chain(bridge, range.into()),
             l2_isolation: L2Isolation::new(host.nftables()?, table.clone()),
             firewall: Firewall::new(host.nftables()?, family::tables::<A>(), table),
             desired: None,
@@ -204,7 +226,7 @@ impl<A: Address> Policies<A> {
 
     /// Atomically updates the rules for the attached pods.
     pub(crate) async fn sync(&mut self, attached: &AttachedPods<A>) -> Result<(), NetError> {
-        self.anti_spoofing.ensure(&attached.pods).await;
+        self.anti_spoofing.ensure(&attached.pods).await?;
         let Some(desired) = &self.desired else { return Ok(()) };
         if desired.is_empty() {
             return self.remove_rules().await;
@@ -214,12 +236,12 @@ impl<A: Address> Policies<A> {
             self.l2_isolation.ensure(attached.gateway).await;
         }
         if !self.lacks_interval_sets {
-            let rules = with(&self.prerouting, render(desired, &attached.pods, &mut self.numbers));
+            let rules = render(desired, &attached.pods, &mut self.numbers);
             let Err(error) = self.firewall.apply(rules).await else { return Ok(()) };
             debug!(%error, "cannot write the NetworkPolicy rules; retrying without interval sets");
         }
         let rules = without_ranges(render(desired, &attached.pods, &mut self.numbers));
-        self.firewall.apply(with(&self.prerouting, rules)).await?;
+        self.firewall.apply(rules).await?;
         self.lacks_interval_sets = true;
         Ok(())
     }
@@ -255,15 +277,10 @@ impl<A: Address> Policies<A> {
     }
 }
 
-fn with(entrance: &Chain, mut rules: Ruleset) -> Ruleset {
-    rules.chains.insert("prerouting".to_owned(), entrance.clone());
-    rules
-}
-
 /// Removes the policy tables, given the Service table's name. Succeeds if they do not exist.
 pub(crate) async fn remove(host: &Netns, table: &str) -> netlink::Result<()> {
     remove6(host, table).await?;
-    let mut policies = Policies::<Ipv4Addr>::new(host, table, ("", Ipv4Net::default()), true)?;
+    let mut policies = Policies::<Ipv4Addr>::new(host, table, PodNetwork::unused::<Ipv4Net>(), true)?;
     policies.firewall.clear().await?;
     policies.anti_spoofing.clear().await?;
     policies.l2_isolation.clear().await
@@ -271,7 +288,7 @@ pub(crate) async fn remove(host: &Netns, table: &str) -> netlink::Result<()> {
 
 /// Removes only the IPv6 tables.
 pub(crate) async fn remove6(host: &Netns, table: &str) -> netlink::Result<()> {
-    let mut policies = Policies::<Ipv6Addr>::new(host, table, ("", Ipv6Net::default()), false)?;
+    let mut policies = Policies::<Ipv6Addr>::new(host, table, PodNetwork::unused::<Ipv6Net>(), false)?;
     policies.firewall.clear().await?;
     policies.anti_spoofing.clear().await
 }

@@ -1,12 +1,13 @@
-//! Keeps pods from spoofing other pods' IPs, by which NetworkPolicies identify them.
+//! Keeps pods from sending packets with a source address that is not their own. NetworkPolicies and other hosts identify
+//! a sender by that address, and the default capabilities let a pod forge it.
 //!
-//! The default capabilities let a pod forge any source address. The bridge therefore drops packets from a pod's
-//! interface whose source is in the cluster CIDR but is not the pod's own. This takes two lookups, regardless of the
-//! number of pods. ARP and neighbor advertisements are checked too, since a recently freed address may still receive
-//! traffic.
+//! A bridge table drops packets from a pod's interface whose source is not the pod's own. This takes two lookups,
+//! regardless of the number of pods. ARP and neighbor advertisements are checked too, since a recently freed address may
+//! still receive traffic. There are two exceptions. IPv6 link-local addresses are not checked. A packet with a source
+//! outside the cluster CIDR may go to the node, where an IP table applies the [`reverse_path`] check.
 //!
-//! Addresses outside the cluster CIDR are allowed, for pods that route, run VPNs or use secondary networks. Interfaces
-//! that are not in the sets are not checked: those of secondary networks, and those of another rk on the same host.
+//! The bridge table does not check interfaces that are not in its sets: those of secondary networks, and those of
+//! another rk on the same host.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +15,17 @@ use ipnet::IpNet;
 use tracing::warn;
 
 use super::l2_isolation::{CHAIN_PRIORITY, is_unsupported};
-use crate::family::Address;
+use super::{PodNetwork, reverse_path};
+use crate::error::NetError;
+use crate::family::{self, Address};
 use crate::links::pod;
 use crate::netlink::expression::{Base as Header, Expression, Op, Register, Verdict, meta};
 use crate::netlink::nftables::{Base, Batch, Element, Family, Hook, Maps, Set, Target, Type};
 use crate::netlink::{self, Nftables};
+use crate::netns::Netns;
+use crate::nft::apply::Firewall;
 use crate::nft::model::key;
+use crate::nft::render::LINK_LOCAL6;
 
 /// Appended to the Service table's name.
 pub(super) const SUFFIXES: [&str; 2] = ["-sources", "-sources6"];
@@ -43,22 +49,27 @@ type Pods<A> = BTreeSet<(String, A)>;
 pub(super) struct AntiSpoofing<A: Address> {
     connection: Nftables,
     table: String,
-    /// The cluster CIDR.
-    range: A::Net,
+    network: PodNetwork,
+    /// The IP table, which has the same name.
+    reverse_path: Firewall,
     /// The state that this process last wrote. Before the first write, a previous process's table stays in effect.
     written: Option<Pods<A>>,
     /// Whether the kernel lacks bridge tables, which has been logged.
     is_unavailable: bool,
 }
 
-/// The location of the sender's own address in one kind of packet.
+/// The location of the sender's own address in a packet.
+#[derive(Clone, Copy)]
 struct SourceField {
-    protocol: u16,
-    /// Additional matches that select this kind of packet.
-    kind: Vec<Expression>,
     header: Header,
     offset: u32,
+    length: u32,
 }
+
+const IPV4_SOURCE: SourceField = SourceField { header: Header::Network, offset: 12, length: 4 };
+const ARP_SENDER: SourceField = SourceField { header: Header::Network, offset: 14, length: 4 };
+const IPV6_SOURCE: SourceField = SourceField { header: Header::Network, offset: 8, length: 16 };
+const ADVERTISED_TARGET: SourceField = SourceField { header: Header::Transport, offset: 8, length: 16 };
 
 /// The register for comparisons, and for the address that follows an interface name in [`Register::FIRST`].
 const VALUE: Register = Register::word(4);
@@ -67,47 +78,67 @@ fn is(value: &[u8]) -> Expression {
     Expression::compare(VALUE, Op::Equal, value)
 }
 
-fn source_fields<A: Address>() -> [SourceField; 2] {
-    const ICMPV6: u8 = 58;
-    const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-    let plain = |protocol, offset| SourceField { protocol, kind: Vec::new(), header: Header::Network, offset };
-    if !A::IS_IPV6 {
-        return [plain(IPV4, 12), plain(ARP, 14)];
+impl SourceField {
+    fn load(self) -> Expression {
+        Expression::payload(self.header, self.offset, self.length, VALUE)
     }
-    let advertisement = vec![
+
+    /// Matches if the address is in `cidr` (`Op::Equal`) or outside of it (`Op::Unequal`).
+    fn compare(self, op: Op, cidr: IpNet) -> Vec<Expression> {
+        let (network, mask) = (key::address(cidr.network()), key::address(cidr.netmask()));
+        let masked = Expression::bitwise(VALUE, &mask, &vec![0; mask.len()]);
+        vec![self.load(), masked, Expression::compare(VALUE, op, &network)]
+    }
+}
+
+/// Drops the frames of this EtherType that match `conditions` and come from a pod. With `unless_own`, a frame passes if
+/// that field has the pod's address.
+fn drop_rule(protocol: u16, conditions: &[&[Expression]], unless_own: Option<SourceField>) -> Vec<Expression> {
+    let mut rule = vec![Expression::meta(meta::PROTOCOL, VALUE), is(&protocol.to_be_bytes())];
+    rule.extend(conditions.concat());
+    rule.extend([Expression::meta(meta::IIFNAME, Register::FIRST), Expression::lookup(PODS, Register::FIRST, None)]);
+    if let Some(field) = unless_own {
+        rule.extend([field.load(), Expression::lookup_none(ADDRESSES, Register::FIRST)]);
+    }
+    rule.push(Expression::verdict(&Verdict::Drop));
+    rule
+}
+
+/// The rules of the bridge table.
+fn rules(network: &PodNetwork) -> Vec<Vec<Expression>> {
+    const PACKET_HOST: u8 = 0;
+    const ICMPV6: u8 = 58;
+    const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+    let in_cluster = |field: SourceField| field.compare(Op::Equal, network.cluster_cidr);
+    let not_link_local = |field: SourceField| field.compare(Op::Unequal, LINK_LOCAL6);
+    // The bridge delivers these frames to other pods without the reverse path check.
+    let not_to_node = [Expression::meta(meta::PKTTYPE, VALUE), Expression::compare(VALUE, Op::Unequal, &[PACKET_HOST])];
+    let advertisement = [
         Expression::meta(meta::L4PROTO, VALUE),
         is(&[ICMPV6]),
         Expression::payload(Header::Transport, 0, 1, VALUE),
-        is(&[NEIGHBOUR_ADVERTISEMENT]),
+        is(&[NEIGHBOR_ADVERTISEMENT]),
     ];
-    [plain(IPV6, 8), SourceField { protocol: IPV6, kind: advertisement, header: Header::Transport, offset: 8 }]
-}
-
-fn of_protocol(protocol: u16) -> [Expression; 2] {
-    [Expression::meta(meta::PROTOCOL, VALUE), is(&protocol.to_be_bytes())]
-}
-
-fn from_pods() -> [Expression; 2] {
-    [Expression::meta(meta::IIFNAME, Register::FIRST), Expression::lookup(PODS, Register::FIRST, None)]
-}
-
-/// Drops packets whose source is in `range` but does not belong to the interface.
-fn rule(field: SourceField, range: IpNet) -> Vec<Expression> {
-    let (network, mask) = (key::address(range.network()), key::address(range.netmask()));
-    let length = if range.addr().is_ipv4() { 4 } else { 16 };
-    let address = Expression::payload(field.header, field.offset, length, VALUE);
-    let mut rule = Vec::from(of_protocol(field.protocol));
-    rule.extend(field.kind);
-    rule.extend(from_pods());
-    rule.extend([
-        address.clone(),
-        Expression::bitwise(VALUE, &mask, &vec![0; mask.len()]),
-        is(&network),
-        address,
-        Expression::lookup_none(ADDRESSES, Register::FIRST),
-        Expression::verdict(&Verdict::Drop),
-    ]);
-    rule
+    let (mut rules, other_family) = if network.cluster_cidr.addr().is_ipv4() {
+        let own = vec![
+            drop_rule(IPV4, &[&in_cluster(IPV4_SOURCE)], Some(IPV4_SOURCE)),
+            drop_rule(IPV4, &[&not_to_node], Some(IPV4_SOURCE)),
+            drop_rule(ARP, &[], Some(ARP_SENDER)),
+        ];
+        (own, vec![drop_rule(IPV6, &[&not_link_local(IPV6_SOURCE)], None)])
+    } else {
+        let own = vec![
+            drop_rule(IPV6, &[&in_cluster(IPV6_SOURCE)], Some(IPV6_SOURCE)),
+            drop_rule(IPV6, &[&not_to_node, &not_link_local(IPV6_SOURCE)], Some(IPV6_SOURCE)),
+            drop_rule(IPV6, &[&advertisement, &not_link_local(ADVERTISED_TARGET)], Some(ADVERTISED_TARGET)),
+        ];
+        (own, vec![drop_rule(IPV4, &[], None), drop_rule(ARP, &[], None)])
+    };
+    if network.is_single_stack {
+        rules.extend(other_family);
+    }
+    rules.extend(TAGS.map(|tag| drop_rule(tag, &[], None)));
+    rules
 }
 
 /// The keys of both sets.
@@ -119,18 +150,21 @@ fn keys<A: Address>(pods: &[&(String, A)]) -> [(&'static str, Vec<Vec<u8>>); 2] 
 
 impl<A: Address> AntiSpoofing<A> {
     /// `table` is the Service table's name.
-    pub(super) fn new(connection: Nftables, table: &str, range: A::Net) -> Self {
+    pub(super) fn new(host: &Netns, table: &str, network: PodNetwork) -> netlink::Result<Self> {
         let [first, second] = SUFFIXES;
         let table = format!("{table}{}", if A::IS_IPV6 { second } else { first });
-        Self { connection, table, range, written: None, is_unavailable: false }
+        let reverse_path = Firewall::new(host.nftables()?, family::tables::<A>(), table.clone());
+        Ok(Self { connection: host.nftables()?, table, network, reverse_path, written: None, is_unavailable: false })
     }
 
     /// Installs the rules for these pods. Logs once if the kernel has no bridge tables.
-    pub(super) async fn ensure(&mut self, pods: &[(String, A)]) {
+    pub(super) async fn ensure(&mut self, pods: &[(String, A)]) -> Result<(), NetError> {
         if let Err(error) = self.sync(pods).await {
             warn!(%error, "cannot install anti-spoofing rules, so pods on this node can use other pods' IPs; the kernel \
                  needs CONFIG_NF_TABLES_BRIDGE");
         }
+        let PodNetwork { bridge, cluster_cidr, service_cidr, .. } = &self.network;
+        self.reverse_path.apply(reverse_path::render(bridge, *cluster_cidr, *service_cidr)).await
     }
 
     async fn sync(&mut self, pods: &[(String, A)]) -> netlink::Result<()> {
@@ -176,12 +210,7 @@ impl<A: Address> AntiSpoofing<A> {
             batch = batch.add_set(family, table, set);
         }
         batch = batch.add_chain(family, table, CHAIN, Some(base));
-        let claims = source_fields::<A>().into_iter().map(|field| rule(field, self.range.into()));
-        let tagged = TAGS.map(|tag| {
-            let verdict = Expression::verdict(&Verdict::Drop);
-            of_protocol(tag).into_iter().chain(from_pods()).chain([verdict]).collect::<Vec<_>>()
-        });
-        for rule in claims.chain(tagged) {
+        for rule in rules(&self.network) {
             batch = batch.add_rule(family, (table, CHAIN), &rule, None);
         }
         let all: Vec<_> = desired.iter().collect();
@@ -209,14 +238,16 @@ impl<A: Address> AntiSpoofing<A> {
         self.connection.has_table(Family::Bridge, &self.table).await
     }
 
-    /// Whether another program has deleted the table that this process wrote.
+    /// Whether another program has deleted a table that this process wrote.
     pub(super) async fn is_gone(&self) -> bool {
-        self.written.is_some() && !self.exists().await.unwrap_or(false)
+        (self.written.is_some() && !self.exists().await.unwrap_or(false))
+            || (self.reverse_path.wrote() && !self.reverse_path.exists().await.unwrap_or(false))
     }
 
-    /// Removes the table. Succeeds if it does not exist or the kernel has no bridge tables.
+    /// Removes the tables. Succeeds if they do not exist or the kernel has no bridge tables.
     pub(super) async fn clear(&mut self) -> netlink::Result<()> {
         self.written = None;
+        self.reverse_path.clear().await?;
         match self.connection.remove_table(Family::Bridge, &self.table).await {
             Err(error) if is_unsupported(&error) => Ok(()),
             other => other,
@@ -225,5 +256,6 @@ impl<A: Address> AntiSpoofing<A> {
 
     pub(super) fn invalidate(&mut self) {
         self.written = None;
+        self.reverse_path.invalidate();
     }
 }

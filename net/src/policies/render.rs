@@ -10,7 +10,7 @@ mod tiers;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
+use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
 
 use super::{Allowed, Peers, PolicyTable, Ports};
 use crate::family::Address;
@@ -20,8 +20,6 @@ use crate::nft::model::{
 
 /// After the Service chains, which reject traffic without endpoints.
 const PRIORITY: i32 = -5;
-/// The priority after DNAT.
-const AFTER_DNAT_PRIORITY: i32 = -90;
 
 /// A rule set's name identifies its chain; with ports, it identifies a peer group.
 type IdKey = (String, Option<Ports>);
@@ -66,20 +64,6 @@ pub(super) fn render<'a, A: Address>(
     }
     tiers::add(&mut rendering, table, attached);
     rendering.out
-}
-
-/// Keeps a pod from spoofing an external address that an `ipBlock` allows. With a source outside `range`, it may only
-/// connect to pods if the reverse path is the bridge, as for clients of a VPN that runs in a pod.
-pub(super) fn prerouting_chain(bridge: &str, range: IpNet) -> Chain {
-    let strangers = [
-        Match::InterfaceIn(bridge.to_owned()),
-        Match::NewConnection,
-        Match::NotSource(range),
-        Match::Destination(range),
-        Match::ReversePathFails,
-    ];
-    let rules = vec![Rule::new(strangers, Action::Drop)];
-    Chain { kind: ChainKind::Filter(Hook::Prerouting, AFTER_DNAT_PRIORITY), rules }
 }
 
 fn base_chains<A: Address>() -> BTreeMap<String, Chain> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use net::{Address, Allowed, Peers, PodRules, PolicyTable, Ports};
 
 use crate::dual_stack::{can_run6, host_with_range, ip, segment};
-use crate::lab::{Host, Pod};
+use crate::lab::{Host, Ns, Pod};
 
 /// Adds an address to a pod. This needs NET_ADMIN; other pods could forge the address with raw sockets.
 fn take(pod: &Pod, ip: IpAddr) {
@@ -18,9 +18,9 @@ fn take(pod: &Pod, ip: IpAddr) {
 }
 
 /// Returns the source addresses with which datagrams arrive. The last one must arrive, since it marks the end.
-fn arrive(from: &Pod, under: &[IpAddr], to: (&Pod, IpAddr)) -> Vec<IpAddr> {
+fn arrive(from: &Pod, under: &[IpAddr], to: (&Ns, IpAddr)) -> Vec<IpAddr> {
     let (server, at) = to;
-    let socket = server.ns.enter(move || UdpSocket::bind((at, 0)).unwrap());
+    let socket = server.enter(move || UdpSocket::bind((at, 0)).unwrap());
     let door = socket.local_addr().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let sent = under.to_vec();
@@ -68,7 +68,7 @@ fn pod_cannot_spoof_another_pods_address() {
     }
     let holds = |when: &str| {
         for at in 0..2 {
-            let seen = arrive(&pod, &[others[at], elsewhere[at], own[at]], (&server, servers[at]));
+            let seen = arrive(&pod, &[others[at], elsewhere[at], own[at]], (&server.ns, servers[at]));
             assert_eq!(seen, [elsewhere[at], own[at]], "{when}");
         }
     };
@@ -106,7 +106,7 @@ fn pod_cannot_spoof_external_address_allowed_by_policy() {
         let [strange, client] = [strange, client].map(|ip| ip.parse::<IpAddr>().unwrap());
         take(&pod, strange);
         take(&pod, client);
-        assert_eq!(arrive(&pod, &[strange, client, own], (&server, at)), [client, own]);
+        assert_eq!(arrive(&pod, &[strange, client, own], (&server.ns, at)), [client, own]);
     }
 }
 
@@ -124,4 +124,110 @@ fn pod_cannot_answer_for_unassigned_address() {
         let _server = pod.ns.serve_at("pod", free, 80);
         assert!(host.ns.ask((free, 80)).is_err(), "{free}");
     }
+}
+
+/// Keeps the kernel's own reverse path filter from hiding a missing rule.
+fn disable_rp_filter(namespaces: &[&Ns]) {
+    for ns in namespaces {
+        ns.enter(|| {
+            for interface in std::fs::read_dir("/proc/sys/net/ipv4/conf").unwrap() {
+                std::fs::write(interface.unwrap().path().join("rp_filter"), "0").unwrap();
+            }
+        });
+    }
+}
+
+fn parse<const N: usize>(addresses: [&str; N]) -> [IpAddr; N] {
+    addresses.map(|ip| ip.parse().unwrap())
+}
+
+#[test]
+fn pod_cannot_spoof_external_or_service_address_without_policies() {
+    if !can_run6() {
+        return;
+    }
+    let segment = segment();
+    let mut host = host_with_range(&segment, 1);
+    let (pod, server) = (host.pod("pod"), host.pod("server"));
+    disable_rp_filter(&[&segment.ns, &host.ns, &server.ns]);
+    let families = [
+        (
+            parse(["198.51.100.8", "192.0.2.77", "10.43.0.10"]),
+            pod.addr.ip.into(),
+            server.addr.ip.into(),
+            host.ip.into(),
+        ),
+        (
+            parse(["2001:db8:7::8", "2001:db8::77", "fd43::a"]),
+            ip(&pod).into(),
+            ip(&server).into(),
+            parse(["2001:db8::1"])[0],
+        ),
+    ];
+    for (forged, ..) in families {
+        forged.into_iter().for_each(|ip| take(&pod, ip));
+    }
+    let check = |host: &Host, when: &str| {
+        for ([a, b, c], own, other_pod, node) in families {
+            for target in [(&server.ns, other_pod), (&host.ns, node)] {
+                assert_eq!(arrive(&pod, &[a, b, c, own], target), [own], "{when}, to {}", target.1);
+            }
+        }
+    };
+    check(&host, "while rk runs");
+    host.ns.nft(&["delete", "table", "ip", "rk-sources"]);
+    host.ns.nft(&["delete", "table", "ip6", "rk-sources6"]);
+    host.with(async |net| net.repair().await).unwrap();
+    host.stop();
+    check(&host, "after a repair, while rk is stopped");
+}
+
+#[test]
+fn pod_cannot_send_spoofed_frames_directly_to_another_pod() {
+    if !can_run6() {
+        return;
+    }
+    let segment = segment();
+    let host = host_with_range(&segment, 1);
+    let (pod, server) = (host.pod("pod"), host.pod("server"));
+    disable_rp_filter(&[&server.ns]);
+    let unicast = server.addr.mac.map(|byte| format!("{byte:02x}")).join(":");
+    let [forged4, forged6] = parse(["198.51.100.8", "2001:db8:7::8"]);
+    let families: [[IpAddr; 3]; 2] =
+        [[forged4, pod.addr.ip.into(), server.addr.ip.into()], [forged6, ip(&pod).into(), ip(&server).into()]];
+    for [forged, own, target] in families {
+        take(&pod, forged);
+        pod.ns.ip(&["route", "add", &target.to_string(), "dev", "eth0"]);
+        for mac in [unicast.as_str(), "ff:ff:ff:ff:ff:ff"] {
+            pod.ns.ip(&["neigh", "replace", &target.to_string(), "lladdr", mac, "dev", "eth0"]);
+            assert_eq!(arrive(&pod, &[forged, own], (&server.ns, target)), [own], "to {mac}");
+        }
+    }
+}
+
+#[test]
+fn pod_in_ipv4_cluster_cannot_spoof_ipv6_address() {
+    if !can_run6() {
+        return;
+    }
+    let segment = segment();
+    let host = segment.host(1);
+    let (pod, server) = (host.pod("pod"), host.pod("server"));
+    let [forged, target] = parse(["2001:db8:7::8", "2001:db8:7::9"]);
+    take(&pod, forged);
+    take(&server, target);
+    let mac = server.addr.mac.map(|byte| format!("{byte:02x}")).join(":");
+    pod.ns.ip(&["route", "add", &target.to_string(), "dev", "eth0"]);
+    pod.ns.ip(&["neigh", "replace", &target.to_string(), "lladdr", &mac, "dev", "eth0"]);
+    // The socket receives both families, so the IPv4 datagram marks the end.
+    let socket = server.ns.enter(|| UdpSocket::bind("[::]:7000").unwrap());
+    socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    let own = IpAddr::from(pod.addr.ip);
+    let datagrams = [(forged, target), (own, server.addr.ip.into())];
+    pod.ns.enter(move || {
+        for (from, to) in datagrams {
+            UdpSocket::bind((from, 0)).unwrap().send_to(b"?", (to, 7000)).unwrap();
+        }
+    });
+    assert_eq!(socket.recv_from(&mut [0; 8]).unwrap().1.ip().to_canonical(), own);
 }
