@@ -6,20 +6,25 @@
 //! that could not be reported. Pods otherwise run as usual: after the first list from a server, deleted pods are
 //! stopped and pending statuses are sent.
 
+mod batch;
+mod database;
 mod encryption;
+mod legacy_files;
 mod store;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, Change, ObjectCacheBackend, ObjectKey, Observed};
+use client::{Api, Change, ObjectCacheBackend, ObjectKey, Observed, format_error};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use k8s_openapi::api::node::v1::RuntimeClass;
 use serde::Serialize;
 
 pub use self::store::{OpenError, Store};
 use crate::context::Context;
+use crate::network::cni_networks;
 use crate::status::phase;
 use crate::volumes::referenced_objects;
 
@@ -33,9 +38,29 @@ pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move {
         if let Some(cache) = context.offline_cache() {
-            tokio::join!(prune_for_pods(&context, cache.as_ref()), wipe_on_node_deletion(&context, cache.as_ref()));
+            tokio::join!(
+                prune_for_pods(&context, cache.as_ref()),
+                wipe_on_node_deletion(&context, cache.as_ref()),
+                cache_sandbox_objects(&context)
+            );
         }
     })
+}
+
+/// Caches the objects that only the creation of a sandbox reads. Adopted pods skip that step, and the cache may be new.
+async fn cache_sandbox_objects(context: &Context) {
+    context.pods.synced_from_server().await;
+    let classes: Api<RuntimeClass> = Api::all(context.client.clone());
+    for pod in context.pods.list() {
+        if let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref())
+            && let Err(error) = get(context, &pod, &classes, name).await
+        {
+            tracing::debug!(name, error = %format_error(&error), "cannot cache a RuntimeClass");
+        }
+        if let Err(error) = cni_networks::cache_definitions(context, &pod).await {
+            tracing::debug!(error = %format_error(&error), "cannot cache a NetworkAttachmentDefinition");
+        }
+    }
 }
 
 async fn prune_for_pods(context: &Context, cache: &dyn ObjectCacheBackend) {
@@ -87,6 +112,12 @@ fn needed_collections(pod: &Pod) -> BTreeSet<String> {
 /// The name of the collection that belongs to one pod.
 fn pod_collection(namespace: &str, uid: &str) -> String {
     format!("/api/v1/namespaces/{namespace}/pods/{uid}")
+}
+
+/// Whether the name comes from [`pod_collection`].
+fn is_pod_collection(name: &str) -> bool {
+    let rest = name.strip_prefix("/api/v1/namespaces/").and_then(|rest| rest.split_once('/'));
+    rest.is_some_and(|(_, rest)| rest.starts_with("pods/"))
 }
 
 /// Gets an object that the pod needs from the API, or from the cache while the node is offline.

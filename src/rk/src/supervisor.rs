@@ -1,6 +1,7 @@
 //! Wires the components together and defines their startup and shutdown order.
 //!
-//! - Server: join, files, datastore, API server, listener, controllers and scheduler, node, manifests and demo.
+//! - Server: join, files, datastore, API server, listener, controllers and scheduler, node, manifests and demo. With
+//!   other servers, the node starts before the API server, which needs quorum.
 //! - Agent: join, API client, node, tunnels.
 //!
 //! Shutdown runs in reverse. Containers keep running and are adopted at the next start, unless the host itself shuts

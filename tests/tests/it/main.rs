@@ -28,6 +28,7 @@ mod layering;
 mod leader_election;
 mod manual;
 mod node_certificates;
+mod offline_start;
 mod persistent_volumes;
 mod pod_failures;
 mod power_cuts;

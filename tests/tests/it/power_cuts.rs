@@ -14,7 +14,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const NEEDS: &[Need] = &[Need::Program("mke2fs"), Need::File("/dev/loop-control")];
+pub(crate) const NEEDS: &[Need] = &[Need::Program("mke2fs"), Need::File("/dev/loop-control")];
 const SERVER_FILES: &[&str] = &[
     "node-name",
     "server/token",
@@ -31,13 +31,13 @@ fn run(command: &mut Command) -> String {
 }
 
 /// A data directory on a loop device. The backing file holds only what the file system has written to the device.
-struct Disk {
+pub(crate) struct Disk {
     backing: TempDir,
     mount_point: PathBuf,
 }
 
 impl Disk {
-    fn new(machine: &Machine) -> Self {
+    pub(crate) fn new(machine: &Machine) -> Self {
         let disk = Self { backing: tempfile::tempdir().expect("create a directory"), mount_point: machine.data_dir() };
         fs::create_dir_all(&disk.mount_point).expect("create the mount point");
         run(Command::new("mke2fs").args(["-qF", "-t", "ext4"]).arg(disk.file()).arg("1G"));
@@ -56,7 +56,7 @@ impl Disk {
     }
 
     /// Kills rk and its pods, and drops all unwritten data and the state directory.
-    fn cut_power(&self, machine: &mut Machine) {
+    pub(crate) fn cut_power(&self, machine: &mut Machine) {
         machine.stop(Signal::SIGKILL);
         let copy = self.backing.path().join("copy");
         run(Command::new("cp").arg("--sparse=always").arg(self.file()).arg(&copy));

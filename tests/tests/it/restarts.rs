@@ -1,8 +1,11 @@
 //! Crashes, restarts and network partitions: running pods continue, and the cluster recovers automatically.
 
 use nix::sys::signal::Signal;
+use rk_tests::cluster::Machine;
 use rk_tests::kubectl::Kubectl;
+use rk_tests::need::Need;
 use rk_tests::process::Background;
+use rk_tests::workload::Web;
 use rk_tests::{Cluster, beside_others, need, one_at_a_time};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -78,7 +81,7 @@ fn warnings_and_errors(log: &str) -> Vec<&str> {
 
 #[test]
 fn pods_survive_agent_and_server_crashes() {
-    if !need::met("pods_survive_agent_and_server_crashes", need::CLUSTER) {
+    if !need::met("pods_survive_agent_and_server_crashes", &[need::CLUSTER, &[Need::Program("curl")]].concat()) {
         return;
     }
     let _turn = beside_others();
@@ -109,6 +112,12 @@ fn pods_survive_agent_and_server_crashes() {
 
 /// The agent's machine reboots without a network. One of its two pods is deleted before the server is reachable again.
 fn offline_node_restarts_its_pods(cluster: &mut Cluster) {
+    let web = Web { name: "web", replicas: 1, node_port: None, place: "nodeName: edge", lingers: 0 };
+    cluster.kubectl(|kubectl| {
+        kubectl.ok_with(&["create", "-f", "-"], &web.manifest());
+        kubectl.ok(&["create", "ingress", "web", "--rule", "shop.example/*=web:80"]);
+    });
+    ingress_responds(&cluster.agents[0]);
     cluster.agents[0].stop(Signal::SIGTERM);
     cluster.network().set_link(&cluster.agents[0].host, false);
     rk_tests::process::check(&mut cluster.agents[0].kill_all(), None).expect("all of its pods end");
@@ -126,6 +135,7 @@ fn offline_node_restarts_its_pods(cluster: &mut Cluster) {
             }
         });
     }
+    ingress_responds(&cluster.agents[0]);
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["delete", "pod", "later", "--force", "--grace-period=0"]);
         cluster.network().set_link(&cluster.agents[0].host, true);
@@ -135,6 +145,15 @@ fn offline_node_restarts_its_pods(cluster: &mut Cluster) {
         let left = logs_of(&folder, "default_later_");
         if left.is_empty() { Ok(()) } else { Err(left) }
     });
+}
+
+fn ingress_responds(machine: &Machine) {
+    let page = rk_tests::until("the Ingress responds", TIMEOUT, || {
+        let mut curl = machine.host.command("curl");
+        curl.args(["-sSf", "--noproxy", "*", "-m2", "-H", "Host: shop.example", &machine.host.address]);
+        rk_tests::process::check(&mut curl, None)
+    });
+    assert!(page.starts_with("web-"), "{page}");
 }
 
 /// The container logs of the pod whose log directory has this prefix.

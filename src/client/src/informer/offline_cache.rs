@@ -10,6 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -40,6 +41,12 @@ pub trait ObjectCacheBackend: Send + Sync {
 
     /// Deletes everything and disables further caching.
     fn wipe(&self);
+
+    /// Resolves when the backend has lost or dropped objects after this call. The caller must then write its whole
+    /// collection again.
+    fn refill_requested(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// When an API server last responded.
@@ -145,6 +152,10 @@ impl CachedCollection {
 
     pub(super) async fn wait_until_offline(&self) {
         self.kept.wait_until_offline().await;
+    }
+
+    pub(super) fn refill_requested(&self) -> BoxFuture<'static, ()> {
+        self.kept.keeper.refill_requested()
     }
 
     /// Loads the objects cached by an earlier run.

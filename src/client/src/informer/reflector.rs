@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::AsyncBufReadExt;
+use futures::future::BoxFuture;
+use futures::{AsyncBufReadExt, FutureExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -157,8 +158,16 @@ impl Reflector {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         let mut from: Option<String> = None;
         let (mut failing, mut is_first) = (false, true);
+        let mut refill = self.refill_requested();
         loop {
-            let result = self.step(&mut from, &mut failing).await;
+            let result = tokio::select! {
+                biased;
+                () = &mut refill => {
+                    (refill, from) = (self.refill_requested(), None);
+                    continue;
+                }
+                result = self.step(&mut from, &mut failing) => result,
+            };
             if matches!(result, Err(ReflectError::Expired)) && from.take().is_some() {
                 continue;
             }
@@ -179,6 +188,11 @@ impl Reflector {
             }
             is_first = result.is_ok();
         }
+    }
+
+    /// Resolves when the offline cache needs a new list.
+    fn refill_requested(&self) -> BoxFuture<'static, ()> {
+        self.cache.as_ref().map_or_else(|| std::future::pending().boxed(), CachedCollection::refill_requested)
     }
 
     /// Falls back to the offline cache if the store is unsynced and no server responds. Runs on the same task as

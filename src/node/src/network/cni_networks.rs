@@ -29,6 +29,7 @@ use tokio::sync::watch;
 use self::network_selection::{InvalidAnnotation, NetworkSelection};
 use self::primary_network::PrimaryNetworkState;
 use crate::config::NodeConfig;
+use crate::context::Context;
 use crate::network::NetworkContext;
 use crate::offline;
 use crate::spec::pod as spec;
@@ -285,11 +286,17 @@ async fn resolve_attachment(
     Ok(NetworkAttachment { interface: selection.interface.clone(), network, own: true, args: cni_args(pod), runtime })
 }
 
-async fn definition(
-    context: &NetworkContext,
-    pod: &Pod,
-    selection: &NetworkSelection,
-) -> Result<Network, CniNetworkError> {
+/// Puts the pod's NetworkAttachmentDefinitions into the offline cache.
+pub(crate) async fn cache_definitions(context: &Context, pod: &Pod) -> Result<(), CniNetworkError> {
+    if network_selection::is_requested(pod) {
+        for selection in network_selection::parse(pod)? {
+            definition(context, pod, &selection).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn definition(context: &Context, pod: &Pod, selection: &NetworkSelection) -> Result<Network, CniNetworkError> {
     let (namespace, name) = (selection.namespace.as_str(), name_of(selection));
     if pod.metadata.namespace.as_deref() != Some(namespace) && !SHARED_NAMESPACES.contains(&namespace) {
         return Err(CniNetworkError::ForbiddenNamespace(name));

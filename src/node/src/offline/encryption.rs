@@ -1,10 +1,10 @@
-//! Encrypts the offline cache's files, so that only this node can read them and only at the path where it wrote them.
-//! The keys are derived from a secret that is stored next to the node's certificate.
+//! Encrypts the offline cache's values, so that only this node can read them, and only under the database key (`path`)
+//! where it wrote them. The encryption keys are derived from a secret of the node.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 
-/// The first byte of a file. A new format gets a new value.
+/// The first byte of a value. A new format gets a new value.
 const FORMAT_VERSION: u8 = 1;
 
 pub(super) struct CacheCipher {
@@ -22,7 +22,7 @@ impl CacheCipher {
         Some(Self { content: LessSafeKey::new(content), names })
     }
 
-    /// A file name that reveals nothing about `text`.
+    /// A part of a database key that reveals nothing about `text`.
     pub(super) fn name(&self, text: &str) -> String {
         let tag = hmac::sign(&self.names, text.as_bytes());
         tag.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
@@ -37,7 +37,7 @@ impl CacheCipher {
         Some([[FORMAT_VERSION].as_slice(), nonce.as_slice(), sealed.as_slice()].concat())
     }
 
-    /// Returns `None` if the file is torn, belongs to another node, or was moved from another path.
+    /// Returns `None` if the value is torn, belongs to another node, or was moved from another path.
     pub(super) fn decrypt(&self, path: &str, file: &[u8]) -> Option<Vec<u8>> {
         let (nonce, sealed) = file.strip_prefix(&[FORMAT_VERSION])?.split_first_chunk::<NONCE_LEN>()?;
         let mut sealed = sealed.to_vec();

@@ -1,34 +1,37 @@
-//! The offline cache on disk: one directory per collection and one encrypted file per object, written only when it
-//! changes.
+//! The offline cache: collects changes, encrypts them and writes them to the database.
 //!
-//! Files are replaced atomically with fsync, so a power failure loses at most the last second. Unreadable files are
-//! deleted, and fetched again from the next server that responds. Writes are batched and run off the async threads.
-//! While nothing changes, there is no task, no thread and no object in memory.
+//! Changes are written in atomic batches, off the async threads, so a power failure loses at most the last second. An
+//! object is written only when its content has changed.
+//!
+//! While the store cannot write, or is on standby, it drops changes. When it resumes, it requests a refill: informers
+//! list again, and streams start over. The same refill rebuilds a damaged database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use client::{ObjectCacheBackend, ObjectKey, format_error};
-use serde_json::Value;
+use client::{ObjectCacheBackend, ObjectKey};
+use futures::future::BoxFuture;
+use tokio::sync::watch;
 
+use super::batch::{self, Batch, POD_CLASS};
+use super::database::{Database, catch_panic};
 use super::encryption::CacheCipher;
+use super::legacy_files;
 
 /// Changes within this time are written as one batch, with only the last version of each object.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// How long deleted and replaced values, such as Secrets, stay in the database's files.
+const ERASE_DELAY: Duration = Duration::from_secs(3600);
+/// The time between a failure and the next attempt to open the database.
+const RESUME_DELAY: Duration = Duration::from_secs(30);
 /// Namespaced collections are cached for pods, and the others for the node.
 const NAMESPACED_PREFIX: &str = "/api/v1/namespaces/";
-const NODES: &str = "/api/v1/nodes";
-/// A file that decrypts only with the same key as the rest of the cache.
-const KEY_CHECK_FILE: &str = "mark";
-
-/// Node status fields that change with every heartbeat and are not needed offline.
-const VOLATILE_NODE_FIELDS: [&str; 2] = ["conditions", "images"];
+const PODS: &str = "/api/v1/pods";
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -44,47 +47,65 @@ pub struct Store {
     shared: Arc<Shared>,
 }
 
+/// Locks are taken in the order of the fields.
 struct Shared {
     dir: PathBuf,
     cipher: CacheCipher,
-    pending: Mutex<PendingWrites>,
-    /// Held while the files are accessed.
-    disk: Mutex<()>,
-    error_logged: AtomicBool,
+    /// Held while the files are changed.
+    writer: Mutex<()>,
+    /// `None` until there is something to store. Readers do not wait for an fsync or a rewrite.
+    database: RwLock<Option<Database>>,
+    state: Mutex<State>,
+    refills: watch::Sender<()>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Mode {
+    #[default]
+    Standby,
+    Active,
+    /// The database has failed and will be opened again.
+    Suspended,
+    Wiped,
 }
 
 #[derive(Default)]
-struct PendingWrites {
-    batch: WriteBatch,
-    /// Whether a task is scheduled to write the batch.
+struct State {
+    mode: Mode,
+    batch: Batch,
+    /// The content of the pods' own collections, by key. No informer can refill them.
+    pod_objects: BTreeMap<String, Vec<u8>>,
+    network_frozen: bool,
     write_scheduled: bool,
-    closed: bool,
-}
-
-/// A batch of changes to the files, applied in the order of the fields.
-#[derive(Default)]
-struct WriteBatch {
-    /// The pod directories to keep.
-    needed: Option<BTreeSet<String>>,
-    /// The complete list of files per directory.
-    lists: BTreeMap<String, BTreeSet<String>>,
-    /// The new contents by directory and file. `None` deletes the file.
-    files: BTreeMap<(String, String), Option<Vec<u8>>>,
+    erase_scheduled: bool,
+    error_logged: bool,
 }
 
 impl Store {
-    /// Opens the cache in `folder`. Existing contents are deleted unless they were written with the same secret.
+    /// Opens the cache in `dir`. Existing contents are deleted if they are damaged or were written with another secret.
     pub fn open(dir: PathBuf, secret: &[u8]) -> Result<Store, OpenError> {
-        let cipher = CacheCipher::new(secret).ok_or(OpenError::Secret)?;
-        prepare(&dir, &cipher).map_err(|source| OpenError::Folder { path: dir.clone(), source })?;
+        create_private_dir(&dir).map_err(|source| OpenError::Folder { path: dir.clone(), source })?;
+        let store = Store::on_standby(dir, secret)?;
+        store.activate();
+        Ok(store)
+    }
+
+    /// A cache that does not access `dir` and caches nothing until [`Store::activate`].
+    pub fn on_standby(dir: PathBuf, secret: &[u8]) -> Result<Store, OpenError> {
         let shared = Shared {
             dir,
-            cipher,
-            pending: Mutex::default(),
-            disk: Mutex::default(),
-            error_logged: AtomicBool::new(false),
+            cipher: CacheCipher::new(secret).ok_or(OpenError::Secret)?,
+            writer: Mutex::default(),
+            database: RwLock::default(),
+            state: Mutex::default(),
+            refills: watch::Sender::new(()),
         };
         Ok(Store { shared: Arc::new(shared) })
+    }
+
+    /// Opens the database and requests a refill. Blocks. A failure is logged and retried.
+    pub fn activate(&self) {
+        self.shared.resume();
     }
 
     /// Deletes the cache in `folder`.
@@ -97,7 +118,7 @@ impl Store {
 
     /// Whether `folder` contains any cached objects.
     pub fn has_objects(folder: &Path) -> bool {
-        fs::read_dir(folder).is_ok_and(|entries| entries.count() > 1)
+        Database::exists(folder) || legacy_files::exist(folder)
     }
 
     /// Writes the pending changes. Call this before the process exits.
@@ -105,363 +126,444 @@ impl Store {
         self.shared.write();
     }
 
-    /// Queues a change and schedules a write.
-    fn change(&self, change: impl FnOnce(&mut WriteBatch)) {
-        let mut pending = self.shared.pending();
-        if pending.closed {
-            return;
+    /// From now on, caches only pods and the objects that they use. Call this before a host shutdown stops the pods:
+    /// the control plane then removes their endpoints, which the next offline start needs.
+    pub fn freeze_network_state(&self) {
+        self.shared.state().network_frozen = true;
+    }
+
+    /// Queues a change and schedules a write. `change` is not called while changes to the collection are dropped.
+    fn change(&self, collection: &str, change: impl FnOnce(&mut Batch)) {
+        let mut state = self.shared.state();
+        if state.accepts(collection) {
+            change(&mut state.batch);
+            self.shared.schedule_write(&mut state);
         }
-        change(&mut pending.batch);
-        if std::mem::replace(&mut pending.write_scheduled, true) {
-            return;
+    }
+
+    fn set(&self, collection: &str, key: &ObjectKey, content: Option<Vec<u8>>) {
+        let key = self.shared.key(collection, key);
+        if super::is_pod_collection(collection) {
+            let mut state = self.shared.state();
+            match content.clone().filter(|_| state.mode != Mode::Wiped) {
+                Some(content) => state.pod_objects.insert(key.clone(), content),
+                None => state.pod_objects.remove(&key),
+            };
         }
-        drop(pending);
-        let shared = self.shared.clone();
-        tokio::spawn(async move {
-            tokio::time::sleep(BATCH_DELAY).await;
-            if let Err(error) = tokio::task::spawn_blocking(move || shared.write()).await {
-                tracing::debug!(%error, "cannot write the offline cache");
-            }
-        });
+        self.change(collection, |batch| batch.set(key, content));
     }
 }
 
 impl ObjectCacheBackend for Store {
     fn recall(&self, collection: &str) -> Option<Vec<Vec<u8>>> {
-        let shared = &self.shared;
-        let folder = shared.dir_name(collection);
-        let _guard = lock(&shared.disk);
-        let entries = fs::read_dir(shared.dir.join(&folder)).ok()?;
-        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        Some(names.filter_map(|file| shared.read(&folder, &file)).collect())
+        let marker = self.shared.marker(collection);
+        let entries = self.shared.read(|database| database.entries(&marker).collect::<io::Result<Vec<_>>>())?;
+        let ((first, _), objects) = entries.split_first()?;
+        if *first != marker {
+            return None;
+        }
+        objects.iter().map(|(key, value)| self.shared.cipher.decrypt(key, value)).collect()
     }
 
     fn recall_one(&self, collection: &str, key: &ObjectKey) -> Option<Vec<u8>> {
-        let (folder, file) = self.shared.location(collection, key);
-        // Files are replaced atomically, so this needs no lock.
-        self.shared.try_read(&folder, &file)
+        let key = self.shared.key(collection, key);
+        let value = self.shared.read(|database| database.get(&key))??;
+        self.shared.cipher.decrypt(&key, &value)
     }
 
     fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-        let Some(content) = strip_object(collection, object) else { return };
-        let (folder, file) = self.shared.location(collection, key);
-        self.change(|batch| {
-            if let Some(list) = batch.lists.get_mut(&folder) {
-                list.insert(file.clone());
-            }
-            batch.files.insert((folder, file), Some(content));
-        });
+        if (super::is_pod_collection(collection) || self.shared.state().accepts(collection))
+            && let Some(content) = batch::strip_object(collection, object)
+        {
+            self.set(collection, key, Some(content));
+        }
     }
 
     fn forget(&self, collection: &str, key: &ObjectKey) {
-        let location = self.shared.location(collection, key);
-        self.change(|batch| drop(batch.files.insert(location, None)));
+        self.set(collection, key, None);
     }
 
     fn complete(&self, collection: &str, keys: &BTreeSet<ObjectKey>) {
-        let folder = self.shared.dir_name(collection);
-        let files: BTreeSet<String> = keys.iter().map(|key| self.shared.file_name(key)).collect();
-        self.change(|batch| {
-            batch.files.retain(|(of, file), _| *of != folder || files.contains(file));
-            batch.lists.insert(folder, files);
-        });
+        let keys = keys.iter().map(|key| self.shared.key(collection, key));
+        self.change(collection, |batch| batch.complete(self.shared.marker(collection), keys.collect()));
     }
 
     fn retain(&self, collections: &BTreeSet<String>) {
-        let folders = collections.iter().map(|collection| self.shared.dir_name(collection)).collect();
-        self.change(|batch| batch.needed = Some(folders));
+        let markers = collections.iter().map(|collection| self.shared.marker(collection)).collect();
+        self.shared.state().pod_objects.retain(|key, _| batch::is_needed(key, &markers));
+        self.change(NAMESPACED_PREFIX, |batch| batch.retain(markers));
     }
 
     fn wipe(&self) {
-        *self.shared.pending() = PendingWrites { closed: true, ..PendingWrites::default() };
-        let _guard = lock(&self.shared.disk);
+        let _writer = lock(&self.shared.writer);
+        *self.shared.state() = State { mode: Mode::Wiped, ..State::default() };
+        close(self.shared.database_mut().take());
         if let Err(error) = Store::remove(&self.shared.dir) {
             tracing::warn!(folder = %self.shared.dir.display(), %error, "cannot remove the offline cache");
         }
     }
+
+    fn refill_requested(&self) -> BoxFuture<'static, ()> {
+        let mut refills = self.shared.refills.subscribe();
+        Box::pin(async move {
+            if refills.changed().await.is_err() {
+                std::future::pending().await
+            }
+        })
+    }
 }
 
-fn prepare(folder: &Path, cipher: &CacheCipher) -> io::Result<()> {
-    let mark = folder.join(KEY_CHECK_FILE);
-    if fs::read(&mark).is_ok_and(|mark| cipher.decrypt(KEY_CHECK_FILE, &mark).is_some()) {
-        return Ok(());
+impl State {
+    fn accepts(&self, collection: &str) -> bool {
+        let is_for_pods = collection.starts_with(NAMESPACED_PREFIX) || collection.starts_with(PODS);
+        self.mode == Mode::Active && (is_for_pods || !self.network_frozen)
     }
-    Store::remove(folder)?;
-    durable::create_dir_all(folder)?;
-    fs::set_permissions(folder, Permissions::from_mode(0o700))?;
-    let sealed = cipher.encrypt(KEY_CHECK_FILE, b"").unwrap_or_default();
-    pki::files::write_private(&mark, &sealed).map_err(io::Error::other)
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    fn database(&self) -> RwLockReadGuard<'_, Option<Database>> {
+        self.database.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn database_mut(&self) -> RwLockWriteGuard<'_, Option<Database>> {
+        self.database.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn marker(&self, collection: &str) -> String {
+        let class = if collection.starts_with(NAMESPACED_PREFIX) { POD_CLASS } else { "node-" };
+        format!("{class}{}/", self.cipher.name(collection))
+    }
+
+    fn key(&self, collection: &str, key: &ObjectKey) -> String {
+        self.marker(collection) + &self.cipher.name(&key.to_string())
+    }
+
+    /// Runs `work` on a blocking thread after `delay`, unless the store has been dropped.
+    fn schedule(self: &Arc<Self>, delay: Duration, work: fn(&Arc<Self>)) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let shared = Arc::downgrade(self);
+        runtime.spawn(async move {
+            tokio::time::sleep(delay).await;
+            if let Err(error) = tokio::task::spawn_blocking(move || shared.upgrade().iter().for_each(work)).await {
+                tracing::debug!(%error, "cannot write the offline cache");
+            }
+        });
+    }
+
+    fn schedule_write(self: &Arc<Self>, state: &mut State) {
+        if !std::mem::replace(&mut state.write_scheduled, true) {
+            self.schedule(BATCH_DELAY, Self::write);
+        }
+    }
+
+    fn read<T>(self: &Arc<Self>, read: impl FnOnce(&Database) -> io::Result<T>) -> Option<T> {
+        let database = self.database();
+        let database = database.as_ref()?;
+        catch_panic(|| read(database)).inspect_err(|error| self.suspend(error)).ok()
+    }
+
+    /// Opens the database, which also verifies it, and requests a refill.
+    fn resume(self: &Arc<Self>) {
+        let _writer = lock(&self.writer);
+        if matches!(self.state().mode, Mode::Active | Mode::Wiped) {
+            return;
+        }
+        let mut database = self.database_mut();
+        close(database.take());
+        let loaded = create_private_dir(&self.dir).and_then(|()| Database::load(&self.dir, &self.cipher));
+        let state = &mut *self.state();
+        match loaded {
+            Ok(loaded) => {
+                (*database, state.mode) = (loaded, Mode::Active);
+                for (key, content) in &state.pod_objects {
+                    state.batch.set(key.clone(), Some(content.clone()));
+                }
+                if !state.batch.is_empty() {
+                    self.schedule_write(state);
+                }
+                self.refills.send_replace(());
+            }
+            Err(error) => self.schedule_resume(state, &error),
+        }
+    }
+
+    /// Drops all changes until the database has been opened again. sled accepts no writes after an error.
+    fn suspend(self: &Arc<Self>, error: &io::Error) {
+        let mut state = self.state();
+        if state.mode == Mode::Active {
+            self.schedule_resume(&mut state, error);
+        }
+    }
+
+    fn schedule_resume(self: &Arc<Self>, state: &mut State, error: &io::Error) {
+        (state.mode, state.batch) = (Mode::Suspended, Batch::default());
+        if !std::mem::replace(&mut state.error_logged, true) {
+            tracing::warn!(directory = %self.dir.display(), %error, "cannot write the offline cache; pods may not start after a restart while no server is \
+                 reachable; retrying");
+        }
+        self.schedule(RESUME_DELAY, Self::resume);
+    }
+
+    fn write(self: &Arc<Self>) {
+        let _writer = lock(&self.writer);
+        let batch = {
+            let mut state = self.state();
+            state.write_scheduled = false;
+            std::mem::take(&mut state.batch)
+        };
+        if batch.is_empty() {
+            return;
+        }
+        match catch_panic(|| self.apply(batch).and_then(|()| self.rewrite_if(Database::needs_rewrite))) {
+            Ok(()) => {
+                let has_old_values = self.database().as_ref().is_some_and(Database::has_old_values);
+                let mut state = self.state();
+                state.error_logged = false;
+                if has_old_values && !std::mem::replace(&mut state.erase_scheduled, true) {
+                    self.schedule(ERASE_DELAY, Self::erase_old_values);
+                }
+            }
+            Err(error) => self.suspend(&error),
+        }
+    }
+
+    fn erase_old_values(self: &Arc<Self>) {
+        let _writer = lock(&self.writer);
+        self.state().erase_scheduled = false;
+        if let Err(error) = catch_panic(|| self.rewrite_if(|database| Ok(database.has_old_values()))) {
+            self.suspend(&error);
+        }
+    }
+
+    /// Writes and syncs the changes that differ from the database.
+    fn apply(&self, batch: Batch) -> io::Result<()> {
+        if self.database().is_none() {
+            let created = Database::create(&self.dir, &self.cipher, std::iter::empty())?;
+            *self.database_mut() = Some(created);
+        }
+        let mut changes = Vec::new();
+        if let Some(database) = &*self.database() {
+            for (key, content) in batch.into_changes(database)? {
+                if database.get(&key)?.and_then(|value| self.cipher.decrypt(&key, &value)) != content {
+                    let value = content.and_then(|content| self.cipher.encrypt(&key, &content));
+                    changes.push((key, value));
+                }
+            }
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.database_mut().as_mut().map_or(Ok(()), |database| database.apply(changes))?;
+        self.database().as_ref().map_or(Ok(()), Database::sync)
+    }
+
+    /// Replaces the database with a copy that has only the current values.
+    fn rewrite_if(&self, is_due: impl FnOnce(&Database) -> io::Result<bool>) -> io::Result<()> {
+        let copy = match &*self.database() {
+            Some(database) if is_due(database)? => Database::create(&self.dir, &self.cipher, database.entries(""))?,
+            _ => return Ok(()),
+        };
+        let old = self.database_mut().replace(copy);
+        close(old);
+        Ok(())
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        close(self.database_mut().take());
+    }
+}
+
+/// sled panics if its last fsync fails.
+fn close(database: Option<Database>) {
+    let closed = catch_panic(|| {
+        drop(database);
+        Ok(())
+    });
+    if let Err(error) = closed {
+        tracing::debug!(%error, "cannot close the offline cache");
+    }
+}
+
+fn create_private_dir(dir: &Path) -> io::Result<()> {
+    durable::create_dir_all_with_mode(dir, 0o700)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
-    fn pending(&self) -> MutexGuard<'_, PendingWrites> {
-        lock(&self.pending)
-    }
-
-    fn dir_name(&self, collection: &str) -> String {
-        let class = if collection.starts_with(NAMESPACED_PREFIX) { "pod" } else { "node" };
-        format!("{class}-{}", self.cipher.name(collection))
-    }
-
-    fn file_name(&self, key: &ObjectKey) -> String {
-        self.cipher.name(&key.to_string())
-    }
-
-    fn location(&self, collection: &str, key: &ObjectKey) -> (String, String) {
-        (self.dir_name(collection), self.file_name(key))
-    }
-
-    /// Reads a file, and deletes it if it is unreadable: torn, of another node, or left over from an interrupted write.
-    fn read(&self, folder: &str, file: &str) -> Option<Vec<u8>> {
-        let content = self.try_read(folder, file);
-        if content.is_none() {
-            drop(fs::remove_file(self.dir.join(folder).join(file)));
-        }
-        content
-    }
-
-    fn try_read(&self, folder: &str, file: &str) -> Option<Vec<u8>> {
-        let sealed = fs::read(self.dir.join(folder).join(file)).ok()?;
-        self.cipher.decrypt(&format!("{folder}/{file}"), &sealed)
-    }
-
-    fn write(&self) {
-        let _guard = lock(&self.disk);
-        let batch = {
-            let mut pending = self.pending();
-            pending.write_scheduled = false;
-            std::mem::take(&mut pending.batch)
-        };
-        match self.apply_batch(batch) {
-            Ok(()) => self.error_logged.store(false, Ordering::Relaxed),
-            Err(error) if !self.error_logged.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(error = %format_error(&*error), "cannot write the offline cache; pods may not start after a restart while no server is \
-                     reachable");
-            }
-            Err(_) => {}
-        }
-    }
-
-    /// Applies as much of the batch as possible and returns the last error.
-    fn apply_batch(&self, batch: WriteBatch) -> Result<(), Box<dyn std::error::Error>> {
-        let mut outcome = Ok(());
-        if let Some(needed) = &batch.needed {
-            outcome = outcome.and(self.clear(&self.dir, |name| !name.starts_with("pod-") || needed.contains(name)));
-        }
-        for (folder, files) in &batch.lists {
-            outcome = outcome.and(self.prune_collection(folder, files));
-        }
-        for ((folder, file), content) in batch.files {
-            let written = match content {
-                Some(content) => self.put(&folder, &file, &content),
-                None => durable::remove_file(&self.dir.join(folder).join(file)).map_err(Into::into),
-            };
-            outcome = written.and(outcome);
-        }
-        outcome
-    }
-
-    /// An empty directory is meaningful: it records that the collection has no objects.
-    fn prune_collection(&self, folder: &str, files: &BTreeSet<String>) -> Result<(), Box<dyn std::error::Error>> {
-        let path = self.ensure_dir(folder)?;
-        self.clear(&path, |name| files.contains(name))
-    }
-
-    /// Creates a collection's directory durably.
-    fn ensure_dir(&self, folder: &str) -> io::Result<PathBuf> {
-        let path = self.dir.join(folder);
-        durable::create_dir_all(&path)?;
-        Ok(path)
-    }
-
-    /// Removes the entries for which `stays` is false.
-    fn clear(&self, folder: &Path, stays: impl Fn(&str) -> bool) -> Result<(), Box<dyn std::error::Error>> {
-        let mut changed = false;
-        for entry in fs::read_dir(folder)? {
-            let path = entry?.path();
-            if path.file_name().and_then(|name| name.to_str()).is_some_and(&stays) {
-                continue;
-            }
-            ignore_not_found(if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) })?;
-            changed = true;
-        }
-        // Otherwise a deleted pod could start again after a power failure.
-        if changed {
-            durable::sync(folder)?;
-        }
-        Ok(())
-    }
-
-    fn put(&self, folder: &str, file: &str, content: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
-        if self.read(folder, file).is_some_and(|there| there == content) {
-            return Ok(());
-        }
-        let Some(sealed) = self.cipher.encrypt(&format!("{folder}/{file}"), content) else { return Ok(()) };
-        Ok(pki::files::write_private(&self.ensure_dir(folder)?.join(file), &sealed)?)
-    }
-}
-
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-/// Strips the fields that change constantly or are not needed. `None` if the input is not a JSON object.
-fn strip_object(collection: &str, object: &[u8]) -> Option<Vec<u8>> {
-    let mut object: Value = serde_json::from_slice(object).ok()?;
-    let fields = object.as_object_mut()?;
-    // Lists omit these fields, but watches include them.
-    fields.remove("kind");
-    fields.remove("apiVersion");
-    let mut metadata = fields.get_mut("metadata").and_then(Value::as_object_mut);
-    if let Some(metadata) = &mut metadata {
-        metadata.remove("managedFields");
-    }
-    if collection.starts_with(NODES) {
-        if let Some(metadata) = metadata {
-            metadata.remove("resourceVersion");
-        }
-        if let Some(status) = fields.get_mut("status").and_then(Value::as_object_mut) {
-            VOLATILE_NODE_FIELDS.iter().for_each(|field| drop(status.remove(*field)));
-        }
-    }
-    serde_json::to_vec(&object).ok()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
+    use client::testing::FakeApi;
+    use client::{Informers, OfflineCache};
+    use k8s_openapi::api::core::v1::Service;
 
     use super::*;
 
-    const PODS: &str = "/api/v1/pods&fieldSelector=spec.nodeName%3Dedge";
+    const OWN_PODS: &str = "/api/v1/pods&fieldSelector=spec.nodeName%3Dedge";
+    const SERVICES: &str = "/api/v1/services";
+    const SECRET: &str = "/api/v1/namespaces/ns/secrets&fieldSelector=metadata.name%3Dx";
 
-    fn object(name: &str, text: &str) -> Vec<u8> {
-        format!(r#"{{"data":{{"text":"{text}"}},"metadata":{{"name":"{name}","resourceVersion":"1"}}}}"#).into_bytes()
+    fn object(name: &str, text: &str) -> String {
+        format!(r#"{{"data":{{"text":"{text}"}},"metadata":{{"name":"{name}","resourceVersion":"1"}}}}"#)
     }
 
     fn key(name: &str) -> ObjectKey {
         ObjectKey::new("ns", name)
     }
 
+    fn keep(store: &Store, collection: &str, name: &str, text: &str) {
+        store.keep(collection, &key(name), object(name, text).as_bytes());
+    }
+
+    fn list(store: &Store, collection: &str, names: &[&str]) {
+        names.iter().for_each(|name| keep(store, collection, name, "one"));
+        store.complete(collection, &names.iter().map(|name| key(name)).collect());
+    }
+
+    /// The collection after a flush.
     fn recalled(store: &Store, collection: &str) -> Option<Vec<String>> {
+        store.flush();
         let objects = store.recall(collection)?;
         let mut texts: Vec<_> = objects.into_iter().map(|object| String::from_utf8(object).unwrap()).collect();
         texts.sort();
         Some(texts)
     }
 
-    fn text(name: &str, text: &str) -> String {
-        String::from_utf8(object(name, text)).unwrap()
+    /// The content of all files below a directory.
+    fn bytes_on_disk(path: &Path) -> Vec<u8> {
+        if !path.is_dir() {
+            return fs::read(path).unwrap();
+        }
+        fs::read_dir(path).unwrap().flat_map(|entry| bytes_on_disk(&entry.unwrap().path())).collect()
     }
 
-    /// All files below a directory, with their modification times.
-    fn files(folder: &Path) -> Vec<(PathBuf, SystemTime)> {
-        let folders = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
-        let files = folders.flat_map(|folder| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap()));
-        let mut files: Vec<_> = files.map(|file| (file.path(), file.metadata().unwrap().modified().unwrap())).collect();
-        files.sort();
-        files
+    fn open(folder: &tempfile::TempDir) -> Store {
+        Store::open(folder.path().join("kept"), b"secret").unwrap()
+    }
+
+    /// Lets the paused clock advance until the store's timers have made `holds` true.
+    async fn eventually(limit: Duration, holds: impl Fn() -> bool) {
+        let wait = async {
+            while !holds() {
+                tokio::time::sleep(limit / 20).await;
+            }
+        };
+        tokio::time::timeout(limit, wait).await.unwrap();
     }
 
     #[tokio::test]
     async fn objects_survive_restart_and_are_written_only_on_change() {
         let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
-        assert_eq!(recalled(&store, PODS), None, "never seen");
-        store.keep(PODS, &key("a"), &object("a", "one"));
-        store.keep(PODS, &key("b"), &object("b", "one"));
-        store.complete(PODS, &[key("a"), key("b")].into());
-        store.complete("/api/v1/services", &BTreeSet::new());
+        let store = open(&folder);
+        keep(&store, OWN_PODS, "z", "one");
+        assert_eq!(recalled(&store, OWN_PODS), None, "the list is not complete");
+        keep(&store, OWN_PODS, "y", "one");
+        list(&store, OWN_PODS, &["a", "b"]);
+        list(&store, SERVICES, &[]);
         store.flush();
         drop(store);
-        let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
-        assert_eq!(recalled(&store, PODS).unwrap(), [text("a", "one"), text("b", "one")]);
-        assert_eq!(recalled(&store, "/api/v1/services").unwrap(), [""; 0], "there are none");
-        let before = files(&folder.path().join("kept"));
-        store.keep(PODS, &key("a"), &object("a", "one"));
+        let store = open(&folder);
+        assert_eq!(folder.path().join("kept").metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "one"), object("b", "one")]);
+        assert!(recalled(&store, SERVICES).unwrap().is_empty());
+        keep(&store, OWN_PODS, "a", "two");
+        store.forget(OWN_PODS, &key("b"));
+        assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "two")]);
+        assert_eq!(store.recall_one(OWN_PODS, &key("a")).unwrap(), object("a", "two").as_bytes());
+        let before = bytes_on_disk(folder.path());
+        assert!(!before.windows(8).any(|part| part == b"metadata"), "an object is not encrypted");
+        keep(&store, OWN_PODS, "a", "two");
+        store.complete(OWN_PODS, &[key("a")].into());
         store.flush();
-        assert_eq!(files(&folder.path().join("kept")), before);
-        store.keep(PODS, &key("a"), &object("a", "two"));
-        store.forget(PODS, &key("b"));
-        store.flush();
-        assert_eq!(recalled(&store, PODS).unwrap(), [text("a", "two")]);
-        assert_eq!(store.recall_one(PODS, &key("a")).unwrap(), object("a", "two"));
-        store.complete(PODS, &BTreeSet::new());
-        store.flush();
-        assert_eq!(recalled(&store, PODS).unwrap(), [""; 0]);
+        assert!(bytes_on_disk(folder.path()) == before, "an unchanged object was written");
+        drop(store);
+        assert_eq!(recalled(&Store::open(folder.path().join("kept"), b"another").unwrap(), OWN_PODS), None);
+        assert!(bytes_on_disk(folder.path()).is_empty(), "the content of another node is deleted");
     }
 
-    #[tokio::test]
-    async fn torn_file_loses_one_object_and_wrong_key_loses_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |secret: &[u8]| Store::open(folder.path().join("kept"), secret).unwrap();
-        let store = open(b"secret");
-        store.keep(PODS, &key("a"), &object("a", "one"));
-        store.keep(PODS, &key("b"), &object("b", "one"));
+    #[tokio::test(start_paused = true)]
+    async fn secrets_are_removed_with_their_pods_and_erased_within_an_hour() {
+        let (folder, other) = (tempfile::tempdir().unwrap(), format!("{SECRET}2"));
+        let store = open(&folder);
+        [OWN_PODS, SECRET, &other].iter().for_each(|collection| list(&store, collection, &["a"]));
         store.flush();
-        let torn = store.shared.location(PODS, &key("a"));
-        let torn = folder.path().join("kept").join(torn.0).join(torn.1);
-        fs::File::options().write(true).open(&torn).unwrap().set_len(20).unwrap();
-        fs::write(torn.with_extension("tmp7-0"), "half").unwrap();
-        assert_eq!(recalled(&store, PODS).unwrap(), [text("b", "one")]);
-        assert_eq!(files(&folder.path().join("kept")).len(), 1, "what is of no use is removed");
-        store.keep(PODS, &key("a"), &object("a", "two"));
-        store.flush();
-        assert_eq!(recalled(&store, PODS).unwrap().len(), 2);
-        assert_eq!(recalled(&open(b"another"), PODS), None);
-        assert_eq!(recalled(&open(b"secret"), PODS), None, "nothing that cannot be read is left lying about");
-    }
-
-    #[tokio::test]
-    async fn write_errors_do_not_stop_the_node() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
-        let in_the_way = folder.path().join("kept").join(store.shared.dir_name(PODS));
-        fs::write(&in_the_way, "").unwrap();
-        store.keep(PODS, &key("a"), &object("a", "one"));
-        store.keep("/api/v1/services", &key("s"), &object("s", "one"));
-        store.flush();
-        assert_eq!(recalled(&store, PODS), None);
-        assert_eq!(recalled(&store, "/api/v1/services").unwrap().len(), 1, "the others are kept");
-        fs::remove_file(&in_the_way).unwrap();
-        store.keep(PODS, &key("a"), &object("a", "one"));
-        store.flush();
-        assert_eq!(recalled(&store, PODS).unwrap().len(), 1);
-    }
-
-    #[tokio::test]
-    async fn secrets_are_removed_with_their_pods_and_all_with_the_node() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
-        let secrets =
-            ["x", "y"].map(|name| format!("/api/v1/namespaces/ns/secrets&fieldSelector=metadata.name%3D{name}"));
-        for collection in [PODS, &secrets[0], &secrets[1]] {
-            store.keep(collection, &key("a"), &object("a", "one"));
-        }
-        store.flush();
-        store.retain(&[secrets[1].clone()].into());
-        store.flush();
-        let there = [PODS, &secrets[0], &secrets[1]].map(|collection| store.recall(collection).is_some());
-        assert_eq!(there, [true, false, true]);
+        let ciphertext = store.shared.read(|database| database.get(&store.shared.key(SECRET, &key("a"))));
+        let ciphertext = ciphertext.unwrap().unwrap();
+        let is_on_disk = || bytes_on_disk(folder.path()).windows(ciphertext.len()).any(|part| part == ciphertext);
+        store.retain(&[other.clone()].into());
+        let cached = || [OWN_PODS, SECRET, &other].map(|collection| recalled(&store, collection).is_some());
+        assert_eq!(cached(), [true, false, true]);
+        assert!(is_on_disk(), "sled's log still has it");
+        tokio::time::sleep(ERASE_DELAY + BATCH_DELAY).await;
+        assert!(!is_on_disk());
+        assert_eq!(cached(), [true, false, true]);
         store.wipe();
-        store.keep(PODS, &key("a"), &object("a", "one"));
+        list(&store, OWN_PODS, &["a"]);
+        store.activate();
         store.flush();
         assert!(!folder.path().join("kept").exists());
     }
 
-    #[test]
-    fn node_heartbeats_cause_no_writes() {
-        let node = |revision: &str, at: &str| {
-            let node = serde_json::json!({"kind": "Node", "metadata": {"name": "n", "resourceVersion": revision},
-                "spec": {"podCIDR": "10.42.1.0/24"}, "status": {"conditions": [{"lastHeartbeatTime": at}]}});
-            strip_object(NODES, node.to_string().as_bytes()).unwrap()
+    #[tokio::test]
+    async fn size_on_disk_is_bounded() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = open(&folder);
+        list(&store, SECRET, &["a"]);
+        for round in 0..40 {
+            keep(&store, SECRET, "a", &format!("{round:02}").repeat(100_000));
+            store.flush();
+        }
+        assert!(bytes_on_disk(folder.path()).len() < 9 << 20);
+        assert!(recalled(&store, SECRET).unwrap() == [object("a", &"39".repeat(100_000))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cache_is_refilled_after_standby_and_after_damage() {
+        let (folder, fake) = (tempfile::tempdir().unwrap(), FakeApi::new());
+        let add_service = |name: &str| {
+            let service = serde_json::json!({"metadata": {"namespace": "ns", "name": name}});
+            fake.put(&serde_json::from_value::<Service>(service).unwrap()).unwrap();
         };
-        assert_eq!(node("1", "now"), node("2", "later"));
-        assert!(String::from_utf8(node("1", "now")).unwrap().contains("10.42.1.0/24"));
-        assert_eq!(strip_object(PODS, b"[]"), None);
+        let (dir, own) = (folder.path().join("kept"), super::super::pod_collection("ns", "uid"));
+        let store = Store::on_standby(dir.clone(), b"secret").unwrap();
+        let informers = Informers::with_offline_cache(fake.client(), Some(OfflineCache::new(Arc::new(store.clone()))));
+        add_service("a");
+        informers.of::<Service>().synced().await;
+        keep(&store, &own, "claim", "one");
+        store.flush();
+        assert!(!dir.exists(), "a store on standby writes nothing");
+        let has = |services: usize| {
+            store.recall(SERVICES).is_some_and(|all| all.len() == services)
+                && store.recall_one(&own, &key("claim")).is_some()
+        };
+        store.activate();
+        eventually(BATCH_DELAY * 3, || has(1)).await;
+
+        fs::remove_dir_all(&dir).unwrap();
+        add_service("b");
+        eventually(BATCH_DELAY * 3, || store.shared.state().mode == Mode::Suspended).await;
+        add_service("c");
+        eventually(RESUME_DELAY * 2, || has(3)).await;
+        assert!(Store::has_objects(&dir));
+    }
+
+    #[tokio::test]
+    async fn host_shutdown_does_not_remove_cached_endpoints() {
+        const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
+        let folder = tempfile::tempdir().unwrap();
+        let store = open(&folder);
+        [OWN_PODS, SLICES].iter().for_each(|collection| list(&store, collection, &["a"]));
+        store.freeze_network_state();
+        [OWN_PODS, SLICES].iter().for_each(|collection| keep(&store, collection, "a", "stopped"));
+        assert_eq!(recalled(&store, SLICES).unwrap(), [object("a", "one")]);
+        assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "stopped")]);
     }
 }

@@ -48,7 +48,7 @@ deref_to_base!(StaticPodContext);
 
 /// The sources of the node's pods.
 pub(crate) struct PodSources {
-    /// The pods from the API. On a server, these are the pods of all nodes.
+    /// The pods from the API. They can include pods of other nodes.
     api_pods: Informer<Pod>,
     feed: Feed<Pod>,
 }

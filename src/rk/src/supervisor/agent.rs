@@ -129,6 +129,7 @@ async fn run_node(
         ended = &mut renewing => ended?,
         () = worker.node.duplicate_detected() => bail!(DuplicateNode { name, data_dir }),
     };
+    store.iter().for_each(Store::freeze_network_state);
     let what =
         shutdown_kind::stop_pods_if_host_shuts_down(Some(&worker.node).filter(|_| next == ExitAction::Success)).await;
     tracing::info!("{what}");

@@ -3,14 +3,16 @@
 mod background_tasks;
 mod certificates;
 mod local_node;
+mod node_connection;
 mod open_datastore;
 mod startup;
 
+use self::local_node::{LocalNode, NodeSignals};
 use super::address_change::AddressUpdater;
 use super::admin_policy_server::AdminPolicyServer;
 use super::certificate_files::run_renewal;
 use super::dialer::KubeletDialer;
-use super::node_startup::{self, Worker};
+use super::node_startup;
 use super::serving_certificate::ServingCertificate;
 use super::{etcd, reaper, shutdown_kind};
 use crate::config::ServerConfig;
@@ -70,18 +72,20 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     let (files, authorities) = (server.issue_files(&config)?, server.authority.changes());
     let fresh = tokio::spawn(run_renewal(files, Timestamp::now, authorities, stop.clone()));
     let own = watch::Sender::new(config.own);
-    let mut running = Components { etcd_listener, own, stop, background_tasks: vec![fresh], worker: None };
+    let mut running = Components { etcd_listener, own, stop, background_tasks: vec![fresh] };
+    let mut local = LocalNode::default();
     let ended = tokio::select! {
-        failed = server.run_until_failure(&config, joining.is_some(), &progress, &mut running) => Err(failed),
+        failed = server.run_until_failure(&config, joining.is_some(), &progress, &mut running, &mut local) => Err(failed),
         stopped = super::shutdown_signal() => stopped.map(|()| StopReason::Signal),
         exclusion = server.store.excluded() => Ok(StopReason::Excluded(exclusion)),
         () = server.store.failed() => Err(anyhow!(STORE_FAILED)),
         second = dual_stack::wait_until_enabled(&server.store, config.network.second) => Ok(StopReason::DualStackEnabled(second)),
     };
     let is_asked = matches!(ended, Ok(StopReason::Signal));
-    let node = running.worker.as_ref().map(|worker| &worker.node).filter(|_| is_asked);
+    local.connection.iter().for_each(|connection| connection.cache.freeze_network_state());
+    let node = local.worker.as_ref().map(|worker| &worker.node).filter(|_| is_asked);
     progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node).await);
-    running.stop().await;
+    running.stop(&local).await;
     server.stop().await;
     server.node_threads.shutdown().await;
     match ended? {
@@ -109,15 +113,12 @@ struct Components {
     own: watch::Sender<IpAddr>,
     stop: CancellationToken,
     background_tasks: Vec<JoinHandle<()>>,
-    worker: Option<Worker>,
 }
 
 impl Components {
-    async fn stop(&mut self) {
+    async fn stop(&mut self, node: &LocalNode) {
         self.stop.cancel();
-        if let Some(worker) = &self.worker {
-            worker.node.stopped().await;
-        }
+        node.stopped().await;
         for task in self.background_tasks.drain(..) {
             if let Err(error) = task.await {
                 tracing::error!(%error, "internal error: a background task of the server panicked or was cancelled");
@@ -130,10 +131,12 @@ impl Components {
 fn handle_exclusion(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Result<ExitAction> {
     match exclusion {
         Exclusion::Removed => {
+            node_connection::remove_cache(config);
             files::write_private(&local_state::removed_path(&config.data_dir), b"removed from the cluster\n")?;
             bail!(ServerRemoved::new(&config.join_options()))
         }
         Exclusion::Forked { generation } => {
+            node_connection::remove_cache(config);
             if let Some(kept) = LocalClusterState::load(&config.data_dir)? {
                 LocalClusterState { generation, ..kept }.store(&config.data_dir)?;
             }
@@ -162,7 +165,7 @@ struct Server {
     serving: Arc<ServingCertificate>,
     dialer: KubeletDialer,
     registration: SelfRegistration,
-    /// One watch per kind for all components of this process.
+    /// One watch per kind for all components of the control plane.
     informers: Informers,
     ingresses: IngressServer,
     policies: AdminPolicyServer,
@@ -178,28 +181,41 @@ struct Server {
 }
 
 impl Server {
-    /// Starts all components in order. Returns only on failure.
+    /// Starts the control plane and the node. Returns only on failure.
     async fn run_until_failure(
         &self,
         config: &ServerConfig,
         joining: bool,
         progress: &Progress,
         running: &mut Components,
+        local: &mut LocalNode,
     ) -> anyhow::Error {
-        match self.bring_up(config, joining, progress, running).await {
-            Ok(()) => std::future::pending().await,
+        let api_started = CancellationToken::new();
+        let signals = NodeSignals {
+            api_started: api_started.clone(),
+            address: running.own.subscribe(),
+            stop: running.stop.clone(),
+        };
+        config.network.exempt_from_proxies();
+        let control_plane = async {
+            self.start_control_plane(config, joining, progress, running).await?;
+            api_started.cancel();
+            anyhow::Ok(())
+        };
+        let node = self.node_threads.enter(Box::pin(self.start_node(config, joining, progress, signals, local)));
+        match tokio::try_join!(control_plane, node) {
+            Ok(_) => std::future::pending().await,
             Err(error) => error,
         }
     }
 
-    async fn bring_up(
+    async fn start_control_plane(
         &self,
         config: &ServerConfig,
         joining: bool,
         progress: &Progress,
         running: &mut Components,
     ) -> anyhow::Result<()> {
-        config.network.exempt_from_proxies();
         self.start_api(joining).await?;
         if joining {
             progress.step(&format!("joined as server {} of {}", config.name, self.store.members().len()));
@@ -221,7 +237,7 @@ impl Server {
             )));
         }
         running.background_tasks.extend(self.address_updater().start(config, &running.own, &running.stop));
-        self.node_threads.enter(Box::pin(self.start_node(config, progress, running))).await
+        Ok(())
     }
 
     /// The API address for clients on this host.

@@ -1,8 +1,10 @@
-//! Receives the proxy's table from a server.
+//! Receives the proxy's table from a server, and stores it in the offline cache ([`crate::offline`]).
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Arc;
 
-use client::format_error;
+use client::{ObjectCacheBackend, ObjectKey, format_error};
 use futures::StreamExt as _;
 use ingress::table_delta::{Line, PATH, TableEntries};
 use tokio::sync::watch;
@@ -10,8 +12,14 @@ use tokio::sync::watch;
 use crate::context::Context;
 use crate::network::server_stream::{self, ServerStreamError};
 
-/// Publishes each complete table. The last one stays published while no server is reachable. Never returns.
+/// Publishes the cached table, and then each complete table from a server. The last one stays published while no server
+/// is reachable. Never returns.
 pub(super) async fn follow(context: &Context, tables: &watch::Sender<Option<TableEntries>>) {
+    if let Some(cache) = context.offline_cache().cloned()
+        && let Ok(Some(cached)) = tokio::task::spawn_blocking(move || load_cached(cache.as_ref())).await
+    {
+        tables.send_replace(Some(cached));
+    }
     let mut backoff = server_stream::backoff();
     loop {
         let mut received = false;
@@ -29,18 +37,113 @@ async fn read(
     tables: &watch::Sender<Option<TableEntries>>,
     received: &mut bool,
 ) -> Result<Infallible, ServerStreamError> {
-    let mut lines = server_stream::lines(&context.client, PATH).await?;
-    let mut entries = TableEntries::new();
+    let mut lines = server_stream::lines(&context.client, PATH, context.offline_cache()).await?;
+    let mut table = TableBuilder::new(context.offline_cache().cloned());
     loop {
-        match serde_json::from_str(&lines.next().await.ok_or(ServerStreamError::Ended)??)? {
-            Line::Set(key, entry) => drop(entries.insert(key, entry)),
-            Line::Gone(key) => drop(entries.remove(&key)),
-            Line::Complete => drop(tables.send_replace(Some(entries.clone()))),
-            Line::Off => {
-                entries.clear();
-                tables.send_replace(Some(TableEntries::new()));
-            }
+        let line = serde_json::from_str(&lines.next().await.ok_or(ServerStreamError::Ended)??)?;
+        if let Some(complete) = table.apply(line) {
+            tables.send_replace(Some(complete));
         }
         *received = true;
+    }
+}
+
+/// Builds tables from the lines of one connection. The cache gets only complete tables.
+struct TableBuilder {
+    cache: Option<Arc<dyn ObjectCacheBackend>>,
+    entries: TableEntries,
+    /// The keys that have changed since the last complete table.
+    changed: BTreeSet<String>,
+    /// Whether the cache may have entries that this connection has not sent.
+    replaces_cache: bool,
+}
+
+impl TableBuilder {
+    fn new(cache: Option<Arc<dyn ObjectCacheBackend>>) -> Self {
+        Self { cache, entries: TableEntries::new(), changed: BTreeSet::new(), replaces_cache: true }
+    }
+
+    /// Returns the table if the line completes it.
+    fn apply(&mut self, line: Line) -> Option<TableEntries> {
+        match line {
+            Line::Set(key, entry) => {
+                self.changed.insert(key.clone());
+                self.entries.insert(key, entry);
+                return None;
+            }
+            Line::Gone(key) => {
+                self.entries.remove(&key);
+                self.changed.insert(key);
+                return None;
+            }
+            Line::Complete => {}
+            Line::Off => (self.entries, self.replaces_cache) = (TableEntries::new(), true),
+        }
+        self.store();
+        Some(self.entries.clone())
+    }
+
+    fn store(&mut self) {
+        let changed = std::mem::take(&mut self.changed);
+        let Some(cache) = &self.cache else { return };
+        for key in changed {
+            let line = self.entries.get(&key).map(|entry| Line::Set(key.clone(), entry.clone()));
+            match line.and_then(|line| serde_json::to_vec(&line).ok()) {
+                Some(line) => cache.keep(PATH, &ObjectKey::cluster(key), &line),
+                None => cache.forget(PATH, &ObjectKey::cluster(key)),
+            }
+        }
+        if std::mem::take(&mut self.replaces_cache) {
+            cache.complete(PATH, &self.entries.keys().map(ObjectKey::cluster).collect());
+        }
+    }
+}
+
+/// `None` if any entry is unreadable, because that entry could restrict access to the routes of the others.
+fn load_cached(cache: &dyn ObjectCacheBackend) -> Option<TableEntries> {
+    let entry = |line: &Vec<u8>| match serde_json::from_slice(line) {
+        Ok(Line::Set(key, entry)) => Some((key, entry)),
+        _ => None,
+    };
+    cache.recall(PATH)?.iter().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ingress::table_delta::TableEntry;
+
+    use super::*;
+    use crate::offline::Store;
+
+    fn set(key: &str, port: u16) -> Line {
+        Line::Set(key.to_owned(), TableEntry::Backend(vec![([10, 42, 0, 2], port).into()]))
+    }
+
+    #[tokio::test]
+    async fn cache_has_the_last_complete_table() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
+        let connect = || TableBuilder::new(Some(Arc::new(store.clone())));
+        let cached = || {
+            store.flush();
+            load_cached(&store)
+        };
+        let send =
+            |table: &mut TableBuilder, lines: Vec<Line>| lines.into_iter().fold(None, |_, line| table.apply(line));
+        let mut table = connect();
+        assert_eq!((send(&mut table, vec![set("a", 1), set("b", 1)]), cached()), (None, None));
+        let first = table.apply(Line::Complete).unwrap();
+        send(&mut table, vec![Line::Gone("a".into()), set("b", 2), set("c", 1)]);
+        assert_eq!(cached(), Some(first));
+        let second = table.apply(Line::Complete).unwrap();
+        assert_eq!(cached(), Some(second));
+
+        let mut table = connect();
+        send(&mut table, vec![set("c", 1), Line::Complete]);
+        assert_eq!(cached().unwrap().into_keys().collect::<Vec<_>>(), ["c"]);
+        store.keep(PATH, &ObjectKey::cluster("d"), br#"{"set":["d",{"ofNewerRelease":1}]}"#);
+        assert_eq!(cached(), None);
+        table.apply(Line::Off);
+        assert_eq!(cached(), Some(TableEntries::new()));
     }
 }

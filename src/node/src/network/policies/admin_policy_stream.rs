@@ -104,7 +104,7 @@ impl StreamReader {
     }
 
     async fn read(&self, received: &mut bool) -> Result<Infallible, ServerStreamError> {
-        let mut lines = server_stream::lines(&self.client, PATH).await?;
+        let mut lines = server_stream::lines(&self.client, PATH, self.cache.as_ref()).await?;
         while let Some(line) = lines.next().await {
             let line = line?;
             let AdminPolicyList { policies } = serde_json::from_str(&line)?;

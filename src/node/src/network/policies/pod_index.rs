@@ -145,7 +145,7 @@ impl StreamReader {
     }
 
     async fn read(&self) -> Result<std::convert::Infallible, ServerStreamError> {
-        let mut lines = server_stream::lines(&self.client, PATH).await?;
+        let mut lines = server_stream::lines(&self.client, PATH, self.cache.backend()).await?;
         // The pods from this connection, until the list is complete.
         let mut fresh = Some(PodsByName::new());
         while let Some(line) = lines.next().await {
@@ -222,6 +222,7 @@ mod tests {
         let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
         let cache = PodIndexCache::new(Some(Arc::new(store.clone())));
         let facts = PodPeerInfo::from_pod(&pod(Some("10.42.0.7"), "")).unwrap();
+        cache.replace_all(&IndexState::default());
         cache.store(&facts);
         store.flush();
         let fake = FakeApi::new();

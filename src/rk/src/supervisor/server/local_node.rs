@@ -1,10 +1,12 @@
 //! The server's own node.
 
-use super::{Components, Server};
+use super::Server;
+use super::node_connection::{self, NodeConnection};
 use crate::addons::demo;
 use crate::config::ServerConfig;
 use crate::process::progress::Progress;
-use crate::supervisor::{address_change, node_startup, node_tunnels};
+use crate::supervisor::node_startup::{self, Worker};
+use crate::supervisor::{address_change, node_tunnels};
 use anyhow::{Context, ensure};
 use client::{Api, Scope};
 use k8s_openapi::api::core::v1::Node as NodeObject;
@@ -12,22 +14,63 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use node::http::kubelet_port;
 use objects::nodes::is_ready;
-use pki::Identity;
+use std::net::IpAddr;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The parts of the node that have started.
+#[derive(Default)]
+pub(super) struct LocalNode {
+    pub(super) connection: Option<NodeConnection>,
+    pub(super) worker: Option<Worker>,
+}
+
+/// What the node gets from the rest of the server.
+pub(super) struct NodeSignals {
+    /// Cancelled once the API server has started.
+    pub(super) api_started: CancellationToken,
+    /// This machine's address.
+    pub(super) address: watch::Receiver<IpAddr>,
+    pub(super) stop: CancellationToken,
+}
+
+impl LocalNode {
+    /// Waits for the node's tasks after the stop.
+    pub(super) async fn stopped(&self) {
+        if let Some(worker) = &self.worker {
+            worker.node.stopped().await;
+        }
+        if let Some(connection) = &self.connection {
+            connection.close().await;
+        }
+    }
+}
 
 impl Server {
-    /// Must be called on the node's runtime, so that the tasks it spawns run there.
+    /// Starts the node. In a cluster with other servers it does not wait for the API server, so that its pods start from
+    /// the offline cache while there is no quorum. Must be called on the node's runtime, so that its tasks run there.
     pub(super) async fn start_node(
         &self,
         config: &ServerConfig,
+        joining: bool,
         progress: &Progress,
-        running: &mut Components,
+        NodeSignals { api_started, address, stop }: NodeSignals,
+        local: &mut LocalNode,
     ) -> anyhow::Result<()> {
-        let Some(node_config) = &config.node else { return Ok(()) };
-        let client = self.client(&Identity::node(&node_config.name));
-        let informers = self.informers.clone();
-        let scope = Some(Scope::all());
-        let stop = running.stop.clone();
-        let worker = match node_startup::start(node_config, &config.network, client, informers, scope, stop).await {
+        let Some(node_config) = &config.node else {
+            node_connection::remove_cache(config);
+            return Ok(());
+        };
+        let has_peers = self.has_peers().await;
+        if joining || !has_peers {
+            api_started.cancelled().await;
+        }
+        let connection = self.connect_node(config, &node_config.name, has_peers, &api_started).await?;
+        let informers = local.connection.insert(connection).informers.clone();
+        let client = informers.client().clone();
+        let scope = Some(Scope::fields(format!("spec.nodeName={}", node_config.name)));
+        let starting = node_startup::start(node_config, &config.network, client, informers, scope, stop.clone());
+        let worker = match starting.await {
             // The preflight checks predicted this. Keep serving the API for the other nodes.
             Err(error) if node_config.preflight_errors.is_some() => {
                 tracing::error!(
@@ -38,18 +81,19 @@ impl Server {
             }
             started => started?,
         };
-        let worker = running.worker.insert(worker);
+        let worker = local.worker.insert(worker);
         worker.node.serve_kubelet_port(kubelet_port::ServingCertIssuer::Own(self.ca.clone()));
         self.dialer.set_local(&node_config.name, worker.node.clone());
-        tokio::spawn(address_change::update_node_address(
-            worker.node.clone(),
-            running.own.subscribe(),
-            running.stop.clone(),
-        ));
+        tokio::spawn(address_change::update_node_address(worker.node.clone(), address, stop.clone()));
+        api_started.cancelled().await;
         node_tunnels::share_images(&self.ca, self.local_address(config), worker);
         let advertise = self.api.advertised();
-        let (node, own, stop) = (worker.node.clone(), self.informers.clone(), running.stop.clone());
+        let (node, own) = (worker.node.clone(), self.informers.clone());
         tokio::spawn(node_tunnels::run(self.ca.clone(), advertise, node, own, stop));
+        // After an offline start, the node registers in the background.
+        let nodes = worker.node.informers().of::<NodeObject>();
+        nodes.synced_from_server().await;
+        ensure!(nodes.until("", &node_config.name, |_| true).await, "this server's local node did not register");
         mark_control_plane(&self.join_client(), &node_config.name).await?;
         if !config.network.pods.is_built_in() {
             // The CNI plugins are installed as pods or by hand, which needs this server to be running.
@@ -59,7 +103,7 @@ impl Server {
             ));
             return Ok(());
         }
-        let is_up = self.informers.of::<NodeObject>().until("", &node_config.name, is_ready).await;
+        let is_up = nodes.until("", &node_config.name, is_ready).await;
         ensure!(is_up, "this server's local node did not become ready");
         progress.step(&format!("node {} ready", node_config.name));
         if config.demo {

@@ -12,13 +12,17 @@ use crate::network::policies::peer_info::PodPeerInfo;
 /// Stored instead of pods if another component enforces network policies.
 const OFF: &[u8] = br#"{"off":true}"#;
 
-/// Does nothing without an offline cache, as on a server.
+/// Does nothing without an offline cache.
 #[derive(Clone, Default)]
 pub(in crate::network::policies) struct PodIndexCache(Option<Arc<dyn ObjectCacheBackend>>);
 
 impl PodIndexCache {
     pub(in crate::network::policies) fn new(cache: Option<Arc<dyn ObjectCacheBackend>>) -> Self {
         Self(cache)
+    }
+
+    pub(super) fn backend(&self) -> Option<&Arc<dyn ObjectCacheBackend>> {
+        self.0.as_ref()
     }
 
     pub(super) fn store(&self, pod: &PodPeerInfo) {
