@@ -66,7 +66,7 @@ async fn cache_sandbox_objects(context: &Context) {
 async fn prune_for_pods(context: &Context, cache: &dyn ObjectCacheBackend) {
     context.pods.synced_from_server().await;
     let mut changes = context.pods.subscribe();
-    let mut due = true;
+    let (mut due, mut refill) = (true, cache.refill_requested());
     loop {
         if due {
             let pods = context.pods.list();
@@ -78,9 +78,12 @@ async fn prune_for_pods(context: &Context, cache: &dyn ObjectCacheBackend) {
                     .collect(),
             );
         }
-        match changes.next().await {
-            Some(change) => due = matches!(change, Change::Deleted(_)),
-            None => return,
+        tokio::select! {
+            change = changes.next() => match change {
+                Some(change) => due = matches!(change, Change::Deleted(_)),
+                None => return,
+            },
+            () = &mut refill => (due, refill) = (true, cache.refill_requested()),
         }
     }
 }

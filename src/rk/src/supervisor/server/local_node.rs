@@ -54,7 +54,7 @@ impl Server {
         config: &ServerConfig,
         joining: bool,
         progress: &Progress,
-        NodeSignals { api_started, address, stop }: NodeSignals,
+        signals: NodeSignals,
         local: &mut LocalNode,
     ) -> anyhow::Result<()> {
         let Some(node_config) = &config.node else {
@@ -63,9 +63,10 @@ impl Server {
         };
         let has_peers = self.has_peers().await;
         if joining || !has_peers {
-            api_started.cancelled().await;
+            signals.api_started.cancelled().await;
         }
-        let connection = self.connect_node(config, &node_config.name, has_peers, &api_started).await?;
+        let connection = self.connect_node(config, &node_config.name, has_peers, &signals).await?;
+        let NodeSignals { api_started, address, stop } = signals;
         let informers = local.connection.insert(connection).informers.clone();
         let client = informers.client().clone();
         let scope = Some(Scope::fields(format!("spec.nodeName={}", node_config.name)));

@@ -5,6 +5,7 @@
 //! server joins.
 
 use super::Server;
+use super::local_node::NodeSignals;
 use crate::config::ServerConfig;
 use anyhow::Context;
 use apiserver::User;
@@ -15,7 +16,6 @@ use pki::Identity;
 use std::path::PathBuf;
 use std::sync::Arc;
 use storage::MemberChanges;
-use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 pub(super) struct NodeConnection {
@@ -32,13 +32,13 @@ impl NodeConnection {
 }
 
 impl Server {
-    /// Must be called on the node's runtime. Requests wait until `api_started` is cancelled.
+    /// Must be called on the node's runtime. Requests wait until the API server has started.
     pub(super) async fn connect_node(
         &self,
         config: &ServerConfig,
         node: &str,
         has_peers: bool,
-        api_started: &CancellationToken,
+        signals: &NodeSignals,
     ) -> anyhow::Result<NodeConnection> {
         let cache = Store::on_standby(cache_dir(config), self.cache_secret(config)?.as_bytes())?;
         if has_peers {
@@ -49,7 +49,7 @@ impl Server {
             tokio::spawn(activate_when_a_server_joins(cache.clone(), self.store.member_changes()));
         }
         let offline = OfflineCache::new(Arc::new(cache.clone()));
-        let informers = Informers::with_offline_cache(self.node_client(node, api_started.clone()), Some(offline));
+        let informers = Informers::with_offline_cache(self.node_client(node, signals), Some(offline));
         Ok(NodeConnection { informers, cache })
     }
 
@@ -61,13 +61,15 @@ impl Server {
     }
 
     /// Waiting requests succeed as soon as the API server starts. Failed requests would be in a back-off by then.
-    fn node_client(&self, node: &str, api_started: CancellationToken) -> Client {
+    fn node_client(&self, node: &str, signals: &NodeSignals) -> Client {
+        let (api_started, stop) = (signals.api_started.clone(), signals.stop.clone());
         let identity = Identity::node(node);
         let api = self.api.service_for(User::new(&identity.user, &identity.groups));
         client::in_process(tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            let (api, api_started) = (api.clone(), api_started.clone());
+            let (api, api_started, stop) = (api.clone(), api_started.clone(), stop.clone());
             async move {
-                api_started.cancelled().await;
+                // During a shutdown without quorum, the API server responds with 503.
+                stop.run_until_cancelled(api_started.cancelled()).await;
                 api.oneshot(request).await
             }
         }))
