@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -208,6 +208,14 @@ pub(crate) fn matching_ipv6(ip: Ipv4Addr, range: Ipv4Net, second: Ipv6Net) -> Ip
     Ipv6Addr::from_bits(second.network().to_bits() | u128::from(place))
 }
 
+/// The address in the lease of a pod with this IP. `None` for the IP family that has no leases.
+pub(crate) fn lease_address(ip: IpAddr, ipv6_only: bool) -> Option<Ipv4Addr> {
+    match ip {
+        IpAddr::V4(ip) => (!ipv6_only).then_some(ip),
+        IpAddr::V6(ip) => ipv6_only.then(|| Ipv4Addr::from_bits(ip.segments()[7].into())),
+    }
+}
+
 /// The node's address in its IPv6 pod CIDR.
 pub(crate) fn gateway6(range: Ipv6Net) -> Ipv6Addr {
     matching_ipv6(gateway(placeholder_cidr()), placeholder_cidr(), range)
@@ -241,6 +249,17 @@ mod tests {
         assert_eq!(reopened.acquire("b", &[]).unwrap().ip, ip(3));
         let mode = fs::metadata(dir.path().join("leases.json")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn lost_lease_is_restored_from_the_pod_ip() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ipam = Ipam::open(dir.path(), range()).unwrap();
+        ipam.adopt("b", lease_address(ip(2).into(), false).unwrap());
+        assert_eq!(["a", "b"].map(|pod| ipam.acquire(pod, &[]).unwrap().ip), [ip(3), ip(2)]);
+        let lease = Ipv4Addr::new(0, 0, 1, 7);
+        let ipv6 = matching_ipv6(lease, placeholder_cidr(), "fd00:42:0:3::/64".parse().unwrap());
+        assert_eq!([true, false].map(|ipv6_only| lease_address(ipv6.into(), ipv6_only)), [Some(lease), None]);
     }
 
     #[test]

@@ -73,6 +73,15 @@ impl Net {
         Some(self.with_ipv6(address))
     }
 
+    /// Reserves the pod's previous IP, unless the pod has a lease or the IP is taken. A power failure can lose leases.
+    pub fn restore_lease(&self, pod_id: &str, ip: std::net::IpAddr) -> Result<(), NetError> {
+        let Some(ip) = crate::ipam::lease_address(ip, self.inner.config.ipv6_alone) else { return Ok(()) };
+        self.with_ipam(|ipam| {
+            ipam.adopt(pod_id, ip);
+            Ok(())
+        })
+    }
+
     /// Removes the pod's interface, IP and host ports. Succeeds if the pod is not attached.
     pub async fn detach(&self, pod_id: &str) -> Result<(), NetError> {
         pod::remove(&self.inner.route, pod_id).await?;

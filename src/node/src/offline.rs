@@ -104,6 +104,22 @@ async fn wipe_on_node_deletion(context: &Context, cache: &dyn ObjectCacheBackend
     }
 }
 
+/// Reserves the pods' last known IPs, which the cached endpoints and policy peers refer to. Call this before any pod
+/// starts. The lease file is not synced, so a power failure can lose it.
+pub(crate) fn restore_pod_ips(context: &Context, net: &net::Net) {
+    for pod in context.pods.list() {
+        let (Some(uid), Some(spec), Some(status)) = (&pod.metadata.uid, &pod.spec, &pod.status) else { continue };
+        if spec.host_network == Some(true) || status.phase.as_deref().is_some_and(phase::is_final) {
+            continue;
+        }
+        for ip in status.pod_ips.iter().flatten().filter_map(|ip| ip.ip.parse().ok()) {
+            if let Err(error) = net.restore_lease(uid, ip) {
+                tracing::debug!(uid, error = %format_error(&error), "cannot reserve a pod's previous IP");
+            }
+        }
+    }
+}
+
 /// The collections that a pod needs in addition to the node-wide ones.
 fn needed_collections(pod: &Pod) -> BTreeSet<String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();

@@ -113,6 +113,8 @@ async fn run(context: Arc<PodContext>) {
     let mut cleared = context.pods.is_synced_from_server();
     if cleared {
         cleanup::remove_orphans(&context).await;
+    } else {
+        crate::offline::restore_pod_ips(&context, &context.net);
     }
     let devices = context.devices.changes();
     let mut health =

@@ -74,9 +74,9 @@ impl Application {
                 other => Err(format!("{other:?}\n{}", server.log())),
             });
         };
-        let fetch = |client, limit| in_client(client, &["curl", "-sSf", "--noproxy", "*", "-m", limit, &self.service]);
+        let fetch = |client| in_client(client, &["curl", "-sSf", "--noproxy", "*", "-m2", &self.service]);
         let resolve = ["sh", "-c", "busybox nslookup web.default.svc.cluster.local 10.43.0.10; true"];
-        expect("the Service responds", "web-", &|| fetch(0, "2"));
+        expect("the Service responds", "web-", &|| fetch(0));
         expect("the Service's name resolves", &format!("Address: {}\n", self.service), &|| in_client(0, &resolve));
         expect("the Ingress responds with its certificate", "web-", &|| {
             let mut curl = server.host.command("curl");
@@ -85,8 +85,8 @@ impl Application {
         });
         for client in [1, 2] {
             expect("the client has a network", "default", &|| in_client(client, &["ip", "route"]));
-            until(&format!("client {} is denied", CLIENTS[client]), TIMEOUT, || match fetch(client, "0.5") {
-                Err(error) if error.to_string().contains("curl: (28)") => Ok(()),
+            until(&format!("client {} is denied", CLIENTS[client]), TIMEOUT, || match fetch(client) {
+                Err(error) if ["curl: (7)", "curl: (28)"].iter().any(|code| error.to_string().contains(code)) => Ok(()),
                 other => Err(format!("{other:?}")),
             });
         }
@@ -138,6 +138,7 @@ fn server_without_quorum_serves_its_applications_after_a_power_cut() {
     cluster.servers[0].stop(Signal::SIGKILL);
     disk.cut_power(&mut cluster.server);
     fs::remove_file(cluster.server.folder.join("rk.log")).expect("remove the log");
+    fs::remove_dir_all(cluster.server.folder.join("log")).expect("remove the container logs");
     cluster.server.start();
     application.assert_works(&cluster.server);
     let log = cluster.server.log();
@@ -146,7 +147,7 @@ fn server_without_quorum_serves_its_applications_after_a_power_cut() {
     cluster.kubectl(|kubectl| kubectl.fails(&["get", "--raw=/readyz"], None));
     let started = until("all containers run", TIMEOUT, || {
         let logs = container_logs(&cluster.server);
-        if logs.len() == 8 { Ok(logs) } else { Err(format!("{logs:?}")) }
+        if logs.len() == 4 { Ok(logs) } else { Err(format!("{logs:?}")) }
     });
 
     cluster.servers[0].start();

@@ -66,7 +66,7 @@ enum Mode {
     Active,
     /// The database has failed and will be opened again.
     Suspended,
-    Wiped,
+    Closed,
 }
 
 #[derive(Default)]
@@ -126,6 +126,12 @@ impl Store {
         self.shared.write();
     }
 
+    /// Writes the pending changes, stops caching, and releases the database's lock.
+    pub fn close(&self) {
+        self.flush();
+        self.shared.close(&lock(&self.shared.writer));
+    }
+
     /// From now on, caches only pods and the objects that they use. Call this before a host shutdown stops the pods:
     /// the control plane then removes their endpoints, which the next offline start needs.
     pub fn freeze_network_state(&self) {
@@ -145,7 +151,7 @@ impl Store {
         let key = self.shared.key(collection, key);
         if super::is_pod_collection(collection) {
             let mut state = self.shared.state();
-            match content.clone().filter(|_| state.mode != Mode::Wiped) {
+            match content.clone().filter(|_| state.mode != Mode::Closed) {
                 Some(content) => state.pod_objects.insert(key.clone(), content),
                 None => state.pod_objects.remove(&key),
             };
@@ -195,9 +201,8 @@ impl ObjectCacheBackend for Store {
     }
 
     fn wipe(&self) {
-        let _writer = lock(&self.shared.writer);
-        *self.shared.state() = State { mode: Mode::Wiped, ..State::default() };
-        close(self.shared.database_mut().take());
+        let writer = lock(&self.shared.writer);
+        self.shared.close(&writer);
         if let Err(error) = Store::remove(&self.shared.dir) {
             tracing::warn!(folder = %self.shared.dir.display(), %error, "cannot remove the offline cache");
         }
@@ -269,7 +274,7 @@ impl Shared {
     /// Opens the database, which also verifies it, and requests a refill.
     fn resume(self: &Arc<Self>) {
         let _writer = lock(&self.writer);
-        if matches!(self.state().mode, Mode::Active | Mode::Wiped) {
+        if matches!(self.state().mode, Mode::Active | Mode::Closed) {
             return;
         }
         let mut database = self.database_mut();
@@ -289,6 +294,11 @@ impl Shared {
             }
             Err(error) => self.schedule_resume(state, &error),
         }
+    }
+
+    fn close(&self, _writer: &MutexGuard<'_, ()>) {
+        *self.state() = State { mode: Mode::Closed, ..State::default() };
+        close(self.database_mut().take());
     }
 
     /// Drops all changes until the database has been opened again. sled accepts no writes after an error.

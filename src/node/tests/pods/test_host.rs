@@ -188,6 +188,7 @@ impl TestHost {
     pub(crate) async fn restart(&self, rk: RunningNode, meanwhile: impl FnOnce(&FakeApi)) -> RunningNode {
         rk.stop.cancel();
         rk.node.stopped().await;
+        rk.store.close();
         drop(rk);
         meanwhile(&self.api);
         self.start().await
@@ -197,7 +198,7 @@ impl TestHost {
     pub(crate) async fn reboot(&self, rk: RunningNode) -> RunningNode {
         rk.stop.cancel();
         rk.node.stopped().await;
-        rk.store.flush();
+        rk.store.close();
         self.strip(&rk.runtime, &rk.net).await;
         drop(rk);
         self.start().await

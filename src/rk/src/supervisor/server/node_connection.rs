@@ -27,7 +27,7 @@ impl NodeConnection {
     /// Stops the informers and writes the pending changes.
     pub(super) async fn close(&self) {
         self.informers.shutdown().await;
-        self.cache.flush();
+        self.cache.close();
     }
 }
 

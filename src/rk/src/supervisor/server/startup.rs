@@ -5,7 +5,7 @@ use anyhow::Context;
 use client::backoff::Backoff;
 use membership::members::{dual_stack, self_registration};
 use std::time::Duration;
-use storage::StoreError;
+use storage::{Status, StoreError};
 
 impl Server {
     /// Waits for the datastore, logs what it is waiting for, and starts the API server.
@@ -16,7 +16,9 @@ impl Server {
             if let Ok(risen) = tokio::time::timeout(SLOW_START_THRESHOLD, &mut rising).await {
                 return risen;
             }
-            let Some(what) = self_registration::waiting_for(&self.store.status()) else { continue };
+            // A leader that has restarted still counts as the leader, even without quorum.
+            let status = Status { leader: self.store.reachable_leader(), ..self.store.status() };
+            let Some(what) = self_registration::waiting_for(&status) else { continue };
             if what != last_reason {
                 tracing::warn!("waiting for {what}");
                 self.api.waits_for(&what);
