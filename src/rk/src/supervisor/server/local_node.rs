@@ -47,8 +47,8 @@ impl LocalNode {
 }
 
 impl Server {
-    /// Starts the node. In a cluster with other servers it does not wait for the API server, so that its pods start from
-    /// the offline cache while there is no quorum. Must be called on the node's runtime, so that its tasks run there.
+    /// Starts the node. With other servers in the cluster, it does not wait for the API server, so that its pods start
+    /// from the offline cache without quorum. Must be called on the node's runtime, so that its tasks run there.
     pub(super) async fn start_node(
         &self,
         config: &ServerConfig,

@@ -1,8 +1,8 @@
 //! The API client, informers and offline cache of a server's own node.
 //!
 //! The node has its own informers, as on an agent. It therefore caches only the objects that an agent would, and the
-//! controllers never see cached objects. A single server always has quorum, so its cache stays on standby until a second
-//! server joins.
+//! controllers never see cached objects. A single server always has quorum, so its cache stays on standby until a
+//! second server joins.
 
 use super::Server;
 use super::local_node::NodeSignals;
