@@ -29,6 +29,7 @@ mod layering;
 mod leader_election;
 mod manual;
 mod node_certificates;
+mod offline_start;
 mod ownership;
 mod peer_failure;
 mod persistent_volumes;
