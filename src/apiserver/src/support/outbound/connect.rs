@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use egress::{Proxies, Route};
+use egress::{AddressPolicy, Proxies, Route};
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
@@ -25,7 +25,7 @@ use tokio_util::context::TokioContext;
 use tower::Service;
 
 use super::ConnectionRuntime;
-use crate::support::dial::{NodeStream, is_proxyable};
+use crate::support::dial::NodeStream;
 
 /// Covers all addresses and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,12 +125,7 @@ fn bare_host(url: &Uri) -> &str {
 /// controls the name.
 pub(crate) async fn connect_external_name(host: &str, port: u16) -> io::Result<Box<dyn NodeStream>> {
     let route = Proxies::default().route(true, host, port)?;
-    let mut addresses = egress::resolve(route.next()).await.map_err(io::Error::other)?;
-    addresses.retain(|ip| route.has_proxy() || is_proxyable(*ip));
-    if addresses.is_empty() {
-        return Err(io::Error::other(format!("address not allowed: {host}")));
-    }
-    Ok(Box::new(route.connect(&addresses).await?))
+    Ok(Box::new(route.dial(AddressPolicy::Restricted).await.map_err(io::Error::other)?))
 }
 
 /// The route to a URL: direct, or through the environment's proxy.
@@ -181,6 +176,6 @@ mod tests {
         let own = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = own.local_addr().unwrap().port();
         let refused = connect_external_name("127.0.0.1", port).await.err().map(|error| error.to_string());
-        assert_eq!(refused.as_deref(), Some("address not allowed: 127.0.0.1"));
+        assert!(refused.unwrap().starts_with("address 127.0.0.1 is not allowed"));
     }
 }
