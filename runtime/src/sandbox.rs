@@ -7,6 +7,7 @@ mod confinement;
 
 use std::fs;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -19,6 +20,9 @@ use crate::cgroup::Cgroups;
 use crate::spec::Resources;
 use crate::{private_files, sys};
 
+/// The user IDs for sandboxes, from the range that systemd and Debian leave unused. Containers cannot run as these users
+/// of the host, because the kernel has limits for each user, such as the number of epoll watches.
+pub const USERS: RangeInclusive<u32> = 65521..=65523;
 /// The directory in the state directory, and the cgroup below rk's own.
 const DIRECTORY: &str = "data-plane";
 /// Tells the child which cgroup to join.

@@ -66,7 +66,9 @@ impl<'a, A: Address> PortArbiter<'a, A> {
     pub(crate) fn host_exceptions(&self) -> BTreeSet<(Protocol, A, u16)> {
         let host_ports = self.inputs.host_ports.iter().map(|(_, port)| (port.protocol, port.host_port));
         let wanted: BTreeSet<_> = host_ports.chain(self.node_ports.keys().copied()).collect();
-        let all = self.inputs.listeners.single().chain(self.dns());
+        // Peers test this node's kernel at the gateway address, where the DNS server is too. Nothing listens there.
+        let probes = self.dns().map(|(_, gateway, _)| (Protocol::Tcp, gateway, crate::PROBE_PORT));
+        let all = self.inputs.listeners.single().chain(self.dns()).chain(probes);
         all.filter(|(protocol, _, port)| wanted.contains(&(*protocol, *port))).collect()
     }
 

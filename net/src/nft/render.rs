@@ -766,6 +766,8 @@ mod tests {
         assert!(out.sets[&SetName::HostPorts].contains_key(&key::port(Protocol::Udp, 53)), "all other addresses");
         let told = PortArbiter::new(&inputs).conflicts(&port);
         assert_eq!(told, [PortConflict::Program { ip: resolver.into(), port: 53, protocol: Protocol::Udp }]);
+        inputs.host_ports = vec![(A.ip, HostPort { host_port: crate::PROBE_PORT, protocol: Protocol::Tcp, ..port })];
+        assert_eq!(PortArbiter::new(&inputs).host_exceptions(), [(Protocol::Tcp, gateway, crate::PROBE_PORT)].into());
     }
 
     #[test]

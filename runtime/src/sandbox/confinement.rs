@@ -18,11 +18,23 @@ use crate::sys::process::Fork;
 use crate::{seccomp, sys};
 
 /// The calls that are allowed with any arguments. Names that an architecture lacks are skipped.
-const ALLOWED_CALLS: &str = "accept accept4 bind brk clock_gettime clock_nanosleep close connect epoll_create1 \
+const ALLOWED_CALLS: &str = "accept accept4 brk clock_gettime clock_nanosleep close connect epoll_create1 \
     epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd2 exit exit_group fcntl futex getpeername getpid getrandom \
     getsockname getsockopt gettid gettimeofday madvise mremap munmap nanosleep poll ppoll read readv recv recvfrom \
     recvmsg restart_syscall rseq rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield send sendmsg \
-    sendto set_robust_list setsockopt shutdown sigaltstack tgkill time write writev";
+    sendto set_robust_list shutdown sigaltstack tgkill time write writev";
+/// The socket options that may be set. Others could make `close` block in the parent (`SO_LINGER`), or change the filter
+/// of a socket that the parent passes on to the next sandbox.
+const SOCKET_OPTIONS: [(i32, i32); 8] = [
+    (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPCNT),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE),
+    (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL),
+    (libc::IPPROTO_TCP, libc::TCP_NODELAY),
+    (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT),
+    (libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT),
+    (libc::IPPROTO_IPV6, libc::IPV6_ADD_MEMBERSHIP),
+];
 /// The bits of a socket type that are not flags.
 const SOCKET_TYPE_MASK: i32 = 0xf;
 
@@ -33,8 +45,9 @@ pub struct Confinement {
     pub name: &'static CStr,
     /// The user and group ID.
     pub user: u32,
-    /// Whether the process may read the host's interfaces and addresses over rtnetlink.
-    pub netlink: bool,
+    /// Whether the process gets packet sockets. It may then read the host's interfaces over rtnetlink, but may bind only
+    /// netlink sockets: binding a packet socket could make it receive all of the host's traffic.
+    pub packet_sockets: bool,
 }
 
 /// The view from inside a sandbox.
@@ -65,7 +78,7 @@ pub fn enter(confinement: Confinement) -> io::Result<Sandbox> {
     rand::random::<u8>();
     step("change the root directory", enter_empty_root(Path::new(&directory)))?;
     step("drop privileges", drop_privileges(confinement.user, last_capability))?;
-    let filters = seccomp::compile_json(profile(confinement.netlink)).map_err(io::Error::other)?;
+    let filters = seccomp::compile_json(profile(confinement.packet_sockets)).map_err(io::Error::other)?;
     // The parent takes the end of standard error as the sign of success.
     for standard in 0..=2 {
         dup2(null.as_raw_fd(), standard)?;
@@ -99,7 +112,7 @@ fn drop_privileges(id: u32, last_capability: u32) -> io::Result<()> {
     sys::process::set_no_new_privs()
 }
 
-fn profile(netlink: bool) -> Value {
+fn profile(packet_sockets: bool) -> Value {
     let equals = |index: u8, value: Value| json!({"index": index, "op": "SCMP_CMP_EQ", "value": value});
     let masked = |index: u8, mask: i32, value: i32| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
     let allow = |names: &str, args: &[Value]| json!({"names": names.split_whitespace().collect::<Vec<_>>(), "action": "SCMP_ACT_ALLOW", "args": args});
@@ -119,29 +132,37 @@ fn profile(netlink: bool) -> Value {
             calls.push(allow("socket", &[equals(0, family.into()), equals(2, protocol.into())]));
         }
     }
-    if netlink {
+    for (level, option) in SOCKET_OPTIONS {
+        calls.push(allow("setsockopt", &[equals(1, level.into()), equals(2, option.into())]));
+    }
+    if packet_sockets {
+        calls.push(allow("bind", &[equals(2, size_of::<libc::sockaddr_nl>().into())]));
         calls.push(allow("socket", &[equals(0, libc::AF_NETLINK.into()), equals(2, libc::NETLINK_ROUTE.into())]));
+    } else {
+        calls.push(allow("bind", &[]));
     }
     json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": calls})
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, UdpSocket};
+    use std::net::UdpSocket;
     use std::os::unix::net::{UnixDatagram, UnixStream};
     use std::process::Command;
 
-    use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+    use nix::errno::Errno;
+    use nix::ifaddrs::getifaddrs;
+    use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, listen, setsockopt, socket, sockopt};
 
     use super::*;
 
     /// Runs `test` on a thread that has the filter.
-    fn filtered(netlink: bool, test: fn(bool)) {
-        let filters = seccomp::compile_json(profile(netlink)).unwrap();
+    fn filtered(packet_sockets: bool, test: fn()) {
+        let filters = seccomp::compile_json(profile(packet_sockets)).unwrap();
         let confined = std::thread::spawn(move || {
             sys::process::set_no_new_privs().unwrap();
             filters.iter().rev().try_for_each(sys::seccomp::install).unwrap();
-            test(netlink);
+            test();
         });
         confined.join().unwrap();
     }
@@ -151,26 +172,34 @@ mod tests {
     }
 
     #[test]
-    fn denies_files_programs_and_new_listeners() {
-        filtered(true, |_| {
+    fn denies_files_programs_listeners_and_most_socket_options() {
+        filtered(false, || {
             assert!(is_denied(File::open("/dev/null")));
             assert!(is_denied(Command::new("/bin/true").status()));
-            assert!(is_denied(TcpListener::bind("127.0.0.1:0")));
             assert!(is_denied(UnixDatagram::unbound()) && is_denied(UnixDatagram::pair()));
+            assert_eq!(getifaddrs().err(), Some(Errno::EPERM));
+            let tcp = socket(AddressFamily::Inet, SockType::Stream, SockFlag::empty(), None).unwrap();
+            assert_eq!(listen(&tcp, Backlog::MAXCONN), Err(Errno::EPERM));
+            let linger = libc::linger { l_onoff: 1, l_linger: 60 };
+            assert_eq!(setsockopt(&tcp, sockopt::Linger, &linger), Err(Errno::EPERM));
+            setsockopt(&tcp, sockopt::TcpNoDelay, &true).unwrap();
         });
     }
 
     #[test]
-    fn allows_threads_and_ip_sockets_and_netlink_on_request() {
-        for netlink in [false, true] {
-            filtered(netlink, |netlink| {
-                std::thread::spawn(|| ()).join().unwrap();
-                UdpSocket::bind("127.0.0.1:0").unwrap().set_nonblocking(true).unwrap();
-                UnixStream::pair().unwrap();
-                let opened =
-                    socket(AddressFamily::Netlink, SockType::Raw, SockFlag::empty(), SockProtocol::NetlinkRoute);
-                assert_eq!(opened.is_ok(), netlink);
-            });
-        }
+    fn allows_threads_and_ip_sockets() {
+        filtered(false, || {
+            std::thread::spawn(|| ()).join().unwrap();
+            UdpSocket::bind("127.0.0.1:0").unwrap().set_nonblocking(true).unwrap();
+            UnixStream::pair().unwrap();
+        });
+    }
+
+    #[test]
+    fn with_packet_sockets_only_netlink_sockets_can_be_bound() {
+        filtered(true, || {
+            assert!(getifaddrs().unwrap().any(|interface| interface.interface_name == "lo"));
+            assert!(is_denied(UdpSocket::bind("127.0.0.1:0")));
+        });
     }
 }

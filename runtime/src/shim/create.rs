@@ -118,6 +118,9 @@ fn gather_inputs(plan: &CreateParams<'_>, record: &ContainerRecord, rootfs: Path
     let mut devices = if record.spec.privileged { device::host_devices() } else { Vec::new() };
     if plan.users.is_some() {
         devices = device::world_accessible(devices);
+    } else if crate::sandbox::USERS.contains(&user.uid) {
+        let text = format!("user {} is reserved for rk's data plane: use another one, or `hostUsers: false`", user.uid);
+        return Err(Failure::new(FailureKind::CannotRun, text));
     }
     for requested in &record.spec.devices {
         let nodes = device::inspect(requested).map_err(|error| {

@@ -32,12 +32,13 @@ impl Kind {
         [Self::Proxy, Self::Dns, Self::Announcer].into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Each kind has its own user, from the range that systemd and Debian leave unused.
+    /// Each kind has its own user.
     pub(crate) fn confinement(self) -> Confinement {
+        let first = *runtime::sandbox::USERS.start();
         match self {
-            Self::Proxy => Confinement { name: c"rk-proxy", user: 65521, netlink: false },
-            Self::Dns => Confinement { name: c"rk-dns", user: 65522, netlink: false },
-            Self::Announcer => Confinement { name: c"rk-announcer", user: 65523, netlink: true },
+            Self::Proxy => Confinement { name: c"rk-proxy", user: first, packet_sockets: false },
+            Self::Dns => Confinement { name: c"rk-dns", user: first + 1, packet_sockets: false },
+            Self::Announcer => Confinement { name: c"rk-announcer", user: first + 2, packet_sockets: true },
         }
     }
 

@@ -75,6 +75,15 @@ impl Socket {
         (matches && socket.set_nonblocking(true).is_ok()).then(|| Self { id, fd: Arc::new(fd) })
     }
 
+    /// Makes a TCP socket listen again if a failed worker has shut it down.
+    pub(crate) fn repair(&self) {
+        if let SocketId::Tcp(address) = self.id
+            && let Err(error) = SockRef::from(&*self.fd).listen(BACKLOG)
+        {
+            tracing::warn!(%address, %error, "cannot listen on a data plane socket");
+        }
+    }
+
     pub fn id(&self) -> SocketId {
         self.id
     }

@@ -227,6 +227,7 @@ impl Task {
     async fn configure(&mut self) -> io::Result<()> {
         let Some(desired) = &self.desired else { return Ok(()) };
         if self.current.is_none() && !desired.sockets.is_empty() {
+            desired.sockets.iter().for_each(Socket::repair);
             self.start().await?;
         }
         if let (Some(worker), Some(desired)) = (&mut self.current, &self.desired) {

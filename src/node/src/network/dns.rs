@@ -169,9 +169,11 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
         zone
     };
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
-    let (address, sockets) = loop {
-        match open(context, &settings, zone(&extras), extras.custom()).await {
-            Ok(opened) => break opened,
+    // The supervisor keeps the sockets after a failure, so they could not be bound again.
+    let mut sockets = Vec::new();
+    let address = loop {
+        match open(context, &settings, &mut sockets, zone(&extras), extras.custom()).await {
+            Ok(address) => break address,
             Err(error) => {
                 let delay = backoff.next_delay();
                 tracing::warn!(error = %format_error(&error), ?delay, "cannot start the DNS server; retrying");
@@ -193,31 +195,35 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     }
 }
 
-/// Starts the server with the complete zone, then redirects queries to it. Returns its address and sockets.
+/// Starts the server with the complete zone, then redirects queries to it. Opens `sockets` if there are none.
 async fn open(
     context: &DnsContext,
     settings: &DnsSettings,
+    sockets: &mut Vec<Socket>,
     zone: Zone,
     custom: Custom,
-) -> Result<(SocketAddr, Vec<Socket>), DnsStartError> {
-    let (process, own) =
-        (&context.data_plane.dns, gateway(&context.net, settings.vip).ok_or(DnsStartError::NoGateway)?);
-    // A host resolver may have bound the port on all addresses. Any other port works, because packets are redirected.
-    let (address, sockets) = bind(process, SocketAddr::new(own, PORT)).or_else(|error| {
-        tracing::debug!(%error, "cannot bind DNS port 53; using another port");
-        bind(process, SocketAddr::new(own, 0))
-    })?;
+) -> Result<SocketAddr, DnsStartError> {
+    let process = &context.data_plane.dns;
+    let own = gateway(&context.net, settings.vip).ok_or(DnsStartError::NoGateway)?;
+    if sockets.is_empty() {
+        // A host resolver may have bound the port on all addresses. Any other port works, because packets are redirected.
+        *sockets = bind(process, SocketAddr::new(own, PORT)).or_else(|error| {
+            tracing::debug!(%error, "cannot bind DNS port 53; using another port");
+            bind(process, SocketAddr::new(own, 0))
+        })?;
+    }
+    let address = sockets.iter().find_map(Socket::local_address).ok_or(DnsStartError::NoGateway)?;
     process.set_resolvers(HostResolvers::new(settings.resolv_conf.clone(), address)).await;
     if !process.apply(Config::Dns { zone, custom }, sockets.clone()).await {
         return Err(DnsStartError::Process);
     }
     redirect_to_server(&context.net, settings.vip, address, settings.fallback).await?;
-    Ok((address, sockets))
+    Ok(address)
 }
 
 /// Opens a UDP and a TCP socket on the same port.
-fn bind(process: &Supervisor, address: SocketAddr) -> io::Result<(SocketAddr, Vec<Socket>)> {
+fn bind(process: &Supervisor, address: SocketAddr) -> io::Result<Vec<Socket>> {
     let udp = process.open(SocketId::Udp { address, destination: None })?;
-    let address = udp.local_address().unwrap_or(address);
-    Ok((address, vec![udp, process.open(SocketId::Tcp(address))?]))
+    let tcp = process.open(SocketId::Tcp(udp.local_address().unwrap_or(address)))?;
+    Ok(vec![udp, tcp])
 }

@@ -59,7 +59,7 @@ async fn run(context: &IngressContext) {
     let ((tables, received), (closed, closed_ports)) = (watch::channel(None), watch::channel(None));
     context.node.synced().await;
     tokio::join!(
-        table_stream::follow(context, &tables),
+        table_stream::follow(context, &tables, !context.data_plane.proxy.adopted_sockets().is_empty()),
         configure_proxy(context, received, &closed),
         ports::publish_closed_ports(context, closed_ports),
     );

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::{ObjectCacheBackend, ObjectKey, format_error};
 use futures::StreamExt as _;
@@ -12,14 +13,28 @@ use tokio::sync::watch;
 use crate::context::Context;
 use crate::network::server_stream::{self, ServerStreamError};
 
+/// How long a proxy that has outlived rk keeps its own table, which may be newer than the cached one, if no server
+/// responds.
+const ADOPTED_TABLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Publishes the cached table, and then each complete table from a server. The last one stays published while no server
 /// is reachable. Never returns.
-pub(super) async fn follow(context: &Context, tables: &watch::Sender<Option<TableEntries>>) {
-    if let Some(cache) = context.offline_cache().cloned()
-        && let Ok(Some(cached)) = tokio::task::spawn_blocking(move || load_cached(cache.as_ref())).await
-    {
-        tables.send_replace(Some(cached));
-    }
+pub(super) async fn follow(context: &Context, tables: &watch::Sender<Option<TableEntries>>, is_proxy_running: bool) {
+    let from_cache = async {
+        if is_proxy_running {
+            tokio::time::sleep(ADOPTED_TABLE_TIMEOUT).await;
+        }
+        let cache = context.offline_cache().cloned().filter(|_| tables.borrow().is_none());
+        if let Some(cache) = cache
+            && let Ok(Some(cached)) = tokio::task::spawn_blocking(move || load_cached(cache.as_ref())).await
+        {
+            tables.send_if_modified(|table| table.is_none() && table.replace(cached).is_none());
+        }
+    };
+    tokio::join!(from_cache, follow_servers(context, tables));
+}
+
+async fn follow_servers(context: &Context, tables: &watch::Sender<Option<TableEntries>>) {
     let mut backoff = server_stream::backoff();
     loop {
         let mut received = false;
