@@ -82,7 +82,7 @@ impl Ledger {
         self.used -= entry.bytes;
         self.busy -= entry.busy_bytes();
         if let Some(shares) = &mut self.shares {
-            shares.remove(&entry);
+            shares.remove(key.0, &entry);
         }
         Some(entry)
     }
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_evicts_the_largest_request_of_the_client_with_most() {
+    fn growth_evicts_the_largest_connection_of_the_client_with_most() {
         let budget = budget();
         let [other, small, large] = [1, 2, 2].map(|client| {
             let evicted = CancellationToken::new();

@@ -51,30 +51,44 @@ impl<K: Ord + Clone> Ranking<K> {
     }
 }
 
-/// Orders a client's charges for eviction: busy ones by size and then by age, and idle ones by age.
+/// Orders a client's connections for eviction: busy ones by size and then by age, and idle ones by their idle time.
 type EvictionOrder = (IpAddr, Reverse<usize>, u64);
 
 #[derive(Default)]
 struct Clients {
     ranking: Ranking<IpAddr>,
-    /// The connection of each charge.
-    charges: BTreeMap<EvictionOrder, u64>,
+    /// What each client holds on each connection.
+    totals: BTreeMap<(IpAddr, u64), usize>,
+    connections: BTreeMap<EvictionOrder, u64>,
 }
 
 impl Clients {
     fn insert(&mut self, connection: u64, entry: &Entry) {
-        self.ranking.change(&entry.client, |total| total + entry.bytes);
-        self.charges.insert((entry.client, Reverse(entry.busy_bytes()), entry.since), connection);
+        self.change(connection, entry, |total| total + entry.bytes);
     }
 
-    fn remove(&mut self, entry: &Entry) {
-        self.ranking.change(&entry.client, |total| total - entry.bytes);
-        self.charges.remove(&(entry.client, Reverse(entry.busy_bytes()), entry.since));
+    fn remove(&mut self, connection: u64, entry: &Entry) {
+        self.change(connection, entry, |total| total - entry.bytes);
+    }
+
+    fn change(&mut self, connection: u64, entry: &Entry, change: impl Fn(usize) -> usize) {
+        let order = |total| match entry.namespace {
+            Some(_) => (entry.client, Reverse(total), connection),
+            None => (entry.client, Reverse(0), entry.since),
+        };
+        let before = self.totals.remove(&(entry.client, connection)).unwrap_or_default();
+        self.connections.remove(&order(before));
+        let after = change(before);
+        if after > 0 {
+            self.totals.insert((entry.client, connection), after);
+            self.connections.insert(order(after), connection);
+        }
+        self.ranking.change(&entry.client, change);
     }
 
     fn victim(&self) -> Option<u64> {
         let (_, client) = self.ranking.by_total.last()?;
-        self.charges.range((*client, Reverse(usize::MAX), 0)..).next().map(|(_, connection)| *connection)
+        self.connections.range((*client, Reverse(usize::MAX), 0)..).next().map(|(_, connection)| *connection)
     }
 }
 
@@ -94,13 +108,13 @@ impl Shares {
         self.clients_by_namespace.entry(Arc::clone(namespace)).or_default().insert(connection, entry);
     }
 
-    pub(super) fn remove(&mut self, entry: &Entry) {
-        let Some(namespace) = &entry.namespace else { return self.idle.remove(entry) };
-        self.busy.remove(entry);
+    pub(super) fn remove(&mut self, connection: u64, entry: &Entry) {
+        let Some(namespace) = &entry.namespace else { return self.idle.remove(connection, entry) };
+        self.busy.remove(connection, entry);
         self.namespaces.change(namespace, |total| total - entry.bytes);
         if let Some(clients) = self.clients_by_namespace.get_mut(namespace) {
-            clients.remove(entry);
-            if clients.charges.is_empty() {
+            clients.remove(connection, entry);
+            if clients.connections.is_empty() {
                 self.clients_by_namespace.remove(namespace);
             }
         }
