@@ -383,10 +383,10 @@ mod tests {
         let mut idle = request(&reader, "/idle").await.unwrap();
         idle.frame().await.unwrap().unwrap();
         // Each connection stays below the limit by itself, and all requests are admitted before they grow.
-        let clients = futures::future::join_all((0..16).map(|_| connect(&door))).await;
-        let requests = clients.iter().chain(&clients).map(|client| request(client, "/endless"));
+        let clients = futures::future::join_all((0..8).map(|_| connect(&door))).await;
+        let requests = clients.iter().cycle().take(48).map(|client| request(client, "/endless"));
         let _unread = futures::future::join_all(requests).await;
-        for _ in 0..4 {
+        for _ in 0..6 {
             assert_eq!(timeout(TIMEOUT, closed.recv()).await.unwrap(), Some("/endless"));
         }
         assert!(!reader.is_closed() && proxy.shared.budget.usage().0 <= 3 << 20);
