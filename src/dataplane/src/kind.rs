@@ -1,5 +1,6 @@
 //! The kinds of workers, with their privileges and limits.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use runtime::sandbox::Confinement;
@@ -7,6 +8,21 @@ use runtime::sandbox::Confinement;
 /// A configuration needs at most this many times its serialized size: it is parsed and compiled while the previous one
 /// is still in use.
 const CONFIG_OVERHEAD: usize = 32;
+
+/// The proxy's memory budget is this fraction of the machine's memory, unless the default is larger.
+const BUDGET_DIVISOR: usize = 16;
+
+/// The first call reads a file, so a worker must make it before it enters its sandbox.
+pub(crate) fn proxy_budget() -> usize {
+    static BUDGET: OnceLock<usize> = OnceLock::new();
+    *BUDGET.get_or_init(|| budget_for(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default()))
+}
+
+fn budget_for(meminfo: &str) -> usize {
+    let total =
+        meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok());
+    proxy::MEMORY_BUDGET.max(total.map_or(0, |kibibytes: usize| kibibytes / BUDGET_DIVISOR * 1024))
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -46,7 +62,7 @@ impl Kind {
     pub(crate) fn memory_limit(self, config_bytes: usize) -> usize {
         let base = match self {
             // The budget counts estimates. The rest is for compiled regular expressions, socket buffers and fragmentation.
-            Self::Proxy => 3 * proxy::MEMORY_BUDGET,
+            Self::Proxy => 3 * proxy_budget(),
             Self::Dns => 128 << 20,
             Self::Announcer => 64 << 20,
         };
@@ -56,5 +72,18 @@ impl Kind {
     /// How long a replaced worker may continue to serve its connections.
     pub(crate) fn drain_timeout(self) -> Duration {
         Duration::from_secs(if self == Self::Proxy { 3600 } else { 15 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_proxy_budget_grows_with_memory_above_four_gibibytes() {
+        let budget =
+            |gibibytes: usize| budget_for(&format!("MemTotal:  {} kB\nMemFree: 1 kB\n", gibibytes << 20)) >> 20;
+        assert_eq!([1, 4, 16].map(budget), [256, 256, 1024]);
+        assert_eq!(budget_for(""), proxy::MEMORY_BUDGET);
     }
 }

@@ -26,6 +26,7 @@ use tracing::level_filters::LevelFilter;
 
 use self::heap_trim::HeapTrimmer;
 use self::service::{Service, Sockets};
+use crate::kind::proxy_budget;
 use crate::protocol::{self, Report, Request};
 use crate::{Kind, Socket, SocketId};
 
@@ -52,6 +53,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run_in_sandbox(kind: Kind, level: LevelFilter) -> io::Result<()> {
     runtime::bound_heap();
+    proxy_budget();
     let Sandbox { control: listener, seccomp } = runtime::sandbox::enter(kind.confinement())?;
     listener.set_nonblocking(true)?;
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);

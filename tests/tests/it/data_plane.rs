@@ -99,7 +99,7 @@ fn assert_confined(pid: i32) {
     let limit = fs::read_to_string(format!("/sys/fs/cgroup{cgroup}/memory.max"))
         .or_else(|_| fs::read_to_string(format!("/sys/fs/cgroup/memory{cgroup}/memory.limit_in_bytes")));
     let limit: u64 = limit.expect("read the memory limit").trim().parse().expect("the limit is a number");
-    assert!(limit < 1 << 30, "{limit}");
+    assert!(limit < 1 << 40, "{limit}");
 }
 
 /// Opens a connection through the Ingress and upgrades it, as a WebSocket client does.

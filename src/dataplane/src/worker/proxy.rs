@@ -9,6 +9,7 @@ use rustls::RootCertStore;
 
 use super::service::Sockets;
 use crate::config::SystemRoots;
+use crate::kind::proxy_budget;
 use crate::{ListenerMode, Socket, SocketId};
 
 /// The proxy takes a function without state as its source of CA certificates.
@@ -42,7 +43,8 @@ impl ProxyService {
             Some(proxy) => proxy,
             none => {
                 let backends = egress::tls::Verifier::no_checks().into_config().map_err(io::Error::other)?;
-                none.insert(Proxy::new(&backends).map_err(io::Error::other)?.with_system_roots(system_roots))
+                let proxy = Proxy::new(&backends).map_err(io::Error::other)?;
+                none.insert(proxy.with_system_roots(system_roots).with_memory_budget(proxy_budget()))
             }
         };
         *SYSTEM_ROOTS.lock().unwrap_or_else(PoisonError::into_inner) = Some(roots);
