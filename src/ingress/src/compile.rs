@@ -30,9 +30,9 @@ use serde::Serialize;
 use self::conflicts::PathOwners;
 use self::priorities::Priorities;
 use self::settings::Settings;
-use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, additional_hosts, aliases, counterpart};
+use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, aliases, counterpart};
 use super::classes;
-use super::hosts::{Hosts, ingress_hosts};
+use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
 use super::table_delta::{TableEntries, TableEntry};
 use super::traefik::{Traefik, with_legacy_rewrite};
@@ -117,10 +117,7 @@ fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
 
 /// `ingresses` must contain only the Ingresses that rk serves.
 pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
-    let precedence = |ingress: &Ingress| {
-        let aliases = additional_hosts(ingress);
-        inputs.hosts.precedence(&ingress.metadata, ingress_hosts(ingress).chain(&aliases))
-    };
+    let precedence = |ingress: &Ingress| inputs.hosts.ingress_precedence(ingress);
     let mut ages: Vec<(String, &Ingress)> = ingresses.iter().map(|ingress| (precedence(ingress), &**ingress)).collect();
     ages.sort_by(|(one, _), (other, _)| one.cmp(other));
     let (authority, pieces) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));

@@ -77,6 +77,13 @@ pub(super) fn ingress_hosts(ingress: &Ingress) -> impl Iterator<Item = &String> 
     rules.chain(tls)
 }
 
+/// The name under which an Ingress is recorded if it has a default backend or a rule without a host.
+fn any_host(ingress: &Ingress) -> Option<String> {
+    let spec = ingress.spec.as_ref()?;
+    let has_no_host = spec.rules.iter().flatten().any(|rule| rule.host.as_ref().is_none_or(String::is_empty));
+    (has_no_host || spec.default_backend.is_some()).then(|| ":*".to_owned())
+}
+
 /// The name under which a listener's port is recorded, unless all Gateways share the port.
 pub(super) fn listener_port(listener: &Listener) -> Option<String> {
     let protocol = if listener.protocol == "UDP" { "udp" } else { "tcp" };
@@ -116,6 +123,7 @@ impl Hosts {
         }
         for ingress in ingresses {
             all.claim(ingress_hosts(ingress), &ingress.metadata, BTreeSet::new());
+            all.use_ports(any_host(ingress), &ingress.metadata);
         }
         all.claim_gateway_hosts(gateways);
         all.claim_aliases(ingresses);
@@ -283,6 +291,12 @@ impl Hosts {
         let time = i64::try_from(position / 1000).ok().and_then(|second| Timestamp::from_second(second).ok());
         // `~` sorts after every time, and after the objects that were created in the same second.
         format!("{}~{position:020}/{age}", time.map(|time| time.to_string()).unwrap_or_default()).max(age)
+    }
+
+    /// The [`Self::precedence`] of an Ingress.
+    pub(super) fn ingress_precedence(&self, ingress: &Ingress) -> String {
+        let (aliases, any) = (additional_hosts(ingress), any_host(ingress));
+        self.precedence(&ingress.metadata, ingress_hosts(ingress).chain(&aliases).chain(&any))
     }
 
     /// The table entries that tell nodes which namespace gets a host's unmatched requests. Call this before anything
@@ -524,6 +538,14 @@ mod tests {
         history.write_and_record(&[("a", &["*.x", "shop.x", "old.y"]), ("b", &["shop.x"])]);
         history.annotations = json!({ASSIGNED: "shop.x=b, *.y=c,pay.y=d"});
         assert_eq!(["shop.x", "new.x", "old.y", "pay.y"].map(|host| history.owner(host)), ["b", "a", "c", "d"]);
+    }
+
+    #[test]
+    fn editing_an_older_ingress_does_not_take_requests_without_a_host() {
+        let mut history = History::default();
+        history.write_and_record(&[("a", &["mine.x"]), ("b", &[""]), ("a", &[""])]);
+        let [older, first] = ["a", "b"].map(|name| history.hosts().ingress_precedence(&history.ingresses[name]));
+        assert!(first < older, "{first} {older}");
     }
 
     #[test]
