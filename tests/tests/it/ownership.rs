@@ -88,8 +88,12 @@ fn reserved_port_needs_an_administrator(cluster: &Cluster) {
 fn node_does_not_unpublish_others(cluster: &Cluster) {
     node(cluster, &format!("label node edge {ENABLE_LB}"), None);
     assert_eq!(admin(cluster, &format!("get nodes -l {ENABLE_LB} -o=name")), "");
-    let patch = r#"[{"op":"add","path":"/status/addresses/-","value":{"type":"ExternalIP","address":"203.0.113.9"}}]"#;
-    node(cluster, &format!("patch node edge --subresource=status --type=json -p {patch}"), None);
+    // `kubectl patch` would first get the subresource, which a node may not.
+    let mut object: serde_json::Value = serde_json::from_str(&admin(cluster, "get node edge -o=json")).expect("JSON");
+    object["metadata"]["resourceVersion"].take();
+    let addresses = object["status"]["addresses"].as_array_mut().expect("the node has addresses");
+    addresses.push(serde_json::json!({"type": "ExternalIP", "address": "203.0.113.9"}));
+    node(cluster, "replace --raw /api/v1/nodes/edge/status -f -", Some(&object.to_string()));
     let published =
         wait_for(cluster, &format!("-n b get service own {ADDRESSES}"), |text| text.contains("203.0.113.9"));
     assert!(published.split(' ').any(|ip| ip == cluster.server.host.address), "{published}");
