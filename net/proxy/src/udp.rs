@@ -108,7 +108,7 @@ fn open_session((port, spot): Destination, from: SocketAddr, shared: &ProxyState
     let endpoint = endpoint.ok_or(io::ErrorKind::HostUnreachable)?;
     let reservation =
         shared.budget.reserve(tunnel.namespace(), from.ip(), cost::UDP_SESSION).map_err(io::Error::other)?;
-    // `connect` assigns the local port. The proxy's sandbox does not allow `bind`.
+    // `connect` assigns the local port, so the socket needs no `bind`.
     let socket = Socket::new(Domain::for_address(endpoint.address), Type::DGRAM.nonblocking(), None)?;
     socket.connect(&endpoint.address.into())?;
     let socket = UdpSocket::from_std(socket.into())?;
