@@ -10,11 +10,11 @@ use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full};
-use hyper::body::Incoming;
 use tokio::time::Sleep;
 
 use super::budget::cost;
 use super::concurrency_limit::ConcurrencyPermit;
+use super::data_frames::CountedBody;
 use super::in_flight::InFlight;
 use super::mirror::MirrorSinks;
 use super::pool::{Pool, PooledConnection};
@@ -49,7 +49,7 @@ impl UploadProgress {
 
 /// A request body that is streamed to the backend.
 pub(crate) struct Upload {
-    body: Incoming,
+    body: CountedBody,
     /// Bytes remaining until the size limit.
     left: u64,
     sent: Arc<UploadProgress>,
@@ -61,7 +61,7 @@ pub(crate) struct Upload {
 
 impl Upload {
     pub(crate) fn new(
-        body: Incoming,
+        body: CountedBody,
         max_bytes: Option<u64>,
         sent: Arc<UploadProgress>,
         copies: MirrorSinks,
@@ -103,7 +103,7 @@ impl http_body::Body for Upload {
         if frame.is_none() || self.body.is_end_stream() {
             self.copies.end();
         }
-        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -117,7 +117,7 @@ impl http_body::Body for Upload {
 
 /// A response body that is streamed to the client. The backend connection returns to the pool afterwards.
 pub(crate) struct Download {
-    body: Incoming,
+    body: CountedBody,
     ended: bool,
     idle_timeout: Duration,
     idle_timer: Option<Pin<Box<Sleep>>>,
@@ -128,7 +128,7 @@ pub(crate) struct Download {
 
 impl Download {
     pub(crate) fn new(
-        body: Incoming,
+        body: CountedBody,
         idle_timeout: Duration,
         pool: Arc<Pool>,
         link: PooledConnection,
@@ -147,7 +147,7 @@ impl http_body::Body for Download {
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
             this.idle_timer = None;
             this.ended = frame.is_none();
-            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+            return Poll::Ready(frame);
         }
         let idle_timeout = this.idle_timeout;
         let silence = this.idle_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle_timeout)));

@@ -22,7 +22,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 pub(crate) struct ConnectionUsage {
-    pub(crate) charge: Charge,
+    pub(crate) charge: Arc<Charge>,
     /// Cancelled to close the connection at once.
     pub(crate) disconnect: CancellationToken,
     /// Notified on each request.
@@ -44,6 +44,7 @@ struct Input {
 impl ConnectionUsage {
     pub(crate) fn new(charge: Charge, disconnect: CancellationToken, open: TaskTrackerToken) -> Self {
         let input = Mutex::new(Input { limit: READ_BUFFER, received: 0, charged: 0, unread_bodies: 0 });
+        let charge = Arc::new(charge);
         Self { charge, disconnect, requested: Notify::new(), requests: Mutex::default(), input, _open: open }
     }
 

@@ -23,6 +23,7 @@ mod client_socket;
 mod compat;
 mod concurrency_limit;
 mod connection_usage;
+mod data_frames;
 mod early_response;
 mod endpoint;
 mod expansion;

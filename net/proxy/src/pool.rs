@@ -1,5 +1,5 @@
 //! The backend connection pool. HTTP/1.1 connections carry one request at a time, and several idle ones are kept per
-//! endpoint. One HTTP/2 connection carries all of an endpoint's requests.
+//! endpoint. One HTTP/2 connection carries all of an endpoint's requests, until its buffered frames cost too much.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use egress::http1;
 use http::{Request, Response};
-use hyper::body::Incoming;
 use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::runtime::Handle;
@@ -23,6 +22,7 @@ use super::active_config::ActiveConfig;
 use super::backend_tls::BackendTlsClient;
 use super::body::Body;
 use super::budget::{Budget, Charge, cost};
+use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::endpoint::Endpoint;
 use super::table::Protocol;
 
@@ -36,6 +36,10 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// before they fill it.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// An HTTP/2 connection whose buffered frames cost more gets no new requests. Only closing it frees all that memory.
+const MAX_FRAME_CHARGE: usize = 4 << 20;
+/// Each request is charged for its stream's window. The free slots keep an ordinary connection from being evicted.
+const CLIENT: Role = Role { preface: 0, free_slots: 64 << 10, prepaid: |bodies| bodies * cost::BACKEND_BUFFER };
 
 #[derive(Clone)]
 pub(crate) struct ConnectTarget {
@@ -61,9 +65,31 @@ struct Http1Connection {
     close: DropGuard,
 }
 
+#[derive(Clone)]
+struct Http2Connection {
+    sender: http2::SendRequest<Body>,
+    frames: Arc<DataFrames>,
+}
+
+impl Http2Connection {
+    fn is_usable(&self) -> bool {
+        !self.sender.is_closed() && self.frames.charged() <= MAX_FRAME_CHARGE
+    }
+}
+
+/// Runs the tasks of an HTTP/2 connection until the budget evicts it.
+#[derive(Clone)]
+struct UntilEvicted(CancellationToken);
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for UntilEvicted {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
+}
+
 enum Sender {
     Single(Http1Connection),
-    Shared(http2::SendRequest<Body>),
+    Shared(Http2Connection),
 }
 
 /// A connection checked out for one request.
@@ -82,10 +108,16 @@ pub(crate) struct SendError {
 }
 
 impl PooledConnection {
-    pub(crate) async fn send(&mut self, request: Request<Body>) -> Result<Response<Incoming>, SendError> {
+    pub(crate) async fn send(&mut self, request: Request<Body>) -> Result<Response<CountedBody>, SendError> {
         let sent = match &mut self.sender {
-            Sender::Single(connection) => connection.sender.try_send_request(request).await,
-            Sender::Shared(sender) => sender.try_send_request(request).await,
+            Sender::Single(connection) => {
+                connection.sender.try_send_request(request).await.map(|response| response.map(CountedBody::Plain))
+            }
+            Sender::Shared(Http2Connection { sender, frames }) => {
+                let _waiting = frames.unread();
+                let sent = sender.try_send_request(request).await;
+                sent.map(|response| response.map(|body| CountedBody::new(body, Some(frames))))
+            }
         };
         sent.map_err(|mut error| {
             let request = error.take_message().map(Box::new);
@@ -104,7 +136,7 @@ struct IdleConnection {
 struct IdleConnections {
     /// Oldest first.
     single: HashMap<Key, VecDeque<IdleConnection>>,
-    shared: HashMap<Key, http2::SendRequest<Body>>,
+    shared: HashMap<Key, Http2Connection>,
     /// Whether a task is running that closes expired connections.
     is_expiring: bool,
 }
@@ -151,7 +183,7 @@ impl Pool {
 
     fn take_idle(&self, key: &Key) -> Option<Sender> {
         let mut idle = self.idle();
-        if let Some(sender) = idle.shared.get(key).filter(|sender| !sender.is_closed()) {
+        if let Some(sender) = idle.shared.get(key).filter(|sender| sender.is_usable()) {
             return Some(Sender::Shared(sender.clone()));
         }
         let waiting = idle.single.get_mut(key)?;
@@ -239,34 +271,39 @@ impl Pool {
         let http2 = matches!(target.protocol, Protocol::H2c | Protocol::H2);
         let (tls, name) = match (&target.trust, target.protocol) {
             (Some(trust), _) => (trust.http(http2), trust.name.clone()),
-            (None, Protocol::Http | Protocol::H2c) => return handshake(stream, http2).await,
+            (None, Protocol::Http | Protocol::H2c) => return self.handshake(stream, target, http2).await,
             (None, Protocol::Https) => (&self.tls, ServerName::from(target.endpoint.address.ip())),
             (None, Protocol::H2) => (&self.tls_h2, ServerName::from(target.endpoint.address.ip())),
         };
         let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?;
-        handshake(stream, http2).await
+        self.handshake(stream, target, http2).await
     }
-}
 
-async fn handshake(stream: impl http1::Stream, http2: bool) -> io::Result<Sender> {
-    if http2 {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL);
-        // An unread stream buffers only what its request is charged, and leaves the connection window to the other
-        // streams.
-        builder.initial_stream_window_size(u32::try_from(cost::BACKEND_BUFFER).ok());
-        builder.max_send_buf_size(cost::BACKEND_BUFFER);
-        builder.initial_connection_window_size(CONNECTION_WINDOW);
-        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // Errors are reported through the requests.
-        tokio::spawn(async move { connection.await.unwrap_or_default() });
-        return Ok(Sender::Shared(sender));
+    async fn handshake(&self, stream: impl http1::Stream, target: &ConnectTarget, http2: bool) -> io::Result<Sender> {
+        if http2 {
+            let evicted = CancellationToken::new();
+            let charge = self.budget.open(target.endpoint.address.ip(), 0, evicted.clone());
+            let frames = DataFrames::new(CLIENT, Arc::new(charge), &evicted);
+            let stream = CountedStream::new(stream, &frames);
+            let mut builder = http2::Builder::new(UntilEvicted(evicted.clone()));
+            builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL);
+            // An unread stream buffers only what its request is charged, and leaves the connection window to the other
+            // streams.
+            builder.initial_stream_window_size(u32::try_from(cost::BACKEND_BUFFER).ok());
+            builder.max_send_buf_size(cost::BACKEND_BUFFER);
+            builder.initial_connection_window_size(CONNECTION_WINDOW);
+            let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+            // Errors are reported through the requests.
+            tokio::spawn(evicted.run_until_cancelled_owned(connection));
+            return Ok(Sender::Shared(Http2Connection { sender, frames }));
+        }
+        // The buffer's size is also the size limit of a response head.
+        let (sender, connection) =
+            http1::handshake(stream, Some(cost::BACKEND_BUFFER)).await.map_err(io::Error::other)?;
+        let close = CancellationToken::new();
+        tokio::spawn(close.clone().run_until_cancelled_owned(connection));
+        Ok(Sender::Single(Http1Connection { sender, close: close.drop_guard() }))
     }
-    // The buffer's size is also the size limit of a response head.
-    let (sender, connection) = http1::handshake(stream, Some(cost::BACKEND_BUFFER)).await.map_err(io::Error::other)?;
-    let close = CancellationToken::new();
-    tokio::spawn(close.clone().run_until_cancelled_owned(connection));
-    Ok(Sender::Single(Http1Connection { sender, close: close.drop_guard() }))
 }
 
 #[cfg(test)]

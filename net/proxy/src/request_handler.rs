@@ -22,7 +22,6 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
@@ -36,6 +35,7 @@ use super::backend_tls::BackendTlsClient;
 use super::body::{self, Body, Download, Upload, UploadProgress};
 use super::budget::cost;
 use super::concurrency_limit::ConcurrencyPermit;
+use super::data_frames::CountedBody;
 use super::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use super::failover::ConnectError;
 use super::headers::{self, value};
@@ -192,7 +192,7 @@ impl ProxyState {
     /// Routes and charges a request before it returns, so that no request waits for a task without being charged.
     pub(crate) fn answer(
         self: &Arc<Self>,
-        request: Request<Incoming>,
+        request: Request<CountedBody>,
         visitor: ClientConnection,
         in_flight: &Arc<InFlight>,
     ) -> BoxFuture<'static, Response<Body>> {
@@ -266,7 +266,7 @@ impl ProxyState {
         live: &ActiveConfig,
         route_match: &RouteMatch,
         target: RequestTarget,
-        mut request: Request<Incoming>,
+        mut request: Request<CountedBody>,
         visitor: ClientConnection,
         in_flight: Arc<InFlight>,
     ) -> Response<Body> {
@@ -353,7 +353,7 @@ impl ProxyState {
         live: &ActiveConfig,
         RouteMatch { entry, target_entry }: &RouteMatch,
         mut target: RequestTarget,
-        mut request: Request<Incoming>,
+        mut request: Request<CountedBody>,
         session: Option<&str>,
         visitor: ClientConnection,
         held: RequestPermits,
@@ -451,7 +451,7 @@ impl ProxyState {
         session: Option<&str>,
         mut request: Request<Body>,
         attempt: &AttemptContext<'_>,
-    ) -> Result<(Response<Incoming>, PooledConnection), ProxyFailure> {
+    ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
         let retry = attempt.options.retry.as_ref();
         let mut left = retry.map_or(0, |retry| retry.attempts);
         loop {
@@ -472,7 +472,7 @@ impl ProxyState {
         session: Option<&str>,
         request: Request<Body>,
         attempt: &AttemptContext<'_>,
-    ) -> Result<(Response<Incoming>, PooledConnection), ProxyFailure> {
+    ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
         check_request_size(request.headers())?;
         let seconds = |count: u32| Duration::from_secs(u64::from(count));
         let checkout = |endpoint| {
@@ -536,7 +536,7 @@ fn overloaded(refusal: Refusal) -> LocalResponse {
 
 /// Converts a backend response into the client's response.
 fn client_response(
-    response: Response<Incoming>,
+    response: Response<CountedBody>,
     options: &Options,
     pool: Arc<Pool>,
     link: PooledConnection,
@@ -552,7 +552,7 @@ fn client_response(
     Ok(Response::from_parts(head, Download::new(body, idle_timeout, pool, link, held).boxed_unsync()))
 }
 
-fn should_retry(answer: &Result<(Response<Incoming>, PooledConnection), ProxyFailure>, retry: &Retry) -> bool {
+fn should_retry(answer: &Result<(Response<CountedBody>, PooledConnection), ProxyFailure>, retry: &Retry) -> bool {
     match answer {
         Ok((response, _)) => retry.codes.contains(&response.status().as_u16()),
         Err(failure) => matches!(failure, ProxyFailure::Unreachable | ProxyFailure::Broken),
@@ -584,7 +584,7 @@ async fn with_progress_timeout<F: Future>(
 
 /// Completes a protocol upgrade, such as WebSocket, and copies bytes both ways without a timeout.
 fn switch_protocols(
-    mut response: Response<Incoming>,
+    mut response: Response<CountedBody>,
     client: OnUpgrade,
     link: PooledConnection,
     held: RequestPermits,

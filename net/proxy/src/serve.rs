@@ -2,6 +2,7 @@
 //! half-closes its connection still gets its response; the request of a disconnected client is cancelled.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use super::client_hello::PeekedHello;
 use super::client_socket::ClientSocket;
 use super::concurrency_limit::ConcurrencyLimiter;
 use super::connection_usage::{ConnectionUsage, READ_BUFFER};
+use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::early_response::{self, ClientConnection};
 use super::in_flight::InFlight;
 use super::l4_routes::{self, TlsDestination};
@@ -57,6 +59,9 @@ const UPLOAD_WINDOW: u32 = 1 << 20;
 const MAX_CONCURRENT_STREAMS: u32 = 128;
 /// The start of the HTTP/2 preface, which clients send in one write. No HTTP/1 method starts with it.
 const HTTP2: &[u8; 3] = b"PRI";
+/// [`ConnectionUsage`] charges this much input of an HTTP/2 connection.
+const HTTP2_INPUT: usize = UPLOAD_WINDOW as usize + READ_BUFFER;
+const SERVER: Role = Role { preface: 24, free_slots: cost::STEP, prepaid: |_| HTTP2_INPUT };
 
 /// The state that all connections share.
 pub(crate) struct ProxyState {
@@ -263,7 +268,7 @@ impl ConnectionHandler {
             .max_buf_size(usize::from(MAX_HEADER_BYTES))
             .max_header_size(usize::from(MAX_HEADER_BYTES))
             .half_close(true);
-        let service = self.service(visitor);
+        let service = self.service(visitor, None);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
         let ended = tokio::select! {
             ended = self.stop.closed.run_until_cancelled(connection.as_mut()) => ended,
@@ -277,6 +282,22 @@ impl ConnectionHandler {
     }
 
     async fn http2(&self, stream: impl Stream, visitor: ClientConnection) -> Result<(), BoxError> {
+        let frames = DataFrames::new(SERVER, Arc::clone(&self.usage.charge), &self.usage.disconnect);
+        let mut serving = pin!(self.run_http2(stream, visitor, &frames));
+        poll_fn(|cx| {
+            // Within one poll, the library reads a request's frames before it passes the request to the service.
+            let _accepting = frames.unread();
+            serving.as_mut().poll(cx)
+        })
+        .await
+    }
+
+    async fn run_http2(
+        &self,
+        stream: impl Stream,
+        visitor: ClientConnection,
+        frames: &Arc<DataFrames>,
+    ) -> Result<(), BoxError> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -285,9 +306,10 @@ impl ConnectionHandler {
             .initial_stream_window_size(UPLOAD_WINDOW)
             // The request handler enforces the limit. At this size, the library responds with 431 by itself.
             .max_header_list_size(2 * u32::from(MAX_HEADER_BYTES));
-        self.usage.limit_input(UPLOAD_WINDOW as usize + READ_BUFFER);
+        self.usage.limit_input(HTTP2_INPUT);
         builder.keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
-        let service = self.service(visitor);
+        let service = self.service(visitor, Some(Arc::clone(frames)));
+        let stream = CountedStream::new(stream, frames);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let draining = async {
             // Some clients fail a request if GOAWAY arrives before they have sent anything.
@@ -328,11 +350,13 @@ impl ConnectionHandler {
     fn service(
         &self,
         visitor: ClientConnection,
+        frames: Option<Arc<DataFrames>>,
     ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
     {
         let (shared, usage, draining) = (Arc::clone(&self.shared), Arc::clone(&self.usage), self.stop.draining.clone());
         service_fn(move |request: Request<Incoming>| -> ResponseFuture {
             let (in_flight, version) = (InFlight::start(&usage, &request), request.version());
+            let request = request.map(|body| CountedBody::new(body, frames.as_ref()));
             let (response, draining) = (shared.answer(request, visitor.clone(), &in_flight), draining.clone());
             Box::pin(async move {
                 let mut response = response.await;

@@ -23,6 +23,10 @@ pub(crate) const UPLOAD: usize = BACKEND_BUFFER + (32 << 10);
 /// The buffers of an idle backend connection may have grown.
 pub(crate) const POOLED_CONNECTION: usize = BACKEND_BUFFER + (16 << 10);
 
+/// The slot of a buffered HTTP/2 DATA frame, and the read buffer that the frame can keep alive.
+pub(crate) const FRAME_SLOT: usize = 256;
+pub(crate) const FRAME_BUFFER: usize = 16 << 10;
+
 /// The two copy buffers of a TCP or TLS tunnel, or of a WebSocket.
 pub(crate) const TUNNEL: usize = 16 << 10;
 pub(crate) const UDP_SESSION: usize = 16 << 10;
