@@ -225,7 +225,10 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     let second = [only_process(&host, "rk-proxy", first[0]), dns, announcer];
     clients.assert_none_failed("the old proxy has exited");
     let metrics = cluster.kubectl(|kubectl| kubectl.ok(&["get", "--raw", "/api/v1/nodes/server/proxy/metrics"]));
-    assert!(metrics.contains("coredns_dns_requests_total") && metrics.contains("rk_ingress_requests_total"), "{metrics}");
+    assert!(
+        metrics.contains("coredns_dns_requests_total") && metrics.contains("rk_ingress_requests_total"),
+        "{metrics}"
+    );
 
     for (name, pid) in PROCESSES.into_iter().zip(second) {
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kill the process");
