@@ -62,12 +62,21 @@ pub(crate) async fn ensure(client: Client, wanted: bool, stop: CancellationToken
     stop.run_until_cancelled(trying).await;
 }
 
+/// The ConfigMap must not be created while a class is missing, such as before the snapshot CRDs are established.
+fn classes_and_config() -> (&'static str, &'static str) {
+    embedded::LOCAL_STORAGE.rsplit_once("\n---\n").unwrap_or_default()
+}
+
 async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
     manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
     let is_settled = configs.get_opt(CONFIG.1).await?.is_some();
     match (wanted, is_settled) {
-        (true, false) => manifests::create_missing(client, embedded::LOCAL_STORAGE).await,
+        (true, false) => {
+            let (classes, config) = classes_and_config();
+            manifests::create_missing(client, classes).await?;
+            manifests::create_missing(client, config).await
+        }
         (false, true) => {
             let classes: Api<StorageClass> = Api::all(client.clone());
             client::retry::optional(classes.delete(CLASS, &DeleteParams::default()).await)?;
@@ -81,6 +90,14 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_config_map_is_created_apart_from_the_classes() {
+        let kinds =
+            |text: &'static str| text.lines().filter_map(|line| line.strip_prefix("kind: ")).collect::<Vec<_>>();
+        let (classes, config) = classes_and_config();
+        assert_eq!((kinds(classes), kinds(config)), (vec!["StorageClass", "VolumeSnapshotClass"], vec!["ConfigMap"]));
+    }
 
     #[test]
     fn provisioner_is_disabled_by_name() {
