@@ -37,8 +37,7 @@ pub struct NodeConfig {
     pub dns_elsewhere: Option<IpAddr>,
     /// IPv6 is the cluster's primary or only address family.
     pub ipv6_first: bool,
-    /// The scope of the node's pod informer. A server already watches all pods and shares that informer with
-    /// [`Scope::all`]. `None` means only this node's pods.
+    /// The scope of the node's pod informer. `None`: only the pods that are bound to this node.
     pub pods: Option<Scope>,
     /// A directory of static pod manifests, or a single manifest file.
     pub static_pods: Option<PathBuf>,
