@@ -625,6 +625,9 @@ link() { # NAME
 check_machine() {
     # Older releases lack `rk check`.
     "$executable" check --help >/dev/null 2>&1 || return 0
+    # A witness runs no containers, so the checks do not apply.
+    case " $command " in *' --witness '* | *' --witness=true '*) return 0 ;; esac
+    if is_true "${RK_WITNESS:-}"; then return 0; fi
     set -- "$role"
     flag=''
     set -f
@@ -1040,7 +1043,7 @@ poll_openrc() {
     lines=$(tail -c "+$((log_start + 1))" "$log" 2>/dev/null) || lines=''
     restarts=$(printf '%s\n' "$lines" | grep -c '^rk exited with status') || true
     # Release 0.1.0 logs only "joined".
-    ready='server ready at |joined the cluster as an agent|: joined node=|"message":"joined"'
+    ready='server ready at |witness ready at |joined the cluster as an agent|: joined node=|"message":"joined"'
     event=$(printf '%s\n' "$lines" | grep -E "^rk exited with status|^rk must not be restarted|$ready" | tail -n 1)
     problem=$(printf '%s\n' "$lines" | last_problem)
     case "$event" in

@@ -177,17 +177,17 @@ impl Cluster {
     }
 
     /// Locates the leader. A leader that has been silent for an election timeout counts as unknown: a request sent to
-    /// it might get no response, and its outcome would then be unknown.
+    /// it might get no response, and its outcome would then be unknown. So does a witness, which serves no requests.
     pub(crate) fn lead(&self) -> LeaderLocation {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
         if metrics.state == ServerState::Leader {
-            return LeaderLocation::Local;
+            return if self.link.witness { LeaderLocation::Unknown } else { LeaderLocation::Local };
         }
         let heard = self.heard_leader().elapsed() < self.timing.election.1;
         let leader = metrics.current_leader.filter(|id| *id != self.me() && heard);
         let found = leader.and_then(|id| Some((id, metrics.membership_config.membership().get_node(&id)?)));
-        match found {
+        match found.filter(|(_, member)| !member.is_witness()) {
             Some((id, member)) => {
                 LeaderLocation::Remote { id, member: member.clone(), term: metrics.vote.leader_id.term }
             }

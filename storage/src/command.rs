@@ -1,5 +1,6 @@
 //! The replicated commands, and their encoding in log entries.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_option, put_u64};
@@ -20,6 +21,8 @@ pub(crate) enum Command {
     LeaseRevoke(LeaseId),
     /// Skips revisions, so that a revision lost in a power failure is never reused.
     Skip(u64),
+    /// A whole entry, encrypted for a witness. It appears only in a witness's log, and changes nothing.
+    Encrypted(Bytes),
 }
 
 /// Commands that share one log entry and therefore one flush.
@@ -91,14 +94,18 @@ impl Command {
             Self::LeaseGrant { id, ttl_secs } => mvcc.grant(*id, *ttl_secs)?,
             Self::LeaseRevoke(id) => *events = mvcc.revoke(*id)?,
             Self::Skip(revisions) => mvcc.skip(*revisions),
+            Self::Encrypted(_) => {}
         }
         Ok(Reply::Done)
     }
 
     /// An upper bound of the encoded size.
     pub(crate) fn size(&self) -> usize {
-        let Self::Txn(txn) = self else { return 32 };
-        txn_size(txn)
+        match self {
+            Self::Txn(txn) => txn_size(txn),
+            Self::Encrypted(entry) => 32 + entry.len(),
+            _ => 32,
+        }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -124,6 +131,10 @@ impl Command {
                 out.push(4);
                 put_u64(out, *revisions);
             }
+            Self::Encrypted(entry) => {
+                out.push(5);
+                put_bytes(out, entry);
+            }
         }
     }
 
@@ -134,6 +145,7 @@ impl Command {
             2 => Self::LeaseGrant { id: input.i64()?, ttl_secs: input.u64()? },
             3 => Self::LeaseRevoke(input.i64()?),
             4 => Self::Skip(input.u64()?),
+            5 => Self::Encrypted(input.bytes()?),
             _ => return Err(DecodeError("command")),
         })
     }

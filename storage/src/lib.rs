@@ -35,6 +35,7 @@ mod thread;
 mod transport;
 mod types;
 mod watch;
+mod witness;
 mod writer;
 
 pub use cluster::Timing;
@@ -52,3 +53,4 @@ pub use types::{
     RangeRequest, RangeResponse, Revision, StateHash, Stats, Txn, TxnResponse, WatchBatch, WatchRequest, prefix_end,
 };
 pub use watch::{ProgressHandle, Watcher};
+pub use witness::WITNESS_PREFIX;

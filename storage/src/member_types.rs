@@ -105,7 +105,7 @@ pub enum MemberError {
     Incomplete,
     #[error("there is no member with id {0:016x}")]
     NotFound(MemberId),
-    #[error("member {0:016x} is the only voter; add another one first")]
+    #[error("member {0:016x} is the only voter that has the data; add another one first")]
     LastVoter(MemberId),
     #[error(
         "removing member {id:016x} would lose the quorum: only {alive} of {voters} voters can be reached; \
@@ -114,7 +114,7 @@ pub enum MemberError {
     WouldLoseQuorum { id: MemberId, alive: usize, voters: usize },
     #[error("member {id:016x} has not caught up in time: {lag} entries are missing; try again")]
     Behind { id: MemberId, lag: u64 },
-    #[error("member {0:016x} is a learner; only a voter can lead")]
+    #[error("member {0:016x} is a learner or a witness, and cannot lead")]
     NotAVoter(MemberId),
     #[error("member {0:016x} has not taken over the leadership in time; try again")]
     NotTakenOver(MemberId),

@@ -206,7 +206,8 @@ pub(crate) async fn open(config: &Config) -> Result<Opened, OpenError> {
     let session = hard_state.state.sequence;
     // A store without a transport needs no process ID.
     let process = (session, config.transport.as_ref().map_or(0, |_| config.disk.random()));
-    let link = Arc::new(PeerClient::new(cluster, dir.node_id, process, config.transport.clone()));
+    let witness = config.member.is_witness();
+    let link = Arc::new(PeerClient::new(cluster, dir.node_id, witness, process, config.transport.clone()));
     let shared = Arc::new(Shared::new(state));
     shared.set_changed(changed);
     let files = Arc::new(LogFiles::new(config.disk.clone(), dir, log, hard_state, link.me, alone));

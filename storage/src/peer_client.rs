@@ -40,9 +40,11 @@ fn proves_space(request: &Request) -> bool {
 pub(crate) struct PeerClient {
     pub(crate) cluster: ClusterId,
     pub(crate) me: MemberId,
+    /// Whether this member is a witness.
+    pub(crate) witness: bool,
     session: u64,
     process: u64,
-    transport: Option<Arc<dyn Transport>>,
+    pub(crate) transport: Option<Arc<dyn Transport>>,
     last_response: Mutex<HashMap<MemberId, Instant>>,
     /// Members that have reported a full disk.
     full: Mutex<BTreeSet<MemberId>>,
@@ -56,12 +58,14 @@ impl PeerClient {
     pub(crate) fn new(
         cluster: ClusterId,
         me: MemberId,
+        witness: bool,
         (session, process): (u64, u64),
         transport: Option<Arc<dyn Transport>>,
     ) -> Self {
         Self {
             cluster,
             me,
+            witness,
             session,
             process,
             transport,
@@ -95,7 +99,7 @@ impl PeerClient {
         };
         match frame::open_response(&answer) {
             Ok(Response::Refused(refusal)) => {
-                self.refused(id, refusal);
+                self.refused(id, member, refusal);
                 Err(CallError::Refused(refusal))
             }
             Ok(response) => {
@@ -133,7 +137,7 @@ impl PeerClient {
         self.last_response.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| members.contains(id));
     }
 
-    fn refused(&self, by: MemberId, refusal: Refusal) {
+    fn refused(&self, by: MemberId, member: &Member, refusal: Refusal) {
         match refusal {
             Refusal::DiskFull => {
                 if self.full().insert(by) {
@@ -146,6 +150,8 @@ impl PeerClient {
                 // The member is still alive and following.
                 self.last_response.lock().unwrap_or_else(PoisonError::into_inner).insert(by, Instant::now());
             }
+            // An exclusion stops this member or discards its data, so only full members are trusted with it.
+            _ if member.is_witness() => tracing::debug!(member = by, %refusal, "a witness refused a request"),
             Refusal::Twin => self.exclude(Exclusion::Twin),
             Refusal::NotAMember(index) if self.is_newer_membership(index) => self.exclude(Exclusion::Removed),
             Refusal::Forked(generation) if generation > self.cluster.generation => {

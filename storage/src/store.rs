@@ -27,7 +27,7 @@ use crate::types::{
 };
 use crate::watch::{Ready, Watcher};
 use crate::writer::Writer;
-use crate::{disk, request_validation};
+use crate::{disk, request_validation, witness};
 
 pub use config::Config;
 pub use membership::{LeaderChanges, MemberChanges};
@@ -144,7 +144,8 @@ impl Store {
             snapshots: snapshots.clone(),
             session,
         });
-        shared.serve(config.snapshot_after_bytes);
+        let snapshots_per_log = if cluster.link.witness { witness::SNAPSHOTS_PER_LOG } else { 1 };
+        shared.serve(config.snapshot_after_bytes / snapshots_per_log);
         let snapshots =
             Snapshots { cluster: cluster.clone(), dir: snapshots, cluster_id, keep_bytes: config.snapshot_after_bytes };
         let upkeep = vec![

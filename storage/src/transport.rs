@@ -33,6 +33,17 @@ pub type Answer<'a> = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>>
 pub trait Transport: Debug + Send + Sync + 'static {
     /// `limit` is how long the caller will wait.
     fn call<'a>(&'a self, id: MemberId, to: &'a Member, request: Bytes, limit: Duration) -> Answer<'a>;
+
+    /// Encrypts and authenticates a log entry for a [witness](crate::WITNESS_PREFIX), with a key that all other members
+    /// share. If this returns `None`, the entry is not sent.
+    fn encrypt(&self, _entry: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Reverses [`Transport::encrypt`]. Returns `None` if the entry is not authentic.
+    fn decrypt(&self, _encrypted: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// The sender of a request, as authenticated by the transport.
@@ -40,4 +51,10 @@ pub trait Transport: Debug + Send + Sync + 'static {
 pub struct PeerIdentity {
     /// The member's name, or `None` if the transport does not authenticate names.
     pub name: Option<String>,
+}
+
+impl PeerIdentity {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.name.as_ref().is_some_and(|name| name.starts_with(crate::WITNESS_PREFIX))
+    }
 }

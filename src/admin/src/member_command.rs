@@ -86,6 +86,13 @@ fn table(list: &MemberList) -> String {
 
 fn removal_message(removed: &MemberRow) -> String {
     let name = &removed.name;
+    if removed.role == "witness" {
+        return format!(
+            "witness {name} ({}) is no longer a member.\nIt stops as soon as it learns of its removal, and does not \
+             restart. To let it join again, delete /var/lib/rk/witness on that host.",
+            removed.id
+        );
+    }
     format!(
         "server {name} ({}) is no longer a member.\nIt stops as soon as it learns of its removal, and does not \
          restart. On that host:\n  rk kill-all                               stops the containers that are \

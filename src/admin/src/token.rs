@@ -78,6 +78,12 @@ pub fn show(data_dir: &Path, which: TokenRole) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints the join token of a witness.
+pub fn show_witness(data_dir: &Path) -> anyhow::Result<()> {
+    println!("{}", membership::witness::token(data_dir)?);
+    Ok(())
+}
+
 fn secrets(kubeconfig: &Path) -> anyhow::Result<Api<Secret>> {
     let config = membership::kubeconfig::read(kubeconfig)?;
     Ok(Api::namespaced(client::https(config.into_https())?, "kube-system"))

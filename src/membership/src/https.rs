@@ -50,6 +50,11 @@ impl HttpsClient {
         Self { dialer: self.dialer.to_api_server(), ..self }
     }
 
+    /// Verifies the peer's certificate against `name` instead of its address.
+    pub(crate) fn verify_as(self, name: &str) -> anyhow::Result<Self> {
+        Ok(Self { dialer: self.dialer.to(name).context("invalid TLS server name")?, ..self })
+    }
+
     /// Sends a request and reads the whole response. An error status returns [`ErrorResponse`].
     pub async fn send(&self, request: Request<Bytes>) -> anyhow::Result<Bytes> {
         let response = self.exchange(request).await?;

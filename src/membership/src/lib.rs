@@ -14,3 +14,4 @@ pub mod options;
 pub mod raft_transport;
 pub mod server_list;
 pub mod tunnel;
+pub mod witness;

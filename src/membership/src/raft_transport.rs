@@ -11,6 +11,8 @@ mod connection;
 
 use crate::members::RAFT_PATH;
 use crate::members::credentials::PeerCredentials;
+use crate::members::seal::Seal;
+use crate::witness;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use client::Dialer;
@@ -40,6 +42,8 @@ const CONNECTION_WINDOW: u32 = 4 << 20;
 #[derive(Default)]
 pub struct Peers {
     connector: OnceLock<Arc<PeerConnector>>,
+    /// The key of the entries in a witness's log. The witness itself does not have it.
+    witness_log_key: OnceLock<Seal>,
     known: Mutex<HashMap<MemberId, Arc<Peer>>>,
     moved: Mutex<HashMap<MemberId, AddressOverride>>,
 }
@@ -56,6 +60,7 @@ struct AddressOverride {
 struct PeerConnector {
     credentials: Arc<PeerCredentials>,
     dialer: Dialer,
+    witness_dialer: Dialer,
 }
 
 /// The connections to one member.
@@ -76,8 +81,16 @@ impl Peers {
     pub fn start(&self, credentials: Arc<PeerCredentials>) -> anyhow::Result<()> {
         let mut tls = credentials.client_tls()?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        let calling = PeerConnector { credentials, dialer: Dialer::new(tls) };
+        let witness_dialer = Dialer::new(tls.clone()).to(witness::TLS_NAME).context("invalid TLS server name")?;
+        let calling = PeerConnector { credentials, dialer: Dialer::new(tls), witness_dialer };
         ensure!(self.connector.set(Arc::new(calling)).is_ok(), "internal error: the Raft transport was started twice");
+        Ok(())
+    }
+
+    /// Derives the key that encrypts log entries for a witness. Later calls have no effect.
+    pub fn set_witness_log_key(&self, service_account_key: &str) -> anyhow::Result<()> {
+        let key = Seal::new(service_account_key, b"rk: log of a witness")?;
+        self.witness_log_key.get_or_init(|| key);
         Ok(())
     }
 
@@ -155,6 +168,14 @@ impl Transport for Peers {
     fn call<'a>(&'a self, id: MemberId, to: &'a Member, request: Bytes, limit: Duration) -> Answer<'a> {
         Box::pin(self.exchange(id, to, request, limit))
     }
+
+    fn encrypt(&self, entry: &[u8]) -> Option<Vec<u8>> {
+        self.witness_log_key.get()?.encrypt(entry).ok()
+    }
+
+    fn decrypt(&self, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.witness_log_key.get()?.decrypt(encrypted).ok()
+    }
 }
 
 impl PeerConnector {
@@ -163,7 +184,7 @@ impl PeerConnector {
         self.credentials.refresh()?;
         let mut last = anyhow::anyhow!("the Raft member has no address");
         for address in &member.addresses {
-            match tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(&member.name, address)).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(member, address)).await {
                 Ok(Ok(sender)) => return Ok(sender),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = anyhow::anyhow!("the Raft member at {address} did not respond in time"),
@@ -172,12 +193,15 @@ impl PeerConnector {
         Err(last)
     }
 
-    async fn connect_to(&self, name: &str, address: &str) -> anyhow::Result<Sender> {
-        let stream = self.dialer.dial(&format!("https://{address}")).await?;
+    async fn connect_to(&self, member: &Member, address: &str) -> anyhow::Result<Sender> {
+        let (name, dialer) = (&*member.name, if member.is_witness() { &self.witness_dialer } else { &self.dialer });
+        let stream = dialer.dial(&format!("https://{address}")).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identity = certificate.and_then(|certificate| Identity::of_certificate(certificate));
-        let found = identity.as_ref().and_then(Identity::server_name);
-        ensure!(found == Some(name), "{address} is server {found:?}, not {name:?}");
+        let found = identity.as_ref().and_then(|identity| {
+            identity.server_name().or_else(|| witness::member_name(&identity.user, &identity.groups))
+        });
+        ensure!(found == Some(name), "{address} is member {found:?}, not {name:?}");
         crate::https::set_keepalive(stream.get_ref().0.tcp()).context("set TCP keepalives")?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder

@@ -12,7 +12,7 @@ use x509_parser::x509::X509Name;
 pub(crate) const CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(2);
 /// The user name prefix of server certificates. The server name follows.
 pub const SERVER_USER: &str = "system:rk:server:";
-/// The group of the cluster's servers. It is never granted through a CertificateSigningRequest.
+/// The group of the cluster's servers and of its witness. It is never granted through a CertificateSigningRequest.
 pub const SERVERS: &str = "system:rk:servers";
 
 /// The user name prefix and group of node certificates.
@@ -135,7 +135,7 @@ pub(crate) fn is_of_key(der: &[u8], key: &[u8]) -> bool {
 
 /// Whether the issuer of the certificate (PEM) is the subject of the CA certificate (DER). The signature is not
 /// verified.
-pub(crate) fn is_signed_by(cert_pem: &str, authority: &[u8]) -> bool {
+pub fn is_signed_by(cert_pem: &str, authority: &[u8]) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(cert_pem.as_bytes()) else { return false };
     let (Ok(leaf), Ok((_, authority))) = (pem.parse_x509(), X509Certificate::from_der(authority)) else { return false };
     leaf.issuer().as_raw() == authority.subject().as_raw()

@@ -154,6 +154,9 @@ impl Command {
             Self::Server(args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
                 config::k3s::warn_about_k3s_variables();
+                if args.witness {
+                    return Box::pin(supervisor::witness::run(config::witness::WitnessConfig::resolve(*args)?)).await;
+                }
                 return Box::pin(supervisor::server::run(ServerConfig::resolve(*args)?)).await;
             }
             Self::Agent(args) => {

@@ -14,6 +14,7 @@ pub(crate) mod kubelet;
 mod node;
 mod server;
 mod tls;
+pub(crate) mod witness;
 
 pub(crate) use self::agent::AgentConfig;
 pub(crate) use self::node::NodeConfig;

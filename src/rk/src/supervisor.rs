@@ -2,6 +2,7 @@
 //!
 //! - Server: join, files, datastore, API server, listener, controllers and scheduler, node, manifests and demo. With
 //!   other servers, the node starts before the API server, which needs quorum.
+//! - Witness: join, Raft log, listener.
 //! - Agent: join, API client, node, tunnels.
 //!
 //! Shutdown runs in reverse. Containers keep running and are adopted at the next start, unless the host itself shuts
@@ -28,6 +29,7 @@ pub(crate) mod routes;
 pub(crate) mod server;
 mod serving_certificate;
 mod shutdown_kind;
+pub(crate) mod witness;
 
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -24,7 +24,7 @@ use crate::history::{self, Truth, changes, linear, revisions, watches};
 use crate::power_cut::Violation;
 use crate::seeded::Seeded;
 use clients::Records;
-use cluster::{Members, member};
+use cluster::{FIRST_WITNESS, Members, member};
 use leases::Leases;
 use network::{DialFailure, NetworkConditions};
 use trace::Trace;
@@ -78,6 +78,16 @@ pub fn run_one_way(seed: u64) -> Result<Tried, Violation> {
     simulate(seed, async |run| run.one_way_partitions(count).await).map(|(tried, _)| tried)
 }
 
+/// Runs one seed with all faults and a witness, which joins two members if the seed is even, else four.
+pub fn run_with_witness(seed: u64) -> Result<Tried, Violation> {
+    let course = async |run: &mut Run| {
+        run.begin(if seed.is_multiple_of(2) { 2 } else { 4 }).await?;
+        run.join_witness().await?;
+        run.inject_faults().await
+    };
+    simulate(seed, course).map(|(tried, _)| tried)
+}
+
 fn simulate(
     seed: u64,
     course: impl AsyncFnOnce(&mut Run) -> Result<(), String>,
@@ -123,6 +133,10 @@ struct Run {
 impl Run {
     async fn all(&mut self, count: u64) -> Result<(), String> {
         self.begin(count).await?;
+        self.inject_faults().await
+    }
+
+    async fn inject_faults(&mut self) -> Result<(), String> {
         let tasks = self.clients(true);
         for _ in 0..self.random.between(5, 14) {
             self.inject_fault().await?;
@@ -171,7 +185,14 @@ impl Run {
     }
 
     async fn join_as(&mut self, voter: bool) -> Result<(), String> {
-        let id = self.next;
+        self.join_with_id(self.next, voter).await
+    }
+
+    async fn join_witness(&mut self) -> Result<(), String> {
+        self.join_with_id(FIRST_WITNESS + self.next, true).await
+    }
+
+    async fn join_with_id(&mut self, id: MemberId, voter: bool) -> Result<(), String> {
         self.next += 1;
         self.members.start(id).await.map_err(|error| format!("member {id} does not start: {error}"))?;
         if id == 1 {
@@ -329,9 +350,13 @@ impl Run {
     async fn replace(&mut self, victim: MemberId) -> Result<(), String> {
         self.members.network.heal();
         self.members.clear_disk_faults();
-        let others: Vec<_> = self.members.running.ids().into_iter().filter(|id| *id != victim).collect();
-        let other = others[self.random.index(others.len())];
-        if self.remove_member(victim, other, Duration::from_secs(60)).await? { self.join().await } else { Ok(()) }
+        let others: Vec<_> =
+            self.members.running.stores().iter().map(Store::node_id).filter(|id| *id != victim).collect();
+        let Some(&other) = others.get(self.random.index(others.len())) else { return Ok(()) };
+        if !self.remove_member(victim, other, Duration::from_secs(60)).await? {
+            return Ok(());
+        }
+        if victim < FIRST_WITNESS { self.join().await } else { self.join_witness().await }
     }
 
     /// Removes `victim` through the member `by`. Returns whether the removal is confirmed.

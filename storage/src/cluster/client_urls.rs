@@ -7,7 +7,7 @@ use std::sync::PoisonError;
 use openraft::ServerState;
 
 use super::Cluster;
-use crate::member_types::MemberId;
+use crate::member_types::{Member, MemberId};
 use crate::rpc::{Request, Response};
 
 impl Cluster {
@@ -33,12 +33,14 @@ impl Cluster {
     }
 
     /// The leader, if it is reachable. Raft's own state is not enough: a partitioned follower still names the last
-    /// leader, and a leader without a quorum names itself.
+    /// leader, and a leader without a quorum names itself. A witness does not count, because it serves no requests.
     pub(crate) fn reachable_leader(&self) -> Option<MemberId> {
         let (leader, leads) = {
             let metrics = self.metrics();
             let metrics = metrics.borrow();
-            (metrics.current_leader?, metrics.state == ServerState::Leader)
+            let membership = metrics.membership_config.membership();
+            let leader = metrics.current_leader.filter(|id| !membership.get_node(id).is_some_and(Member::is_witness));
+            (leader?, metrics.state == ServerState::Leader)
         };
         let in_touch = match leads {
             true => self.has_quorum(None),

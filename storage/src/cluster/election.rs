@@ -62,8 +62,12 @@ impl Cluster {
         f64::from(u32::try_from(self.files.disk.random() >> 32).unwrap_or(0)) / 4_294_967_296.0
     }
 
+    /// A witness always waits longest, so that it is elected only if no other member can be.
     fn random_election_timeout(&self) -> Duration {
         let (least, most) = self.timing.election;
+        if self.link.witness {
+            return most;
+        }
         least + most.saturating_sub(least).mul_f64(self.random_fraction())
     }
 
@@ -91,7 +95,9 @@ impl Cluster {
                 self.shared.lead(leading.is_some());
                 self.mark_leader_alive();
                 settling.abort_all();
-                if leading.is_some() {
+                if leading.is_some() && self.link.witness {
+                    settling.spawn(self.clone().hand_over_as_witness());
+                } else if leading.is_some() {
                     settling.spawn(self.clone().finish_joint_consensus());
                 }
             }

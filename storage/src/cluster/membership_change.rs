@@ -73,8 +73,9 @@ impl Cluster {
         }
         let members = self.members();
         let mut others = members.iter().filter(|(other, _)| **other != id);
-        match others.find(|(_, (known, _))| known.name == member.name) {
-            Some((other, _)) => Err(MemberError::NameInUse { name: member.name.clone(), id: *other }),
+        // There is at most one witness, so that every quorum includes a member that has the data.
+        match others.find(|(_, (known, _))| known.name == member.name || known.is_witness() && member.is_witness()) {
+            Some((other, (known, _))) => Err(MemberError::NameInUse { name: known.name.clone(), id: *other }),
             None => Ok(()),
         }
     }
@@ -148,7 +149,9 @@ impl Cluster {
         let voters: BTreeSet<_> =
             members.iter().filter(|(_, (_, role))| *role == Role::Voter).map(|(id, _)| *id).collect();
         let rest: Vec<_> = voters.iter().copied().filter(|voter| *voter != id).collect();
-        if rest.is_empty() {
+        let is_full_member = |voter: &&MemberId| members.get(voter).is_some_and(|(member, _)| !member.is_witness());
+        let successors: Vec<_> = rest.iter().filter(is_full_member).copied().collect();
+        if successors.is_empty() {
             return Err(MemberError::LastVoter(id));
         }
         let alive = rest.iter().filter(|voter| **voter == self.me() || self.reachable(**voter)).count();
@@ -157,7 +160,7 @@ impl Cluster {
         }
         if id == self.me() {
             let successor =
-                rest.iter().min_by_key(|voter| self.lag(**voter).unwrap_or(u64::MAX)).copied().unwrap_or(id);
+                successors.into_iter().min_by_key(|voter| self.lag(*voter).unwrap_or(u64::MAX)).unwrap_or(id);
             return match self.transfer(successor).await {
                 Err(error) if self.leading_term().is_some() => Err(error),
                 // The next leader performs the removal, whichever member that is.
@@ -193,8 +196,8 @@ impl Cluster {
     async fn transfer(&self, to: MemberId) -> Result<(), MemberError> {
         let successor = match self.members().remove(&to) {
             None => return Err(MemberError::NotFound(to)),
-            Some((_, Role::Learner)) => return Err(MemberError::NotAVoter(to)),
-            Some((member, Role::Voter)) => member,
+            Some((member, Role::Voter)) if !member.is_witness() => member,
+            Some(_) => return Err(MemberError::NotAVoter(to)),
         };
         if to == self.me() {
             return Ok(());
@@ -224,17 +227,41 @@ impl Cluster {
         Err(MemberError::NotTakenOver(to))
     }
 
+    /// The member that is best able to take over leadership.
+    fn successor(&self) -> Option<MemberId> {
+        let members = self.members();
+        let voters = members.iter().filter(|(_, (member, role))| *role == Role::Voter && !member.is_witness());
+        let healthy = voters.map(|(id, _)| *id).filter(|id| self.reachable(*id) && !self.link.is_full(*id));
+        healthy.min_by_key(|id| self.lag(*id).unwrap_or(u64::MAX))
+    }
+
+    /// Transfers a witness's leadership to the first member that has all entries. Runs until it is aborted.
+    pub(super) async fn hand_over_as_witness(self: Arc<Self>) {
+        tracing::info!("this witness is the Raft leader until a server has received its log");
+        let mut warn_at = Some(Instant::now() + self.timing.answer);
+        loop {
+            if let Some(successor) = self.successor().filter(|id| self.lag(*id) == Some(0))
+                && let Err(error) = self.change_as_leader(Change::Transfer(successor)).await
+            {
+                tracing::debug!(%error, "cannot transfer Raft leadership; retrying");
+            }
+            if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+                tracing::warn!(
+                    "no server has caught up with this witness's log, which may not reach back far enough; the API is \
+                     unavailable until the server with the newest data returns"
+                );
+            }
+            let pause = if warn_at.is_some() { self.timing.heartbeat / 20 } else { self.timing.heartbeat };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
     /// Tries briefly to transfer leadership before this member stops.
     pub(crate) async fn hand_over(&self) {
         if self.alone() || self.leading_term().is_none() {
             return;
         }
-        let members = self.members();
-        let successors = members.iter().filter(|(id, (_, role))| *role == Role::Voter && self.reachable(**id));
-        let successors = successors.filter(|(id, _)| !self.link.is_full(**id));
-        let Some(successor) = successors.map(|(id, _)| *id).min_by_key(|id| self.lag(*id).unwrap_or(u64::MAX)) else {
-            return;
-        };
+        let Some(successor) = self.successor() else { return };
         let handed =
             tokio::time::timeout(self.timing.election.0, self.change_as_leader(Change::Transfer(successor))).await;
         if !matches!(handed, Ok(Ok(()))) {

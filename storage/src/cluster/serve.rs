@@ -20,6 +20,7 @@ use crate::raft::{self, Types, message_validation};
 use crate::rpc::frame::{self, Envelope};
 use crate::rpc::{Forward, Refusal, Request, Response};
 use crate::transport::PeerIdentity;
+use crate::witness;
 use crate::writer::is_full;
 
 /// The number of forwarded requests remembered per member, so that duplicates are not executed twice.
@@ -68,7 +69,10 @@ impl Cluster {
             Ok((envelope, body)) => match self.admit(&envelope, peer) {
                 Ok(()) => match Request::decode(&mut Decoder::new(body)) {
                     Ok(request) if message_validation::matches_sender(envelope.from, self.me(), &request) => {
-                        self.respond(&envelope, request).await
+                        match self.restrict_witness(&envelope, peer, request) {
+                            Ok(request) => self.respond(&envelope, request).await,
+                            Err(refusal) => Response::Refused(refusal),
+                        }
                     }
                     Ok(_) => {
                         tracing::warn!(from = envelope.from, "rejected Raft message: sender ID does not match");
@@ -98,7 +102,9 @@ impl Cluster {
             return Err(Refusal::Forked(mine.generation));
         }
         if envelope.cluster.generation > mine.generation {
-            self.link.exclude(Exclusion::Forked { generation: envelope.cluster.generation });
+            if !peer.is_witness() {
+                self.link.exclude(Exclusion::Forked { generation: envelope.cluster.generation });
+            }
             return Err(Refusal::LeftBehind);
         }
         let metrics = self.metrics();
@@ -126,6 +132,30 @@ impl Cluster {
         }
         *known = (envelope.session, envelope.process);
         Ok(())
+    }
+
+    /// Rejects the requests that a witness may not send, and decrypts its entries. Other members' requests pass.
+    fn restrict_witness(
+        &self,
+        envelope: &Envelope,
+        peer: &PeerIdentity,
+        mut request: Request,
+    ) -> Result<Request, Refusal> {
+        if !peer.is_witness() {
+            return Ok(request);
+        }
+        let known = self.metrics().borrow().membership_config.membership().get_node(&envelope.from).cloned();
+        if !witness::may_send(envelope.from, known.as_ref(), &request) {
+            return Err(Refusal::WrongIdentity);
+        }
+        if let Request::Append(append) = &mut request
+            && !self.link.witness
+            && self.link.transport.as_deref().and_then(|keys| witness::decrypt(keys, &mut append.entries)).is_none()
+        {
+            tracing::error!(witness = envelope.from, "rejected Raft entries from a witness: cannot decrypt them");
+            return Err(Refusal::Malformed);
+        }
+        Ok(request)
     }
 
     /// Rejects a sender that is not in the leader's membership.
@@ -162,7 +192,9 @@ impl Cluster {
             | Request::KeepAlive { .. }
             | Request::TimeLeft { .. }
             | Request::Change(_) => {
-                let Some(term) = self.leading_term() else { return Response::NotLeader };
+                let Some(term) = self.leading_term().filter(|_| !self.link.witness) else {
+                    return Response::NotLeader;
+                };
                 match self.check_member(envelope) {
                     Ok(()) => self.handle_as_leader(envelope, term, request).await,
                     Err(refused) => refused,

@@ -20,6 +20,7 @@ use crate::disk::{self, Disk, DiskFile};
 use crate::member_types::Member;
 use crate::peer_client::{CallError, PeerClient};
 use crate::rpc::{Offer, Request, Response};
+use crate::witness;
 
 type Failure<E = openraft::error::Infallible> = RPCError<u64, Member, RaftError<u64, E>>;
 type SnapshotFailure = StreamingError<Types, Fatal<u64>>;
@@ -38,6 +39,14 @@ struct WrongAnswer(u64);
 #[derive(Debug, thiserror::Error)]
 #[error("member {0:016x} received a damaged snapshot; resending it from the start")]
 struct Damaged(u64);
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot encrypt the entries for witness {0:016x}")]
+struct NotEncrypted(u64);
+
+#[derive(Debug, thiserror::Error)]
+#[error("member {0:016x} needs a snapshot, and a witness has none")]
+struct NoSnapshot(u64);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
@@ -118,10 +127,17 @@ impl Peer {
         snapshot: Snapshot<Types>,
         limit: Duration,
     ) -> Result<SnapshotResponse<u64>, SnapshotFailure> {
-        let (disk, file) = (&*self.network.disk, snapshot.snapshot.0);
+        if self.network.link.witness {
+            return Err(NetworkError::new(&NoSnapshot(self.id)).into());
+        }
+        let (disk, file, meta) = (&*self.network.disk, snapshot.snapshot.0, snapshot.meta);
+        let empty = self.member.is_witness().then(|| witness::empty_snapshot(self.network.link.cluster.id, &meta));
+        let empty = empty.transpose().map_err(|error| NetworkError::new(&error))?;
         let measured = file.clone();
-        let (size, crc) = reading(disk, move || measure(&*measured)).await?;
-        let meta = snapshot.meta;
+        let (size, crc) = match &empty {
+            Some(empty) => (empty.len() as u64, crc32fast::hash(empty)),
+            None => reading(disk, move || measure(&*measured)).await?,
+        };
         let offer = Request::Offer(Box::new(Offer { vote, meta, size, crc }));
         let patience = self.network.rpc_timeout;
         let mut answer = self.call_with_retry(&offer, patience).await?;
@@ -134,7 +150,10 @@ impl Peer {
                 _ => return Err(NetworkError::new(&WrongAnswer(self.id)).into()),
             };
             let from = file.clone();
-            let data = reading(disk, move || chunk(&*from, size, offset)).await?;
+            let data = match &empty {
+                Some(empty) => empty.slice(usize::try_from(offset).unwrap_or(empty.len())..),
+                None => reading(disk, move || chunk(&*from, size, offset)).await?,
+            };
             answer = self.call_with_retry(&Request::Chunk { crc, offset, data }, patience).await?;
         }
         match self.call_with_retry(&Request::Install { crc }, limit).await? {
@@ -191,9 +210,16 @@ fn chunk(file: &dyn DiskFile, size: u64, offset: u64) -> io::Result<Bytes> {
 impl RaftNetwork<Types> for Peer {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Types>,
+        mut request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failure> {
+        let link = &self.network.link;
+        if self.member.is_witness()
+            && !link.witness
+            && link.transport.as_deref().and_then(|keys| witness::encrypt(keys, &mut request.entries)).is_none()
+        {
+            return self.failed(NotEncrypted(self.id)).await;
+        }
         let sent = SentAppend::from(&request);
         let limit = self.append_timeout(option.hard_ttl());
         match self.call(&Request::Append(request), limit).await {

@@ -43,7 +43,7 @@ impl StateMachine {
             self.shared.hub().publish(mvcc.revision(), events);
         }
         match command {
-            Command::Txn(_) | Command::Skip(_) => {}
+            Command::Txn(_) | Command::Skip(_) | Command::Encrypted(_) => {}
             Command::Compact(_) => self.shared.purge.notify_one(),
             Command::LeaseGrant { id, ttl_secs } => {
                 self.shared.deadlines().set(*id, Duration::from_secs(*ttl_secs), Instant::now());

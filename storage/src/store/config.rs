@@ -19,7 +19,8 @@ pub struct Config {
     /// This member's ID. With 0, the ID in the data directory is used, or a random one if the directory is new.
     pub node_id: u64,
     /// This member's name and addresses, used when it bootstraps a cluster. A joining member is registered with
-    /// [`Store::add_member`](crate::Store::add_member).
+    /// [`Store::add_member`](crate::Store::add_member). The name decides whether the member is a
+    /// [witness](crate::WITNESS_PREFIX), which must join a cluster.
     pub member: Member,
     /// The cluster that a new directory joins. `None` bootstraps a new cluster.
     pub join: Option<ClusterId>,
@@ -32,7 +33,8 @@ pub struct Config {
     pub watch_buffer: usize,
     /// Size of a log segment, allocated ahead.
     pub segment_bytes: u64,
-    /// The log size that triggers a snapshot. The threshold is higher if the data itself is larger.
+    /// The log size that triggers a snapshot. The threshold is higher if the data itself is larger. A member with
+    /// peers also retains this much log for those that lag.
     pub snapshot_after_bytes: u64,
 }
 

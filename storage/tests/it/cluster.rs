@@ -11,3 +11,4 @@ pub(crate) mod net;
 mod one_way;
 mod replication;
 mod snapshots;
+mod witness;

@@ -43,6 +43,14 @@ fn clusters_are_linearizable_seeds_12_to_24() {
     all(12..24);
 }
 
+#[test]
+fn cluster_with_a_witness_is_linearizable() {
+    let tried = by(simulation::run_with_witness, 0..8);
+    if std::env::var_os(proof::seeds::SEED).is_none() {
+        assert!(tried.acknowledged > 1_000 && tried.crashes + tried.power_cuts + tried.partitions > 6, "{tried:?}");
+    }
+}
+
 /// The cluster alternates between one and several members.
 #[test]
 fn scaling_cluster_is_linearizable() {

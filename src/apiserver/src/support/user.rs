@@ -15,8 +15,8 @@ pub(crate) const INTERNAL: &str = "system:rk:";
 /// The group whose certificates give direct access to the store, bypassing all API rules. Only the cluster CA issues
 /// them, never a CertificateSigningRequest.
 pub const ETCD_CLIENTS: &str = "system:rk:etcd";
-/// The group of the cluster's servers. It gives access to the server-to-server routes but not to the API; a holder of
-/// such a certificate has the CA key anyway. Only servers issue them, never a CertificateSigningRequest.
+/// The group of the cluster's servers. It gives no access to the API. A witness is in it too, so the server-to-server
+/// routes also check the user name. Only servers issue its certificates, never a CertificateSigningRequest.
 pub const SERVERS: &str = "system:rk:servers";
 /// Group of nodes.
 pub(crate) const NODES: &str = "system:nodes";

@@ -49,6 +49,14 @@ pub async fn resolve_cluster(
     if local_state::removed_path(&config.data_dir).exists() {
         bail!(ServerRemoved::new(config));
     }
+    let witness = crate::witness::enrollment::dir(&config.data_dir);
+    ensure!(
+        !witness.exists(),
+        "{0} contains the state of a witness: add --witness. To turn this witness into a server, first run `rk member \
+         remove {1}` on a server and delete {0}",
+        witness.display(),
+        config.name
+    );
     let kept = LocalClusterState::load(&config.data_dir)?;
     let has_store = local_state::has_store(&config.data_dir);
     let token = join_token(config)?;
@@ -179,7 +187,7 @@ fn parse_response(answer: &[u8]) -> anyhow::Result<ServerJoinResponse> {
 }
 
 /// Tries the servers in turn until one responds. A rejection is fatal.
-pub(super) async fn retry_across_servers<T, F>(
+pub(crate) async fn retry_across_servers<T, F>(
     servers: &[String],
     mut ask: impl FnMut(String) -> F,
 ) -> anyhow::Result<T>

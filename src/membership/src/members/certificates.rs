@@ -71,6 +71,7 @@ impl MembershipApi {
             let leaves = self.certificates(false).await?.leaves.into_iter();
             let behind: Vec<_> = leaves.filter(|held| held.authority != newest).map(|held| held.holder).collect();
             if !behind.is_empty() {
+                self.request_witness_renewal().await;
                 // Request renewal again, in case the server that started the rotation was interrupted.
                 self.joins
                     .request_renewal(Timestamp::now(), newest.as_deref())
@@ -82,6 +83,7 @@ impl MembershipApi {
         let now = Timestamp::now();
         self.authority.advance(step, &self.tokens, &self.keys, now).await?;
         tracing::info!(?step, "performed a certificate rotation step");
+        self.request_witness_renewal().await;
         if step != RotationStep::Alone {
             self.joins.request_renewal(now, None).await.map_err(MembershipError::Joins)?;
         }

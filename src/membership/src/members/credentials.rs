@@ -4,24 +4,43 @@
 use crate::join::client::verified_tls;
 use crate::join::client_certificate::RotatingClientCert;
 use jiff::Timestamp;
-use pki::{Ca, Identity, Leaf};
+use pki::{Ca, Identity, KeyCert, Leaf};
 use rustls::ClientConfig;
 use std::sync::{Arc, Mutex, PoisonError};
 
 pub struct PeerCredentials {
-    ca: Ca,
-    leaf: Leaf,
+    source: Source,
     presented: Arc<RotatingClientCert>,
     /// The certificate that is presented, PEM.
     certificate: Mutex<String>,
+}
+
+enum Source {
+    OwnCa {
+        ca: Ca,
+        leaf: Leaf,
+    },
+    /// A witness has only the CA certificates.
+    Fixed {
+        ca_pem: String,
+    },
 }
 
 impl PeerCredentials {
     pub fn issue(ca: &Ca, name: &str) -> anyhow::Result<Arc<Self>> {
         let leaf = Leaf::Client(Identity::server(name));
         let pair = ca.issue(&leaf, Timestamp::now())?;
-        let presented = RotatingClientCert::new(&pair)?;
-        Ok(Arc::new(Self { ca: ca.clone(), leaf, presented, certificate: Mutex::new(pair.cert_pem) }))
+        Self::new(Source::OwnCa { ca: ca.clone(), leaf }, &pair)
+    }
+
+    /// Credentials that are never renewed.
+    pub(crate) fn fixed(ca_pem: &str, pair: &KeyCert) -> anyhow::Result<Arc<Self>> {
+        Self::new(Source::Fixed { ca_pem: ca_pem.to_owned() }, pair)
+    }
+
+    fn new(source: Source, pair: &KeyCert) -> anyhow::Result<Arc<Self>> {
+        let presented = RotatingClientCert::new(pair)?;
+        Ok(Arc::new(Self { source, presented, certificate: Mutex::new(pair.cert_pem.clone()) }))
     }
 
     /// Renews the certificate if it is due. Call before connecting.
@@ -31,8 +50,10 @@ impl PeerCredentials {
 
     fn refresh_at(&self, now: Timestamp) -> anyhow::Result<()> {
         let mut certificate = self.certificate.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.ca.is_due(&certificate, now) {
-            let pair = self.ca.issue(&self.leaf, now)?;
+        if let Source::OwnCa { ca, leaf } = &self.source
+            && ca.is_due(&certificate, now)
+        {
+            let pair = ca.issue(leaf, now)?;
             self.presented.set(&pair)?;
             *certificate = pair.cert_pem;
         }
@@ -41,7 +62,11 @@ impl PeerCredentials {
 
     /// A TLS configuration that trusts only the cluster CA and presents this certificate.
     pub(crate) fn client_tls(&self) -> anyhow::Result<ClientConfig> {
-        verified_tls(self.ca.cert_pem(), Some(&self.presented))
+        let ca_pem = match &self.source {
+            Source::OwnCa { ca, .. } => ca.cert_pem(),
+            Source::Fixed { ca_pem } => ca_pem,
+        };
+        verified_tls(ca_pem, Some(&self.presented))
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn stored_cidrs(store: &Store) -> Option<SecondaryCidrs> {
 }
 
 fn members(store: &Store) -> Vec<MemberId> {
-    store.members().into_iter().map(|member| member.id).collect()
+    store.members().into_iter().filter(|known| !known.member.is_witness()).map(|member| member.id).collect()
 }
 
 /// Publishes this server's secondary CIDRs. Fails if the cluster has different ones.

@@ -207,7 +207,7 @@ impl ClusterKeys {
 
     async fn peer_statuses(&self) -> Vec<(String, anyhow::Result<EncryptionStatus>)> {
         let path = format!("{ENCRYPTION_PATH}?here");
-        peer_requests::get_from_all(&self.inner.record.store, &self.inner.credentials, &path).await
+        peer_requests::get_from_servers(&self.inner.record.store, &self.inner.credentials, &path).await
     }
 
     /// The transaction condition and write that re-encrypt the record for another CA.

@@ -22,7 +22,7 @@ use pki::Ca;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
-use storage::{MemberError, MemberId, MemberStatus, Role, Store};
+use storage::{MemberError, MemberId, MemberStatus, Role, Store, WITNESS_PREFIX};
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
@@ -81,13 +81,21 @@ pub enum MembershipError {
     OldCaInUse(String),
     #[error("these servers run a version without CA rotation; upgrade them first: {0}")]
     OutdatedServers(String),
+    #[error("the token does not admit a witness: run `rk token witness` on a server to get the current one")]
+    WitnessToken,
+    #[error("these servers run a version without support for witnesses; upgrade them first: {0}")]
+    NoWitnessSupport(String),
+    #[error(
+        "the cluster already has the witness {0:?}, and can have only one: to replace it, run `rk member remove {0}`"
+    )]
+    SecondWitness(String),
 }
 
 impl MembershipError {
     /// 503 means that the request can be retried.
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::Token => StatusCode::UNAUTHORIZED,
+            Self::Token | Self::WitnessToken => StatusCode::UNAUTHORIZED,
             Self::AgentToken => StatusCode::FORBIDDEN,
             Self::Malformed(_) => StatusCode::BAD_REQUEST,
             Self::NoSuchMember(_) => StatusCode::NOT_FOUND,
@@ -100,6 +108,8 @@ impl MembershipError {
             Self::Tokens(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::OldCaInUse(_)
             | Self::OutdatedServers(_)
+            | Self::NoWitnessSupport(_)
+            | Self::SecondWitness(_)
             | Self::Authority(ClusterCaError::Underway | ClusterCaError::Alone | ClusterCaError::Raced) => {
                 StatusCode::CONFLICT
             }
@@ -125,7 +135,7 @@ pub struct MemberRow {
     pub name: String,
     /// In hex, as in log messages.
     pub id: String,
-    /// `voter` or `learner`.
+    /// `voter`, `witness` or `learner`.
     pub role: String,
     pub leader: bool,
     pub addresses: Vec<String>,
@@ -190,7 +200,7 @@ impl MembershipApi {
             return Err(MembershipError::Malformed("invalid server name: choose another with --node-name"));
         }
         let members = self.store.members();
-        if let Some(known) = members.iter().find(|known| known.member.name == name) {
+        if let Some(known) = members.iter().find(|known| known.member.host_name() == name) {
             return Err(MembershipError::NameTaken { name, address: known.member.addresses.join(", ") });
         }
         self.check_node(&name).await?;
@@ -208,7 +218,11 @@ impl MembershipApi {
             server_token: tokens.server.to_string(),
             node_token: tokens.node.to_string(),
             settings: self.settings.clone(),
-            servers: members.into_iter().flat_map(|known| known.member.addresses).collect(),
+            servers: members
+                .into_iter()
+                .filter(|known| !known.member.is_witness())
+                .flat_map(|known| known.member.addresses)
+                .collect(),
         })
     }
 
@@ -236,7 +250,7 @@ impl MembershipApi {
         if node.as_ref().is_some_and(of_agent) { Err(MembershipError::NodeTaken(name.to_owned())) } else { Ok(()) }
     }
 
-    /// Adds a server as a member, or updates its addresses.
+    /// Adds a server as a member, or updates the addresses of a server or witness.
     pub async fn register(&self, server: &str, body: &[u8]) -> Result<(), MembershipError> {
         let place: MemberRegistration =
             serde_json::from_slice(body).map_err(|_| MembershipError::Malformed("the request is malformed"))?;
@@ -248,12 +262,19 @@ impl MembershipApi {
         if let Some(known) = self.store.members().into_iter().find(|known| known.id == id && known.member.name == name)
         {
             self.peers.moved(id, &known.member, &place.addresses);
+        } else if name.starts_with(WITNESS_PREFIX) {
+            // Only its token adds a witness. This server may not have received the new membership yet.
+            return Err(MemberError::NoLeader.into());
         }
         // Fail fast, so that the caller can try another server.
         if self.store.reachable_leader().is_none() {
             return Err(MemberError::NoLeader.into());
         }
-        match self.store.add_member(id, place.member()).await {
+        let registered = match name.starts_with(WITNESS_PREFIX) {
+            true => self.store.update_member(id, place.member()).await,
+            false => self.store.add_member(id, place.member()).await,
+        };
+        match registered {
             Err(MemberError::NameInUse { name, id }) => {
                 let known = self.store.members().into_iter().find(|known| known.id == id);
                 let address = known.map(|known| known.member.addresses.join(", ")).unwrap_or_default();
@@ -272,6 +293,7 @@ impl MembershipApi {
     pub async fn list(&self, here: bool) -> MemberList {
         let status = self.store.status();
         let leader = status.members.iter().find(|known| known.leader && known.id != status.id && !here);
+        let leader = leader.filter(|leader| !leader.member.is_witness());
         if let Some(leader) = leader
             && let Some(list) = self.list_from_leader(leader).await
         {
@@ -342,7 +364,7 @@ impl MembershipApi {
     /// Finds a member by name or by hexadecimal ID.
     fn find(&self, which: &str) -> Result<(MemberId, MemberRow), MembershipError> {
         let members = self.store.members();
-        let by_name = members.iter().find(|known| known.member.name == which);
+        let by_name = members.iter().find(|known| known.member.host_name() == which);
         let by_id = || members.iter().find(|known| u64::from_str_radix(which, 16) == Ok(known.id));
         let known = by_name.or_else(by_id).ok_or_else(|| MembershipError::NoSuchMember(which.to_owned()))?;
         Ok((known.id, row(known)))
@@ -351,9 +373,10 @@ impl MembershipApi {
 
 fn row(known: &MemberStatus) -> MemberRow {
     MemberRow {
-        name: known.member.name.clone(),
+        name: known.member.host_name().to_owned(),
         id: format!("{:016x}", known.id),
         role: match known.role {
+            Role::Voter if known.member.is_witness() => "witness",
             Role::Voter => "voter",
             Role::Learner => "learner",
         }
@@ -367,7 +390,7 @@ fn row(known: &MemberStatus) -> MemberRow {
 
 /// Checks the version skew. In a version such as `v1.36.0+rk0.1.0`, both minor versions may differ by one, to allow
 /// rolling upgrades.
-fn check_version(ours: &str, theirs: &str) -> Result<(), MembershipError> {
+pub(crate) fn check_version(ours: &str, theirs: &str) -> Result<(), MembershipError> {
     let near = |a: Option<(u32, u32)>, b: Option<(u32, u32)>| {
         a.zip(b).is_some_and(|(a, b)| a.0 == b.0 && a.1.abs_diff(b.1) <= 1)
     };

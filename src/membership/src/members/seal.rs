@@ -2,11 +2,12 @@
 //! the server token.
 //!
 //! The cipher is AES-256-GCM. The key is derived with HKDF-SHA256 from a random salt and the CA private key, which is
-//! on every server but not in the datastore in plaintext.
+//! on every server but not in the datastore in plaintext. What concerns a witness is derived from the service
+//! account key instead, which does not change when the CA is rotated.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf;
 use ring::rand::{SecureRandom, SystemRandom};
+use ring::{hkdf, hmac};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -15,7 +16,7 @@ const FORMAT_VERSION: u8 = 1;
 const SALT_LEN: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SealError {
+pub(crate) enum SealError {
     #[error("cannot parse the cluster CA key")]
     Key,
     #[error("the system random number generator failed")]
@@ -27,14 +28,14 @@ pub(super) enum SealError {
 }
 
 /// Encrypts and decrypts records of one purpose.
-pub(super) struct Seal {
+pub(crate) struct Seal {
     ca_key: Vec<u8>,
     purpose: &'static [u8],
 }
 
 impl Seal {
     /// `ca_key` is PKCS#8 in PEM. Each `purpose` derives a different key.
-    pub(super) fn new(ca_key: &str, purpose: &'static [u8]) -> Result<Self, SealError> {
+    pub(crate) fn new(ca_key: &str, purpose: &'static [u8]) -> Result<Self, SealError> {
         let key = PrivatePkcs8KeyDer::from_pem_slice(ca_key.as_bytes()).map_err(|_| SealError::Key)?;
         Ok(Self::from_secret(key.secret_pkcs8_der(), purpose))
     }
@@ -50,7 +51,13 @@ impl Seal {
         Ok(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    pub(super) fn encrypt(&self, content: &[u8]) -> Result<Vec<u8>, SealError> {
+    /// A message authentication code of 128 bits, in hex.
+    pub(crate) fn authenticate(&self, message: &[u8]) -> String {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.ca_key), &[self.purpose, message].concat());
+        tag.as_ref().iter().take(16).flat_map(|byte| format!("{byte:02x}").into_bytes()).map(char::from).collect()
+    }
+
+    pub(crate) fn encrypt(&self, content: &[u8]) -> Result<Vec<u8>, SealError> {
         let (salt, nonce) = (random::<SALT_LEN>()?, random::<NONCE_LEN>()?);
         let mut sealed = content.to_vec();
         let key = self.key(&salt)?;
@@ -59,7 +66,7 @@ impl Seal {
         Ok([&[FORMAT_VERSION], &salt[..], &nonce, &sealed].concat())
     }
 
-    pub(super) fn decrypt(&self, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
+    pub(crate) fn decrypt(&self, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let (form, rest) = sealed.split_first().ok_or(SealError::Foreign)?;
         let (salt, rest) = rest.split_at_checked(SALT_LEN).ok_or(SealError::Foreign)?;
         let (nonce, rest) = rest.split_at_checked(NONCE_LEN).ok_or(SealError::Foreign)?;
@@ -71,7 +78,7 @@ impl Seal {
 }
 
 /// Cryptographically secure random bytes.
-pub(super) fn random<const N: usize>() -> Result<[u8; N], SealError> {
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], SealError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| SealError::Random)?;
     Ok(bytes)

@@ -44,6 +44,15 @@ pub struct SelfRegistration {
     pub settings: ClusterSettings,
 }
 
+/// The registration of a server or a witness. The fields are those of [`SelfRegistration`].
+pub struct Registrar<'a> {
+    pub store: &'a Store,
+    pub credentials: &'a PeerCredentials,
+    pub peers: &'a Peers,
+    pub me: &'a Member,
+    pub hints: &'a [String],
+}
+
 /// The next step towards being a voter at the current address.
 #[derive(Debug, PartialEq, Eq)]
 enum RegistrationStep {
@@ -71,10 +80,24 @@ impl SelfRegistration {
 
     /// Waits until this server is a voter and is registered with its current address.
     pub async fn register(&self) -> anyhow::Result<()> {
+        let Self { store, credentials, peers, me, hints, .. } = self;
+        Registrar { store, credentials, peers, me, hints }.register().await?;
+        self.save_state()
+    }
+
+    /// Saves the other servers' addresses, for rejoining without a datastore.
+    pub fn save_state(&self) -> anyhow::Result<()> {
+        save_state(&self.store, &self.settings, &self.data_dir)
+    }
+}
+
+impl Registrar<'_> {
+    /// Waits until this member is a voter and is registered with its current address.
+    pub async fn register(&self) -> anyhow::Result<()> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         let id = self.store.node_id();
         loop {
-            let step = next_step(&self.store.status(), &self.me)?;
+            let step = next_step(&self.store.status(), self.me)?;
             let outcome = match step {
                 RegistrationStep::Announce => {
                     self.announce().await?;
@@ -87,7 +110,7 @@ impl SelfRegistration {
                     tokio::time::timeout(ATTEMPT_TIMEOUT, correcting).await.unwrap_or(Err(MemberError::NoLeader))
                 }
                 RegistrationStep::Promote => self.store.promote(id).await,
-                RegistrationStep::Done => return self.save_state(),
+                RegistrationStep::Done => return Ok(()),
             };
             match outcome {
                 Ok(()) => {
@@ -161,10 +184,8 @@ impl SelfRegistration {
     }
 
     /// The URLs of all other servers, at every known address.
-    fn servers(&self) -> Vec<String> {
-        let me = self.store.node_id();
-        let others = self.store.members().into_iter().filter(|member| member.id != me);
-        let addresses = others.flat_map(|known| self.peers.addresses(known.id, &known.member));
+    pub fn servers(&self) -> Vec<String> {
+        let addresses = other_servers(self.store).flat_map(|known| self.peers.addresses(known.id, &known.member));
         let mut servers: Vec<String> = addresses.map(|address| format!("https://{address}")).collect();
         servers.extend(self.hints.iter().cloned());
         servers.retain(|server| {
@@ -174,17 +195,11 @@ impl SelfRegistration {
         servers.dedup();
         servers
     }
-
-    /// Saves the other servers' addresses, for rejoining without a datastore.
-    pub fn save_state(&self) -> anyhow::Result<()> {
-        save_state(&self.store, &self.settings, &self.data_dir)
-    }
 }
 
-fn peer_addresses(store: &Store) -> Vec<String> {
-    let me = store.node_id();
-    let members = store.members().into_iter().filter(|member| member.id != me);
-    members.flat_map(|member| member.member.addresses).collect()
+/// The other members that have an API server.
+fn other_servers(store: &Store) -> impl Iterator<Item = MemberStatus> {
+    store.members().into_iter().filter(|known| known.id != store.node_id() && !known.member.is_witness())
 }
 
 /// Saves the settings and the other servers' current addresses.
@@ -195,7 +210,7 @@ pub(crate) fn save_state(store: &Store, settings: &ClusterSettings, data_dir: &s
     }
     LocalClusterState {
         settings: settings.clone(),
-        servers: peer_addresses(store),
+        servers: other_servers(store).flat_map(|known| known.member.addresses).collect(),
         generation: store.cluster().generation,
     }
     .store_if_changed(data_dir)
@@ -204,7 +219,7 @@ pub(crate) fn save_state(store: &Store, settings: &ClusterSettings, data_dir: &s
 /// A member's addresses in `rows` that the local membership does not have.
 fn new_addresses(rows: &[MemberRow], known: &MemberStatus) -> Option<Vec<String>> {
     let id = format!("{:016x}", known.id);
-    let row = rows.iter().find(|row| row.id == id && row.name == known.member.name)?;
+    let row = rows.iter().find(|row| row.id == id && row.name == known.member.host_name())?;
     let addresses: Vec<_> =
         row.addresses.iter().filter(|address| !known.member.addresses.contains(address)).cloned().collect();
     (!addresses.is_empty()).then_some(addresses)
@@ -244,7 +259,7 @@ pub fn waiting_for(status: &Status) -> Option<String> {
     if status.leader.is_some() && (voters.len() - far.len()) * 2 > voters.len() {
         return Some("replication from the leader".to_owned());
     }
-    let names: Vec<_> = far.iter().map(|voter| voter.member.name.as_str()).collect();
+    let names: Vec<_> = far.iter().map(|voter| voter.member.host_name()).collect();
     let missing = if far.is_empty() { String::new() } else { format!(" (unreachable: {})", names.join(", ")) };
     Some(format!("a leader: {} of {} servers can be reached{missing}", voters.len() - far.len(), voters.len()))
 }

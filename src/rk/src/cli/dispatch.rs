@@ -171,6 +171,7 @@ pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
     match args.command.unwrap_or(TokenCommand::Agent) {
         TokenCommand::Agent => token::show(&args.data_dir, TokenRole::Agent),
         TokenCommand::Server => token::show(&args.data_dir, TokenRole::Server),
+        TokenCommand::Witness => token::show_witness(&args.data_dir),
         TokenCommand::Rotate { which, new_token, kubeconfig } => {
             token::rotate(&kubeconfig, which, new_token.as_deref()).await
         }

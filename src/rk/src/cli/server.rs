@@ -97,6 +97,11 @@ pub(crate) struct ServerArgs {
     /// repeatable. Only needed until this server has joined
     #[arg(long, env = "RK_URL", value_delimiter = ',', help_heading = heading::CLUSTER)]
     pub(crate) server: Vec<String>,
+    /// Join the cluster of --server as a witness: a third voter for two servers, without an API server, a node or
+    /// readable data. The flags of these components are ignored
+    #[arg(long, env = "RK_WITNESS", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
+    #[arg(help_heading = heading::CLUSTER)]
+    pub(crate) witness: bool,
     /// Separate join token for agents; --token then only admits servers
     #[arg(long, env = "RK_AGENT_TOKEN", hide_env_values = true, help_heading = heading::CLUSTER)]
     pub(crate) agent_token: Option<String>,

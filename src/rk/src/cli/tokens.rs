@@ -22,6 +22,8 @@ pub(crate) enum TokenCommand {
     Server,
     /// Print the join token for agents
     Agent,
+    /// Print the join token for a witness, which admits nothing else; it changes with the server token
+    Witness,
     /// Replace the join tokens on all servers; nodes that have joined are not affected
     Rotate {
         /// Token to rotate [default: both]

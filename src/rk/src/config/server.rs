@@ -146,6 +146,7 @@ impl ServerConfig {
             tls_san,
             tls,
             server,
+            witness: _,
             agent_token,
             agent_token_file,
             cluster_cidr,

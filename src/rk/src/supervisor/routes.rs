@@ -21,8 +21,8 @@ use membership::join::server::{JoinAuth, JoinService};
 use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
 use membership::members::join_api::{self, MembershipApi};
 use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, MEMBERS_PATH, RAFT_PATH, SERVER_JOIN_PATH, TOKENS_PATH};
-use membership::tunnel;
 use membership::tunnel::server::Tunnels;
+use membership::{tunnel, witness};
 use node::network::policies::admin_policy_stream::PATH as POLICIES_PATH;
 use node::network::policies::pod_index::PATH as PODS_PATH;
 use pki::leaf::SERVER_USER;
@@ -73,6 +73,9 @@ impl ExtraRoute for Routes {
                 (&Method::POST, RAFT_PATH) => routes.raft(request, &user).await,
                 (&Method::POST, SERVER_JOIN_PATH) => routes.join_server(request, &user).await,
                 (&Method::POST, MEMBERS_PATH) => routes.register_member(request, &user).await,
+                (&Method::POST, witness::PATH) => routes.join_witness(request, &user).await,
+                // Servers check that their peers support witnesses.
+                (&Method::GET, witness::PATH) if server_name(&user).is_some() => membership_response(Ok(())),
                 (&Method::POST, TOKENS_PATH) => routes.tokens(request, &user).await,
                 (&Method::GET | &Method::HEAD, path) if path.starts_with(PEERS_PATH) => {
                     let wanted = MirrorRequest::from_request(&request, &user);
@@ -187,7 +190,7 @@ impl Routes {
 
     /// Handles a Raft request. It runs to completion even if the sender disconnects.
     async fn raft(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
-        let Some(name) = server_name(user).map(str::to_owned) else {
+        let Some(name) = member_name(user).map(str::to_owned) else {
             return status_response(StatusCode::FORBIDDEN, "only the cluster's servers may use this path");
         };
         let Some(body) = read_body(request.into_body(), MAX_RPC_BYTES, RAFT_BODY_TIMEOUT).await else {
@@ -209,8 +212,17 @@ impl Routes {
         membership_response(self.membership.join(authorization, server_name(user), &body).await)
     }
 
+    async fn join_witness(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let Some(body) = read_small_body(body).await else { return too_large() };
+        let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let Ok(_room) = self.joining.try_acquire() else { return busy() };
+        let certified = witness::member_name(&user.name, &user.groups);
+        membership_response(self.membership.admit_witness(authorization, certified, &body).await)
+    }
+
     async fn register_member(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
-        let Some(name) = server_name(user) else {
+        let Some(name) = member_name(user) else {
             return status_response(StatusCode::FORBIDDEN, "only the cluster's servers may use this path");
         };
         let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
@@ -259,7 +271,7 @@ impl Routes {
         let administrator = user.in_group(ADMINISTRATORS);
         let rest: Vec<_> = path.trim_start_matches(MEMBERS_PATH).trim_matches('/').split('/').collect();
         match (method, rest.as_slice()) {
-            (&Method::GET, [""]) if administrator || server_name(user).is_some() => {
+            (&Method::GET, [""]) if administrator || member_name(user).is_some() => {
                 membership_response(Ok(self.membership.list(query == Some("here")).await))
             }
             _ if !administrator => {
@@ -301,6 +313,11 @@ impl Routes {
 /// The server name, if the user is a server.
 fn server_name(user: &User) -> Option<&str> {
     user.name.strip_prefix(SERVER_USER).filter(|name| !name.is_empty() && user.in_group(SERVERS))
+}
+
+/// The name in the Raft membership, if the user is a server or a witness.
+fn member_name(user: &User) -> Option<&str> {
+    server_name(user).or_else(|| witness::member_name(&user.name, &user.groups))
 }
 
 /// Reads a body of at most `MAX_JOIN_BYTES`.

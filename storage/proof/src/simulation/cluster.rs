@@ -12,6 +12,9 @@ use super::trace::Trace;
 use crate::disk::MemoryDisk;
 use crate::seeded::Seeded;
 
+/// Members with this or a higher ID are witnesses.
+pub(super) const FIRST_WITNESS: MemberId = 1000;
+
 type Processes = BTreeMap<MemberId, (Store, Arc<AtomicBool>)>;
 
 /// The currently running members, for use by clients.
@@ -26,14 +29,17 @@ impl Running {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// A member that serves clients, so not a witness.
     pub(super) fn pick(&self, random: &mut Seeded) -> Option<(MemberId, Store, Arc<AtomicBool>)> {
         let processes = self.processes();
-        let (id, (store, alive)) = processes.iter().nth(random.index(processes.len()))?;
+        let servers = processes.range(..FIRST_WITNESS);
+        let (id, (store, alive)) = servers.clone().nth(random.index(servers.count()))?;
         Some((*id, store.clone(), alive.clone()))
     }
 
+    /// The members that have data, so not the witnesses.
     pub(super) fn stores(&self) -> Vec<Store> {
-        self.processes().values().map(|(store, _)| store.clone()).collect()
+        self.processes().range(..FIRST_WITNESS).map(|(_, (store, _))| store.clone()).collect()
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
@@ -61,7 +67,8 @@ pub(super) struct Members {
 }
 
 pub(super) fn member(id: MemberId) -> Member {
-    Member { name: format!("m{id}"), addresses: vec![format!("m{id}")] }
+    let prefix = if id < FIRST_WITNESS { "" } else { storage::WITNESS_PREFIX };
+    Member { name: format!("{prefix}m{id}"), addresses: vec![format!("m{id}")] }
 }
 
 impl Members {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use storage::{Answer, Bytes, Member, MemberId, PeerIdentity, Store, Transport, TransportError};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::cluster::member;
 use super::trace::Trace;
 use crate::seeded::Seeded;
 
@@ -135,7 +136,7 @@ impl Network {
         }
         let found = self.state().members.get(&to).cloned();
         let Some((store, alive)) = found else { return Err(TransportError::Unreachable) };
-        let peer = PeerIdentity { name: Some(format!("m{from}")) };
+        let peer = PeerIdentity { name: Some(member(from).name) };
         // The peer handles the request even if the caller stops waiting.
         let answer = tokio::spawn(async move { store.handle(request, &peer).await }).await;
         let answer = answer.ok().filter(|_| alive.load(Ordering::SeqCst)).ok_or(TransportError::Lost)?;
@@ -156,5 +157,13 @@ impl Transport for SimulatedTransport {
             let answer = self.network.carry(self.from, id, request).await;
             if self.alive.load(Ordering::SeqCst) { answer } else { Err(TransportError::Lost) }
         })
+    }
+
+    fn encrypt(&self, entry: &[u8]) -> Option<Vec<u8>> {
+        Some(entry.iter().map(|byte| !byte).collect())
+    }
+
+    fn decrypt(&self, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.encrypt(encrypted)
     }
 }

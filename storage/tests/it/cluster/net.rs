@@ -16,6 +16,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 /// The timeout for any expected event.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The member with this ID is a witness.
+pub(crate) const WITNESS: MemberId = 200;
+
 /// The offset of the request type, and the type of a snapshot chunk.
 const KIND_AT: usize = 56;
 const SNAPSHOT_PART: u8 = 4;
@@ -187,6 +190,14 @@ impl Transport for TestTransport {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move { self.net.carry(self, id, request).await })
     }
+
+    fn encrypt(&self, entry: &[u8]) -> Option<Vec<u8>> {
+        Some(entry.iter().map(|byte| !byte).collect())
+    }
+
+    fn decrypt(&self, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.encrypt(encrypted)
+    }
 }
 
 /// Members by their ids, running or not, with their directories.
@@ -203,7 +214,8 @@ pub(crate) struct Members {
 }
 
 pub(crate) fn member(id: MemberId) -> Member {
-    Member { name: format!("m{id}"), addresses: vec![format!("10.0.0.{id}:6443")] }
+    let prefix = if id == WITNESS { storage::WITNESS_PREFIX } else { "" };
+    Member { name: format!("{prefix}m{id}"), addresses: vec![format!("10.0.0.{id}:6443")] }
 }
 
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {

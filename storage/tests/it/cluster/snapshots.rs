@@ -29,7 +29,7 @@ fn segments(members: &Members, id: u64) -> (u64, u64) {
 }
 
 /// Writes until these members have purged the current log, so that a lagging member needs a snapshot.
-async fn outgrow_all_logs(members: &Members, store: &Store, ids: &[u64]) {
+pub(super) async fn outgrow_all_logs(members: &Members, store: &Store, ids: &[u64]) {
     let newest = ids.iter().map(|id| segments(members, *id).1).max().unwrap();
     let outgrown = async {
         while ids.iter().any(|id| segments(members, *id).0 <= newest) {

@@ -81,6 +81,7 @@ impl Server {
         peers.start(credentials.clone())?;
         let key_path = tls.join("service-account.key");
         let signing_key = pki::authority::load_or_create_signing_key(&key_path)?;
+        peers.set_witness_log_key(&signing_key).with_context(|| format!("read {}", key_path.display()))?;
         // Adopt any CA rotation that happened while this server was down.
         let authority = ClusterCa::new(store.clone(), ca.clone(), tls.clone());
         authority.catch_up();

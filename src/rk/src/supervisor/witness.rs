@@ -1,0 +1,164 @@
+//! `rk server --witness`: a Raft voter and nothing else. It restarts itself to use new certificates or a new address.
+
+use super::heap_trim;
+use crate::address;
+use crate::config::witness::WitnessConfig;
+use crate::process::notify;
+use crate::process::progress::Progress;
+use anyhow::{Context, anyhow};
+use client::backoff::Backoff;
+use host::{ExitAction, machine_name, startup_requirements};
+use jiff::Timestamp;
+use membership::members::self_registration::Registrar;
+use membership::options::ServerOptions;
+use membership::raft_transport::Peers;
+use membership::witness::enrollment::{self, Enrollment};
+use membership::witness::listener::Listener;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use storage::{Exclusion, Member, Store};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The log that a witness retains for a server that was down.
+const RETAINED_LOG_BYTES: u64 = 128 << 20;
+const SEGMENT_BYTES: u64 = 4 << 20;
+const FIRST_RENEWAL_RETRY: Duration = Duration::from_secs(1);
+const LAST_RENEWAL_RETRY: Duration = Duration::from_secs(60);
+/// The longest wait before the certificate's age is checked again, because the clock may be corrected.
+const MAX_RENEWAL_WAIT: Duration = Duration::from_secs(3600);
+
+pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
+    let (progress, options) = (Progress::new(), &config.options);
+    let port = startup_requirements::bind(config.listen)?;
+    let address = SocketAddr::new(config.advertise, port.local_addr().context("read the listener's address")?.port());
+    let enrollment = Enrollment::load_or_join(options, address).await?;
+    machine_name::save(&options.data_dir, &options.name)?;
+    let me = Member { name: enrollment.name.clone(), addresses: vec![address.to_string()] };
+    let (peers, credentials) = (Arc::new(Peers::default()), enrollment.credentials()?);
+    peers.start(credentials.clone())?;
+    let store = open_log(options, &enrollment, &me, &peers).await?;
+    let listener = Listener::new(&enrollment, store.clone())?;
+    let stop = CancellationToken::new();
+    tokio::spawn(listener.clone().serve(tokio::net::TcpListener::from_std(port).context("register the listener")?));
+    tokio::spawn(heap_trim::trim_periodically(stop.clone()));
+    let own = watch::Sender::new(config.advertise);
+    let mut moved = own.subscribe();
+    if let Some(source) = config.address_source.clone() {
+        tokio::spawn(address::follow(source, Vec::new(), own.clone(), stop.clone()));
+    }
+    let registrar =
+        Registrar { store: &store, credentials: &credentials, peers: &peers, me: &me, hints: &options.servers };
+    let registered = async {
+        registrar.register().await?;
+        progress.step(&format!("witness ready at {address}, one of {} members", store.members().len()));
+        notify::ready();
+        std::future::pending().await
+    };
+    let outcome = tokio::select! {
+        failed = registered => failed,
+        stopped = super::shutdown_signal() => stopped.map(|()| ExitAction::Success),
+        renewed = renew_when_needed(options, &enrollment, &registrar, &listener) => renewed.map(|()| ExitAction::Restart),
+        Ok(()) = moved.changed() => Ok(ExitAction::Restart),
+        exclusion = store.excluded() => Err(exclusion.into()),
+        () = store.failed() => Err(anyhow!("the Raft log has failed, most likely because of its disk: see the errors above")),
+    };
+    stop.cancel();
+    store.shutdown().await;
+    outcome.or_else(|error| handle_exclusion(options, error))
+}
+
+async fn open_log(
+    options: &ServerOptions,
+    enrollment: &Enrollment,
+    me: &Member,
+    peers: &Arc<Peers>,
+) -> anyhow::Result<Store> {
+    let dir = enrollment::dir(&options.data_dir);
+    let config = storage::Config {
+        member: me.clone(),
+        join: Some(enrollment.cluster()),
+        transport: Some(peers.clone()),
+        segment_bytes: SEGMENT_BYTES,
+        snapshot_after_bytes: RETAINED_LOG_BYTES,
+        ..storage::Config::new(dir.join("db"), enrollment.id)
+    };
+    Store::open(config).await.with_context(|| {
+        format!(
+            "cannot open the Raft log (if it is damaged, run `rk member remove {}` on a server, delete {} and join again)",
+            options.name,
+            dir.display()
+        )
+    })
+}
+
+/// Returns once new certificates are saved. The first request only checks whether the CA was rotated while this
+/// witness was down.
+async fn renew_when_needed(
+    options: &ServerOptions,
+    current: &Enrollment,
+    registrar: &Registrar<'_>,
+    listener: &Listener,
+) -> anyhow::Result<()> {
+    let is_due = || pki::leaf::due_for_renewal(current.cert_pem(), Timestamp::now());
+    let mut renewed = request_certificates(options, current, registrar).await;
+    // A wrong clock makes every certificate due. Restarting would not help then.
+    let helps = |renewed: &Enrollment| !pki::leaf::due_for_renewal(renewed.cert_pem(), Timestamp::now());
+    while renewed.ca_pem() == current.ca_pem() && !(is_due() && helps(&renewed)) {
+        let lifetime = pki::leaf::validity(current.cert_pem()).map(|(_, end)| Timestamp::now().duration_until(end));
+        let wait = lifetime.and_then(|left| Duration::try_from(left / 4).ok()).unwrap_or(MAX_RENEWAL_WAIT);
+        let wait = wait.clamp(FIRST_RENEWAL_RETRY, MAX_RENEWAL_WAIT);
+        let requested = tokio::time::timeout(wait, listener.renewal_requested.notified()).await.is_ok();
+        if requested || is_due() {
+            renewed = request_certificates(options, current, registrar).await;
+        }
+        if requested {
+            break;
+        }
+    }
+    tracing::info!("renewed the witness's certificates; restarting");
+    renewed.save(&options.data_dir)
+}
+
+/// Tries the servers until one issues certificates.
+async fn request_certificates(options: &ServerOptions, current: &Enrollment, registrar: &Registrar<'_>) -> Enrollment {
+    let mut backoff = Backoff::new(FIRST_RENEWAL_RETRY, LAST_RENEWAL_RETRY);
+    let mut warned = false;
+    loop {
+        let mut failure = None;
+        for server in registrar.servers() {
+            match current.renew(options, &server).await {
+                // After a recovery, the Raft transport reports that this witness must join again.
+                Ok(renewed) if renewed.cluster() == current.cluster() => return renewed,
+                Ok(_) => {}
+                Err(error) => failure = Some(format!("{error:#}")),
+            }
+        }
+        if let Some(error) = failure.filter(|_| !std::mem::replace(&mut warned, true)) {
+            tracing::warn!(%error, "cannot check this witness's certificates with any server; retrying");
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Joins again after the cluster was recovered or restored. A witness has no data of its own to lose.
+fn handle_exclusion(options: &ServerOptions, error: anyhow::Error) -> anyhow::Result<ExitAction> {
+    let dir = enrollment::dir(&options.data_dir);
+    match error.downcast_ref() {
+        Some(Exclusion::Forked { generation }) => {
+            tracing::warn!(generation, "the cluster was recovered or restored without this witness; joining again");
+            // The rename is atomic, so that a power failure cannot leave an enrollment without its log.
+            let old = dir.with_extension("old");
+            drop(std::fs::remove_dir_all(&old));
+            durable::rename(&dir, &old)
+                .and_then(|()| std::fs::remove_dir_all(&old))
+                .with_context(|| format!("delete {}", dir.display()))?;
+            Ok(ExitAction::Restart)
+        }
+        Some(Exclusion::Removed | Exclusion::Twin) => {
+            Err(error.context(format!("witness with the data directory {}", dir.display())))
+        }
+        None => Err(error),
+    }
+}
