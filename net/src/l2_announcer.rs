@@ -11,6 +11,7 @@ mod failover;
 mod frame;
 mod local_subnets;
 mod ndp;
+pub(crate) mod virtual_ip;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! Notifies of changes to the host's addresses or routes. The contents of the rtnetlink notifications are ignored;
-//! callers re-read the state that they need.
+//! Notifies of changes to the host's addresses or routes. Callers re-read the state that they need. The renewal of a
+//! virtual IP is not a change.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
@@ -8,6 +8,8 @@ use std::os::unix::net::UnixDatagram as StdDatagram;
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket};
 use tokio::net::UnixDatagram;
+
+use crate::netlink::route::virtual_address::is_lease_notification;
 
 /// `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_ROUTE` and `RTMGRP_IPV6_IFADDR` from linux/rtnetlink.h.
 const GROUPS: u32 = 0x10 | 0x40 | 0x100;
@@ -38,12 +40,12 @@ impl Changes {
         }
     }
 
-    /// Drains the socket and returns whether it held any notification.
+    /// Drains the socket and returns whether it reported a change.
     fn drain(&self) -> io::Result<bool> {
         let (mut buffer, mut some) = ([0; 4096], false);
         loop {
             match self.socket.try_recv(&mut buffer) {
-                Ok(_) => some = true,
+                Ok(length) => some = some || !is_lease_notification(buffer.get(..length).unwrap_or_default()),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(some),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // The receive buffer overflowed, which also means that something changed.

@@ -18,7 +18,7 @@ pub(super) struct LocalSubnet<A> {
     pub(super) link: LinkAddr,
     pub(super) mac: Mac,
     pub(super) ip: A,
-    network: IpNet,
+    pub(super) network: IpNet,
 }
 
 #[derive(Debug)]
@@ -45,6 +45,12 @@ impl<A: Address> LocalSubnets<A> {
         Ok(Self(places.collect()))
     }
 
+    /// Omits the host's address `ip`.
+    pub(super) fn without(mut self, ip: A) -> Self {
+        self.0.retain(|subnet| subnet.ip != ip);
+        self
+    }
+
     /// The most specific local subnet that contains `ip`. `None` if `ip` is one of the host's own addresses.
     pub(super) fn containing(&self, ip: A) -> Option<&LocalSubnet<A>> {
         if self.0.iter().any(|subnet| subnet.ip == ip) {
@@ -56,7 +62,7 @@ impl<A: Address> LocalSubnets<A> {
     }
 }
 
-fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+pub(super) fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     let six = || address.as_sockaddr_in6().map(|address| address.ip().into());
     address.as_sockaddr_in().map(|address| address.ip().into()).or_else(six)
 }

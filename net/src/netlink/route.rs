@@ -3,6 +3,7 @@
 
 mod neighbour;
 mod qdisc;
+pub(crate) mod virtual_address;
 
 pub(crate) use self::neighbour::Neighbour;
 
@@ -359,9 +360,12 @@ impl RouteSocket {
         self.change(index, |link| link.append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![all]))).await
     }
 
-    /// All addresses with their interface index and prefix length.
+    /// All addresses with their interface index and prefix length, except virtual IPs.
     pub(crate) async fn addresses(&self) -> Result<Vec<(u32, IpNet)>> {
-        let read = |message| if let Message::NewAddress(message) = message { address(&message) } else { None };
+        let read = |message| match message {
+            Message::NewAddress(message) if !virtual_address::is_virtual(&message) => address(&message),
+            _ => None,
+        };
         self.request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP, read).await
     }
 

@@ -11,9 +11,46 @@ use std::path::{Path, PathBuf};
 /// A larger existing file is not treated as a kubeconfig.
 const MAX_KUBECONFIG_BYTES: u64 = 1 << 20;
 
-/// Reads the kubeconfig for rk's own commands.
+/// Reads the kubeconfig for rk's own commands. On the server that wrote it, they use that server instead of the virtual
+/// IP, because they must work without quorum.
 pub fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
-    Kubeconfig::parse(&pki::files::read(path)?).with_context(|| format!("read {}", path.display()))
+    let mut config = Kubeconfig::parse(&pki::files::read(path)?).with_context(|| format!("read {}", path.display()))?;
+    if let Some(local) = local_server(path, &config.server) {
+        config.server = local;
+    }
+    Ok(config)
+}
+
+/// Records that [`read`] must replace the URL `server` with `local`. The record is a separate file, so that it does not
+/// apply to a copy of the kubeconfig on another machine. If the URLs are equal, the file is removed.
+pub fn write_local_server(kubeconfig: &Path, server: &str, local: &str) -> anyhow::Result<()> {
+    let path = local_server_path(kubeconfig);
+    if server == local {
+        // A file that stays has no effect, because it names another URL.
+        if let Some(error) = std::fs::remove_file(&path).err().filter(|_| path.exists()) {
+            tracing::debug!(file = %path.display(), %error, "cannot remove the file");
+        }
+        return Ok(());
+    }
+    pki::files::write_private(&path, format!("{server} {local}\n").as_bytes())?;
+    let (file, _) =
+        open(&path).with_context(|| format!("{} was replaced while it was being written", path.display()))?;
+    // The file holds no secret, and every reader of the kubeconfig needs it.
+    file.set_permissions(Permissions::from_mode(0o644)).with_context(|| format!("set the mode of {}", path.display()))
+}
+
+fn local_server(kubeconfig: &Path, server: &str) -> Option<String> {
+    let path = local_server_path(kubeconfig);
+    let (file, _) = open(&path).filter(|(_, metadata)| metadata.uid() == 0 || is_trusted(&path, metadata))?;
+    let text = std::io::read_to_string(file.take(MAX_KUBECONFIG_BYTES)).ok()?;
+    let (replaced, local) = text.trim_end().split_once(' ')?;
+    (replaced == server).then(|| local.to_owned())
+}
+
+fn local_server_path(kubeconfig: &Path) -> PathBuf {
+    let mut name = kubeconfig.as_os_str().to_owned();
+    name.push(".local-server");
+    name.into()
 }
 
 /// Writes the kubeconfig with the given mode and group. The file is created with mode 0600 and widened afterwards.

@@ -10,6 +10,7 @@
 //! Every step before the last can be interrupted and repeated. Step 2 returns all of the cluster's secrets. They are
 //! written to private files ([`local_state`]) and never logged.
 
+pub mod api_vip;
 pub mod bootstrap;
 pub mod certificates;
 pub mod cluster_ca;

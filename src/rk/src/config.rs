@@ -3,6 +3,7 @@
 //! Each `resolve` destructures its arguments exhaustively, so a new flag does not compile until it is handled here.
 
 mod agent;
+pub(crate) mod api_vip;
 mod audit;
 pub(crate) mod auth_config;
 pub(crate) mod cluster;

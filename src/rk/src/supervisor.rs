@@ -8,9 +8,11 @@
 //! down.
 
 mod address_change;
+mod admin_kubeconfig;
 mod admin_policy_server;
 pub(crate) mod agent;
 mod api_config;
+mod api_vip;
 mod certificate_files;
 mod data_dir_check;
 pub(crate) mod dialer;

@@ -7,6 +7,7 @@ mod agent_failover;
 mod agent_membership;
 mod agents;
 mod api;
+mod api_vip;
 mod audit;
 mod bad_input;
 mod builtin_kubectl;

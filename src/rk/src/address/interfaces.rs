@@ -27,7 +27,8 @@ impl Family {
 
 #[derive(Debug, Default)]
 pub(super) struct HostAddresses {
-    /// Interfaces that are up, with their addresses. An interface's stable IPv6 address comes first.
+    /// Interfaces that are up, with their addresses, except virtual IPs. An interface's stable IPv6 address comes
+    /// first.
     pub(super) addresses: Vec<(String, IpAddr)>,
     /// The source address of the route to the servers.
     pub(super) to_servers: Option<IpAddr>,
@@ -46,6 +47,8 @@ impl HostAddresses {
             Some((interface.interface_name, ip))
         });
         let mut addresses: Vec<(String, IpAddr)> = addresses.collect();
+        let virtual_ips = net::VirtualIp::held();
+        addresses.retain(|(_, ip)| !virtual_ips.contains(ip));
         let lasting = node::lasting_ipv6();
         addresses.sort_by_key(|(name, ip)| ip.is_ipv6() && lasting.get(name).map(|ip| IpAddr::V6(*ip)) != Some(*ip));
         Ok(Self { addresses, ..Self::by_routes(servers) })

@@ -6,6 +6,7 @@ use super::{audit, authentication, encryption, snapshot};
 use crate::config::ip_families::{AddressPair, CidrPair};
 use clap::Args;
 use controllers::FastFailover;
+use membership::members::api_vip::VipSetting;
 use membership::network_settings::PodNetwork;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -88,6 +89,10 @@ pub(crate) struct ServerArgs {
     /// IP address at which other nodes reach this server [default: the node's IP address]
     #[arg(long, env = "RK_ADVERTISE_ADDRESS", help_heading = heading::API_SERVER)]
     pub(crate) advertise_address: Option<IpAddr>,
+    /// Virtual IP address of the API server: a free address in the servers' subnet, which moves to a working server.
+    /// Set it on one server for the whole cluster; none removes it
+    #[arg(long, env = "RK_API_VIP", value_name = "ADDRESS", help_heading = heading::API_SERVER)]
+    pub(crate) api_vip: Option<VipSetting>,
     /// Additional hostname or IP address for the API server's certificate; repeatable
     #[arg(long, env = "RK_TLS_SAN", value_delimiter = ',', help_heading = heading::API_SERVER)]
     pub(crate) tls_san: Vec<String>,

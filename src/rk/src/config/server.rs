@@ -8,6 +8,7 @@ use crate::address::{self, AddressSource};
 use crate::cli::server::{ServerArgs, TimeoutArgs, TlsArgs};
 use anyhow::{Context, bail, ensure};
 use jiff::SignedDuration;
+use membership::members::api_vip::VipSetting;
 use membership::members::local_state::{ClusterSettings, LocalClusterState, has_store};
 use membership::network_settings::ClusterNetwork;
 use membership::options::{LocalServer, ServerOptions};
@@ -33,6 +34,8 @@ pub(crate) struct ServerConfig {
     pub(crate) address_source: AddressSource,
     /// How `advertise` is selected. It differs from `own` if IPv4 is the secondary family.
     pub(crate) advertise_source: AddressSource,
+    /// The value of `--api-vip`. The setting in the datastore may differ.
+    pub(crate) api_vip: Option<VipSetting>,
     pub(crate) tls_sans: Vec<String>,
     /// The cipher suites that the API server accepts.
     pub(crate) cipher_suites: Vec<SupportedCipherSuite>,
@@ -143,6 +146,7 @@ impl ServerConfig {
             bind_address,
             https_listen_port,
             advertise_address,
+            api_vip,
             tls_san,
             tls,
             server,
@@ -200,6 +204,7 @@ impl ServerConfig {
             own_ipv6: node.ip6,
             address_source: node.address_source.clone(),
             advertise_source: node.address_source.clone(),
+            api_vip,
             tls_sans: tls_san.iter().map(|name| parse_tls_san(name)).collect::<anyhow::Result<_>>()?,
             cipher_suites: cipher_suites(&tls)?,
             node_ports: settings.node_ports(),

@@ -10,12 +10,13 @@ mod startup;
 use self::local_node::{LocalNode, NodeSignals};
 use super::address_change::AddressUpdater;
 use super::admin_policy_server::AdminPolicyServer;
+use super::api_vip::ApiVip;
 use super::certificate_files::run_renewal;
 use super::dialer::KubeletDialer;
 use super::node_startup;
 use super::serving_certificate::ServingCertificate;
 use super::{etcd, reaper, shutdown_kind};
-use crate::config::ServerConfig;
+use crate::config::{ServerConfig, api_vip};
 use crate::process::notify;
 use crate::process::progress::Progress;
 use crate::process::threads::SecondaryRuntime;
@@ -66,11 +67,15 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
         drop(listener);
         listener = startup_requirements::bind(config.listen)?;
     }
+    api_vip::check_flag(&config)?;
     let server = Server::open(&config, listener, joining).await?;
     machine_name::save(&config.data_dir, &config.name)?;
     let stop = CancellationToken::new();
     let (files, authorities) = (server.issue_files(&config)?, server.authority.changes());
     let fresh = tokio::spawn(run_renewal(files, Timestamp::now, authorities, stop.clone()));
+    // The virtual IP outlives the other components, because the API still serves while they stop.
+    let vip_stop = CancellationToken::new();
+    let vip = tokio::spawn(server.vip.clone().run(vip_stop.clone()));
     let own = watch::Sender::new(config.own);
     let mut running = Components { etcd_listener, own, stop, background_tasks: vec![fresh] };
     let mut local = LocalNode::default();
@@ -87,6 +92,10 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node).await);
     running.stop(&local).await;
     server.stop().await;
+    vip_stop.cancel();
+    if let Err(error) = vip.await {
+        tracing::error!(%error, "internal error: the task of the API server's virtual IP panicked");
+    }
     server.node_threads.shutdown().await;
     match ended? {
         StopReason::Signal => Ok(ExitAction::Success),
@@ -163,6 +172,7 @@ struct Server {
     ca: Ca,
     authority: ClusterCa,
     serving: Arc<ServingCertificate>,
+    vip: Arc<ApiVip>,
     dialer: KubeletDialer,
     registration: SelfRegistration,
     /// One watch per kind for all components of the control plane.

@@ -4,11 +4,16 @@ use super::Server;
 use crate::addons::{helm_charts, ingress_class, local_storage};
 use crate::config::ServerConfig;
 use crate::manifests;
+use crate::supervisor::address_change::restart_on_change;
 use crate::supervisor::heap_trim;
 use crate::supervisor::leader_election::{self, Candidate};
+use client::Informers;
 use client::election::Timing;
 use client::restart_on_panic::run_with_restart;
+use kube::Client;
 use pki::{Ca, Identity};
+use std::net::IpAddr;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +56,7 @@ impl Server {
                 tracing::error!(%error, "cannot load the cluster CA into the API server");
             }
         };
+        let vip = self.vip.changes();
         let candidate = Candidate::new(&self.store, &config.name, stop);
         let timing = settings.fast_failover.map_or_else(Timing::default, |_| controllers::FastFailover::ELECTION);
         vec![
@@ -59,10 +65,11 @@ impl Server {
                     (controllers.clone(), watched.clone(), settings.clone(), ca.clone());
                 let reports = ingresses.clone().report(reporter.clone(), leading.clone());
                 let findings = policies.clone().report(reporter.clone(), leading.clone());
-                // The controllers get the CA bundle at startup, so restart them when it changes.
+                let vip = vip.clone();
+                // The controllers get the CA bundle and the virtual IP at startup, so restart them when one changes.
                 let controllers = authority.clone().restart_on_ca_change(leading, move |turn| {
                     let settings = controllers::Config { root_ca_pem: ca.cert_pem().to_owned(), ..settings.clone() };
-                    controllers::run(client.clone(), informers.borrowed(), settings, turn)
+                    run_controllers(client.clone(), informers.clone(), settings, vip.clone(), turn)
                 });
                 async move {
                     tokio::join!(controllers, reports, findings);
@@ -107,4 +114,20 @@ impl Server {
             tokio::spawn(manifests::apply_with_retry(own, classes, "the GPU DeviceClasses", stop.clone())),
         ]
     }
+}
+
+/// Runs the controllers with the current virtual IP, so that they approve no node's certificate for that address.
+async fn run_controllers(
+    client: Client,
+    informers: Informers,
+    settings: controllers::Config,
+    vip: watch::Receiver<Option<IpAddr>>,
+    stop: CancellationToken,
+) {
+    restart_on_change(vip.clone(), stop, move |turn| {
+        let mut settings = settings.clone();
+        settings.api_addresses.extend(*vip.borrow());
+        Box::pin(controllers::run(client.clone(), informers.borrowed(), settings, turn))
+    })
+    .await;
 }

@@ -5,7 +5,6 @@ use crate::config::ServerConfig;
 use crate::supervisor::certificate_files::ManagedCertificate;
 use crate::supervisor::etcd;
 use apiserver::FRONT_PROXY;
-use client::Kubeconfig;
 use jiff::Timestamp;
 use membership::join::certificates::CertificateInfo;
 use membership::kubeconfig;
@@ -31,7 +30,7 @@ impl Server {
     /// Issues the certificates that are renewed in the background.
     pub(super) fn issue_files(&self, config: &ServerConfig) -> anyhow::Result<Vec<ManagedCertificate>> {
         let etcd = config.etcd_listen.map(|_| etcd::credentials(config, &self.ca));
-        [self.write_kubeconfig(config), self.issue_proxy()].into_iter().chain(etcd).collect()
+        [self.write_kubeconfig(), self.issue_proxy()].into_iter().chain(etcd).collect()
     }
 
     /// The front-proxy client certificate, for aggregated API servers.
@@ -44,20 +43,12 @@ impl Server {
         })
     }
 
-    fn write_kubeconfig(&self, config: &ServerConfig) -> anyhow::Result<ManagedCertificate> {
+    fn write_kubeconfig(&self) -> anyhow::Result<ManagedCertificate> {
         let admin = Leaf::Client(Identity::new("system:admin", &["system:masters"]));
-        let local = self.local_address(config);
-        let (ca, path, mode) = (self.ca.clone(), config.kubeconfig.clone(), config.kubeconfig_mode);
-        let group = config.kubeconfig_group;
+        let (ca, kubeconfig) = (self.ca.clone(), self.vip.kubeconfig.clone());
         ManagedCertificate::new("kubeconfig", &self.ca, Timestamp::now(), move |now| {
             let KeyCert { key_pem, cert_pem } = ca.issue(&admin, now)?;
-            let kubeconfig = Kubeconfig {
-                server: format!("https://{local}"),
-                ca_pem: ca.cert_pem().into(),
-                cert_pem: cert_pem.clone().into(),
-                key_pem: key_pem.into(),
-            };
-            kubeconfig::write(&path, &kubeconfig, mode, group)?;
+            kubeconfig.set_credentials(ca.cert_pem().into(), cert_pem.clone().into(), key_pem.into())?;
             Ok(cert_pem)
         })
     }

@@ -6,6 +6,7 @@ use crate::config::auth_config;
 use crate::process::threads::SecondaryRuntime;
 use crate::supervisor::admin_policy_server::AdminPolicyServer;
 use crate::supervisor::api_config::api_config;
+use crate::supervisor::api_vip::ApiVip;
 use crate::supervisor::data_dir_check::{known_server_urls, validate, with_recovery_advice};
 use crate::supervisor::dialer::KubeletDialer;
 use crate::supervisor::pod_index_server::PodIndexServer;
@@ -111,6 +112,7 @@ impl Server {
             settings,
         };
         let server = Self {
+            vip: ApiVip::new(config, port, &store, &api, &serving),
             store,
             thread,
             api,

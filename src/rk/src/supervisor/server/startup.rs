@@ -48,6 +48,7 @@ impl Server {
         self.tokens.reconcile(&self.token_flags).await?;
         self.keys.init_if_single_server().await?;
         dual_stack::publish(&self.store, self.registration.settings.network.second).await?;
+        self.vip.publish(joining).await?;
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
         loop {
             match self.api.bootstrap().await {
