@@ -129,11 +129,13 @@ fn server_without_quorum_serves_its_applications_after_a_power_cut() {
     let application = Application::deploy(&cluster);
     application.assert_works(&cluster.server);
     assert!(!cluster.server.data_dir().join("agent/kept").exists(), "a single server has an offline cache");
-    cluster.join_server("second", &[]);
+    cluster.join_server("second", &["--no-offline-start"]);
     members::all_well(&cluster.server, 2);
     let ids = ["get", "pods", "-o=jsonpath={.items[*].status.containerStatuses[?(@.ready==true)].containerID}"];
     let before = cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &ids, |ids| ids.split(' ').count() == 4));
     wait_for_cache(&cluster);
+    cluster.node_ready("second");
+    assert!(!cluster.servers[0].data_dir().join("agent/kept").exists(), "--no-offline-start is ignored");
 
     cluster.servers[0].stop(Signal::SIGKILL);
     disk.cut_power(&mut cluster.server);

@@ -12,8 +12,4 @@ pub(crate) struct AgentArgs {
     /// discovers the others
     #[arg(long, env = "RK_URL", value_delimiter = ',', required = true, help_heading = heading::CLUSTER)]
     pub(crate) server: Vec<String>,
-    /// Do not cache pod definitions on disk. If no server is reachable at startup, no pods run until one is
-    #[arg(long, env = "RK_NO_OFFLINE_START", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), help_heading = heading::NODE)]
-    pub(crate) no_offline_start: bool,
 }

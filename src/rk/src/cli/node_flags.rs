@@ -121,6 +121,11 @@ pub(crate) struct NodeArgs {
     #[arg(action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new())]
     #[arg(help_heading = heading::NODE)]
     pub(crate) history: bool,
+    /// Do not cache pod definitions on disk. After a reboot, no pods start until the node reaches a server that has
+    /// quorum
+    #[arg(long, env = "RK_NO_OFFLINE_START", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), help_heading = heading::NODE)]
+    pub(crate) no_offline_start: bool,
     /// Log format
     #[arg(long, env = "RK_LOG_FORMAT", value_enum, default_value_t = logging::Format::Text)]
     #[arg(help_heading = heading::LOGGING)]

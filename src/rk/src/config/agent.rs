@@ -13,14 +13,12 @@ pub(crate) struct AgentConfig {
     pub(crate) servers: Vec<String>,
     /// Needed only if the node has no valid certificate.
     pub(crate) token: Option<pki::JoinToken>,
-    /// Whether pods start while no server is reachable.
-    pub(crate) offline_start: bool,
     pub(crate) node: NodeConfig,
 }
 
 impl AgentConfig {
     pub(crate) fn resolve(args: AgentArgs) -> anyhow::Result<Self> {
-        let AgentArgs { node, server, no_offline_start } = args;
+        let AgentArgs { node, server } = args;
         let (node, token) = resolve_node(node)?;
         let mut servers = Vec::new();
         for url in &server {
@@ -30,7 +28,7 @@ impl AgentConfig {
             }
         }
         let token = token.map(|token| token.parse::<pki::JoinToken>()).transpose().context("--token")?;
-        Ok(Self { servers, token, offline_start: !no_offline_start, node })
+        Ok(Self { servers, token, node })
     }
 
     /// The options with which this agent joins its cluster, with the node's current address.
@@ -40,7 +38,7 @@ impl AgentConfig {
             ip: self.node.ip,
             data_dir: self.node.data_dir.clone(),
             token: self.token.clone(),
-            offline_cache: self.offline_start.then(|| self.offline_cache_dir()),
+            offline_cache: self.node.offline_start.then(|| self.offline_cache_dir()),
         }
     }
 

@@ -53,6 +53,8 @@ pub(crate) struct NodeConfig {
     pub(crate) only_mirrors: bool,
     /// Whether the node records its resource usage history.
     pub(crate) history: bool,
+    /// Whether pods start while no server responds.
+    pub(crate) offline_start: bool,
 }
 
 impl NodeConfig {
@@ -113,6 +115,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         embedded_registry,
         disable_default_registry_endpoint: only_mirrors,
         history,
+        no_offline_start,
         verbose: _,
         log_format: _,
     } = args;
@@ -173,6 +176,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         embedded_registry,
         only_mirrors,
         history,
+        offline_start: !no_offline_start,
     };
     Ok((node, token))
 }

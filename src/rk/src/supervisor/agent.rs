@@ -149,7 +149,7 @@ async fn run_node(
 /// Opens the offline cache, or removes it if offline start is disabled. A failure does not stop the node.
 fn open_offline_cache(config: &AgentConfig) -> Option<Store> {
     let folder = config.offline_cache_dir();
-    let opened = if config.offline_start {
+    let opened = if config.node.offline_start {
         machine_secret(&config.join_options()).and_then(|secret| Ok(Some(Store::open(folder, secret.as_bytes())?)))
     } else {
         Store::remove(&folder).map(|()| None).with_context(|| format!("remove {}", folder.display()))

@@ -62,10 +62,10 @@ impl Server {
             return Ok(());
         };
         let has_peers = self.has_peers().await;
-        if joining || !has_peers {
+        if joining || !has_peers || !node_config.offline_start {
             signals.api_started.cancelled().await;
         }
-        let connection = self.connect_node(config, &node_config.name, has_peers, &signals).await?;
+        let connection = self.connect_node(config, node_config, has_peers, &signals).await?;
         let NodeSignals { api_started, address, stop } = signals;
         let informers = local.connection.insert(connection).informers.clone();
         let client = informers.client().clone();

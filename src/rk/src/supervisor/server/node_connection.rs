@@ -2,11 +2,11 @@
 //!
 //! The node has its own informers, as on an agent. It therefore caches only the objects that an agent would, and the
 //! controllers never see cached objects. A single server always has quorum, so its cache stays on standby until a
-//! second server joins.
+//! second server joins. With `--no-offline-start`, it stays on standby permanently.
 
 use super::Server;
 use super::local_node::NodeSignals;
-use crate::config::ServerConfig;
+use crate::config::{NodeConfig, ServerConfig};
 use anyhow::Context;
 use apiserver::User;
 use client::{Informers, OfflineCache};
@@ -36,12 +36,14 @@ impl Server {
     pub(super) async fn connect_node(
         &self,
         config: &ServerConfig,
-        node: &str,
+        node: &NodeConfig,
         has_peers: bool,
         signals: &NodeSignals,
     ) -> anyhow::Result<NodeConnection> {
         let cache = Store::on_standby(cache_dir(config), self.cache_secret(config)?.as_bytes())?;
-        if has_peers {
+        if !node.offline_start {
+            remove_cache(config);
+        } else if has_peers {
             activate(cache.clone()).await;
         } else {
             // It is outdated: the other servers were removed, or the cluster was restored from a snapshot.
@@ -49,7 +51,7 @@ impl Server {
             tokio::spawn(activate_when_a_server_joins(cache.clone(), self.store.member_changes()));
         }
         let offline = OfflineCache::new(Arc::new(cache.clone()));
-        let informers = Informers::with_offline_cache(self.node_client(node, signals), Some(offline));
+        let informers = Informers::with_offline_cache(self.node_client(&node.name, signals), Some(offline));
         Ok(NodeConnection { informers, cache })
     }
 
