@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 use rk_tests::process::check;
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, client, service};
-use rk_tests::{Cluster, Host, beside_others, need, until};
+use rk_tests::{Cluster, Host, beside_others, members, need, until};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
@@ -245,6 +245,28 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     cluster.server.stop(Signal::SIGKILL);
     check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");
     assert!(PROCESSES.iter().all(|name| processes(&host, name).is_empty()));
+}
+
+#[test]
+fn processes_end_when_a_server_is_removed_or_loses_its_node() {
+    if !need::met("processes_end_when_a_server_is_removed_or_loses_its_node", need::CLUSTER) {
+        return;
+    }
+    let _turn = beside_others();
+    let mut cluster = Cluster::ready();
+    let second = cluster.join_server("second", &[]).host.clone();
+    members::all_well(&cluster.server, 2);
+    only_process(&second, "rk-dns", 0);
+    check(&mut cluster.server.member(&["remove", "second"]), None).expect("remove the server");
+    cluster.servers[0].ends_by_itself();
+    assert!(processes(&second, "rk-dns").is_empty(), "the removed server still serves DNS");
+
+    let first = cluster.server.host.clone();
+    only_process(&first, "rk-dns", 0);
+    cluster.server.stop(Signal::SIGTERM);
+    cluster.server.set_flag("--disable-agent");
+    cluster.server.start();
+    until("DNS stops", TIMEOUT, || processes(&first, "rk-dns").is_empty().then_some(()).ok_or("rk-dns is running"));
 }
 
 /// The process that replaces `old`, once it serves.

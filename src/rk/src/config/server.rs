@@ -22,6 +22,8 @@ pub(crate) struct ServerConfig {
     /// The server's name, even if it runs no node.
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
+    pub(crate) state_dir: PathBuf,
+    pub(crate) cgroup_root: String,
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: IpAddr,
     /// Whether `--advertise-address` was set. If not, the address follows the host's.
@@ -193,6 +195,8 @@ impl ServerConfig {
         let mut config = Self {
             name: node.name.clone(),
             data_dir: node.data_dir.clone(),
+            state_dir: node.state_dir.clone(),
+            cgroup_root: node.cgroup_root.clone(),
             listen: SocketAddr::new(bind_address, https_listen_port),
             advertise: advertise_address.unwrap_or(node.ip),
             advertise_given: advertise_address.is_some(),

@@ -93,7 +93,7 @@ async fn run_node(
     tokio::spawn(heap_trim::trim_periodically(stop.clone()));
     let worker = node_startup::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
     let started = tokio::select! {
-        started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache())) => started?,
+        started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache(), &stop)) => started?,
         stopped = &mut shutdown => return stopped.map(|()| ExitAction::Success),
     };
     let Some(worker) = started else { return Ok(ExitAction::Restart) };
@@ -185,16 +185,23 @@ async fn start_or_rejoin(
     membership: &Membership,
     presented: &Arc<RotatingClientCert>,
     kept: Option<&OfflineCache>,
+    stop: &CancellationToken,
 ) -> anyhow::Result<Option<Worker>> {
     let options = config.join_options();
     let mut backoff = check_backoff();
-    // A rejected node must not keep the cluster's cached objects.
-    let forget = || kept.into_iter().for_each(|kept| kept.keeper().wipe());
+    // A rejected node must not keep the cluster's objects or serve its traffic.
+    let forget = || {
+        stop.cancel();
+        kept.into_iter().for_each(|kept| kept.keeper().wipe());
+    };
+    let leave = |_: &anyhow::Error| {
+        node_startup::remove_data_plane(&config.node.data_dir, &config.node.state_dir, &config.node.cgroup_root);
+    };
     let started = tokio::select! {
         started = start => started,
         readmitted = rejoin_when_rejected(&options, servers, membership, &mut backoff) => {
             forget();
-            readmitted?;
+            readmitted.inspect_err(leave)?;
             tracing::info!("the node got a certificate from the cluster's new CA; restarting the agent");
             return Ok(None);
         }
@@ -203,7 +210,7 @@ async fn start_or_rejoin(
         && is_refused(error)
     {
         forget();
-        renew(&options, servers, membership, presented).await?;
+        renew(&options, servers, membership, presented).await.inspect_err(leave)?;
     }
     started.map(Some)
 }

@@ -16,7 +16,7 @@ use node::Node;
 use runtime::sandbox::Sandboxes;
 use runtime::{Runtime, RuntimeConfig};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -29,6 +29,8 @@ const NODE_LOCAL_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 const CNI_BIN_DIRS: [&str; 3] =
     ["/opt/cni/bin", "/var/lib/rancher/k3s/data/cni", "/var/lib/rancher/k3s/data/current/bin"];
 const CNI_CONF_DIR: &str = "/etc/cni/net.d";
+/// The pod network's state, in the data directory.
+const NET_STATE_DIR: &str = "agent/net";
 
 /// A running node and its container runtime.
 pub(crate) struct Worker {
@@ -41,6 +43,18 @@ pub(crate) fn check(what: &str, node: &mut NodeConfig, network: Option<&ClusterN
     startup_requirements::require_root(what)?;
     node.preflight_errors = check::before_start(&node.check_options(), network)?;
     Ok(())
+}
+
+/// Ends the data plane processes of a node that has left the cluster. They hold private keys and announce addresses.
+/// Stop the node first, because it would restart them.
+pub(super) fn remove_data_plane(data_dir: &Path, state_dir: &Path, cgroup_root: &str) {
+    // If this data directory never had a node, the processes belong to an agent on the same host.
+    if !data_dir.join(NET_STATE_DIR).exists() {
+        return;
+    }
+    if let Err(error) = Sandboxes::open(state_dir, cgroup_root).and_then(|sandboxes| sandboxes.remove_all()) {
+        tracing::warn!(%error, "cannot stop the data plane processes; run `rk kill-all`");
+    }
 }
 
 /// The node's IPv4 address (unspecified in an IPv6-only cluster) and its IPv6 address.
@@ -94,7 +108,7 @@ pub(crate) async fn start(
     let (cluster_cidr, service_cidr) = network.ipv4_cidrs().unwrap_or((usual.cluster_cidr, usual.service_cidr));
     let by_plugins = !network.pods.is_built_in();
     let net = Net::start(NetConfig {
-        state_dir: config.data_dir.join("agent/net"),
+        state_dir: config.data_dir.join(NET_STATE_DIR),
         node_ip,
         cluster_cidr,
         service_cidr,

@@ -131,7 +131,7 @@ impl Components {
 fn handle_exclusion(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Result<ExitAction> {
     match exclusion {
         Exclusion::Removed => {
-            node_connection::remove_cache(config);
+            local_node::remove(config);
             files::write_private(&local_state::removed_path(&config.data_dir), b"removed from the cluster\n")?;
             bail!(ServerRemoved::new(&config.join_options()))
         }

@@ -58,7 +58,7 @@ impl Server {
         local: &mut LocalNode,
     ) -> anyhow::Result<()> {
         let Some(node_config) = &config.node else {
-            node_connection::remove_cache(config);
+            remove(config);
             return Ok(());
         };
         let has_peers = self.has_peers().await;
@@ -113,6 +113,12 @@ impl Server {
         }
         Ok(())
     }
+}
+
+/// Removes the offline cache and the data plane processes of a server that no longer runs a node.
+pub(super) fn remove(config: &ServerConfig) {
+    node_connection::remove_cache(config);
+    node_startup::remove_data_plane(&config.data_dir, &config.state_dir, &config.cgroup_root);
 }
 
 /// Sets the control plane role label. The server does this, because a node may not set it on itself.
