@@ -5,6 +5,9 @@
 //!
 //! While the store cannot write, or is on standby, it drops changes. When it resumes, it requests a refill: informers
 //! list again, and streams start over. The same refill rebuilds a damaged database.
+//!
+//! A database that has missed a change to the node's pods is deleted, so that an offline start does not run deleted pods.
+//! Other failures preserve it: while the node is offline, it is the only copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -75,6 +78,8 @@ struct State {
     batch: Batch,
     /// The content of the pods' own collections, by key. No informer can refill them.
     pod_objects: BTreeMap<String, Vec<u8>>,
+    /// Whether a server has reported pods since the last successful write.
+    has_unsaved_pods: bool,
     network_frozen: bool,
     write_scheduled: bool,
     erase_scheduled: bool,
@@ -141,6 +146,7 @@ impl Store {
     /// Queues a change and schedules a write. `change` is not called while changes to the collection are dropped.
     fn change(&self, collection: &str, change: impl FnOnce(&mut Batch)) {
         let mut state = self.shared.state();
+        state.has_unsaved_pods |= collection.starts_with(PODS);
         if state.accepts(collection) {
             change(&mut state.batch);
             self.shared.schedule_write(&mut state);
@@ -178,7 +184,8 @@ impl ObjectCacheBackend for Store {
     }
 
     fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-        if (super::is_pod_collection(collection) || self.shared.state().accepts(collection))
+        let is_always_tracked = super::is_pod_collection(collection) || collection.starts_with(PODS);
+        if (is_always_tracked || self.shared.state().accepts(collection))
             && let Some(content) = batch::strip_object(collection, object)
         {
             self.set(collection, key, Some(content));
@@ -273,10 +280,11 @@ impl Shared {
 
     /// Opens the database, which also verifies it, and requests a refill.
     fn resume(self: &Arc<Self>) {
-        let _writer = lock(&self.writer);
+        let writer = lock(&self.writer);
         if matches!(self.state().mode, Mode::Active | Mode::Closed) {
             return;
         }
+        self.discard_if_stale(&writer);
         let mut database = self.database_mut();
         close(database.take());
         let loaded = create_private_dir(&self.dir).and_then(|()| Database::load(&self.dir, &self.cipher));
@@ -319,16 +327,41 @@ impl Shared {
     }
 
     fn write(self: &Arc<Self>) {
-        let _writer = lock(&self.writer);
-        let batch = {
-            let mut state = self.state();
-            state.write_scheduled = false;
-            std::mem::take(&mut state.batch)
+        let writer = lock(&self.writer);
+        self.write_batch();
+        self.discard_if_stale(&writer);
+    }
+
+    /// Deletes the database if it has missed a change to the pods. Deleting also works on a full disk.
+    fn discard_if_stale(&self, _writer: &MutexGuard<'_, ()>) {
+        let is_stale = {
+            let state = self.state();
+            state.mode == Mode::Suspended && state.has_unsaved_pods
         };
-        if batch.is_empty() {
+        if !is_stale {
             return;
         }
-        match catch_panic(|| self.apply(batch).and_then(|()| self.rewrite_if(Database::needs_rewrite))) {
+        close(self.database_mut().take());
+        let had_objects = Store::has_objects(&self.dir);
+        if let Err(error) = Store::remove(&self.dir) {
+            tracing::debug!(directory = %self.dir.display(), %error, "cannot delete the outdated offline cache; retrying");
+        } else if had_objects {
+            tracing::warn!(directory = %self.dir.display(), "deleted the offline cache, because it is outdated and cannot be written");
+        }
+    }
+
+    fn write_batch(self: &Arc<Self>) {
+        let (batch, has_pods) = {
+            let mut state = self.state();
+            state.write_scheduled = false;
+            if state.batch.is_empty() {
+                return;
+            }
+            (std::mem::take(&mut state.batch), std::mem::take(&mut state.has_unsaved_pods))
+        };
+        let applied = catch_panic(|| self.apply(batch));
+        self.state().has_unsaved_pods |= has_pods && applied.is_err();
+        match applied.and_then(|()| catch_panic(|| self.rewrite_if(Database::needs_rewrite))) {
             Ok(()) => {
                 let has_old_values = self.database().as_ref().is_some_and(Database::has_old_values);
                 let mut state = self.state();
@@ -575,5 +608,36 @@ mod tests {
         [OWN_PODS, SLICES].iter().for_each(|collection| keep(&store, collection, "a", "stopped"));
         assert_eq!(recalled(&store, SLICES).unwrap(), [object("a", "one")]);
         assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "stopped")]);
+    }
+
+    /// Makes writes fail, as on a full disk. The content stays readable.
+    fn break_writes(folder: &tempfile::TempDir) {
+        let entries = fs::read_dir(folder.path().join("kept")).unwrap().map(|entry| entry.unwrap().path());
+        let sequence = entries.map(|path| path.join("sequence")).find(|path| path.exists()).unwrap();
+        fs::remove_file(&sequence).unwrap();
+        fs::create_dir(&sequence).unwrap();
+    }
+
+    #[tokio::test]
+    async fn unwritable_cache_is_deleted_once_it_misses_a_pod_change() {
+        for fails_earlier in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let (store, dir) = (open(&folder), folder.path().join("kept"));
+            list(&store, OWN_PODS, &["a"]);
+            store.flush();
+            break_writes(&folder);
+            if fails_earlier {
+                keep(&store, &super::super::pod_collection("ns", "uid"), "status", "one");
+                store.flush();
+                assert!(store.shared.state().mode == Mode::Suspended);
+                assert!(Store::has_objects(&dir), "an offline node needs its cache");
+            }
+            store.forget(OWN_PODS, &key("a"));
+            store.flush();
+            assert!(!Store::has_objects(&dir));
+            store.activate();
+            list(&store, OWN_PODS, &["b"]);
+            assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("b", "one")]);
+        }
     }
 }
