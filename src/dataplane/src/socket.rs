@@ -1,11 +1,14 @@
 //! The sockets that rk opens for workers.
 
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 
 use net::Announcer;
+use nix::fcntl::OFlag;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::dup3;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockRef, Type};
 
@@ -75,13 +78,37 @@ impl Socket {
         (matches && socket.set_nonblocking(true).is_ok()).then(|| Self { id, fd: Arc::new(fd) })
     }
 
-    /// Makes a TCP socket listen again if a failed worker has shut it down.
-    pub(crate) fn repair(&self) {
-        if let SocketId::Tcp(address) = self.id
-            && let Err(error) = SockRef::from(&*self.fd).listen(BACKLOG)
-        {
-            tracing::warn!(%address, %error, "cannot listen on a data plane socket");
+    /// Makes the socket usable again if a failed worker has shut it down or connected it. A working socket keeps its
+    /// queue. No worker may have the socket.
+    pub(crate) fn repair(&self) -> io::Result<()> {
+        let socket = SockRef::from(&*self.fd);
+        socket.set_nonblocking(true)?;
+        match self.id {
+            SocketId::Tcp(_) => socket.listen(BACKLOG),
+            SocketId::Udp { mut address, .. } => {
+                let local = self.local_address();
+                if address.port() == 0 {
+                    address.set_port(local.map_or(0, |local| local.port()));
+                }
+                if local == Some(address) && socket.peer_addr().is_err() && !self.is_shut_down(address.ip())? {
+                    return Ok(());
+                }
+                // A shutdown cannot be undone. Replacing the descriptor frees the port, and also updates all clones.
+                let new = socket2::Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+                dup3(new.as_raw_fd(), self.fd.as_raw_fd(), OFlag::O_CLOEXEC)?;
+                new.bind(&address.into())
+            }
+            SocketId::Arp | SocketId::Ndp => Ok(()),
         }
+    }
+
+    /// Whether a UDP socket is shut down in either direction. Only an attempt to send reveals a shutdown for writing.
+    fn is_shut_down(&self, own: IpAddr) -> io::Result<bool> {
+        let mut closed = [PollFd::new(self.fd.as_fd(), PollFlags::from_bits_retain(nix::libc::POLLRDHUP))];
+        let receiver = std::net::UdpSocket::bind((own, 0))?;
+        let sent = SockRef::from(&*self.fd).send_to(&[], &receiver.local_addr()?.into());
+        Ok(poll(&mut closed, PollTimeout::ZERO)? > 0
+            || sent.is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe))
     }
 
     pub fn id(&self) -> SocketId {
@@ -100,6 +127,9 @@ impl Socket {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Shutdown, TcpStream, UdpSocket};
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -124,5 +154,33 @@ mod tests {
         assert!(!accepts(udp(any), &listener) && !accepts(SocketId::Tcp(any), &datagrams));
         assert!(!accepts(SocketId::Arp, &datagrams));
         assert!(Socket::verified(udp(any), std::fs::File::open("/dev/null").unwrap().into()).is_none());
+    }
+
+    #[test]
+    fn repairs_a_socket_that_a_worker_has_shut_down() {
+        let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
+        let client = UdpSocket::bind(any).unwrap();
+        for how in [None, Some(Shutdown::Read), Some(Shutdown::Write), Some(Shutdown::Both)] {
+            let socket = Socket::open(SocketId::Udp { address: any, destination: None }).unwrap();
+            let address = socket.local_address().unwrap();
+            client.send_to(b"old", address).unwrap();
+            if let Some(how) = how {
+                // The call takes effect, although it fails for a socket without a peer.
+                SockRef::from(&*socket.fd).shutdown(how).unwrap_err();
+            }
+            assert_eq!(socket.is_shut_down(any.ip()).unwrap(), how.is_some());
+            socket.repair().unwrap();
+            assert!(!socket.is_shut_down(any.ip()).unwrap());
+            client.send_to(b"new", address).unwrap();
+            let (server, mut first) = (UdpSocket::from(socket.fd.try_clone().unwrap()), [0; 3]);
+            server.set_nonblocking(false).unwrap();
+            server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            server.recv(&mut first).unwrap();
+            assert_eq!(&first, if how.is_some() { b"new" } else { b"old" });
+        }
+        let listener = Socket::open(SocketId::Tcp(any)).unwrap();
+        SockRef::from(&*listener.fd).shutdown(Shutdown::Both).unwrap();
+        listener.repair().unwrap();
+        TcpStream::connect(listener.local_address().unwrap()).unwrap();
     }
 }

@@ -227,7 +227,10 @@ impl Task {
     async fn configure(&mut self) -> io::Result<()> {
         let Some(desired) = &self.desired else { return Ok(()) };
         if self.current.is_none() && !desired.sockets.is_empty() {
-            desired.sockets.iter().for_each(Socket::repair);
+            // A socket that an outdated worker still serves cannot be replaced.
+            if self.outdated.is_empty() {
+                desired.sockets.iter().for_each(repair);
+            }
             self.start().await?;
         }
         if let (Some(worker), Some(desired)) = (&mut self.current, &self.desired) {
@@ -305,6 +308,12 @@ impl Task {
             tokio::time::timeout(kind.drain_timeout(), drained).await.ok();
             launcher.remove(&worker.name).await;
         });
+    }
+}
+
+fn repair(socket: &Socket) {
+    if let Err(error) = socket.repair() {
+        tracing::warn!(socket = ?socket.id(), %error, "cannot repair a socket of a failed data plane process");
     }
 }
 
