@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use runtime::sandbox::{receive_with_fd, send_with_fd};
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::{Config, SocketId};
+
+/// How often rk repeats the configuration of an announcer that has addresses.
+pub(crate) const ROLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// The announcer becomes a standby after this long without a configuration.
+pub(crate) const ROLE_LIFETIME: Duration = Duration::from_secs(15);
 
 /// From rk to a worker.
 #[derive(Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{Connection, within};
-use crate::protocol::{Report, Request};
+use crate::protocol::{ROLE_RENEWAL_INTERVAL, Report, Request};
 use crate::{Config, Kind, Launcher, Socket, SocketId};
 
 /// A worker that takes longer for a request is killed.
@@ -130,6 +130,8 @@ struct Task {
     resolvers: Option<HostResolvers>,
     /// When to start a worker after a failure.
     retry: Option<Instant>,
+    /// When to repeat the announcer's configuration.
+    renewal: Option<Instant>,
     /// The earliest time for the next start, and the interval that led to it.
     next_start: Instant,
     backoff: Duration,
@@ -147,6 +149,7 @@ impl Task {
             outdated: Vec::new(),
             resolvers: None,
             retry: None,
+            renewal: None,
             next_start: Instant::now(),
             backoff: RESTART_INTERVAL,
             failures: watch::Sender::default(),
@@ -173,7 +176,7 @@ impl Task {
 
     async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         loop {
-            let (retry, current) = (self.retry, self.current.as_mut());
+            let (retry, current) = (self.retry.or(self.renewal), self.current.as_mut());
             let result = tokio::select! {
                 command = commands.recv() => match command {
                     Some(command) => self.execute(command).await,
@@ -226,6 +229,8 @@ impl Task {
     /// Brings the desired configuration into effect, and then drains the workers of other versions.
     async fn configure(&mut self) -> io::Result<()> {
         let Some(desired) = &self.desired else { return Ok(()) };
+        let must_renew = self.kind == Kind::Announcer && !desired.sockets.is_empty();
+        self.renewal = must_renew.then(|| Instant::now() + ROLE_RENEWAL_INTERVAL);
         if self.current.is_none() && !desired.sockets.is_empty() {
             // A socket that an outdated worker still serves cannot be replaced.
             if self.outdated.is_empty() {

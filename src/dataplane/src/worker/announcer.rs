@@ -6,47 +6,102 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use net::{Announcer, Role};
+use tokio::sync::watch;
 
 use super::service::{Sockets, required};
 use crate::SocketId;
+use crate::protocol::ROLE_LIFETIME;
 
 /// How long a replaced announcer keeps answering. Its successor may start as a standby, which first waits for other
 /// hosts' announcements.
 const OVERLAP: Duration = Duration::from_secs(3);
 
+type Roles = BTreeMap<IpAddr, Role>;
+
 #[derive(Default)]
 pub(super) struct AnnouncerService {
-    announcer: Option<Announcer>,
-    addresses: Vec<IpAddr>,
+    /// Dropping it stops the announcer.
+    roles: Option<watch::Sender<Roles>>,
 }
 
 impl AnnouncerService {
-    pub(super) fn configure(&mut self, roles: BTreeMap<IpAddr, Role>, sockets: &Sockets) -> io::Result<()> {
+    pub(super) fn configure(&mut self, roles: Roles, sockets: &Sockets) -> io::Result<()> {
         if roles.is_empty() {
-            *self = Self::default();
-            return Ok(());
+            self.roles = None;
+        } else if let Some(sender) = &self.roles {
+            sender.send_replace(roles);
+        } else {
+            let copy = |wanted| required(sockets, |id| id == wanted)?.fd.try_clone();
+            let announcer = Announcer::with_sockets(copy(SocketId::Arp)?, copy(SocketId::Ndp)?);
+            let (sender, receiver) = watch::channel(roles);
+            tokio::spawn(apply_roles(receiver, move |roles| announcer.set(roles)));
+            self.roles = Some(sender);
         }
-        let announcer = match &mut self.announcer {
-            Some(announcer) => announcer,
-            none => {
-                let copy = |wanted| required(sockets, |id| id == wanted)?.fd.try_clone();
-                none.insert(Announcer::with_sockets(copy(SocketId::Arp)?, copy(SocketId::Ndp)?))
-            }
-        };
-        announcer.set(&roles);
-        self.addresses = roles.into_keys().collect();
         Ok(())
     }
 
     /// Keeps announcing the addresses, but yields to any other host that announces them.
     pub(super) fn step_down(&self) {
-        if let Some(announcer) = &self.announcer {
-            announcer.set(&self.addresses.iter().map(|ip| (*ip, Role::Deputy)).collect());
+        if let Some(sender) = &self.roles {
+            sender.send_modify(demote);
         }
     }
 
     pub(super) async fn drain(self) {
         self.step_down();
         tokio::time::sleep(OVERLAP).await;
+    }
+}
+
+fn demote(roles: &mut Roles) {
+    roles.values_mut().for_each(|role| *role = Role::Deputy);
+}
+
+/// Applies each update, and steps down if updates stop. A frozen rk does not close its connection, and the cluster gives
+/// its addresses to other nodes.
+async fn apply_roles(mut updates: watch::Receiver<Roles>, mut apply: impl FnMut(&Roles)) {
+    loop {
+        let mut roles = updates.borrow_and_update().clone();
+        apply(&roles);
+        let in_time = tokio::time::timeout(ROLE_LIFETIME, updates.changed()).await;
+        let changed = match in_time {
+            Ok(changed) => changed,
+            Err(_) => {
+                demote(&mut roles);
+                apply(&roles);
+                updates.changed().await
+            }
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::protocol::ROLE_RENEWAL_INTERVAL;
+
+    #[tokio::test(start_paused = true)]
+    async fn primary_steps_down_while_rk_does_not_renew_its_role() {
+        let ip = IpAddr::from([192, 0, 2, 1]);
+        let ((rk, updates), (sender, mut applied)) = (watch::channel([(ip, Role::First)].into()), mpsc::channel(8));
+        tokio::spawn(apply_roles(updates, move |roles| sender.try_send(roles[&ip]).unwrap()));
+        for _ in 0..2 {
+            assert_eq!(applied.recv().await, Some(Role::First));
+            tokio::time::sleep(ROLE_RENEWAL_INTERVAL).await;
+            rk.send_modify(|_| {});
+        }
+        assert_eq!(applied.recv().await, Some(Role::First));
+        let frozen = Instant::now();
+        assert_eq!((applied.recv().await, frozen.elapsed()), (Some(Role::Deputy), ROLE_LIFETIME));
+        rk.send_modify(|_| {});
+        assert_eq!(applied.recv().await, Some(Role::First));
+        drop(rk);
+        assert_eq!(applied.recv().await, None);
     }
 }
