@@ -185,16 +185,20 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// The Ingress proxy's metrics, in the Prometheus text format.
+    #[deprecated(note = "empty for a `Node`, whose data plane runs in other processes; use `data_plane_metrics`")]
     fn ingresses(&self) -> String {
         String::new()
     }
 
     /// The DNS server's metrics, in the Prometheus text format.
+    #[deprecated(note = "empty for a `Node`, whose data plane runs in other processes; use `data_plane_metrics`")]
     fn names(&self) -> String {
         String::new()
     }
 
-    /// The metrics of the Ingress proxy and the DNS server together, which may come from other processes.
+    /// The metrics of the Ingress proxy and the DNS server together, which may come from other processes. Omits the
+    /// metrics of a process that does not respond.
+    #[expect(deprecated, reason = "implementations of earlier releases override only those methods")]
     async fn data_plane_metrics(&self) -> String {
         self.ingresses() + &self.names()
     }

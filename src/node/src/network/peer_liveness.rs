@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -31,18 +32,24 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The node's current dead peers. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct PeerLiveness(watch::Sender<DeadPeers>);
+pub(crate) struct PeerLiveness {
+    dead: watch::Sender<DeadPeers>,
+    /// False while this node cannot probe, in which case the number of dead peers is unknown.
+    is_measured: Arc<AtomicBool>,
+}
 
 impl PeerLiveness {
     pub(crate) fn subscribe(&self) -> watch::Receiver<DeadPeers> {
-        self.0.subscribe()
+        self.dead.subscribe()
     }
 
     /// The metrics in the Prometheus text format.
     pub(crate) fn metrics(&self) -> String {
         let mut text = String::new();
         let help = "Number of other nodes that do not respond to this node's probes.";
-        text.single("rk_unreachable_peers", "gauge", help, self.0.borrow().names().len());
+        if self.is_measured.load(Ordering::Relaxed) {
+            text.single("rk_unreachable_peers", "gauge", help, self.dead.borrow().names().len());
+        }
         text
     }
 }
@@ -159,14 +166,14 @@ impl Monitor {
         result.ok()
     }
 
-    /// The peers to treat as dead.
-    fn current_dead(&mut self) -> BTreeSet<String> {
-        let Some(prober) = &self.prober else { return BTreeSet::new() };
+    /// The peers to treat as dead. `None` if probes cannot determine them.
+    fn current_dead(&mut self) -> Option<BTreeSet<String>> {
+        let prober = self.prober.as_ref()?;
         let dead = prober.dead();
         // Probes between node addresses need a firewall rule. Until one succeeds, the control plane decides if it can.
         if dead.is_empty() || !self.has_cni() || prober.has_received_ack() || !self.context.node.is_synced_from_server()
         {
-            return dead;
+            return Some(dead);
         }
         if !std::mem::replace(&mut self.reported_blocked, true) {
             tracing::warn!(
@@ -174,14 +181,16 @@ impl Monitor {
                 "no other node responds to probes; allow this UDP and TCP port between nodes"
             );
         }
-        BTreeSet::new()
+        None
     }
 
     fn publish(&mut self) {
         let dead = self.current_dead();
+        self.liveness.is_measured.store(dead.is_some(), Ordering::Relaxed);
+        let dead = dead.unwrap_or_default();
         let networks = |name: &String| Some((name.clone(), self.peers.get(name)?.networks.clone()));
         let current = DeadPeers::new(dead.iter().filter_map(networks));
-        self.liveness.0.send_if_modified(|old| std::mem::replace(old, current.clone()) != current);
+        self.liveness.dead.send_if_modified(|old| std::mem::replace(old, current.clone()) != current);
         if dead != self.dead {
             self.log_changes(&dead);
             self.save(dead);
@@ -247,8 +256,10 @@ mod tests {
     #[test]
     fn metric_counts_dead_peers() {
         let liveness = PeerLiveness::default();
+        assert_eq!(liveness.metrics(), "", "nothing was probed");
+        liveness.is_measured.store(true, Ordering::Relaxed);
         assert!(liveness.metrics().ends_with("\nrk_unreachable_peers 0\n"));
-        liveness.0.send_replace(DeadPeers::new([("a".to_owned(), Vec::new())]));
+        liveness.dead.send_replace(DeadPeers::new([("a".to_owned(), Vec::new())]));
         assert!(liveness.metrics().ends_with("\nrk_unreachable_peers 1\n"));
     }
 }
