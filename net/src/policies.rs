@@ -233,7 +233,7 @@ impl<A: Address> Policies<A> {
         }
         self.is_removed = false;
         if self.manages_l2_isolation {
-            self.l2_isolation.ensure(attached.gateway).await;
+            self.l2_isolation.ensure(desired, attached).await;
         }
         if !self.lacks_interval_sets {
             let rules = render(desired, &attached.pods, &mut self.numbers);

@@ -5,70 +5,131 @@
 //! that needs no route, and a pod with raw sockets can address any MAC. So unicast frames are only accepted if they are
 //! addressed to the node. Isolated bridge ports would not work: with `bridge-nf-call-iptables`, the bridge itself
 //! forwards translated packets between ports.
+//!
+//! The bridge floods broadcast and multicast frames without routing them, so it must not forward them from or to a pod
+//! that a policy restricts in that direction. Interfaces of secondary networks are in no set, and are not affected.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use tracing::warn;
 
+use super::{AttachedPods, PolicyTable, Tiers};
+use crate::family::Address;
 use crate::links::{mac_of, pod};
 use crate::netlink::expression::{Base as Header, Expression, Op, Register, Verdict, meta};
-use crate::netlink::nftables::{Base, Batch, Family, Hook};
+use crate::netlink::nftables::{Base, Batch, Element, Family, Hook, Maps, Set, Target, Type};
 use crate::netlink::{self, Nftables};
+use crate::nft::model::key;
 
-const CHAIN: &str = "prerouting";
 /// The chain priority, before br_netfilter.
 pub(super) const CHAIN_PRIORITY: i32 = -300;
+/// The sets of the interfaces of all pods, and of the pods that are restricted in each direction.
+const PODS: &str = "pods";
+const INGRESS_PODS: &str = "ingress-pods";
+const EGRESS_PODS: &str = "egress-pods";
+
+/// A set's name and an interface in that set.
+type Member = (&'static str, String);
 
 pub(super) struct L2Isolation {
     connection: Nftables,
     table: String,
-    /// The gateway for which the rule is installed.
-    gateway: Option<Ipv4Addr>,
+    /// The gateway and the set members with which the table is installed.
+    written: Option<(Ipv4Addr, BTreeSet<Member>)>,
+    /// Whether the kernel lacks bridge tables, which has been logged.
+    is_unavailable: bool,
+}
+
+fn members<A: Address>(table: &PolicyTable<A>, pods: &[(String, A)]) -> BTreeSet<Member> {
+    let has_rules = |tiers: &Tiers<A>| tiers.first.is_some() || tiers.last.is_some();
+    let mut members = BTreeSet::new();
+    for (pod_id, _) in pods {
+        let (own, admin) = (table.pods.get(pod_id), table.rulings.get(pod_id));
+        let ingress =
+            own.is_some_and(|own| own.ingress.is_some()) || admin.is_some_and(|admin| has_rules(&admin.ingress));
+        let egress = own.is_some_and(|own| own.egress.is_some()) || admin.is_some_and(|admin| has_rules(&admin.egress));
+        for (set, is_member) in [(PODS, true), (INGRESS_PODS, ingress), (EGRESS_PODS, egress)] {
+            members.extend(is_member.then(|| (set, pod::interface_name(pod_id))));
+        }
+    }
+    members
 }
 
 impl L2Isolation {
     pub(super) fn new(connection: Nftables, table: String) -> Self {
-        Self { connection, table, gateway: None }
+        Self { connection, table, written: None, is_unavailable: false }
     }
 
-    /// Installs the rule. Logs once if the kernel has no bridge tables.
-    pub(super) async fn ensure(&mut self, gateway: Ipv4Addr) {
-        if self.gateway == Some(gateway) {
+    /// Installs the rules for the attached pods. Logs once if the kernel has no bridge tables.
+    pub(super) async fn ensure<A: Address>(&mut self, table: &PolicyTable<A>, attached: &AttachedPods<A>) {
+        if self.is_unavailable {
             return;
         }
-        let written = self.write(gateway).await;
-        if written.as_ref().err().is_none_or(is_unsupported) {
-            self.gateway = Some(gateway);
+        let (gateway, desired) = (attached.gateway, members(table, &attached.pods));
+        let is_updated = match self.written.take() {
+            Some((old, known)) if old == gateway => known == desired || self.update(&known, &desired).await.is_ok(),
+            _ => false,
+        };
+        if !is_updated && let Err(error) = self.write(gateway, &desired).await {
+            self.is_unavailable = is_unsupported(&error);
+            warn!(%error, "cannot install the bridge isolation rules; pods on this node can bypass NetworkPolicies \
+                 between them with multicast or forged frames");
+            return;
         }
-        if let Err(error) = written {
-            warn!(%error, "cannot install the bridge isolation rule; pods on this node can bypass NetworkPolicies \
-                 between them with forged frames");
-        }
+        self.written = Some((gateway, desired));
     }
 
-    async fn write(&self, gateway: Ipv4Addr) -> netlink::Result<()> {
-        const ANOTHER_HOST: u8 = 3;
+    /// Applies the difference. Fails if another program has changed the table.
+    async fn update(&self, known: &BTreeSet<Member>, desired: &BTreeSet<Member>) -> netlink::Result<()> {
+        let batch = self.elements(Batch::new(), known.difference(desired), Batch::delete_elements);
+        let batch = self.elements(batch, desired.difference(known), Batch::add_elements);
+        self.connection.commit(batch).await
+    }
+
+    /// Writes the whole table, replacing any existing one.
+    async fn write(&self, gateway: Ipv4Addr, members: &BTreeSet<Member>) -> netlink::Result<()> {
         let (family, table) = (Family::Bridge, self.table.as_str());
-        self.connection.remove_table(family, table).await?;
-        let (first, second) = (Register::FIRST, Register::word(4));
-        let is = |value: &[u8]| Expression::compare(first, Op::Equal, value);
-        let rule = [
-            Expression::meta(meta::IIFNAME, first),
-            is(pod::PREFIX.as_bytes()),
-            Expression::meta(meta::PKTTYPE, first),
-            is(&[ANOTHER_HOST]),
-            Expression::payload(Header::Link, 0, 6, second),
-            Expression::compare(second, Op::Unequal, &mac_of(gateway)),
-            Expression::verdict(&Verdict::Drop),
-        ];
-        let base = Base { kind: "filter", hook: Hook::Prerouting, priority: CHAIN_PRIORITY };
-        let batch = Batch::new().add_table(family, table).add_chain(family, table, CHAIN, Some(base));
-        self.connection.commit(batch.add_rule(family, (table, CHAIN), &rule, None)).await
+        let mut batch = Batch::new();
+        if self.connection.has_table(family, table).await? {
+            batch = batch.delete_table(family, table);
+        }
+        batch = batch.add_table(family, table);
+        for name in [PODS, INGRESS_PODS, EGRESS_PODS] {
+            let set = Set { name, key: &[Type::INTERFACE], maps: Maps::Nothing, has_ranges: false, dynamic_size: None };
+            batch = batch.add_set(family, table, set);
+        }
+        let multicast = vec![multicast_rule(meta::IIFNAME, EGRESS_PODS), multicast_rule(meta::OIFNAME, INGRESS_PODS)];
+        for (chain, hook, rules) in
+            [("prerouting", Hook::Prerouting, vec![unicast_rule(gateway)]), ("forward", Hook::Forward, multicast)]
+        {
+            batch =
+                batch.add_chain(family, table, chain, Some(Base { kind: "filter", hook, priority: CHAIN_PRIORITY }));
+            for rule in rules {
+                batch = batch.add_rule(family, (table, chain), &rule, None);
+            }
+        }
+        batch = self.elements(batch, members.iter(), Batch::add_elements);
+        self.connection.commit(batch).await
     }
 
-    /// Removes the rule. Succeeds if it does not exist or the kernel has no bridge tables.
+    /// Adds or deletes these members in the batch.
+    fn elements<'a>(
+        &self,
+        batch: Batch,
+        members: impl Iterator<Item = &'a Member>,
+        act: fn(Batch, Family, (&str, &str), &[Element<'_>]) -> Batch,
+    ) -> Batch {
+        members.fold(batch, |batch, (set, interface)| {
+            let key = key::interface(interface);
+            let element = Element { key: &key, last: None, target: Target::Nothing };
+            act(batch, Family::Bridge, (self.table.as_str(), *set), &[element])
+        })
+    }
+
+    /// Removes the table. Succeeds if it does not exist or the kernel has no bridge tables.
     pub(super) async fn clear(&mut self) -> netlink::Result<()> {
-        self.gateway = None;
+        self.invalidate();
         match self.connection.remove_table(Family::Bridge, &self.table).await {
             Err(error) if is_unsupported(&error) => Ok(()),
             other => other,
@@ -76,8 +137,37 @@ impl L2Isolation {
     }
 
     pub(super) fn invalidate(&mut self) {
-        self.gateway = None;
+        (self.written, self.is_unavailable) = (None, false);
     }
+}
+
+/// Drops a pod's unicast frames unless they are addressed to the node.
+fn unicast_rule(gateway: Ipv4Addr) -> Vec<Expression> {
+    const PACKET_OTHERHOST: u8 = 3;
+    let value = Register::word(4);
+    vec![
+        Expression::meta(meta::PKTTYPE, value),
+        Expression::compare(value, Op::Equal, &[PACKET_OTHERHOST]),
+        Expression::payload(Header::Link, 0, 6, value),
+        Expression::compare(value, Op::Unequal, &mac_of(gateway)),
+        Expression::meta(meta::IIFNAME, Register::FIRST),
+        Expression::lookup(PODS, Register::FIRST, None),
+        Expression::verdict(&Verdict::Drop),
+    ]
+}
+
+/// Drops broadcast and multicast frames if the input or output `interface` is in `set`.
+fn multicast_rule(interface: u32, set: &'static str) -> Vec<Expression> {
+    const GROUP_BIT: u8 = 1;
+    let value = Register::word(4);
+    vec![
+        Expression::payload(Header::Link, 0, 1, value),
+        Expression::bitwise(value, &[GROUP_BIT], &[0]),
+        Expression::compare(value, Op::Equal, &[GROUP_BIT]),
+        Expression::meta(interface, Register::FIRST),
+        Expression::lookup(set, Register::FIRST, None),
+        Expression::verdict(&Verdict::Drop),
+    ]
 }
 
 pub(super) fn is_unsupported(error: &netlink::Error) -> bool {

@@ -1,7 +1,7 @@
 //! Tests of NetworkPolicy enforcement with real packets.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,4 +145,35 @@ fn pods_cannot_bypass_rules_at_layer_2() {
     let rules = PodRules { ingress: allowed("nobody", Ports::All, Peers::default()), egress: None };
     set(&host, &[("web", rules)]);
     assert!(dial().is_err());
+}
+
+#[test]
+fn broadcasts_do_not_reach_or_leave_restricted_pods() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let pods = ["no-ingress", "no-egress", "sender", "receiver"].map(|name| host.pod(name));
+    let [no_ingress, no_egress, sender, receiver] =
+        pods.each_ref().map(|pod| pod.ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 83)).unwrap()));
+    let nobody = allowed("nobody", Ports::All, Peers::default());
+    let ingress = PodRules { ingress: nobody.clone(), egress: None };
+    set(&host, &[("no-ingress", ingress), ("no-egress", PodRules { ingress: None, egress: nobody })]);
+    let broadcast = |from: &UdpSocket, byte: u8| {
+        from.set_broadcast(true).unwrap();
+        from.send_to(&[byte], at(Ipv4Addr::BROADCAST, 83)).unwrap();
+    };
+    let next = |socket: &UdpSocket| {
+        let mut byte = [0];
+        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        socket.recv(&mut byte).unwrap();
+        byte[0]
+    };
+    broadcast(&no_egress, 1);
+    broadcast(&sender, 2);
+    assert_eq!(next(&receiver), 2);
+    set(&host, &[("no-egress", PodRules::default())]);
+    broadcast(&sender, 3);
+    assert_eq!(next(&no_ingress), 3);
 }
