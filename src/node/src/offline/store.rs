@@ -146,8 +146,7 @@ impl Store {
     /// Queues a change and schedules a write. `change` is not called while changes to the collection are dropped.
     fn change(&self, collection: &str, change: impl FnOnce(&mut Batch)) {
         let mut state = self.shared.state();
-        state.has_unsaved_pods |= collection.starts_with(PODS);
-        if state.accepts(collection) {
+        if state.note_change(collection) {
             change(&mut state.batch);
             self.shared.schedule_write(&mut state);
         }
@@ -184,8 +183,7 @@ impl ObjectCacheBackend for Store {
     }
 
     fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-        let is_always_tracked = super::is_pod_collection(collection) || collection.starts_with(PODS);
-        if (is_always_tracked || self.shared.state().accepts(collection))
+        if (super::is_pod_collection(collection) || self.shared.state().note_change(collection))
             && let Some(content) = batch::strip_object(collection, object)
         {
             self.set(collection, key, Some(content));
@@ -226,7 +224,9 @@ impl ObjectCacheBackend for Store {
 }
 
 impl State {
-    fn accepts(&self, collection: &str) -> bool {
+    /// Records that the collection has changed, and returns whether the change is to be written.
+    fn note_change(&mut self, collection: &str) -> bool {
+        self.has_unsaved_pods |= collection.starts_with(PODS);
         let is_for_pods = collection.starts_with(NAMESPACED_PREFIX) || collection.starts_with(PODS);
         self.mode == Mode::Active && (is_for_pods || !self.network_frozen)
     }
