@@ -58,14 +58,14 @@ impl Server {
         local: &mut LocalNode,
     ) -> anyhow::Result<()> {
         let Some(node_config) = &config.node else {
-            node_connection::remove_cache(config);
+            remove(config);
             return Ok(());
         };
         let has_peers = self.has_peers().await;
-        if joining || !has_peers {
+        if joining || !has_peers || !node_config.offline_start {
             signals.api_started.cancelled().await;
         }
-        let connection = self.connect_node(config, &node_config.name, has_peers, &signals).await?;
+        let connection = self.connect_node(config, node_config, has_peers, &signals).await?;
         let NodeSignals { api_started, address, stop } = signals;
         let informers = local.connection.insert(connection).informers.clone();
         let client = informers.client().clone();
@@ -113,6 +113,12 @@ impl Server {
         }
         Ok(())
     }
+}
+
+/// Removes the offline cache and the data plane processes of a server that no longer runs a node.
+pub(super) fn remove(config: &ServerConfig) {
+    node_connection::remove_cache(config);
+    node_startup::remove_data_plane(&config.data_dir, &config.state_dir, &config.cgroup_root);
 }
 
 /// Sets the control plane role label. The server does this, because a node may not set it on itself.
