@@ -620,14 +620,18 @@ link() { # NAME
     }
 }
 
+is_witness() {
+    case " $command " in *' --witness '* | *' --witness=true '*) return 0 ;; esac
+    is_true "${RK_WITNESS:-}"
+}
+
 # Runs `rk check`. Errors abort a first installation. They are only printed if rk is already installed or will run on
 # another host (INSTALL_RK_SKIP_START).
 check_machine() {
     # Older releases lack `rk check`.
     "$executable" check --help >/dev/null 2>&1 || return 0
     # A witness runs no containers, so the checks do not apply.
-    case " $command " in *' --witness '* | *' --witness=true '*) return 0 ;; esac
-    if is_true "${RK_WITNESS:-}"; then return 0; fi
+    if is_witness; then return 0; fi
     set -- "$role"
     flag=''
     set -f
@@ -1169,7 +1173,7 @@ main() {
         openrc) start_openrc ;;
     esac
     info "installed: $BIN_DIR/rk $command"
-    if [ "$role" = server ] && "$BIN_DIR/rk" dashboard --help >/dev/null 2>&1; then
+    if [ "$role" = server ] && ! is_witness && "$BIN_DIR/rk" dashboard --help >/dev/null 2>&1; then
         info "to open the dashboard, run: rk dashboard"
     fi
 }

@@ -47,4 +47,5 @@ mod static_pods;
 mod tidy;
 mod tokens;
 mod virtual_machine;
+mod witness;
 mod workloads;

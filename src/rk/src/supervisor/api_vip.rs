@@ -244,7 +244,11 @@ impl LeaderTransfers {
             "this server is the Raft leader but cannot hold the API server's virtual IP; the address is unreachable \
              until another server leads"
         );
-        let voters = store.members().into_iter().filter(|known| known.role == Role::Voter).map(|known| known.id);
+        let voters = store
+            .members()
+            .into_iter()
+            .filter(|known| known.role == Role::Voter && !known.member.is_witness())
+            .map(|known| known.id);
         let Some(successor) = successor(voters.collect(), store.node_id(), self.count) else { return };
         self.count += 1;
         if let Err(error) = store.transfer_leader(successor).await {

@@ -64,7 +64,7 @@ async fn a_member_older_than_the_log_waits_for_the_other_member() {
 
     let outdated = members.start(2).await;
     members.wait("the witness's election", |members| members.store(WITNESS).is_leader().then_some(())).await;
-    assert_eq!(outdated.txn(put("lost", "")).await.unwrap_err(), StoreError::NoLeader);
+    assert!(matches!(outdated.txn(put("lost", "")).await, Err(StoreError::NoLeader)));
     assert_eq!((outdated.reachable_leader(), members.net.carried(2)), (None, 0));
 
     members.start(1).await;
@@ -83,7 +83,7 @@ async fn is_never_chosen_to_lead_and_cannot_use_the_store() {
 
     let mut read_and_write = Txn { success: vec![storage::Op::Range(RangeRequest::key("key"))], ..Txn::default() };
     read_and_write.success.extend(put("forged", "").success);
-    assert_eq!(witness.txn(read_and_write).await.unwrap_err(), StoreError::NoLeader);
+    assert!(matches!(witness.txn(read_and_write).await, Err(StoreError::NoLeader)));
     assert_eq!(value(&server, "forged"), None);
 
     server.remove_member(2).await.unwrap();
