@@ -6,8 +6,10 @@
 //! nodes, EndpointSlices and the pool. If the load balancer is disabled, the controller removes only what it wrote.
 
 mod plan;
+mod problem;
 mod requested_ips;
 mod reserved_ports;
+mod sharing;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,7 +25,8 @@ use objects::load_balancers as shared;
 pub use objects::load_balancers::{AddressPool, REQUESTED_IP_ANNOTATIONS};
 use serde_json::{Value, json};
 
-use self::plan::{Assignment, AssignmentProblem, ClusterSnapshot, plan, warnings};
+use self::plan::{Assignment, ClusterSnapshot, plan, warnings};
+use self::problem::AssignmentProblem;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
