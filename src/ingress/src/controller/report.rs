@@ -28,6 +28,8 @@ use std::time::Duration;
 
 /// The objects of one manifest arrive one by one, so problems are reported only after this delay.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// The reasons of problems that no later object can fix. They are reported without delay.
+const IMMEDIATE_REASONS: [&str; 1] = ["HostTaken"];
 
 /// Writes status and Events.
 pub(super) struct StatusReporter {
@@ -53,7 +55,7 @@ impl StatusReporter {
         loop {
             let world = state.borrow_and_update().clone();
             if let Some(world) = &world {
-                self.record_events(world);
+                self.record_events(world, true);
                 self.write(world).await;
             }
             let alive = tokio::select! {
@@ -68,12 +70,13 @@ impl StatusReporter {
         }
     }
 
-    /// Waits for missing objects to arrive. Addresses are still written immediately.
+    /// Waits for missing objects to arrive. Addresses and conflicts over hosts are still reported immediately.
     async fn wait_before_reporting(&mut self, state: &mut StateReceiver) {
         let mut settled = pin!(tokio::time::sleep(REPORT_DELAY));
         loop {
             let world = state.borrow_and_update().clone();
             if let Some(world) = &world {
+                self.record_events(world, false);
                 self.write_ingress_status(world, &node_addresses(&self.nodes.list())).await;
                 self.gateway_services.reconcile(world).await;
             }
@@ -87,10 +90,10 @@ impl StatusReporter {
         }
     }
 
-    /// Records one Event for each new problem.
-    fn record_events(&mut self, world: &RoutingState) {
+    /// Records one Event for each new problem that is due. All are due after [`REPORT_DELAY`].
+    fn record_events(&mut self, world: &RoutingState, is_after_delay: bool) {
         let (ingresses, traefik) = (&world.ingresses, &world.traefik);
-        for problem in world.compiled.problems.difference(&self.reported) {
+        for problem in take_due(&mut self.reported, &world.compiled.problems, is_after_delay) {
             match problem.kind {
                 "IngressClass" => self.record_event(problem, &world.classes),
                 "IngressRoute" => self.record_event(problem, &traefik.routes),
@@ -99,7 +102,6 @@ impl StatusReporter {
                 _ => self.record_event(problem, ingresses.iter().chain(&world.unknown_class)),
             }
         }
-        self.reported.clone_from(&world.compiled.problems);
     }
 
     fn record_event<'o, K>(&self, problem: &Problem, objects: impl IntoIterator<Item = &'o Arc<K>>)
@@ -202,6 +204,20 @@ impl StatusReporter {
     }
 }
 
+/// Returns the problems to report now, and adds them to `reported`. Forgets the problems that have ended, so that an
+/// object that is recreated gets its own Event.
+fn take_due<'p>(
+    reported: &mut BTreeSet<Problem>,
+    current: &'p BTreeSet<Problem>,
+    is_after_delay: bool,
+) -> Vec<&'p Problem> {
+    reported.retain(|problem| current.contains(problem));
+    let due = current.iter().filter(|problem| is_after_delay || IMMEDIATE_REASONS.contains(&problem.reason));
+    let due: Vec<&Problem> = due.filter(|problem| !reported.contains(*problem)).collect();
+    reported.extend(due.iter().copied().cloned());
+    due
+}
+
 /// Writes the status if it differs from the current one.
 async fn replace<K: DeserializeOwned>(
     api: &Api<K>,
@@ -282,6 +298,25 @@ fn serves_ingress(node: &Node) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn taken_host_is_reported_without_delay_and_again_for_a_recreated_object() {
+        let problems = BTreeSet::from(["HostTaken", "ServiceNotFound"].map(|reason| Problem {
+            kind: "Ingress",
+            namespace: "shop".to_owned(),
+            name: "web".to_owned(),
+            reason,
+            message: String::new(),
+        }));
+        let mut reported = BTreeSet::new();
+        let mut due = |current: &BTreeSet<Problem>, is_after_delay: bool| -> Vec<&'static str> {
+            take_due(&mut reported, current, is_after_delay).iter().map(|problem| problem.reason).collect()
+        };
+        assert_eq!(due(&problems, false), ["HostTaken"]);
+        assert_eq!(due(&problems, true), ["ServiceNotFound"]);
+        assert!(due(&problems, true).is_empty() && due(&BTreeSet::new(), false).is_empty());
+        assert_eq!(due(&problems, true), ["HostTaken", "ServiceNotFound"]);
+    }
 
     #[test]
     fn ingress_status_has_the_addresses_of_ready_nodes() {
