@@ -4,6 +4,7 @@ mod conflicts;
 mod credentials;
 mod custom_responses;
 mod ingress_routes;
+mod ingress_rules;
 mod l4_routes;
 mod passthrough;
 mod priorities;
@@ -30,7 +31,7 @@ use serde::Serialize;
 use self::conflicts::PathOwners;
 use self::priorities::Priorities;
 use self::settings::Settings;
-use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, aliases, counterpart};
+use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS};
 use super::classes;
 use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
@@ -117,9 +118,6 @@ fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
 
 /// `ingresses` must contain only the Ingresses that rk serves.
 pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
-    let precedence = |ingress: &Ingress| inputs.hosts.ingress_precedence(ingress);
-    let mut ages: Vec<(String, &Ingress)> = ingresses.iter().map(|ingress| (precedence(ingress), &**ingress)).collect();
-    ages.sort_by(|(one, _), (other, _)| one.cmp(other));
     let (authority, pieces) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));
     let mut output = Compiled { authority, pieces, ..Compiled::default() };
     let settings = Settings::new(inputs, &mut output.problems);
@@ -129,13 +127,14 @@ pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compil
     let (path_owners, passthrough_owners, client_auth, priorities) =
         (PathOwners::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
     let mut compiler = Compiler { inputs, settings, output, path_owners, passthrough_owners, client_auth, priorities };
-    for (age, ingress) in ages {
-        compiler.add(&age, ingress);
-    }
+    compiler.add_ingresses(ingresses);
     for route in &inputs.traefik.routes {
         compiler.add_route(route);
     }
     compiler.apply_priorities();
+    for route in &inputs.traefik.routes {
+        compiler.apply_host_precedence(&route.metadata);
+    }
     compiler.add_streams();
     compiler.drop_unsafe_passthrough();
     compiler.read_stores();
@@ -179,7 +178,14 @@ impl Compiler<'_> {
         self.output.problems.insert(Problem { kind: subject.kind, namespace, name, reason, message });
     }
 
-    fn add(&mut self, age: &str, ingress: &Ingress) {
+    /// Reads an Ingress's annotations and adds its certificates. Also returns the table key of its client certificate
+    /// settings.
+    fn read_ingress<'i>(
+        &mut self,
+        age: &'i str,
+        ingress: &'i Ingress,
+        spec: &IngressSpec,
+    ) -> (SourceObject<'i>, Option<String>) {
         let meta = &ingress.metadata;
         let annotations = self.settings.with_defaults(meta.annotations.as_ref());
         let budget = self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default());
@@ -200,36 +206,12 @@ impl Compiler<'_> {
         };
         self.resolve_annotations(&mut subject);
         let clients = self.read_client_auth(&mut subject);
-        let none = IngressSpec::default();
-        let spec = ingress.spec.as_ref().unwrap_or(&none);
         subject.parsed.passthrough = self.uses_passthrough(&subject, spec);
         let option = meta.annotations.as_ref().and_then(|all| all.get(TLS_OPTIONS));
         let ends_tls = spec.tls.iter().flatten().next().is_some() && !subject.parsed.passthrough;
         let clients = clients.or_else(|| self.ingress_tls_options(&mut subject, option, ends_tls));
         self.read_certificates(&subject, spec);
-        if subject.parsed.passthrough {
-            self.add_passthrough(&subject, spec, clients.is_some());
-        }
-        let (mut routes, mut left) = (Vec::new(), BTreeSet::new());
-        for (at, rule) in spec.rules.iter().flatten().enumerate() {
-            let host = rule.host.as_deref().filter(|host| !host.is_empty()).map(str::to_ascii_lowercase);
-            let mut aliases = if at == 0 { aliases(meta.annotations.as_ref()) } else { Vec::new() };
-            aliases.retain(|alias| self.inputs.hosts.is_alias(alias));
-            let paths = self.paths(&subject, rule);
-            for host in std::iter::once(host.clone()).chain(aliases.into_iter().map(Some)) {
-                routes.extend(self.host_routes(&subject, spec, &paths, host, clients.as_ref()));
-            }
-            let other = host.as_deref().and_then(|host| counterpart(meta.annotations.as_ref(), host));
-            let other = other.filter(|other| self.inputs.hosts.is_alias(other));
-            if let Some((host, other)) = host.zip(other).filter(|(_, other)| left.insert(other.clone())) {
-                routes.extend(self.redirect_route(&subject, other, host));
-            }
-        }
-        if let Some(backend) = &spec.default_backend {
-            self.set_client_auth(&subject, None, clients.as_ref());
-            routes.extend(self.route(&subject, spec, None, PathRule::Rest, backend));
-        }
-        self.output.pieces.insert(format!("route/{age}"), TableEntry::Routes(routes));
+        (subject, clients)
     }
 
     /// The routes of a rule for one host.

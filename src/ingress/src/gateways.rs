@@ -255,8 +255,8 @@ impl Gateways {
         }
         let scene = ListenerIndex { listeners, by_owner, policies: Policies::new(&self.policies), identities };
         let mut guests: Vec<_> = self.route_views().collect();
-        guests.sort_by_cached_key(|guest| inputs.hosts.precedence(guest.meta, guest.hosts));
-        let mut entered = Attachments::default();
+        guests.sort_by_cached_key(|guest| age(guest.meta));
+        let mut entered = self.assign_route_kinds(&guests, &scene, inputs.hosts);
         for guest in &guests {
             findings.extend(self.attach(guest, &scene, inputs, &mut pieces, &mut entered));
         }

@@ -3,15 +3,15 @@
 //! is read from [`records`], because an object's age says nothing about when a host was added to it. Administrators can
 //! share and assign hosts with IngressClass annotations.
 
+pub(crate) mod precedence;
 pub(crate) mod records;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::gateway::Listener;
+use objects::gateway::{Listener, Reference};
 use objects::traefik::IngressRouteSpec;
 use proxy::Certificate;
 
@@ -22,13 +22,16 @@ use super::compile::age;
 use super::gateways::{Gateways, ListenerSetView};
 use super::namespace_budgets::Budgets;
 use super::table_delta::{TableEntries, host_owner_entry};
-use super::traefik::{Traefik, hosts};
+use super::traefik::{SECURE_ENTRY_POINT, Traefik, hosts, matches_any_host};
 
 /// The IngressClass annotation that lists shared hosts, or `*` for all. A wildcard entry shares only the wildcard
 /// itself, and the hosts under it keep their owners.
 pub(super) const SHARED: &str = "rk.io/shared-hosts";
 /// The IngressClass annotation that assigns hosts to namespaces, such as `shop.example=shop`. It overrides records.
 const ASSIGNED: &str = "rk.io/host-owners";
+
+/// The name under which rules without a host are recorded.
+const ANY_HOST: &str = ":*";
 
 /// The position of a host that is not recorded yet. It follows all recorded positions.
 const UNRECORDED: u64 = u64::MAX;
@@ -81,7 +84,15 @@ pub(super) fn ingress_hosts(ingress: &Ingress) -> impl Iterator<Item = &String> 
 fn any_host(ingress: &Ingress) -> Option<String> {
     let spec = ingress.spec.as_ref()?;
     let has_no_host = spec.rules.iter().flatten().any(|rule| rule.host.as_ref().is_none_or(String::is_empty));
-    (has_no_host || spec.default_backend.is_some()).then(|| ":*".to_owned())
+    (has_no_host || spec.default_backend.is_some()).then(|| ANY_HOST.to_owned())
+}
+
+/// Whether a route without host names gets the requests for any host through this listener.
+fn serves_any_host(listener: &Listener, parent: &Reference) -> bool {
+    listener.hostname.as_ref().is_none_or(String::is_empty)
+        && !matches!(listener.protocol.as_str(), "TCP" | "UDP")
+        && parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
+        && parent.port.is_none_or(|port| port == listener.port)
 }
 
 /// The name under which a listener's port is recorded, unless all Gateways share the port.
@@ -90,9 +101,13 @@ pub(super) fn listener_port(listener: &Listener) -> Option<String> {
     (!matches!(listener.port, 80 | 443)).then(|| format!(":{}/{protocol}", listener.port))
 }
 
-/// The names under which the entry points of a Traefik TCP or UDP route are recorded.
-pub(super) fn entry_points(spec: &IngressRouteSpec) -> Vec<String> {
-    spec.entry_points.iter().map(|name| format!(":{}", name.to_ascii_lowercase())).collect()
+/// The name under which an entry point of a Traefik TCP or UDP route is recorded.
+pub(super) fn entry_point(name: &str) -> String {
+    format!(":{}", name.to_ascii_lowercase())
+}
+
+fn entry_points(spec: &IngressRouteSpec) -> Vec<String> {
+    spec.entry_points.iter().map(|name| entry_point(name)).collect()
 }
 
 impl Hosts {
@@ -161,10 +176,18 @@ impl Hosts {
     pub fn with_traefik(mut self, traefik: &Traefik) -> Self {
         for route in &traefik.routes {
             self.claim(hosts(&route.spec).iter(), &route.metadata, BTreeSet::new());
+            if matches_any_host(&route.spec) {
+                self.add_use(ANY_HOST, &route.metadata);
+            }
         }
         for route in &traefik.tcp_routes {
             self.claim(hosts(&route.spec).iter(), &route.metadata, BTreeSet::new());
             self.use_ports(entry_points(&route.spec), &route.metadata);
+            let names = &route.spec.entry_points;
+            let uses_443 = names.is_empty() || names.iter().any(|name| name == SECURE_ENTRY_POINT);
+            if uses_443 && matches_any_host(&route.spec) {
+                self.add_use(ANY_HOST, &route.metadata);
+            }
         }
         for route in &traefik.udp_routes {
             self.use_ports(entry_points(&route.spec), &route.metadata);
@@ -175,24 +198,34 @@ impl Hosts {
     fn claim_gateway_hosts(&mut self, gateways: &Gateways) {
         let all = gateways.own();
         let sets = gateways.sets(&all);
-        let mut own = BTreeSet::new();
+        let mut own: BTreeMap<_, Vec<&Listener>> = BTreeMap::new();
         for gateway in &all {
             self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &gateway.metadata);
             let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
             self.claim(hosts, &gateway.metadata, BTreeSet::new());
-            own.insert((gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref()));
+            let key = (gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref());
+            own.entry(key).or_default().extend(&gateway.spec.listeners);
         }
         for ListenerSetView { gateway, root, .. } in sets.iter().filter(|set| set.is_allowed) {
             self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &root.metadata);
             let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
             self.claim(hosts, &gateway.metadata, BTreeSet::new());
-            own.insert((gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref()));
+            let key = (gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref());
+            own.entry(key).or_default().extend(&gateway.spec.listeners);
         }
         for guest in gateways.route_views() {
             let home = guest.meta.namespace.as_deref();
-            let parents = guest.parents.iter().map(|to| (to.namespace.as_deref().or(home), Some(to.name.as_str())));
-            let own = parents.filter(|parent| own.contains(parent));
-            let through: BTreeSet<String> = own.filter_map(|(namespace, _)| namespace.map(str::to_owned)).collect();
+            let mut through = BTreeSet::new();
+            for parent in guest.parents {
+                let namespace = parent.namespace.as_deref().or(home);
+                let Some(listeners) = own.get(&(namespace, Some(parent.name.as_str()))) else { continue };
+                through.extend(namespace.map(str::to_owned));
+                if guest.hosts.is_empty() && listeners.iter().any(|listener| serves_any_host(listener, parent)) {
+                    // The Gateway's namespace counts. See `RouteView::precedence`.
+                    let meta = ObjectMeta { namespace: namespace.map(str::to_owned), ..guest.meta.clone() };
+                    self.add_use(ANY_HOST, &meta);
+                }
+            }
             if !through.is_empty() {
                 self.claim(guest.hosts.iter(), guest.meta, through);
             }
@@ -273,32 +306,6 @@ impl Hosts {
         uses.collect()
     }
 
-    /// The namespace's position for a host or port, if another namespace used it earlier.
-    pub(super) fn later_position(&self, meta: &ObjectMeta, name: &str) -> Option<u64> {
-        let name = name.to_ascii_lowercase();
-        let earliest = *self.earliest.get(&name)?;
-        let own = self.uses.get(&(meta.namespace.clone().unwrap_or_default(), name))?.position;
-        (earliest < own).then_some(own)
-    }
-
-    /// A key that sorts older objects first, for conflicts on shared hosts and ports. If another namespace used one of
-    /// `names` earlier, the object counts as created when its own namespace began to use that name.
-    pub(super) fn precedence<'n>(&self, meta: &ObjectMeta, names: impl IntoIterator<Item = &'n String>) -> String {
-        let age = age(meta);
-        let Some(position) = names.into_iter().filter_map(|name| self.later_position(meta, name)).max() else {
-            return age;
-        };
-        let time = i64::try_from(position / 1000).ok().and_then(|second| Timestamp::from_second(second).ok());
-        // `~` sorts after every time, and after the objects that were created in the same second.
-        format!("{}~{position:020}/{age}", time.map(|time| time.to_string()).unwrap_or_default()).max(age)
-    }
-
-    /// The [`Self::precedence`] of an Ingress.
-    pub(super) fn ingress_precedence(&self, ingress: &Ingress) -> String {
-        let (aliases, any) = (additional_hosts(ingress), any_host(ingress));
-        self.precedence(&ingress.metadata, ingress_hosts(ingress).chain(&aliases).chain(&any))
-    }
-
     /// The table entries that tell nodes which namespace gets a host's unmatched requests. Call this before anything
     /// else uses the budgets. A namespace then loses hosts only if their names alone exceed its budget, which leaves no
     /// space for their paths either.
@@ -355,6 +362,7 @@ impl Hosts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::Timestamp;
     use serde_json::json;
 
     /// Each namespace names its host one day after the previous one.
@@ -392,7 +400,7 @@ mod tests {
 
     #[test]
     fn certificate_without_hosts_covers_its_ingress_hosts() {
-        let now = jiff::Timestamp::now();
+        let now = Timestamp::now();
         let ca = pki::Ca::from_pem(&pki::Ca::generate("test", now).unwrap()).unwrap();
         let dns_names = ["a.x", "b.x", "pay.x"].map(str::to_owned).to_vec();
         let leaf = pki::Leaf::Server { common_name: "test".to_owned(), dns_names, addresses: Vec::new() };
@@ -541,21 +549,13 @@ mod tests {
     }
 
     #[test]
-    fn editing_an_older_ingress_does_not_take_requests_without_a_host() {
-        let mut history = History::default();
-        history.write_and_record(&[("a", &["mine.x"]), ("b", &[""]), ("a", &[""])]);
-        let [older, first] = ["a", "b"].map(|name| history.hosts().ingress_precedence(&history.ingresses[name]));
-        assert!(first < older, "{first} {older}");
-    }
-
-    #[test]
     fn edited_object_counts_as_newer_on_a_shared_host() {
         let mut history = History { annotations: json!({SHARED: "shop.x"}), ..History::default() };
         history.write_and_record(&[("a", &["mine.x"]), ("b", &["shop.x"])]);
         history.write("a", &["shop.x"], "");
         let order = |history: &History| {
             let (hosts, mut all) = (history.hosts(), history.ingresses.iter().collect::<Vec<_>>());
-            all.sort_by_key(|(_, one)| hosts.precedence(&one.metadata, ingress_hosts(one)));
+            all.sort_by_key(|(namespace, one)| hosts.precedence(&age(&one.metadata), namespace, Some("shop.x")));
             all.into_iter().map(|(namespace, _)| namespace.clone()).collect::<Vec<_>>()
         };
         assert_eq!(order(&history), ["b", "a"]);

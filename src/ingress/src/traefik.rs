@@ -21,12 +21,15 @@ use objects::traefik::{
 };
 use proxy::Conditions;
 
-use self::matches::named_hosts;
 pub(super) use self::matches::{Match, parse};
+use self::matches::{is_catch_all, named_hosts};
 pub(super) use self::paths::with_legacy_rewrite;
 pub(super) use self::tls_options::read as handshake;
 use super::classes::is_route_served;
 use super::namespace_budgets::Budget;
+
+/// The k3s entry point for port 443.
+pub(super) const SECURE_ENTRY_POINT: &str = "websecure";
 
 /// The suffix of a Middleware reference in an Ingress annotation: `NAMESPACE-NAME@kubernetescrd`.
 const PROVIDER: &str = "@kubernetescrd";
@@ -169,6 +172,11 @@ pub(super) fn sni_hosts(rule: &str, budget: Budget<'_>) -> Result<Vec<Option<Str
 /// The hosts that an IngressRoute or IngressRouteTCP names.
 pub(super) fn hosts(spec: &IngressRouteSpec) -> BTreeSet<String> {
     spec.routes.iter().flat_map(|rule| named_hosts(&rule.matches)).collect()
+}
+
+/// Whether an IngressRoute or IngressRouteTCP has a rule that is not limited to named hosts.
+pub(super) fn matches_any_host(spec: &IngressRouteSpec) -> bool {
+    spec.routes.iter().any(|rule| is_catch_all(&rule.matches))
 }
 
 #[cfg(test)]

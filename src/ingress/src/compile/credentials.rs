@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::{ACME_DIRECTORY, AcmeCertificate, Compiler, ISSUED, SourceObject, TLS_ACME, endpoints, find, text};
 use crate::annotations::{ExternalAuthService, PREFIX};
+use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
 use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
 use crate::table_delta::TableEntry;
@@ -105,10 +106,25 @@ impl Compiler<'_> {
                 self.report(subject, "CertificateNotForHost", message);
                 continue;
             }
-            if self.reserve(subject, &certificate, 0) {
-                let key = format!("certificate/{}/{name}", subject.age);
-                self.output.pieces.insert(key, TableEntry::Certificate(certificate));
+            self.add_certificate(subject, name, certificate);
+        }
+    }
+
+    /// Adds the certificate once for each precedence that its hosts have.
+    fn add_certificate(&mut self, subject: &SourceObject<'_>, name: &str, mut certificate: Certificate) {
+        let (hosts, listed) = (self.inputs.hosts, std::mem::take(&mut certificate.hosts));
+        let precedence = |host: Option<&str>| hosts.precedence(subject.age, subject.namespace, host);
+        let mut groups = by_precedence(listed, |host| precedence(Some(host.as_str())));
+        if groups.is_empty() {
+            // A certificate without hosts is for any host.
+            groups.insert(precedence(None), Vec::new());
+        }
+        for (precedence, hosts) in groups {
+            let certificate = Certificate { hosts, ..certificate.clone() };
+            if !self.reserve(subject, &certificate, 0) {
+                return;
             }
+            self.output.pieces.insert(format!("certificate/{precedence}/{name}"), TableEntry::Certificate(certificate));
         }
     }
 

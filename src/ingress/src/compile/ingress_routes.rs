@@ -5,21 +5,22 @@ use std::sync::Arc;
 use k8s_openapi::api::networking::v1::{
     IngressBackend, IngressRule, IngressServiceBackend, IngressSpec, IngressTLS, ServiceBackendPort,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::{IngressRoute, IngressRouteSpec, Rule, Target};
 use proxy::{Affinity, Conditions, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, literal};
 use serde_json::Value;
 
 use super::priorities::{Priority, has_unsupported_priority};
-use super::{Compiler, SourceObject};
+use super::{Compiler, SourceObject, age};
 use crate::annotations::{ParsedAnnotations, is_token};
 use crate::gateways::{Share, split};
+use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
-use crate::traefik::{Match, hosts, parse, with_legacy_rewrite};
+use crate::traefik::{Match, SECURE_ENTRY_POINT, hosts, parse, with_legacy_rewrite};
 
-/// The k3s entry points for ports 80 and 443.
+/// The k3s entry point for port 80.
 const PLAIN: &str = "web";
-const SECURE: &str = "websecure";
 
 /// A weighted backend of a rule.
 pub(super) struct WeightedBackend {
@@ -33,8 +34,7 @@ impl Compiler<'_> {
     pub(super) fn add_route(&mut self, route: &IngressRoute) {
         let (meta, spec) = (&route.metadata, &route.spec);
         let hosts = hosts(spec);
-        // An Ingress may have the same name, so include the kind.
-        let age = format!("{}/IngressRoute", self.inputs.hosts.precedence(meta, &hosts));
+        let age = route_age(meta);
         let subject = |parsed| SourceObject {
             kind: "IngressRoute",
             namespace: meta.namespace.as_deref().unwrap_or_default(),
@@ -76,6 +76,18 @@ impl Compiler<'_> {
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());
         self.output.pieces.insert(key, TableEntry::Routes(routes));
+    }
+
+    /// Moves each route of an IngressRoute to the table key of its host's precedence. Call this after priorities are
+    /// applied, which need the routes under one key.
+    pub(super) fn apply_host_precedence(&mut self, meta: &ObjectMeta) {
+        let (age, namespace) = (route_age(meta), meta.namespace.as_deref().unwrap_or_default());
+        let Some(TableEntry::Routes(routes)) = self.output.pieces.get_mut(&format!("route/{age}")) else { return };
+        let (hosts, routes) = (self.inputs.hosts, std::mem::take(routes));
+        let groups = by_precedence(routes, |route| hosts.precedence(&age, namespace, route.host.as_deref()));
+        for (precedence, routes) in groups {
+            self.output.pieces.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
+        }
     }
 
     /// Adds the certificate that a route names for its hosts.
@@ -180,13 +192,18 @@ impl Compiler<'_> {
     }
 }
 
+/// An Ingress may have the same name and age, so this key includes the kind.
+fn route_age(meta: &ObjectMeta) -> String {
+    format!("{}/IngressRoute", age(meta))
+}
+
 /// Whether the route requires TLS or forbids it. `None` allows both.
 fn tls_requirement(spec: &IngressRouteSpec) -> Result<Option<bool>, &'static str> {
     let has = |name: &str| spec.entry_points.is_empty() || spec.entry_points.iter().any(|one| one == name);
     if !spec.parent_refs.is_null() {
         return Err("parentRefs is not supported");
     }
-    match (has(PLAIN), has(SECURE)) {
+    match (has(PLAIN), has(SECURE_ENTRY_POINT)) {
         (false, false) => Err("entryPoints must include web (port 80) or websecure (port 443)"),
         _ if spec.tls.is_some() => Ok(Some(true)),
         (true, true) => Ok(None),

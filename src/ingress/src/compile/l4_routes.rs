@@ -9,18 +9,17 @@ use objects::traefik::{IngressRouteSpec, Rule};
 use proxy::{L4Protocol, Tunnel, TunnelAccess};
 
 use super::settings::{TCP, UDP, class_problem, referenced_config_map};
-use super::{Compiler, SourceObject, endpoints, find};
+use super::{Compiler, SourceObject, age, endpoints, find};
 use crate::annotations::ParsedAnnotations;
 use crate::classes;
+use crate::hosts::entry_point;
+use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::{ListenPorts, TableEntry};
-use crate::traefik::sni_hosts;
-use crate::{hosts, traefik};
+use crate::traefik::{SECURE_ENTRY_POINT, sni_hosts};
 
 /// Defines named ports, such as `postgres=5432,dns=53/udp`.
 const ENTRY_POINTS: &str = "rk.io/entry-points";
-/// The k3s entry point for port 443.
-const SECURE: &str = "websecure";
 
 /// Ports by entry point name.
 type EntryPoints = BTreeMap<String, (u16, L4Protocol)>;
@@ -124,10 +123,7 @@ impl Compiler<'_> {
         ports: &EntryPoints,
         doors: &mut ListenPorts,
     ) {
-        // Routes with host names can share an entry point.
-        let named = traefik::hosts(spec);
-        let names = if named.is_empty() { hosts::entry_points(spec) } else { named.into_iter().collect() };
-        let age = format!("{}/{kind}", self.inputs.hosts.precedence(meta, &names));
+        let age = format!("{}/{kind}", age(meta));
         let subject = SourceObject {
             kind,
             namespace: meta.namespace.as_deref().unwrap_or_default(),
@@ -154,7 +150,16 @@ impl Compiler<'_> {
             // An empty entry makes the proxy open port 443.
             self.output.pieces.insert(format!("route/{age}"), TableEntry::Routes(Vec::new()));
         }
-        self.insert_tunnels(&subject, tunnels);
+        // Routes with host names can share an entry point. The others compete for the whole entry point.
+        let used = spec.entry_points.iter().filter_map(|name| Some((ports.get(name)?.0, entry_point(name))));
+        let (used, hosts): (BTreeMap<u16, String>, _) = (used.collect(), self.inputs.hosts);
+        let groups = by_precedence(tunnels, |tunnel| {
+            let name = tunnel.host.as_ref().or_else(|| used.get(&tunnel.port?));
+            hosts.precedence(&age, subject.namespace, name.map(String::as_str))
+        });
+        for (precedence, tunnels) in groups {
+            self.insert_tunnels(&subject, &precedence, tunnels);
+        }
     }
 
     /// Compiles a route's tunnels, or returns why it is not served.
@@ -168,7 +173,7 @@ impl Compiler<'_> {
         let tls = spec.tls.as_ref().filter(|_| bare == L4Protocol::Tcp);
         let port = |name: &String| match ports.get(name) {
             Some((port, kind)) if *kind == bare => Ok(Some(*port)),
-            None if name == SECURE && tls.is_some() => Ok(None),
+            None if name == SECURE_ENTRY_POINT && tls.is_some() => Ok(None),
             _ => Err(format!(
                 "no entry point {name:?} is defined for this route; define it with the IngressClass annotation \
                  {ENTRY_POINTS}"

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::ServicePort;
-use k8s_openapi::api::networking::v1::IngressSpec;
+use k8s_openapi::api::networking::v1::{IngressRule, IngressSpec};
 use proxy::{Protocol, Route, Tunnel};
 
 use super::{Compiled, Compiler, Problem, SourceObject, app_protocol, find};
@@ -34,13 +34,19 @@ impl Compiler<'_> {
 
     /// Adds the passthrough routes. A passthrough connection cannot be authenticated, so none is added if access is
     /// restricted.
-    pub(super) fn add_passthrough(&mut self, subject: &SourceObject<'_>, spec: &IngressSpec, is_asking: bool) {
+    pub(super) fn add_passthrough(
+        &mut self,
+        subject: &SourceObject<'_>,
+        precedence: &str,
+        rules: &[&IngressRule],
+        is_asking: bool,
+    ) {
         if is_asking || subject.parsed.restricts_access() {
             let message = "cannot apply ssl-passthrough, because other annotations restrict access".to_owned();
             return self.report(subject, "AnnotationInvalid", message);
         }
         let mut tunnels = Vec::new();
-        for rule in spec.rules.iter().flatten() {
+        for rule in rules {
             let Some(host) = rule.host.as_deref().filter(|host| !host.is_empty()).map(str::to_ascii_lowercase) else {
                 continue;
             };
@@ -76,11 +82,11 @@ impl Compiler<'_> {
                 tunnels.push(tunnel);
             }
         }
-        self.insert_tunnels(subject, tunnels);
+        self.insert_tunnels(subject, precedence, tunnels);
     }
 
-    pub(super) fn insert_tunnels(&mut self, subject: &SourceObject<'_>, tunnels: Vec<Tunnel>) {
-        let (key, reason, message) = (format!("route/{}/tunnels", subject.age), "NotServed", String::new());
+    pub(super) fn insert_tunnels(&mut self, subject: &SourceObject<'_>, precedence: &str, tunnels: Vec<Tunnel>) {
+        let (key, reason, message) = (format!("route/{precedence}/tunnels"), "NotServed", String::new());
         let (namespace, name) = (subject.namespace.to_owned(), subject.name.to_owned());
         self.passthrough_owners.insert(key.clone(), Problem { kind: subject.kind, namespace, name, reason, message });
         self.output.pieces.insert(key, TableEntry::Tunnels(tunnels));

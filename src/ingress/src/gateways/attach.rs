@@ -19,6 +19,7 @@ use super::{
 };
 use crate::compile::CompileInputs;
 use crate::hosts::Hosts;
+use crate::hosts::precedence::by_precedence;
 use crate::table_delta::{TableEntries, TableEntry};
 
 /// A listener address and host on which a route is served.
@@ -59,7 +60,63 @@ pub(super) struct Attachments {
     pub(super) reached: GatewaysByService,
 }
 
+/// The listeners of one of rk's Gateways or ListenerSets. Empty for any other parent.
+fn parent_listeners<'s, 'a>(
+    route_view: &RouteView<'_>,
+    parent: &Reference,
+    scene: &'s ListenerIndex<'a>,
+) -> Vec<(usize, &'s ResolvedListener<'a>)> {
+    if parent.group.as_deref().is_some_and(|group| group != GROUP) {
+        return Vec::new();
+    }
+    let home = parent.namespace.clone().or_else(|| route_view.meta.namespace.clone()).unwrap_or_default();
+    scene.listeners_of(parent.kind.as_deref().unwrap_or("Gateway"), &(home, parent.name.clone()))
+}
+
+/// Splits a route's table entry into one entry for each precedence that its hosts have.
+fn split_by_precedence(entry: TableEntry, route_view: &RouteView<'_>, hosts: &Hosts) -> Vec<(String, TableEntry)> {
+    let precedence = |host: Option<&String>, gateway: Option<&String>| {
+        route_view.precedence(hosts, host.map(String::as_str), gateway.map_or("", String::as_str))
+    };
+    match entry {
+        TableEntry::Routes(routes) => {
+            let groups = by_precedence(routes, |one| precedence(one.host.as_ref(), one.conditions.gateway.as_ref()));
+            groups.into_iter().map(|(key, routes)| (key, TableEntry::Routes(routes))).collect()
+        }
+        TableEntry::Tunnels(tunnels) => {
+            let groups = by_precedence(tunnels, |one| precedence(one.host.as_ref(), one.namespaces.last()));
+            groups.into_iter().map(|(key, tunnels)| (key, TableEntry::Tunnels(tunnels))).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 impl Gateways {
+    /// Gives each host of a listener to the kind of the route that has precedence on that host. No route is attached
+    /// in the result.
+    pub(super) fn assign_route_kinds(
+        &self,
+        routes: &[RouteView<'_>],
+        scene: &ListenerIndex<'_>,
+        hosts: &Hosts,
+    ) -> Attachments {
+        let mut single_hosts = Vec::new();
+        for route in routes {
+            single_hosts.extend(route.hosts.chunks(1).map(|hosts| RouteView { hosts, ..*route }));
+            single_hosts.extend(route.hosts.is_empty().then_some(*route));
+        }
+        // The routes of one listener have the same Gateway, so its namespace does not change their order.
+        single_hosts.sort_by_cached_key(|route| route.precedence(hosts, route.hosts.first().map(String::as_str), ""));
+        let mut tried = Attachments::default();
+        for route in &single_hosts {
+            for parent in route.parents {
+                let listeners = parent_listeners(route, parent, scene);
+                self.attach_to_parent(route, parent, &listeners, hosts, &mut AttachmentPoints::new(), &mut tried);
+            }
+        }
+        Attachments { kinds: tried.kinds, ..Attachments::default() }
+    }
+
     /// Attaches a route to the listeners that it names. Returns `None` if they all belong to other controllers.
     pub(super) fn attach(
         &self,
@@ -72,9 +129,8 @@ impl Gateways {
         let mut places = AttachmentPoints::new();
         let mut parents = Vec::new();
         for parent in route_view.parents {
-            let home = parent.namespace.clone().or_else(|| route_view.meta.namespace.clone()).unwrap_or_default();
-            let own = scene.listeners_of(parent.kind.as_deref().unwrap_or("Gateway"), &(home, parent.name.clone()));
-            if own.is_empty() || parent.group.as_deref().is_some_and(|group| group != GROUP) {
+            let own = parent_listeners(route_view, parent, scene);
+            if own.is_empty() {
                 continue;
             }
             let root = names(&own[0].1.root.metadata);
@@ -123,7 +179,8 @@ impl Gateways {
             *attachments.counts.entry(at).or_default() += 1;
         }
         if !places.is_empty() {
-            pieces.insert(format!("route/{}/{kind}", inputs.hosts.precedence(meta, route_view.hosts)), piece);
+            let entries = split_by_precedence(piece, route_view, inputs.hosts).into_iter();
+            pieces.extend(entries.map(|(precedence, entry)| (format!("route/{precedence}/{kind}"), entry)));
         }
         let own = parents.into_iter().map(|(parent, refusal, _)| {
             let mut conditions = match refusal {

@@ -5,6 +5,8 @@ use objects::gateway::{GRPCRouteRule, HTTPRouteRule, Reference, TLSRouteRule};
 use serde_json::Value;
 
 use super::Gateways;
+use crate::compile::age;
+use crate::hosts::Hosts;
 
 #[derive(Clone, Copy)]
 pub(crate) enum RouteRules<'a> {
@@ -44,6 +46,14 @@ impl RouteView<'_> {
             RouteRules::Tcp(_) => "TCPRoute",
             RouteRules::Udp(_) => "UDPRoute",
         }
+    }
+
+    /// The route's [`Hosts::precedence`] on a host, through a Gateway in namespace `gateway`. A route without host
+    /// names serves the hosts of its listener, so the Gateway's namespace counts. Such routes of one Gateway therefore
+    /// stay ordered by creation time, as the Gateway API requires.
+    pub(super) fn precedence(&self, hosts: &Hosts, host: Option<&str>, gateway: &str) -> String {
+        let own = self.meta.namespace.as_deref().unwrap_or_default();
+        hosts.precedence(&age(self.meta), if self.hosts.is_empty() { gateway } else { own }, host)
     }
 }
 

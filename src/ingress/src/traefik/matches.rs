@@ -59,6 +59,30 @@ pub(super) fn named_hosts(rule: &str) -> Vec<String> {
     hosts
 }
 
+/// Whether an alternative of the rule names no host. Like [`named_hosts`], it combines and compiles nothing.
+pub(super) fn is_catch_all(rule: &str) -> bool {
+    rule.len() <= MAX_RULE_BYTES && read_catch_all(&mut Reader { rest: rule.trim_start() }, 0) == Some(true)
+}
+
+/// Reads alternatives up to the closing parenthesis or the end. Returns `None` if the rule is invalid.
+fn read_catch_all(reader: &mut Reader<'_>, depth: usize) -> Option<bool> {
+    let (mut earlier, mut current) = (false, true);
+    loop {
+        if depth < MAX_DEPTH && reader.eat("(") {
+            current &= read_catch_all(reader, depth + 1)?;
+            reader.expect(")").ok()?;
+        } else {
+            let (name, values) = reader.matcher().ok()?;
+            current &= !matches!(name, "Host" | "HostSNI") || values.into_iter().any(|value| host(value) == Ok(None));
+        }
+        if reader.eat("||") {
+            (earlier, current) = (earlier || current, true);
+        } else if !reader.eat("&&") {
+            return Some(earlier || current);
+        }
+    }
+}
+
 /// The start of a text, for error messages.
 fn start(text: &str) -> String {
     text.chars().take(20).collect()
@@ -399,6 +423,22 @@ mod tests {
         ] {
             let error = parse(rule).unwrap_err();
             assert!(error.contains(wanted), "{}: {error}", start(rule));
+        }
+    }
+
+    #[test]
+    fn rule_is_catch_all_if_an_alternative_names_no_host() {
+        for (rule, expected) in [
+            ("PathPrefix(`/`)", true),
+            ("HostSNI(`*`)", true),
+            ("HostRegexp(`.+`)", true),
+            ("Path(`/a`) || Host(`a`)", true),
+            ("Method(`GET`) && (Host(`a`) || Path(`/b`))", true),
+            ("Host(`a`) || Host(`b`) && Path(`/b`)", false),
+            ("Host(`a`) && (Path(`/a`) || Path(`/b`))", false),
+            ("(Path(`/a`)", false),
+        ] {
+            assert_eq!(super::is_catch_all(rule), expected, "{rule}");
         }
     }
 }

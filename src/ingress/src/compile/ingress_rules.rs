@@ -1,0 +1,121 @@
+//! Compiles the rules of Ingresses in the order of their precedence. An Ingress can be first on one host and last on
+//! another, so its settings are parsed once, and its rules are compiled in groups of equal precedence.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressRule, IngressSpec};
+use proxy::PathRule;
+
+use super::{Compiler, SourceObject, age};
+use crate::annotations::{aliases, counterpart};
+use crate::hosts::precedence::by_precedence;
+use crate::table_delta::TableEntry;
+
+type Paths<'i> = Vec<(&'i HTTPIngressPath, PathRule)>;
+
+/// What an Ingress does for one host.
+enum HostRule<'i> {
+    Paths(Rc<Paths<'i>>),
+    Passthrough(&'i IngressRule),
+    /// Redirects to this host.
+    Redirect(String),
+    DefaultBackend,
+}
+
+/// Rules with their hosts. `None` means any host.
+type HostRules<'i> = Vec<(Option<String>, HostRule<'i>)>;
+
+struct ParsedIngress<'i> {
+    subject: SourceObject<'i>,
+    spec: &'i IngressSpec,
+    /// The table key of the client certificate settings.
+    clients: Option<String>,
+}
+
+impl Compiler<'_> {
+    pub(super) fn add_ingresses(&mut self, ingresses: &[Arc<Ingress>]) {
+        let mut oldest_first: Vec<(String, &Ingress)> =
+            ingresses.iter().map(|ingress| (age(&ingress.metadata), &**ingress)).collect();
+        oldest_first.sort_by(|(one, _), (other, _)| one.cmp(other));
+        let (hosts, no_spec) = (self.inputs.hosts, IngressSpec::default());
+        // A precedence is never earlier than the age of its Ingress.
+        let mut pending: BTreeMap<String, (Rc<ParsedIngress<'_>>, HostRules<'_>)> = BTreeMap::new();
+        for (age, ingress) in &oldest_first {
+            while let Some(due) = pending.first_entry().filter(|first| first.key() <= age) {
+                let (precedence, (parsed, rules)) = due.remove_entry();
+                self.add_rules(&precedence, &parsed, rules);
+            }
+            let spec = ingress.spec.as_ref().unwrap_or(&no_spec);
+            let (subject, clients) = self.read_ingress(age, ingress, spec);
+            let rules = self.host_rules(&subject, ingress, spec);
+            let mut groups =
+                by_precedence(rules, |(host, _)| hosts.precedence(age, subject.namespace, host.as_deref()));
+            // An Ingress without rules also makes the proxy open its ports.
+            groups.entry(age.clone()).or_default();
+            let parsed = Rc::new(ParsedIngress { subject, spec, clients });
+            pending.extend(groups.into_iter().map(|(precedence, rules)| (precedence, (Rc::clone(&parsed), rules))));
+        }
+        for (precedence, (parsed, rules)) in pending {
+            self.add_rules(&precedence, &parsed, rules);
+        }
+    }
+
+    fn host_rules<'i>(
+        &mut self,
+        subject: &SourceObject<'_>,
+        ingress: &Ingress,
+        spec: &'i IngressSpec,
+    ) -> HostRules<'i> {
+        let annotations = ingress.metadata.annotations.as_ref();
+        let (mut rules, mut redirected) = (Vec::new(), BTreeSet::new());
+        for (at, rule) in spec.rules.iter().flatten().enumerate() {
+            let host = rule.host.as_deref().filter(|host| !host.is_empty()).map(str::to_ascii_lowercase);
+            if subject.parsed.passthrough {
+                rules.push((host.clone(), HostRule::Passthrough(rule)));
+            }
+            let mut aliases = if at == 0 { aliases(annotations) } else { Vec::new() };
+            aliases.retain(|alias| self.inputs.hosts.is_alias(alias));
+            let paths = Rc::new(self.paths(subject, rule));
+            let hosts = std::iter::once(host.clone()).chain(aliases.into_iter().map(Some));
+            rules.extend(hosts.map(|host| (host, HostRule::Paths(Rc::clone(&paths)))));
+            let other = host.as_deref().and_then(|host| counterpart(annotations, host));
+            let other = other.filter(|other| self.inputs.hosts.is_alias(other));
+            if let Some((host, other)) = host.zip(other).filter(|(_, other)| redirected.insert(other.clone())) {
+                rules.push((Some(other), HostRule::Redirect(host)));
+            }
+        }
+        if spec.default_backend.is_some() {
+            rules.push((None, HostRule::DefaultBackend));
+        }
+        rules
+    }
+
+    fn add_rules(&mut self, precedence: &str, ingress: &ParsedIngress<'_>, rules: HostRules<'_>) {
+        let ParsedIngress { subject, spec, clients } = ingress;
+        if subject.parsed.passthrough {
+            let passed = rules.iter().filter_map(|(_, rule)| match rule {
+                HostRule::Passthrough(rule) => Some(*rule),
+                _ => None,
+            });
+            self.add_passthrough(subject, precedence, &passed.collect::<Vec<_>>(), clients.is_some());
+        }
+        let mut routes = Vec::new();
+        for (host, rule) in rules {
+            match rule {
+                HostRule::Paths(paths) => {
+                    routes.extend(self.host_routes(subject, spec, &paths, host, clients.as_ref()))
+                }
+                HostRule::Passthrough(_) => {}
+                HostRule::Redirect(to) => routes.extend(host.and_then(|host| self.redirect_route(subject, host, to))),
+                HostRule::DefaultBackend => {
+                    self.set_client_auth(subject, None, clients.as_ref());
+                    let backend = spec.default_backend.as_ref();
+                    routes.extend(backend.and_then(|backend| self.route(subject, spec, None, PathRule::Rest, backend)));
+                }
+            }
+        }
+        self.output.pieces.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
+    }
+}

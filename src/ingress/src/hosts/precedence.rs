@@ -1,0 +1,237 @@
+//! Orders the objects that compete for a shared host, a port, or the requests for any host. The order is separate for
+//! each host, so that an edit to one host of an object changes nothing on its other hosts.
+
+use std::collections::BTreeMap;
+use std::iter::{once, once_with};
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::{ANY_HOST, Hosts};
+
+/// Groups items by their [`Hosts::precedence`], and keeps their order within each group.
+pub(crate) fn by_precedence<T>(items: Vec<T>, precedence: impl Fn(&T) -> String) -> BTreeMap<String, Vec<T>> {
+    let mut groups: BTreeMap<String, Vec<T>> = BTreeMap::new();
+    for item in items {
+        groups.entry(precedence(&item)).or_default().push(item);
+    }
+    groups
+}
+
+impl Hosts {
+    /// The namespace's position for a port, if another namespace used the port earlier.
+    pub(crate) fn later_position(&self, meta: &ObjectMeta, port: &str) -> Option<u64> {
+        let (earliest, own) = self.positions(meta.namespace.as_deref().unwrap_or_default(), port.to_owned())?;
+        (earliest < own).then_some(own)
+    }
+
+    /// The earliest position of a host or port, and the namespace's position. `None` if the namespace does not use it.
+    fn positions(&self, namespace: &str, name: String) -> Option<(u64, u64)> {
+        let earliest = *self.earliest.get(&name)?;
+        Some((earliest, self.uses.get(&(namespace.to_owned(), name))?.position))
+    }
+
+    /// A key that sorts the winner of a conflict on `host` first. It is the object's `age`, unless another namespace
+    /// used the host earlier. The object then counts as created when `namespace` began to use the host.
+    ///
+    /// `host` can also be a recorded port, or `None` for any host. If the namespace does not name the host, its
+    /// wildcard or its rule without a host counts.
+    pub(crate) fn precedence(&self, age: &str, namespace: &str, host: Option<&str>) -> String {
+        // Gateway routes write wildcards as `**` in the proxy's table.
+        let host = host.unwrap_or(ANY_HOST).replacen("**", "*", 1).to_ascii_lowercase();
+        let domains = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
+        let mut names = once(host.clone()).chain(domains).chain(once_with(|| ANY_HOST.to_owned()));
+        let found = names.find_map(|name| self.positions(namespace, name));
+        let Some((_, position)) = found.filter(|(earliest, own)| earliest < own) else { return age.to_owned() };
+        let time = i64::try_from(position / 1000).ok().and_then(|second| Timestamp::from_second(second).ok());
+        // `~` sorts after every time, and after the objects that were created in the same second.
+        let later = format!("{}~{position:020}/{age}", time.map(|time| time.to_string()).unwrap_or_default());
+        later.max(age.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use k8s_openapi::ByteString;
+    use k8s_openapi::api::core::v1::Secret;
+    use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+    use objects::endpoints::SlicesByService;
+    use proxy::Table;
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::compile::{CompileInputs, compile};
+    use crate::gateways::{CONTROLLER, Gateways};
+    use crate::hosts::SHARED;
+    use crate::hosts::records::HostRecords;
+    use crate::namespace_budgets::Budgets;
+    use crate::table_delta::table;
+    use crate::traefik::Traefik;
+
+    /// A cluster in which all hosts are shared. Each write is one day after the previous one.
+    #[derive(Default)]
+    struct Cluster {
+        /// By kind and namespace.
+        objects: BTreeMap<(&'static str, &'static str), Value>,
+        /// The TLS Secret of each namespace.
+        secrets: BTreeMap<String, Arc<Secret>>,
+        records: HostRecords,
+        day: u8,
+    }
+
+    fn object<T: DeserializeOwned>(value: Value) -> Arc<T> {
+        Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    impl Cluster {
+        fn list<T: DeserializeOwned>(&self, kind: &str) -> Vec<Arc<T>> {
+            self.objects.iter().filter(|(key, _)| key.0 == kind).map(|(_, one)| object(one.clone())).collect()
+        }
+
+        /// Creates or edits an object, records its hosts, and returns the proxy's table.
+        fn write(&mut self, kind: &'static str, namespace: &'static str, spec: Value) -> Table {
+            self.day += 1;
+            let now = format!("2026-01-{:02}T00:00:00Z", self.day);
+            let metadata = json!({"namespace": namespace, "name": "web", "creationTimestamp": now});
+            self.objects.entry((kind, namespace)).or_insert(json!({"metadata": metadata}))["spec"] = spec;
+
+            let class = json!({"metadata": {"annotations": {SHARED: "*"}}, "spec": {"controller": "rk.io/ingress"}});
+            let classes: [Arc<IngressClass>; 1] = [object(class)];
+            let ingresses: Vec<Arc<Ingress>> = self.list("Ingress");
+            let mut traefik = Traefik::default();
+            (traefik.routes, traefik.tcp_routes) = (self.list("IngressRoute"), self.list("IngressRouteTCP"));
+            let gateways = Gateways {
+                classes: vec![object(json!({"metadata": {"name": "rk"}, "spec": {"controllerName": CONTROLLER}}))],
+                gateways: self.list("Gateway"),
+                routes: self.list("HTTPRoute"),
+                grpc_routes: self.list("GRPCRoute"),
+                ..Gateways::default()
+            };
+            let hosts = |records| Hosts::from_records(records, &ingresses, &classes, &gateways).with_traefik(&traefik);
+            self.records = self.records.updated(&hosts(self.records.clone()).uses(), now.parse().unwrap());
+            let inputs = CompileInputs {
+                classes: &classes,
+                service: &|_, _| None,
+                slices: SlicesByService::new(&[]),
+                secret: &|namespace, _| self.secrets.get(namespace).cloned(),
+                config_map: &|_, _| None,
+                grants: &[],
+                hosts: &hosts(self.records.clone()),
+                traefik: &traefik,
+                budgets: Budgets::default(),
+            };
+            let mut entries = compile(&ingresses, &inputs).pieces;
+            entries.extend(gateways.compile(&inputs).0);
+            table(&entries)
+        }
+
+        /// A cluster with a Gateway in each namespace.
+        fn with_gateways(namespaces: &[&'static str]) -> Self {
+            let mut cluster = Self::default();
+            let allowed = json!({"namespaces": {"from": "All"}});
+            let listener = json!({"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": allowed});
+            for namespace in namespaces.iter().copied() {
+                cluster.write("Gateway", namespace, json!({"gatewayClassName": "rk", "listeners": [listener]}));
+            }
+            cluster
+        }
+
+        /// Writes a route for `hosts`, or for any host if there are none. It uses the Gateway in namespace `gateway`.
+        fn route(&mut self, kind: &'static str, namespace: &'static str, gateway: &str, hosts: &[&str]) -> Table {
+            let names = if hosts.is_empty() { &["*"][..] } else { hosts };
+            let rules = |matcher: &str| -> Value {
+                let rule = names.iter().map(|host| format!("{matcher}(`{host}`)")).collect::<Vec<_>>().join(" || ");
+                json!([{"match": rule, "services": [{"name": "web", "port": 80}]}])
+            };
+            let spec = match kind {
+                "Ingress" => {
+                    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+                    let http = json!({"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]});
+                    let rules = names.iter().map(|host| json!({"host": host.trim_matches('*'), "http": http}));
+                    json!({"rules": rules.collect::<Value>(), "tls": [{"hosts": hosts, "secretName": "tls"}]})
+                }
+                "IngressRoute" => json!({"routes": rules("Host")}),
+                "IngressRouteTCP" => json!({"routes": rules("HostSNI"), "tls": {"passthrough": true}}),
+                _ => json!({"parentRefs": [{"name": "web", "namespace": gateway}], "hostnames": hosts, "rules": [{}]}),
+            };
+            self.write(kind, namespace, spec)
+        }
+    }
+
+    const KINDS: [&str; 4] = ["Ingress", "IngressRoute", "IngressRouteTCP", "HTTPRoute"];
+
+    /// The namespace of the first route or tunnel for the host.
+    fn winner<'t>(table: &'t Table, host: Option<&str>) -> &'t str {
+        let route = table.routes.iter().find(|route| route.host.as_deref() == host);
+        let tunnel = table.tunnels.iter().find(|tunnel| tunnel.host.as_deref() == host);
+        let owner = route.map(|route| &route.owner).or(tunnel.map(|tunnel| &tunnel.namespaces[0]));
+        owner.unwrap().split('/').next().unwrap()
+    }
+
+    #[test]
+    fn adding_a_host_changes_nothing_on_other_hosts() {
+        for kind in KINDS {
+            let mut cluster = Cluster::with_gateways(&["infra"]);
+            cluster.route(kind, "a", "infra", &["one.x"]);
+            cluster.route(kind, "b", "infra", &["one.x", "two.x"]);
+            let table = cluster.route(kind, "a", "infra", &["one.x", "two.x"]);
+            assert_eq!(["one.x", "two.x"].map(|host| winner(&table, Some(host))), ["a", "b"], "{kind}");
+        }
+    }
+
+    #[test]
+    fn adding_a_host_does_not_give_another_host_to_a_route_of_another_kind() {
+        let mut cluster = Cluster::with_gateways(&["infra"]);
+        cluster.route("HTTPRoute", "a", "infra", &["one.x"]);
+        cluster.route("GRPCRoute", "b", "infra", &["one.x"]);
+        cluster.route("HTTPRoute", "c", "infra", &["two.x"]);
+        let table = cluster.route("HTTPRoute", "a", "infra", &["one.x", "two.x"]);
+        assert_eq!(["one.x", "two.x"].map(|host| winner(&table, Some(host))), ["a", "c"]);
+    }
+
+    #[test]
+    fn certificates_have_the_precedence_of_each_host() {
+        let (mut cluster, now) = (Cluster::default(), Timestamp::now());
+        let ca = pki::Ca::from_pem(&pki::Ca::generate("test", now).unwrap()).unwrap();
+        let [of_a, of_b] = ["a", "b"].map(|namespace| {
+            let dns_names = vec!["one.x".to_owned(), "two.x".to_owned()];
+            let leaf = pki::Leaf::Server { common_name: namespace.to_owned(), dns_names, addresses: Vec::new() };
+            let pair = ca.issue(&leaf, now).unwrap();
+            let data = [("tls.crt", &pair.cert_pem), ("tls.key", &pair.key_pem)];
+            let data = data.map(|(key, pem)| (key.to_owned(), ByteString(pem.clone().into_bytes())));
+            let secret = Secret { data: Some(data.into()), ..Secret::default() };
+            cluster.secrets.insert(namespace.to_owned(), Arc::new(secret));
+            pair.cert_pem.clone()
+        });
+        cluster.route("Ingress", "a", "", &["one.x"]);
+        cluster.route("Ingress", "b", "", &["one.x", "two.x"]);
+        let table = cluster.route("Ingress", "a", "", &["one.x", "two.x"]);
+        for (host, chain) in [("one.x", of_a), ("two.x", of_b)] {
+            let first = table.certificates.iter().find(|one| one.hosts.iter().any(|name| name == host));
+            assert_eq!(first.unwrap().chain, chain, "{host}");
+        }
+    }
+
+    #[test]
+    fn editing_an_older_route_does_not_take_requests_for_any_host() {
+        let http = ["Ingress", "IngressRoute", "HTTPRoute"];
+        let pairs = http.into_iter().flat_map(|older| http.map(|live| (older, live)));
+        for (older, live) in pairs.chain([("IngressRouteTCP", "IngressRouteTCP")]) {
+            let mut cluster = Cluster::with_gateways(&["a", "b"]);
+            cluster.route(older, "a", "a", &["mine.x"]);
+            cluster.route(live, "b", "b", &[]);
+            assert_eq!(winner(&cluster.route(older, "a", "a", &[]), None), "b", "{older} against {live}");
+        }
+    }
+
+    #[test]
+    fn routes_without_a_host_on_one_gateway_are_ordered_by_creation_time() {
+        let mut cluster = Cluster::with_gateways(&["infra"]);
+        cluster.route("HTTPRoute", "a", "infra", &["mine.x"]);
+        cluster.route("HTTPRoute", "b", "infra", &[]);
+        assert_eq!(winner(&cluster.route("HTTPRoute", "a", "infra", &[]), None), "a");
+    }
+}
