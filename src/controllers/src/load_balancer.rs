@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 
 use self::plan::{Assignment, ClusterSnapshot, plan, warnings};
 use self::problem::AssignmentProblem;
+use self::requested_ips::{recorded_owners, with_owner_notes};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
@@ -36,6 +37,8 @@ const FINALIZERS: [&str; 2] = ["service.kubernetes.io/load-balancer-cleanup", "s
 
 /// The reason of the event and of the false condition of a Service that may not use a reserved port.
 const PORT_NOT_ALLOWED: &str = "PortNotAllowed";
+/// The reason of the false condition of any other Service without an address.
+const NO_ADDRESS: &str = "NoAddress";
 
 struct Controller {
     context: Context,
@@ -166,9 +169,9 @@ impl Controller {
     /// Updates the Service's status if it differs from the assignment.
     async fn apply_assignment(&self, service: &Service, assignment: Assignment) -> Result<(), ReconcileError> {
         match assignment {
-            Assignment::Addresses(ips, reason, note) => {
-                let note = note.map(|note| format!("; {note}")).unwrap_or_default();
-                let condition = Some(condition("True", reason, format!("rk serves this load balancer{note}")));
+            Assignment::Addresses(ips, reason, owners) => {
+                let message = with_owner_notes("rk serves this load balancer".to_owned(), &owners);
+                let condition = Some(condition("True", reason, message));
                 if shared::all_published(service) == ips && has_condition(service, condition.as_ref()) {
                     return Ok(());
                 }
@@ -187,7 +190,11 @@ impl Controller {
             }
             Assignment::Unassigned(why) => {
                 let is_refused = matches!(why, AssignmentProblem::PortNotAllowed(..));
-                let condition = is_refused.then(|| condition("False", PORT_NOT_ALLOWED, why.to_string()));
+                // The condition keeps the owners of the requested addresses until the Service has an address again.
+                let owners = recorded_owners(service);
+                let reason = if is_refused { PORT_NOT_ALLOWED } else { NO_ADDRESS };
+                let message = with_owner_notes(why.to_string(), &owners);
+                let condition = (is_refused || !owners.is_empty()).then(|| condition("False", reason, message));
                 self.report(service, why);
                 // Another load balancer may have written it before.
                 let has_some = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
@@ -336,6 +343,54 @@ mod tests {
         // When disabled, the controller removes its addresses.
         let stop = running(&fake, None);
         addresses(&fake, &[]).await;
+        stop.cancel();
+    }
+
+    /// Creates or updates a Ready node with the address `192.0.2.last`.
+    fn put_node(fake: &FakeApi, name: &str, last: u8) {
+        let status = json!({"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{last}")}],
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        let node: Node = serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap();
+        fake.put(&node).unwrap();
+    }
+
+    /// Starts the controller with a Service that requests `192.0.2.2`.
+    fn running_with_request(fake: &FakeApi) -> CancellationToken {
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 8080}], "loadBalancerIP": "192.0.2.2"});
+        fake.put(&service(spec)).unwrap();
+        running(fake, Some(AddressPool::default()))
+    }
+
+    #[tokio::test]
+    async fn requested_address_is_pinned_again_only_when_its_own_node_returns() {
+        let fake = FakeApi::new();
+        put_node(&fake, "b", 2);
+        let stop = running_with_request(&fake);
+        addresses(&fake, &[[192, 0, 2, 2]]).await;
+        fake.delete::<Node>("", "b").unwrap();
+        addresses(&fake, &[]).await;
+        put_node(&fake, "a", 1);
+        put_node(&fake, "other", 2);
+        addresses(&fake, &[[192, 0, 2, 1], [192, 0, 2, 2]]).await;
+        fake.delete::<Node>("", "other").unwrap();
+        addresses(&fake, &[[192, 0, 2, 1]]).await;
+        put_node(&fake, "b", 2);
+        addresses(&fake, &[[192, 0, 2, 2]]).await;
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn node_that_reports_an_ignored_address_does_not_replace_the_others() {
+        let fake = FakeApi::new();
+        put_node(&fake, "a", 1);
+        let stop = running_with_request(&fake);
+        addresses(&fake, &[[192, 0, 2, 1]]).await;
+        put_node(&fake, "b", 2);
+        addresses(&fake, &[[192, 0, 2, 1], [192, 0, 2, 2]]).await;
+        let mut edited = fake.get::<Service>("n", "web").unwrap();
+        edited.spec.as_mut().unwrap().load_balancer_ip = Some("192.0.2.1".to_owned());
+        fake.put(&edited).unwrap();
+        addresses(&fake, &[[192, 0, 2, 1]]).await;
         stop.cancel();
     }
 

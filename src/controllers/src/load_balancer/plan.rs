@@ -21,7 +21,7 @@ use objects::load_balancers::{self as shared, AnnouncerCandidates, EndpointNodes
 
 use super::AddressPool;
 use super::problem::{AssignmentProblem, PortOwner};
-use super::requested_ips::{ignored_request, requested_addresses};
+use super::requested_ips::{AddressOwner, ignored_request, requested_addresses};
 use super::reserved_ports::refused_ports;
 use super::sharing::SharingGroup;
 
@@ -37,8 +37,8 @@ pub(super) struct ClusterSnapshot<'a> {
 /// The addresses assigned to a Service, or why it has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Assignment {
-    /// The addresses, their source (the nodes or the pool), and a note for the Service's condition.
-    Addresses(Vec<IpAddr>, &'static str, Option<String>),
+    /// The addresses, their source (the nodes or the pool), and the owners of requested node addresses.
+    Addresses(Vec<IpAddr>, &'static str, Vec<AddressOwner>),
     Unassigned(AssignmentProblem),
 }
 
@@ -90,7 +90,8 @@ struct AddressAllocator<'v, 'a> {
     used: BTreeSet<IpAddr>,
     /// The published pool addresses that each Service may keep.
     kept: HashMap<ObjectKey, Vec<IpAddr>>,
-    node_addresses: BTreeSet<IpAddr>,
+    /// The name of the oldest node that reports each address.
+    node_addresses: BTreeMap<IpAddr, &'a str>,
     /// Per family, the pool addresses that automatic assignment has not tried yet.
     untried: [Box<dyn Iterator<Item = IpAddr> + 'a>; 2],
     /// The Services on each pool address, by namespace.
@@ -123,9 +124,15 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
             let wishes = requested_addresses(service);
             FAMILIES.map(|is_ipv4| wishes.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4)).into_iter().flatten()
         });
-        let of_nodes = view.nodes.iter().flat_map(|node| [reported(node, "ExternalIP"), reported(node, "InternalIP")]);
-        let node_addresses: BTreeSet<IpAddr> = of_nodes.flatten().collect();
-        let reserved = requested.chain(node_addresses.iter().copied()).collect();
+        let mut nodes: Vec<&'a Node> = view.nodes.iter().map(|node| &**node).collect();
+        nodes.sort_by_cached_key(|node| node.metadata.creation_timestamp.clone());
+        let mut node_addresses = BTreeMap::new();
+        for node in nodes {
+            for ip in [reported(node, "ExternalIP"), reported(node, "InternalIP")].concat() {
+                node_addresses.entry(ip).or_insert(name(node));
+            }
+        }
+        let reserved = requested.chain(node_addresses.keys().copied()).collect();
         let taken: BTreeMap<&str, BTreeSet<Port>> = view.nodes.iter().map(|node| (name(node), taken(node))).collect();
         let pool: &'a AddressPool = view.pool;
         Self {

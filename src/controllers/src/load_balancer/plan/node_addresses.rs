@@ -10,11 +10,12 @@ use objects::load_balancers::{self as shared, REASON_NODE_ADDRESSES};
 
 use super::{AddressAllocator, Assignment, FAMILIES, Holders, Port, conflict, name, ports, reported};
 use crate::load_balancer::problem::{AssignmentProblem, PortOwner};
-use crate::load_balancer::requested_ips::{requested_addresses, unknown_address_note};
+use crate::load_balancer::requested_ips::{AddressOwner, address_owners};
 use crate::load_balancer::reserved_ports::refused_ports;
 
 /// A node that may serve a Service.
-struct Candidate {
+struct Candidate<'a> {
+    name: &'a str,
     /// Why the node cannot serve it.
     conflict: Option<AssignmentProblem>,
     addresses: Vec<IpAddr>,
@@ -47,16 +48,21 @@ impl AddressAllocator<'_, '_> {
         }
         let nodes = shared::nodes_of(service, self.view.nodes, &self.homes);
         let (own, contested, holders) = (ObjectKey::of(service), self.contested(service), self.port_holders(service));
-        let nodes: Vec<Candidate> = nodes
+        let nodes: Vec<Candidate<'_>> = nodes
             .into_iter()
             .map(|node| Candidate {
+                name: name(node),
                 conflict: self.conflict_on(&own, &contested, node),
                 addresses: addresses_to_publish(node, self.view.pod_cidrs),
             })
             .collect();
-        // Like other implementations, ignore a requested address that no node has.
-        let note = unknown_address_note(service, &self.node_addresses);
-        let requested = if note.is_none() { requested_addresses(service) } else { Vec::new() };
+        // Like other implementations, ignore a requested address that its node does not serve.
+        let owners = address_owners(service, &self.node_addresses);
+        let is_served = |owner: &&AddressOwner| {
+            let node = nodes.iter().find(|node| owner.node.as_deref() == Some(node.name));
+            node.is_some_and(|node| node.conflict.is_none() && node.addresses.contains(&owner.address))
+        };
+        let requested: Vec<IpAddr> = owners.iter().filter(is_served).map(|owner| owner.address).collect();
         let (mut chosen, mut why) = (BTreeSet::new(), None);
         for is_ipv4 in FAMILIES {
             let mut free = free_on(&nodes, service, &holders, is_ipv4, &mut why);
@@ -70,13 +76,13 @@ impl AddressAllocator<'_, '_> {
         }
         let chosen: Vec<IpAddr> = chosen.into_iter().collect();
         self.record(service, &chosen);
-        Assignment::Addresses(chosen, REASON_NODE_ADDRESSES, note)
+        Assignment::Addresses(chosen, REASON_NODE_ADDRESSES, owners)
     }
 }
 
 /// The nodes' addresses of one IP family on which the Service's ports are free.
 fn free_on(
-    nodes: &[Candidate],
+    nodes: &[Candidate<'_>],
     service: &Service,
     holders: &[(Port, Holders)],
     is_ipv4: bool,
@@ -109,7 +115,6 @@ fn addresses_to_publish(node: &Node, pod_cidrs: &[IpNet]) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::unknown_address_note;
     use crate::load_balancer::plan::tests::*;
     use crate::load_balancer::reserved_ports::ALLOWED_PORTS;
 
@@ -157,17 +162,6 @@ mod tests {
             let nodes = [node("a", "192.0.2.1", json!({})), node("b", ip, json!({}))];
             assert_eq!(assignments(&[service("web", 80, json!({}))], &nodes, "")["web"], "192.0.2.1", "{ip}");
         }
-    }
-
-    #[test]
-    fn node_that_reports_an_ignored_address_does_not_replace_the_others() {
-        let mut extra = served("192.0.2.1", REASON_NODE_ADDRESSES);
-        merge(&mut extra, json!({"spec": {"loadBalancerIP": "192.0.2.2"}}));
-        let note = unknown_address_note(&service("web", 80, extra.clone()), &BTreeSet::new());
-        extra["status"]["conditions"][0]["message"] = json!(note.unwrap());
-        assert_eq!(assignments(&[service("web", 80, extra.clone())], &two_nodes(), "")["web"], "192.0.2.1 192.0.2.2");
-        extra["spec"]["loadBalancerIP"] = json!("192.0.2.1");
-        assert_eq!(assignments(&[service("web", 80, extra)], &two_nodes(), "")["web"], "192.0.2.1");
     }
 
     #[test]

@@ -45,7 +45,7 @@ impl<'a> AddressAllocator<'_, 'a> {
                 self.shared_addresses.entry((company.clone(), ip.is_ipv4())).or_insert(*ip);
             }
         }
-        Assignment::Addresses(given, REASON_POOL_ADDRESS, None)
+        Assignment::Addresses(given, REASON_POOL_ADDRESS, Vec::new())
     }
 
     /// The address of the Service's sharing group, if its ports are free there.
