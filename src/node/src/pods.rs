@@ -4,6 +4,7 @@
 //! recreated under the same name is a different pod. At startup, pods that exist in the runtime but not in the API are
 //! removed.
 
+pub(crate) mod address_policy;
 pub(crate) mod admission;
 mod admission_step;
 pub(crate) mod cleanup;

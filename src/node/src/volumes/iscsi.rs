@@ -8,12 +8,14 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use client::Api;
+use egress::{AddressPolicy, DialError};
 use k8s_openapi::api::core::v1::{ISCSIPersistentVolumeSource, ISCSIVolumeSource, Secret};
 use nix::sys::stat::makedev;
 
@@ -51,6 +53,10 @@ pub(crate) enum IscsiError {
     CredentialMismatch(String),
     #[error("{0:?} is not a valid iSCSI target, portal or interface name")]
     Name(String),
+    #[error("cannot resolve the iSCSI portal {portal}")]
+    Resolve { portal: String, source: Box<egress::ResolveError> },
+    #[error("only a PersistentVolume can use the iSCSI portal {portal}")]
+    Forbidden { portal: String, source: Box<DialError> },
     #[error("secret {0:?} not found")]
     NoSecret(String),
     #[error("cannot query the API server for the iSCSI volume")]
@@ -122,9 +128,42 @@ fn portals(main: &str, more: Option<&[String]>) -> Vec<String> {
     all.map(with_port).collect()
 }
 
+/// Replaces host names with the addresses that `policy` allows, so that `iscsiadm` resolves nothing. Fails if no portal
+/// remains.
+async fn allowed_portals(portals: &[String], policy: AddressPolicy) -> Result<Vec<String>, IscsiError> {
+    if policy == AddressPolicy::Unrestricted {
+        return Ok(portals.to_vec());
+    }
+    let (mut allowed, mut first_error) = (Vec::new(), None);
+    for portal in portals {
+        match resolve_portal(portal, policy).await {
+            Ok(resolved) => allowed.extend(resolved),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    first_error.filter(|_| allowed.is_empty()).map_or(Ok(allowed), Err)
+}
+
+async fn resolve_portal(portal: &str, policy: AddressPolicy) -> Result<Vec<String>, IscsiError> {
+    // A portal group tag can follow the port, as in `3260,1`.
+    let is_port = |text: &str| text.split(',').all(|number| number.parse::<u16>().is_ok());
+    let parts = portal.rsplit_once(':').filter(|(_, port)| is_port(port));
+    let (host, port) = parts.ok_or_else(|| IscsiError::Name(portal.to_owned()))?;
+    let addresses = policy.resolve(host).await.map_err(|error| match error {
+        DialError::Resolve(source) => IscsiError::Resolve { portal: portal.to_owned(), source },
+        other => IscsiError::Forbidden { portal: portal.to_owned(), source: Box::new(other) },
+    })?;
+    let with_port = |address: IpAddr| match address.to_canonical() {
+        IpAddr::V4(address) => format!("{address}:{port}"),
+        IpAddr::V6(address) => format!("[{address}]:{port}"),
+    };
+    Ok(addresses.into_iter().map(with_port).collect())
+}
+
 pub(super) async fn set_up(
     context: &Context,
-    disk: IscsiDisk,
+    mut disk: IscsiDisk,
+    policy: AddressPolicy,
     target_volume: &VolumeTarget,
 ) -> Result<MountedVolume, VolumeError> {
     disk.check()?;
@@ -132,8 +171,12 @@ pub(super) async fn set_up(
     let record = target_volume.pod.join("iscsi").join(&target_volume.name);
     let (fs_type, read_only) = (disk.fs_type.clone(), disk.read_only);
     let (turn, dir) = (lock_key(&disk.iqn), target_volume.dir("iscsi"));
-    // A pod that already has the disk mounted keeps it, even if its Secret has changed since.
+    // A pod that already has the disk mounted keeps it, even if its Secret or its portals' addresses have changed.
     let is_mounted = mountinfo::is_listed(&dir).map_err(io_error(&dir))?;
+    disk.portals = match Box::pin(allowed_portals(&disk.portals, policy)).await {
+        Err(_) if is_mounted => Vec::new(),
+        allowed => allowed?,
+    };
     let enter = move || {
         if !is_mounted {
             let defaults = fs::read_to_string(ISCSID_CONF).unwrap_or_default();
@@ -463,6 +506,24 @@ mod tests {
         let more = ["10.0.0.2:3261".to_owned(), "[fd00::1]".to_owned(), "[fd00::1]:9".to_owned()];
         let all = portals("10.0.0.1", Some(&more));
         assert_eq!(all, ["10.0.0.1:3260", "10.0.0.2:3261", "[fd00::1]:3260", "[fd00::1]:9"]);
+    }
+
+    #[tokio::test]
+    async fn restricted_volume_gets_only_checked_addresses() {
+        let allowed = async |list: &[&str], policy: AddressPolicy| {
+            let list: Vec<String> = list.iter().map(|portal| (*portal).to_owned()).collect();
+            allowed_portals(&portals(&list[0], Some(&list[1..])), policy).await
+        };
+        for portal in ["127.0.0.1", "localhost:3261", "[::1]", "[::ffff:127.0.0.1]:9", "169.254.1.1", "0.0.0.0"] {
+            let error = allowed(&[portal], AddressPolicy::Restricted).await.unwrap_err();
+            assert!(matches!(error, IscsiError::Forbidden { .. }), "{portal}: {error}");
+        }
+        let mixed = ["127.0.0.1", "192.0.2.1:3261,1", "[2001:db8::1]", "192.0.2.2:x"];
+        assert_eq!(
+            allowed(&mixed, AddressPolicy::Restricted).await.unwrap(),
+            ["192.0.2.1:3261,1", "[2001:db8::1]:3260"]
+        );
+        assert_eq!(allowed(&["localhost"], AddressPolicy::Unrestricted).await.unwrap(), ["localhost:3260"]);
     }
 
     #[test]

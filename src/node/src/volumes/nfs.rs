@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use egress::{AddressPolicy, DialError};
 use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -26,6 +27,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum NfsError {
     #[error("cannot resolve the NFS server {server}")]
     Name { server: String, source: Box<egress::ResolveError> },
+    #[error("only a PersistentVolume can use the NFS server {server}")]
+    Forbidden { server: String, source: Box<DialError> },
     #[error("the NFS server {server} is not reachable on port {port}")]
     Unreachable { server: String, port: u16, source: io::Error },
     #[error("cannot mount {export}: this node's kernel has no NFS client (module nfs)")]
@@ -44,7 +47,11 @@ struct NfsMount {
     data: Vec<String>,
 }
 
-pub(super) async fn set_up(source: &NFSVolumeSource, target: &VolumeTarget) -> Result<MountedVolume, VolumeError> {
+pub(super) async fn set_up(
+    source: &NFSVolumeSource,
+    policy: AddressPolicy,
+    target: &VolumeTarget,
+) -> Result<MountedVolume, VolumeError> {
     let dir = target.dir("nfs");
     let read_only = target.read_only || source.read_only == Some(true);
     let mounted = MountedVolume { read_only, usage_source: UsageSource::FileSystem, ..MountedVolume::at(dir.clone()) };
@@ -54,7 +61,7 @@ pub(super) async fn set_up(source: &NFSVolumeSource, target: &VolumeTarget) -> R
     create_dir(&dir, 0o750).map_err(io_error(&dir))?;
     let options = mount_options::parse(&target.options, read_only);
     let (versions, data) = versions(options.data);
-    let address = reachable_address(&source.server, &data).await?;
+    let address = reachable_address(&source.server, policy, &data).await?;
     let export = export(&source.server, &source.path);
     let nfs_mount = NfsMount { export, dir, flags: options.flags, address, data };
     negotiate(&nfs_mount, &versions).await?;
@@ -67,10 +74,12 @@ fn export(server: &str, path: &str) -> String {
     if bare { format!("[{server}]:{path}") } else { format!("{server}:{path}") }
 }
 
-/// The server's first reachable address.
-async fn reachable_address(server: &str, data: &[String]) -> Result<IpAddr, NfsError> {
-    let found = egress::resolve(server).await;
-    let addresses = found.map_err(|source| NfsError::Name { server: server.to_owned(), source: Box::new(source) })?;
+/// The server's first reachable address that `policy` allows. The kernel gets this address and resolves nothing.
+async fn reachable_address(server: &str, policy: AddressPolicy, data: &[String]) -> Result<IpAddr, NfsError> {
+    let addresses = policy.resolve(server).await.map_err(|error| match error {
+        DialError::Resolve(source) => NfsError::Name { server: server.to_owned(), source },
+        other => NfsError::Forbidden { server: server.to_owned(), source: Box::new(other) },
+    })?;
     let port = data.iter().find_map(|option| option.strip_prefix("port=")?.parse().ok()).unwrap_or(NFS_PORT);
     let by_tcp = !data
         .iter()
@@ -180,6 +189,20 @@ mod tests {
         assert_eq!(tried(&["nfsvers=4"]).0, ["4.2", "4.1", "4.0"]);
         assert_eq!(tried(&["vers=4", "minorversion=1"]).0, ["4.1"]);
         assert_eq!(tried(&["v3", "nolock"]), (vec!["3".into()], vec!["nolock".into()]));
+    }
+
+    #[tokio::test]
+    async fn restricted_volume_does_not_connect_to_loopback() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let data = [format!("port={}", listener.local_addr().unwrap().port())];
+        for server in ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"] {
+            let error = reachable_address(server, AddressPolicy::Restricted, &data).await.unwrap_err();
+            let message = VolumeError::from(error).event_message("v");
+            assert!(message.contains("only a PersistentVolume") && message.contains("loopback"), "{message}");
+        }
+        assert!(listener.accept().is_err());
+        assert!(reachable_address("127.0.0.1", AddressPolicy::Unrestricted, &data).await.unwrap().is_loopback());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
+use egress::AddressPolicy;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use objects::local_volumes::is_local;
 use runtime::block_in_place;
@@ -16,6 +17,7 @@ use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
     mountinfo, nfs, payload, pvc, subpath,
 };
+use crate::pods::address_policy;
 use crate::volumes::VolumeContext;
 
 /// Where and how a volume is to be set up.
@@ -86,11 +88,12 @@ pub(super) async fn set_up_inline(
         return host_path::set_up(source, target).await;
     }
     if let Some(source) = &volume.nfs {
-        return nfs::set_up(source, target).await;
+        return nfs::set_up(source, address_policy::for_pod(pod), target).await;
     }
     if let Some(source) = &volume.iscsi {
         let home = pod.metadata.namespace.as_deref().unwrap_or_default();
-        return iscsi::set_up(context, iscsi::IscsiDisk::from_inline(source, home), target).await;
+        let disk = iscsi::IscsiDisk::from_inline(source, home);
+        return iscsi::set_up(context, disk, address_policy::for_pod(pod), target).await;
     }
     Err(VolumeError::Unsupported(unsupported(volume)))
 }
@@ -133,7 +136,7 @@ fn first(kinds: &[(bool, &'static str)]) -> &'static str {
     kinds.iter().find(|(is_it, _)| *is_it).map_or(OTHER, |(_, name)| name)
 }
 
-/// Sets up a PersistentVolume.
+/// Sets up a PersistentVolume. Only administrators write them, so its server may have any address.
 pub(super) async fn set_up_persistent(
     context: &VolumeContext,
     volume: &PersistentVolume,
@@ -153,10 +156,11 @@ pub(super) async fn set_up_persistent(
         let expandable = !target.read_only && !is_local(volume);
         MountedVolume { expandable, ..block::local(source, target).await? }
     } else if let Some(source) = &spec.nfs {
-        nfs::set_up(source, target).await?
+        nfs::set_up(source, AddressPolicy::Unrestricted, target).await?
     } else if let Some(source) = &spec.iscsi {
         let claim = spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_deref());
-        iscsi::set_up(context, iscsi::IscsiDisk::from_persistent(source, claim.unwrap_or_default()), target).await?
+        let disk = iscsi::IscsiDisk::from_persistent(source, claim.unwrap_or_default());
+        iscsi::set_up(context, disk, AddressPolicy::Unrestricted, target).await?
     } else {
         return Err(VolumeError::Unsupported(unsupported(spec)));
     };

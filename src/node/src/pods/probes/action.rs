@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::http::Purpose;
 use super::{dial, grpc, http};
+use crate::pods::address_policy;
 use crate::pods::probes::ProbeContext;
-use crate::pods::static_pods::is_static;
 use crate::spec::expand::expand;
 
 /// Bytes of output that are kept for the event.
@@ -142,10 +142,7 @@ fn expanded(exec: &ExecAction, container: &Container) -> Vec<String> {
 
 fn host(given: Option<&str>, pod: &Pod, pod_ips: &[String]) -> Result<TargetHost, ActionError> {
     if let Some(given) = given.filter(|host| !host.is_empty()) {
-        // A host-network pod can reach the node's local addresses itself, and only administrators write static pods.
-        let is_trusted = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) || is_static(pod);
-        let policy = if is_trusted { AddressPolicy::Unrestricted } else { AddressPolicy::Restricted };
-        return Ok(TargetHost { name: given.to_owned(), policy, fallback: None });
+        return Ok(TargetHost { name: given.to_owned(), policy: address_policy::for_pod(pod), fallback: None });
     }
     let name = pod_ips.first().ok_or(ActionError::NoAddress)?.clone();
     let fallback = pod_ips.get(1).and_then(|ip| ip.parse().ok());
