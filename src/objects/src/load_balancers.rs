@@ -2,7 +2,7 @@
 //! control plane writes the addresses to the Service status and marks them as rk's with a condition, which only status
 //! writers can set. Nodes forward the traffic and announce pool addresses.
 //!
-//! Used by `controllers` and `node`.
+//! Used by `apiserver`, `controllers` and `node`.
 
 mod pool;
 
@@ -29,6 +29,13 @@ pub const REASON_NODE_ADDRESSES: &str = "NodeAddresses";
 pub const REASON_POOL_ADDRESS: &str = "PoolAddress";
 /// Node annotation: Service ports that another process has bound on the node's address (`80/TCP 53/UDP`).
 pub const TAKEN_PORTS_ANNOTATION: &str = "rk.io/taken-ports";
+/// The ports that a Service gets on the nodes' addresses only if an administrator allows it: SSH, HTTP, HTTPS and the
+/// API server, in any protocol.
+pub const RESERVED_PORTS: [u16; 4] = [22, 80, 443, 6443];
+/// The Service annotation that lists the allowed reserved ports, such as `80,443`.
+pub const ALLOWED_PORTS_ANNOTATION: &str = "rk.io/allowed-ports";
+/// Services in this namespace may use all reserved ports.
+pub const ADMIN_NAMESPACE: &str = "kube-system";
 /// k3s ServiceLB label. If any node has it, only labelled nodes serve load balancers.
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 /// Assigns Services to the nodes that have the same label value.

@@ -1,13 +1,15 @@
 //! Controls which LoadBalancer Services may use ports 22, 80, 443 and 6443 on the nodes' own addresses.
 //!
-//! The load balancer controller publishes such a port only if the Service's annotation lists it, and has the same list
-//! of ports. Listing a port requires the verb `use` on `services/reservedports`; `resourceNames` can name single ports.
+//! The load balancer controller publishes such a port only if the Service's annotation lists it. Listing a port
+//! requires the verb `use` on `services/reservedports`; `resourceNames` can name single ports.
 //! If a user with that permission adds the port to a Service, it is listed automatically. Other updates by that user
 //! allow nothing, because many controllers have all permissions.
 
 use std::collections::BTreeSet;
 
-use objects::load_balancers::{CLASS, CONDITION, REASON_NODE_ADDRESSES};
+use objects::load_balancers::{
+    ADMIN_NAMESPACE, ALLOWED_PORTS_ANNOTATION, CLASS, CONDITION, REASON_NODE_ADDRESSES, RESERVED_PORTS,
+};
 use objects::status::{Status, quote};
 use serde_json::Value;
 
@@ -17,13 +19,7 @@ use crate::{
     support::encoded::{child_mut, meta_str},
 };
 
-const RESERVED: [u64; 4] = [22, 80, 443, 6443];
-/// The Service annotation that lists the allowed ports, such as `80,443`.
-const ALLOWED_PORTS: &str = "rk.io/allowed-ports";
-/// Services in this namespace may use all ports.
-const ADMIN_NAMESPACE: &str = "kube-system";
-
-type Ports = BTreeSet<u64>;
+type Ports = BTreeSet<u16>;
 
 /// Sets the annotation to the ports that were allowed before or that the user may allow. A write that omits the
 /// annotation keeps it, so that replacing a Service does not revoke its ports.
@@ -40,7 +36,7 @@ pub(super) async fn mutate(review: &mut AdmissionContext<'_>, object: &mut Value
         if before.contains(&port) || may_allow(review, port).await {
             allowed.insert(port);
         } else if listed.as_ref().is_some_and(|listed| listed.contains(&port)) {
-            let warning = format!("ignoring port {port} in {ALLOWED_PORTS}: {}", missing_permission(review));
+            let warning = format!("ignoring port {port} in {ALLOWED_PORTS_ANNOTATION}: {}", missing_permission(review));
             if !review.warnings.contains(&warning) {
                 review.warnings.push(warning);
             }
@@ -48,8 +44,9 @@ pub(super) async fn mutate(review: &mut AdmissionContext<'_>, object: &mut Value
     }
     let is_needed = listed.is_some() || listed_before.is_some() || !allowed.is_empty();
     if is_needed && listed.as_ref() != Some(&allowed) {
-        let list: Vec<String> = allowed.iter().map(u64::to_string).collect();
-        child_mut(&mut object["metadata"], "annotations").insert(ALLOWED_PORTS.to_owned(), list.join(",").into());
+        let list: Vec<String> = allowed.iter().map(u16::to_string).collect();
+        child_mut(&mut object["metadata"], "annotations")
+            .insert(ALLOWED_PORTS_ANNOTATION.to_owned(), list.join(",").into());
     }
 }
 
@@ -63,13 +60,13 @@ pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<
     let Some(port) = refused.first() else { return Ok(()) };
     let why = format!(
         "spec.ports: port {port} is reserved on the nodes' addresses: {}, or an administrator can list it in the \
-         Service's annotation {ALLOWED_PORTS}",
+         Service's annotation {ALLOWED_PORTS_ANNOTATION}",
         missing_permission(review)
     );
     Err(review.forbid(meta_str(object, "name"), &why))
 }
 
-async fn may_allow(review: &AdmissionContext<'_>, port: u64) -> bool {
+async fn may_allow(review: &AdmissionContext<'_>, port: u16) -> bool {
     let name = port.to_string();
     let attributes = Attributes {
         verb: "use",
@@ -99,13 +96,21 @@ fn used_ports(service: &Value) -> Ports {
     let spec = &service["spec"];
     let is_ours = spec["type"] == "LoadBalancer" && spec["loadBalancerClass"].as_str().is_none_or(|name| name == CLASS);
     let ports = spec["ports"].as_array().filter(|_| is_ours).into_iter().flatten();
-    ports.filter_map(|port| port["port"].as_u64()).filter(|port| RESERVED.contains(port)).collect()
+    ports
+        .filter_map(|port| u16::try_from(port["port"].as_u64()?).ok())
+        .filter(|port| RESERVED_PORTS.contains(port))
+        .collect()
 }
 
 /// The reserved ports in the annotation, if the Service has it.
 fn listed_ports(service: &Value) -> Option<Ports> {
-    let list = service["metadata"]["annotations"][ALLOWED_PORTS].as_str()?;
-    Some(list.split(',').filter_map(|port| port.trim().parse().ok()).filter(|port| RESERVED.contains(port)).collect())
+    let list = service["metadata"]["annotations"][ALLOWED_PORTS_ANNOTATION].as_str()?;
+    Some(
+        list.split(',')
+            .filter_map(|port| port.trim().parse().ok())
+            .filter(|port| RESERVED_PORTS.contains(port))
+            .collect(),
+    )
 }
 
 fn has_node_addresses(service: &Value) -> bool {

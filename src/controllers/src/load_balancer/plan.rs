@@ -254,14 +254,13 @@ fn taken(node: &Node) -> BTreeSet<Port> {
 /// Tests of load balancer address assignment.
 #[cfg(test)]
 mod tests {
-    pub(super) use objects::load_balancers::REASON_POOL_ADDRESS;
+    pub(super) use objects::load_balancers::{ALLOWED_PORTS_ANNOTATION, REASON_POOL_ADDRESS};
     pub(super) use serde_json::{Value, json};
 
     pub(super) use super::*;
-    use crate::load_balancer::reserved_ports::ALLOWED_PORTS;
 
     pub(super) fn service(name: &str, port: u16, extra: Value) -> Arc<Service> {
-        let annotations = json!({ALLOWED_PORTS: "22,80,443,6443"});
+        let annotations = json!({ALLOWED_PORTS_ANNOTATION: "22,80,443,6443"});
         let mut object = json!({"metadata": {"namespace": "n", "name": name, "annotations": annotations},
         "spec": {"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}]}});
         merge(&mut object, extra);

@@ -5,8 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use client::ObjectKey;
+use objects::load_balancers::ALLOWED_PORTS_ANNOTATION;
 
-use super::reserved_ports::ALLOWED_PORTS;
 use super::sharing::SHARING;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl fmt::Display for AssignmentProblem {
                     f,
                     "the Service needs permission to use reserved ports ({ports}) on the nodes' addresses: use other \
                      ports or an Ingress, or ask an administrator to run `kubectl annotate --overwrite -n {} service \
-                     {} {ALLOWED_PORTS}={ports}`",
+                     {} {ALLOWED_PORTS_ANNOTATION}={ports}`",
                     service.namespace, service.name
                 )
             }

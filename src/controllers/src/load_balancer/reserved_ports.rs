@@ -1,22 +1,18 @@
 //! The ports that a Service gets on the nodes' own addresses only if an administrator allows it. The API server's
-//! admission plugin of the same name controls the annotation, and must use the same ports and rules.
+//! admission plugin of the same name controls the annotation, and must use the same rules.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Service;
-use objects::load_balancers::{self as shared, REASON_NODE_ADDRESSES};
-
-/// SSH, HTTP, HTTPS and the API server, in any protocol.
-const RESERVED: [u16; 4] = [22, 80, 443, 6443];
-/// The Service annotation that lists the allowed ports, such as `80,443`.
-pub(super) const ALLOWED_PORTS: &str = "rk.io/allowed-ports";
-const ADMIN_NAMESPACE: &str = "kube-system";
+use objects::load_balancers::{
+    self as shared, ADMIN_NAMESPACE, ALLOWED_PORTS_ANNOTATION, REASON_NODE_ADDRESSES, RESERVED_PORTS,
+};
 
 /// All reserved ports of the Service, if any of them is not allowed.
 pub(super) fn refused_ports(service: &Service) -> Option<BTreeSet<u16>> {
     let used: BTreeSet<u16> =
-        shared::ports(service).map(|(_, port)| port).filter(|port| RESERVED.contains(port)).collect();
-    let is_allowed = match service.metadata.annotations.as_ref().and_then(|all| all.get(ALLOWED_PORTS)) {
+        shared::ports(service).map(|(_, port)| port).filter(|port| RESERVED_PORTS.contains(port)).collect();
+    let is_allowed = match service.metadata.annotations.as_ref().and_then(|all| all.get(ALLOWED_PORTS_ANNOTATION)) {
         _ if service.metadata.namespace.as_deref() == Some(ADMIN_NAMESPACE) => true,
         Some(list) => used.iter().all(|port| list.split(',').any(|one| one.trim().parse() == Ok(*port))),
         // An earlier release published the Service. The API server does not let a tenant add a port to it.

@@ -116,7 +116,6 @@ fn addresses_to_publish(node: &Node, pod_cidrs: &[IpNet]) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use crate::load_balancer::plan::tests::*;
-    use crate::load_balancer::reserved_ports::ALLOWED_PORTS;
 
     #[test]
     fn services_have_the_nodes_addresses_and_share_them_by_port() {
@@ -167,7 +166,8 @@ mod tests {
     #[test]
     fn reserved_ports_on_node_addresses_must_be_allowed() {
         let given = |port: u16, allowed: Option<&str>, more: Value, pool: &str| {
-            let mut extra = json!({"metadata": {"annotations": allowed.map(|list| json!({ALLOWED_PORTS: list}))}});
+            let mut extra =
+                json!({"metadata": {"annotations": allowed.map(|list| json!({ALLOWED_PORTS_ANNOTATION: list}))}});
             merge(&mut extra, more);
             assignments(&[service("web", port, extra)], &two_nodes()[..1], pool)["web"].clone()
         };
