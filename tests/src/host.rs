@@ -2,8 +2,11 @@
 //! network, and deleting the namespaces cleans up everything.
 
 use crate::process::check;
+use nix::sched::{CloneFlags, setns};
 use std::fs::File;
+use std::io;
 use std::net::TcpListener;
+use std::panic::resume_unwind;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -28,6 +31,15 @@ fn ip(arguments: &str) {
     result.unwrap_or_else(|error| panic!("ip {arguments}: {error:#}"));
 }
 
+/// Runs `work` on a thread in a network namespace. Sockets and threads that it creates stay in that namespace.
+pub fn in_namespace<T: Send>(namespace: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let enter_and_work = || {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(enter_and_work).join()).unwrap_or_else(|panic| resume_unwind(panic))
+}
+
 impl Default for Network {
     fn default() -> Self {
         Self::new()
@@ -46,17 +58,30 @@ impl Network {
     /// Adds a host with an address and a default route to the switch, which does not respond.
     pub fn host(&mut self) -> Host {
         self.hosts += 1;
-        let (switch, number) = (&self.switch, self.hosts);
-        let namespace = format!("{switch}h{number}");
-        let address = format!("10.99.0.{}", 10 + number);
+        let number = self.hosts;
+        let host = Host { namespace: format!("{}h{number}", self.switch), address: format!("10.99.0.{}", 10 + number) };
+        self.attach(&host, "");
+        host
+    }
+
+    /// Creates the host's namespace and connects it to the switch. `options` are those of `ip link add` for eth0.
+    fn attach(&self, host: &Host, options: &str) {
+        let (switch, port, Host { namespace, address }) = (&self.switch, host.switch_port(), host);
         ip(&format!("netns add {namespace}"));
-        ip(&format!("-n {switch} link add p{number} type veth peer name eth0 netns {namespace}"));
-        ip(&format!("-n {switch} link set p{number} master sw up"));
+        ip(&format!("-n {switch} link add {port} type veth peer name eth0 {options} netns {namespace}"));
+        ip(&format!("-n {switch} link set {port} master sw up"));
         ip(&format!("-n {namespace} link set lo up"));
         ip(&format!("-n {namespace} link set eth0 up"));
         ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
         ip(&format!("-n {namespace} route add default via 10.99.0.1"));
-        Host { namespace, address }
+    }
+
+    /// Replaces a host's namespace with a new one, as a reboot does. Only the IPv4 and MAC addresses stay.
+    pub fn reset_host(&self, host: &Host) {
+        let mac_address = host.mac_address();
+        ip(&format!("-n {} link delete {}", self.switch, host.switch_port()));
+        ip(&format!("netns delete {}", host.namespace));
+        self.attach(host, &format!("address {mac_address}"));
     }
 
     /// Replaces a host's address and restores its default route.
@@ -70,8 +95,13 @@ impl Network {
 
     /// Sets a host's switch port up or down.
     pub fn set_link(&self, host: &Host, up: bool) {
-        let number = host.namespace.rsplit_once('h').map_or("", |(_, number)| number);
-        ip(&format!("-n {} link set p{number} {}", self.switch, if up { "up" } else { "down" }));
+        ip(&format!("-n {} link set {} {}", self.switch, host.switch_port(), if up { "up" } else { "down" }));
+    }
+
+    /// Isolates a host from all others, or connects it again. Unlike with [`Network::set_link`], its link stays up.
+    pub fn set_partitioned(&self, host: &Host, partitioned: bool) {
+        let master = if partitioned { "nomaster" } else { "master sw" };
+        ip(&format!("-n {} link set {} {master}", self.switch, host.switch_port()));
     }
 }
 
@@ -88,6 +118,20 @@ impl Drop for Network {
 }
 
 impl Host {
+    fn switch_port(&self) -> String {
+        format!("p{}", self.namespace.rsplit_once('h').map_or("", |(_, number)| number))
+    }
+
+    /// The MAC address of eth0.
+    ///
+    /// # Panics
+    /// When the host has no such interface.
+    pub fn mac_address(&self) -> String {
+        let link = check(self.command("ip").args(["-brief", "link", "show", "eth0"]), None).expect("show eth0");
+        // The columns are the name, the state and the address.
+        link.split_whitespace().nth(2).expect("eth0 has a MAC address").to_owned()
+    }
+
     /// The host's network namespace.
     ///
     /// # Panics
@@ -117,13 +161,7 @@ impl Host {
     /// # Panics
     /// When the namespace cannot be entered.
     pub fn listen(&self) -> TcpListener {
-        let place = self.network_namespace();
-        // Use a separate thread, so that the socket is in the namespace but the test is not.
-        let bind = move || {
-            nix::sched::setns(place, nix::sched::CloneFlags::CLONE_NEWNET).expect("enter the namespace");
-            TcpListener::bind("127.0.0.1:0").expect("listen on loopback")
-        };
-        std::thread::spawn(bind).join().expect("the thread listens")
+        in_namespace(&self.network_namespace(), || TcpListener::bind("127.0.0.1:0")).expect("listen on loopback")
     }
 
     /// A command that runs on this host. Not `ip netns exec`: that remounts /sys and so hides the cgroups.

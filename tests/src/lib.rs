@@ -4,6 +4,7 @@
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
 pub mod cluster;
+pub mod data_plane;
 pub mod exclusion;
 pub mod guest;
 pub mod host;
@@ -27,9 +28,23 @@ pub use shared_cluster::Corner;
 pub use wait::until;
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
-/// The executable under test. The same `cargo test` builds it, two directories above the test executable.
+static EXECUTABLE: OnceLock<PathBuf> = OnceLock::new();
+
+/// Sets the executable under test, for a program that is not a test.
+///
+/// # Panics
+/// When it is already set.
+pub fn set_rk(path: PathBuf) {
+    EXECUTABLE.set(path).expect("the executable is set once");
+}
+
+/// The executable under test. By default, the same `cargo test` builds it, two directories above the test executable.
 pub fn rk() -> PathBuf {
+    if let Some(path) = EXECUTABLE.get() {
+        return path.clone();
+    }
     let own = std::env::current_exe().expect("the test knows its own path");
     let folder = own.parent().and_then(|deps| deps.parent()).expect("tests lie in target/…/deps");
     let rk = folder.join("rk");

@@ -175,18 +175,28 @@ fn resolve(server: Ipv4Addr, name: &str) -> std::io::Result<Ipv4Addr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((server, 53))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-    let mut question = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    socket.send(&dns_query(name)?)?;
+    let mut response = [0; 512];
+    let read = socket.recv(&mut response)?;
+    dns_address(&response[..read])
+}
+
+/// A DNS query for the A record of `name`.
+pub fn dns_query(name: &str) -> std::io::Result<Vec<u8>> {
+    let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
-        question.push(u8::try_from(label.len()).map_err(std::io::Error::other)?);
-        question.extend_from_slice(label.as_bytes());
+        query.push(u8::try_from(label.len()).map_err(std::io::Error::other)?);
+        query.extend_from_slice(label.as_bytes());
     }
-    question.extend_from_slice(&[0, 0, 1, 0, 1]);
-    let mut answer = [0; 512];
-    socket.send(&question)?;
-    let read = socket.recv(&mut answer)?;
+    query.extend_from_slice(&[0, 0, 1, 0, 1]);
+    Ok(query)
+}
+
+/// The only address in the response to a [`dns_query`].
+pub fn dns_address(response: &[u8]) -> std::io::Result<Ipv4Addr> {
     // The only answer is the last record, and its last four bytes are the address.
-    match answer.get(..read) {
-        Some([0x12, 0x34, _, code, _, _, 0, 1, .., a, b, c, d]) if code & 0xf == 0 => Ok(Ipv4Addr::new(*a, *b, *c, *d)),
-        other => Err(std::io::Error::other(format!("{other:?}"))),
+    match response {
+        [0x12, 0x34, _, code, _, _, 0, 1, .., a, b, c, d] if code & 0xf == 0 => Ok(Ipv4Addr::new(*a, *b, *c, *d)),
+        other => Err(std::io::Error::other(format!("unexpected DNS response: {other:?}"))),
     }
 }

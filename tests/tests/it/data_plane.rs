@@ -1,22 +1,23 @@
 //! The data plane processes: they are confined, and no request fails when rk or one of them restarts or is upgraded.
 
-use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rk_tests::data_plane::{CONFIGURED_MESSAGES, DNS, PROCESSES, PROXY, kill_processes, processes};
+use rk_tests::host::in_namespace;
 use rk_tests::process::check;
-use rk_tests::traffic::{Ask, Traffic};
+use rk_tests::traffic::{Ask, Traffic, dns_address, dns_query};
 use rk_tests::workload::{Web, client, service};
 use rk_tests::{Cluster, Host, beside_others, need, until};
-use std::fs;
+use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
-use std::os::unix::fs::MetadataExt;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POOL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
-const PROCESSES: [&str; 3] = ["rk-proxy", "rk-dns", "rk-announcer"];
+const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
+const WEB_NAME: &str = "web.default.svc.cluster.local";
 /// The Ingress serves `web`, and a backend that accepts a protocol upgrade and then echoes.
 const OBJECTS: &str = r#"
 apiVersion: v1
@@ -56,16 +57,6 @@ spec:
     http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: echo, port: {number: 8080}}}}]}
 "#;
 
-/// The live processes with this name on a host.
-fn processes(host: &Host, name: &str) -> Vec<i32> {
-    let namespace = host.network_namespace().metadata().expect("inspect the namespace").ino();
-    let all = fs::read_dir("/proc").expect("list the processes").flatten();
-    let on_host = all.filter(|entry| fs::metadata(entry.path().join("ns/net")).is_ok_and(|ns| ns.ino() == namespace));
-    let named =
-        on_host.filter(|entry| fs::read_to_string(entry.path().join("comm")).is_ok_and(|comm| comm.trim() == name));
-    named.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-}
-
 /// Waits until the host has one process with this name, other than `old`.
 fn only_process(host: &Host, name: &str, old: i32) -> i32 {
     until(name, TIMEOUT, || match processes(host, name)[..] {
@@ -104,12 +95,7 @@ fn assert_confined(pid: i32) {
 
 /// Opens a connection through the Ingress and upgrades it, as a WebSocket client does.
 fn upgraded_connection(host: &Host, proxy: SocketAddrV4) -> std::io::Result<TcpStream> {
-    let namespace = host.network_namespace();
-    let connect = std::thread::spawn(move || {
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        TcpStream::connect(proxy)
-    });
-    let mut stream = connect.join().expect("the thread does not panic")?;
+    let mut stream = in_namespace(&host.network_namespace(), || TcpStream::connect(proxy))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: echo.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")?;
     let mut head = Vec::new();
@@ -128,6 +114,42 @@ fn assert_echoes(stream: &mut TcpStream, when: &str) {
     assert!(result.is_ok() && echo == *b"ping", "{when}: {result:?}");
 }
 
+fn client_namespace(cluster: &Cluster) -> File {
+    let uid = cluster.kubectl(|kubectl| kubectl.ok(&["get", "pod", "client", "-o=jsonpath={.metadata.uid}"]));
+    cluster.server.pod_namespace(&uid)
+}
+
+/// Sends one request and one query while the proxy and the DNS server are dead. Their replacements must respond.
+fn assert_requests_wait_for_replacements(
+    cluster: &Cluster,
+    outside: &Host,
+    proxy: SocketAddrV4,
+) -> std::io::Result<()> {
+    let (pod, web) = (client_namespace(cluster), service(&cluster.server, "web"));
+    let (host, rk) = (&cluster.server.host, cluster.server.process.as_ref().expect("rk is running"));
+    // A frozen rk keeps the sockets open, but cannot start the replacements.
+    rk.signal(Signal::SIGSTOP);
+    for name in [PROXY, DNS] {
+        kill_processes(host, name);
+        until("the process exits", TIMEOUT, || processes(host, name).is_empty().then_some(()).ok_or(name));
+    }
+    let mut stream = in_namespace(&outside.network_namespace(), || TcpStream::connect(proxy))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let socket = in_namespace(&pod, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.send_to(&dns_query(WEB_NAME)?, (CLUSTER_DNS, 53))?;
+    rk.signal(Signal::SIGCONT);
+
+    let mut page = String::new();
+    stream.read_to_string(&mut page)?;
+    assert!(page.contains(" 200 ") && page.contains("web-"), "{page}");
+    let mut response = [0; 512];
+    let read = socket.recv(&mut response)?;
+    assert_eq!(dns_address(&response[..read])?, web);
+    Ok(())
+}
+
 struct Clients {
     outside: Host,
     ingress: Traffic,
@@ -136,10 +158,8 @@ struct Clients {
 
 impl Clients {
     fn start(cluster: &Cluster, outside: Host, proxy: SocketAddrV4) -> Self {
-        let uid = cluster.kubectl(|kubectl| kubectl.ok(&["get", "pod", "client", "-o=jsonpath={.metadata.uid}"]));
-        let (pod, namespace) = (cluster.server.pod_namespace(&uid), outside.network_namespace());
-        let name =
-            Ask::Name { servers: vec![[10, 43, 0, 10].into()], name: "web.default.svc.cluster.local".to_owned() };
+        let (pod, namespace) = (client_namespace(cluster), outside.network_namespace());
+        let name = Ask::Name { servers: vec![CLUSTER_DNS], name: WEB_NAME.to_owned() };
         let others = [
             Traffic::start("DNS", &pod, name),
             Traffic::start("ClusterIP", &pod, Ask::Page(SocketAddrV4::new(service(&cluster.server, "web"), 80))),
@@ -175,7 +195,7 @@ fn wait_for_takeover(cluster: &Cluster, starts: usize) {
     cluster.api_answers();
     until("rk configures the data plane", TIMEOUT, || {
         let log = cluster.server.log();
-        let counts = ["cluster DNS is up", "Gateway traffic port=80"].map(|line| log.matches(line).count());
+        let counts = CONFIGURED_MESSAGES.map(|line| log.matches(line).count());
         if counts == [starts; 2] { Ok(()) } else { Err(log) }
     });
 }
@@ -241,6 +261,7 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     }
     let events = ["get", "events", "--field-selector=reason=DataPlaneProcessFailed", "-o=jsonpath={.items[*].message}"];
     cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &events, |text| PROCESSES.iter().all(|name| text.contains(name))));
+    assert_requests_wait_for_replacements(&cluster, &clients.outside, proxy).expect("the requests get responses");
 
     cluster.server.stop(Signal::SIGKILL);
     check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");
