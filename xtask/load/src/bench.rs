@@ -212,9 +212,10 @@ fn ingress(subject: &Subject, report: &mut Report) -> anyhow::Result<()> {
     progress("Ingresses");
     let measured = subject.inside(ingress::run(subject))?;
     report.add_phases(measured.phases);
-    report.add_size("memory of the whole of rk before it was a proxy, PSS", measured.before_kib);
+    report.add_size("memory of all of rk's processes before the first Ingress, PSS", measured.before_kib);
+    report.add_size("… after the Ingress load", measured.after_kib);
     for (name, kib) in measured.memory {
-        report.add_size(&format!("… after the proxies' load, {name}"), kib);
+        report.add_size(&format!("memory of the proxy after the load, PSS, {name}"), kib);
     }
     Ok(())
 }

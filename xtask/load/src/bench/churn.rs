@@ -62,9 +62,9 @@ fn pass(subject: &Subject, time: Duration) -> anyhow::Result<()> {
     })
 }
 
-/// In KiB. There are no shims.
+/// In KiB.
 fn memory(subject: &Subject) -> anyhow::Result<u64> {
-    Ok(processes::memory(subject)?.server_kib)
+    Ok(processes::memory(subject)?.total_kib())
 }
 
 async fn create_and_delete_objects(subject: &Subject) -> anyhow::Result<()> {

@@ -51,12 +51,12 @@ mod tests {
 
     #[test]
     fn rates_are_differences_over_time() {
-        let memory = Memory { server_kib: 1, shims_kib: 2, shims: 1 };
+        let memory = Memory { server_kib: 1, data_plane_kib: 4, shims_kib: 2, shims: 1 };
         let before = Totals { cpu_seconds: 1.0, written_bytes: 1_000 };
         let after = Totals { cpu_seconds: 1.5, written_bytes: 3_000 };
         let idle = between(memory, &before, &after, 10.0);
         assert!((idle.cpu_percent - 5.0).abs() < 1e-9);
         assert!((idle.written_bytes_per_second - 200.0).abs() < 1e-9);
-        assert_eq!(idle.memory.total_kib(), 3);
+        assert_eq!(idle.memory.total_kib(), 7);
     }
 }

@@ -18,8 +18,9 @@ use super::http_load::{HOST, LoadRuntime, ProxyEndpoint, SIZE};
 use super::latency::Latencies;
 use super::load::{Clock, Load, Phase};
 use super::polling::Poller;
+use super::processes;
 use super::proxies::{Peer, Ports, ProxyConfig};
-use super::server::Server;
+use super::server::{RK, Server};
 use super::subject::Subject;
 
 const CLIENTS: usize = 64;
@@ -31,10 +32,11 @@ const NAMESPACE: &str = "ingress";
 
 pub(super) struct Measured {
     pub(super) phases: Vec<Phase>,
-    /// Each proxy's memory after its rounds, in KiB. For rk this includes the whole cluster.
+    /// Each proxy's memory after its rounds, in KiB.
     pub(super) memory: Vec<(&'static str, u64)>,
-    /// rk's memory before the load.
+    /// The memory of all of rk's processes before the Ingress exists, and after the load.
     pub(super) before_kib: u64,
+    pub(super) after_kib: u64,
 }
 
 /// How proxies are reached.
@@ -53,7 +55,7 @@ struct Proxy {
 pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let load = Load::for_subject(subject)?;
     load.server.wait_until_idle().await?;
-    let before_kib = load.server.memory_kib()?;
+    let before_kib = processes::memory(subject)?.total_kib();
     let folder = subject.folder().join("ingress");
     fs::create_dir(&folder).with_context(|| format!("make {}", folder.display()))?;
     let (trusted, own) = certificate()?;
@@ -69,14 +71,15 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let task = ProxyConfig { host: subject.host(), folder: &folder, certificate: &file, backend };
     let peers = [Peer::nginx(&task)?, Peer::haproxy(&task)?];
     let endpoints = way.open(Ports { plain: 80, tls: 443 }).await.context("rk's proxy")?;
-    let mut proxies = vec![Proxy { server: load.server, endpoints }];
+    let mut proxies = vec![Proxy { server: Server::new(RK, processes::proxy(subject)?), endpoints }];
     for peer in peers.iter().flatten() {
         let endpoints = way.open(peer.ports).await.with_context(|| peer.log())?;
         proxies.push(Proxy { server: peer.server(), endpoints });
     }
     let phases = in_turns(&way.crew, &proxies).await?;
     let memory = proxies.iter().map(|proxy| anyhow::Ok((proxy.server.name, proxy.server.memory_kib()?)));
-    Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib })
+    let after_kib = processes::memory(subject)?.total_kib();
+    Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib, after_kib })
 }
 
 /// Creates the CA that clients trust, and the proxies' certificate.

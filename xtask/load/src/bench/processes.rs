@@ -1,12 +1,13 @@
 //! Reads the memory, CPU time and disk writes of rk's processes from `/proc`.
 //!
-//! rk's processes are the server and one shim per pod. Containers are not counted.
+//! rk's processes are the server, its data plane processes and one shim per pod. Containers are not counted.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
 use nix::unistd::{SysconfVar, sysconf};
+use rk_tests::data_plane;
 use serde::Serialize;
 
 use super::subject::Subject;
@@ -15,13 +16,14 @@ use super::subject::Subject;
 pub(super) struct Memory {
     /// Proportional set sizes, in KiB.
     pub(super) server_kib: u64,
+    pub(super) data_plane_kib: u64,
     pub(super) shims_kib: u64,
     pub(super) shims: u64,
 }
 
 impl Memory {
     pub(super) fn total_kib(&self) -> u64 {
-        self.server_kib + self.shims_kib
+        self.server_kib + self.data_plane_kib + self.shims_kib
     }
 }
 
@@ -34,16 +36,29 @@ pub(super) struct Totals {
 
 pub(super) fn memory(subject: &Subject) -> anyhow::Result<Memory> {
     let server_kib = pss(subject.pid()?).context("read the server's memory")?;
+    let data_plane_kib = named(subject, &data_plane::PROCESSES).into_iter().filter_map(pss).sum();
     let shims: Vec<_> = shims(subject.state_dir()).into_iter().filter_map(pss).collect();
-    Ok(Memory { server_kib, shims_kib: shims.iter().sum(), shims: u64::try_from(shims.len())? })
+    Ok(Memory { server_kib, data_plane_kib, shims_kib: shims.iter().sum(), shims: u64::try_from(shims.len())? })
 }
 
 pub(super) fn totals(subject: &Subject) -> anyhow::Result<Totals> {
     let mut pids = shims(subject.state_dir());
+    pids.extend(named(subject, &data_plane::PROCESSES));
     pids.push(subject.pid()?);
     let written = pids.iter().filter_map(|&pid| field(&format!("/proc/{pid}/io"), "write_bytes")).sum();
     let cpu = pids.iter().filter_map(|&pid| cpu_seconds(pid)).sum();
     Ok(Totals { cpu_seconds: cpu, written_bytes: written })
+}
+
+/// The processes that serve Ingresses. Older executables have no proxy process, and serve them in the server.
+pub(super) fn proxy(subject: &Subject) -> anyhow::Result<Vec<u32>> {
+    let pids = named(subject, &[data_plane::PROXY]);
+    Ok(if pids.is_empty() { vec![subject.pid()?] } else { pids })
+}
+
+/// The processes with these names on the server's host.
+fn named(subject: &Subject, names: &[&str]) -> Vec<u32> {
+    names.iter().flat_map(|name| data_plane::processes(subject.host(), name)).map(i32::unsigned_abs).collect()
 }
 
 /// User and system time of a process.
