@@ -1,8 +1,9 @@
 //! `cargo xtask chaos`: runs the store's power failure, simulation and multi-process tests over many seeds. A failing
 //! seed is printed and its trace is written to a file. A seed reproduces power failures exactly, and simulations almost
-//! always (ADR 0009).
+//! always (ADR 0009). The `claims` and `traffic` models inject faults into the real executable.
 
 mod pvcs;
+pub(crate) mod traffic;
 
 use std::fmt::Debug;
 use std::fs;
@@ -41,7 +42,7 @@ pub(crate) struct Args {
     /// With `--model claims`: the number of times that rk is killed.
     #[arg(long, default_value_t = 200)]
     kills: u64,
-    /// With `--model claims`: the executable [default: built with `cargo build --release -p rk`].
+    /// With `--model claims` or `traffic`: the executable [default: built with `cargo build --release -p rk`].
     #[arg(long)]
     rk: Option<PathBuf>,
     /// With claims: the parent of the server's directory, which is kept on failure.
@@ -50,9 +51,11 @@ pub(crate) struct Args {
     /// With processes: how many seconds to run.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// Directory for failure traces.
+    /// Directory for failure traces and logs.
     #[arg(long, default_value = "target/chaos")]
     out: PathBuf,
+    #[command(flatten)]
+    traffic: traffic::TrafficArgs,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -71,6 +74,8 @@ enum Model {
     Processes,
     /// PVCs of the built-in provisioner on a server that is killed repeatedly.
     Claims,
+    /// Steady clients of three servers and two agents that restart, crash, are upgraded, partitioned and lose power.
+    Traffic,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -83,6 +88,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Model::Simulation => ("simulation", run_seeds(args, 500, simulation::run, simulation::Tried::add)?),
         Model::Processes => ("processes", clusters(args)?),
         Model::Claims => ("claims", claims(args)?),
+        Model::Traffic => return traffic::run(&args.traffic, args.rk.as_deref(), &args.out),
     };
     println!("took {:.1?}", began.elapsed());
     if failed.is_empty() {

@@ -24,6 +24,9 @@ enum Task {
     /// One member of the clusters of `chaos --model processes`.
     #[command(hide = true)]
     ChaosMember,
+    /// The backend pod of `chaos --model traffic`.
+    #[command(hide = true)]
+    ChaosBackend { node: String },
 }
 
 fn main() -> anyhow::Result<()> {
@@ -31,5 +34,6 @@ fn main() -> anyhow::Result<()> {
         Task::Bench(args) => bench::run(&args),
         Task::Chaos(args) => chaos::run(&args),
         Task::ChaosMember => proof::processes::main().map_err(|error| anyhow::anyhow!(error)),
+        Task::ChaosBackend { node } => chaos::traffic::backend::run(&node),
     }
 }
