@@ -151,7 +151,7 @@ impl PeerClient {
                 self.last_response.lock().unwrap_or_else(PoisonError::into_inner).insert(by, Instant::now());
             }
             // An exclusion stops this member or discards its data, so only full members are trusted with it.
-            _ if member.is_witness() => tracing::debug!(member = by, %refusal, "a witness refused a request"),
+            _ if member.is_witness() => {}
             Refusal::Twin => self.exclude(Exclusion::Twin),
             Refusal::NotAMember(index) if self.is_newer_membership(index) => self.exclude(Exclusion::Removed),
             Refusal::Forked(generation) if generation > self.cluster.generation => {

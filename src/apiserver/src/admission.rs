@@ -10,7 +10,7 @@ mod conversion_ca_bundle;
 mod defaults;
 mod device_admin_access;
 mod escalation;
-mod external_addresses;
+pub(crate) mod external_addresses;
 mod finalizer_warnings;
 mod limit_ranger;
 mod match_conditions;

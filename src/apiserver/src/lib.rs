@@ -33,6 +33,7 @@ pub use access::authn::{
 };
 pub use access::config::{Config, ServiceAccountConfig, StaticToken, TolerationSeconds};
 pub use access::external_auth;
+pub use admission::external_addresses::API_VIP_RECORD;
 pub use compat::*;
 pub use handler::aggregation::FRONT_PROXY;
 pub use handler::filter_chain::ExtraRoute;

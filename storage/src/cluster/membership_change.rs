@@ -240,10 +240,8 @@ impl Cluster {
         tracing::info!("this witness is the Raft leader until a server has received its log");
         let mut warn_at = Some(Instant::now() + self.timing.answer);
         loop {
-            if let Some(successor) = self.successor().filter(|id| self.lag(*id) == Some(0))
-                && let Err(error) = self.change_as_leader(Change::Transfer(successor)).await
-            {
-                tracing::debug!(%error, "cannot transfer Raft leadership; retrying");
+            if self.successor().is_some_and(|id| self.lag(id) == Some(0)) {
+                self.hand_over().await;
             }
             if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
                 tracing::warn!(

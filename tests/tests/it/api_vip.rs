@@ -85,7 +85,11 @@ fn virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds() {
     std::fs::copy(cluster.named("second").kubeconfig(), &copy).unwrap();
     let kubectl = Kubectl::on(&laptop, &copy);
     assert_eq!(kubectl.ok(&["config", "view", "-o=jsonpath={..server}"]), format!("https://{VIP}:6443"));
-    kubectl.ok(&["create", "configmap", "before"]);
+    let hijack = format!(
+        "{{apiVersion: v1, kind: Service, metadata: {{name: a}}, spec: {{externalIPs: [{VIP}], ports: [{{port: 6443}}]}}}}"
+    );
+    let refusal = kubectl.fails(&["apply", "-f", "-"], Some(&hijack));
+    assert!(refusal.contains("the address of an API server"), "{refusal}");
     let first = only_holder(&mut cluster, "");
     assert_eq!(first, leader(&cluster.server));
 

@@ -19,10 +19,18 @@ use k8s_openapi::api::core::v1::{Endpoints, Node};
 use objects::status::{Status, quote};
 use serde::Deserialize;
 use serde_json::Value;
+use storage::RangeRequest;
 
 use self::conflicts::ExposedAddresses;
 use super::AdmissionContext;
-use crate::{access::authz::Attributes, state::alloc::service_cidrs, support::encoded::meta_str};
+use crate::{
+    access::authz::Attributes,
+    state::{alloc::service_cidrs, store},
+    support::encoded::meta_str,
+};
+
+/// The store key of a JSON record whose `address` is the API server's virtual IP. It has no API kind.
+pub const API_VIP_RECORD: &str = "/registry/rk.io/api-vip";
 
 /// What an address belongs to, if it is not external.
 #[derive(Debug, PartialEq, Eq)]
@@ -199,7 +207,10 @@ fn owner(review: &AdmissionContext<'_>, ip: IpAddr) -> Result<Option<AddressOwne
     let servers = watch_cache.kind("endpoints")?.get_in("default", "kubernetes");
     let servers: Endpoints = servers.map(|entry| entry.typed()).transpose()?.unwrap_or_default();
     let mut servers = servers.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten());
-    if review.api.advertise.borrow().ip() == ip || servers.any(|server| is_it(&server.ip)) {
+    let record = store::range_local(review.api, &RangeRequest::key(API_VIP_RECORD))?.pop();
+    let record = record.and_then(|found| serde_json::from_slice::<Value>(&found.value).ok());
+    let is_virtual_ip = record.is_some_and(|record| record["address"].as_str().is_some_and(is_it));
+    if is_virtual_ip || review.api.advertise.borrow().ip() == ip || servers.any(|server| is_it(&server.ip)) {
         return Ok(Some(AddressOwner::ApiServer));
     }
     for entry in watch_cache.kind("nodes")?.list("", |_| true).entries {

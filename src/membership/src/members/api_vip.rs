@@ -4,6 +4,7 @@
 //! itself is new or has changed, so restarts of servers with different flags do not change the address back and forth.
 
 use anyhow::{Context, ensure};
+use apiserver::API_VIP_RECORD as KEY;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,8 +13,6 @@ use std::str::FromStr;
 use std::time::Duration;
 use storage::{Compare, MemberId, Op, RangeRequest, Revision, Store, StoreError, Txn, WatchError, WatchRequest};
 
-/// Not a key of any API resource.
-const KEY: &str = "/registry/rk.io/api-vip";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A value of `--api-vip`: an address, or `none`.
@@ -50,7 +49,7 @@ impl fmt::Display for VipSetting {
     }
 }
 
-/// The record in the datastore.
+/// The record in the datastore. The API server reads `address` too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct VipRecord {
     address: VipSetting,

@@ -38,10 +38,10 @@ use membership::members::tokens::replicated::ClusterTokens;
 use membership::members::{dual_stack, tokens};
 use membership::network_settings::SecondaryCidrs;
 use pki::{Ca, Identity, files};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
-use storage::{Exclusion, Store, StoreThread};
+use storage::{ClusterId, Exclusion, Store, StoreThread};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -58,16 +58,9 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     if let Some(node) = &mut config.node {
         node_startup::check("rk server", node, Some(&config.network))?;
     }
-    let listen = config.listen;
-    let mut listener = startup_requirements::bind(listen)?;
+    let listener = startup_requirements::bind(config.listen)?;
     let etcd_listener = config.etcd_listen.map(etcd::bind).transpose()?;
-    let joining = resolve_cluster(&config.join_options(), &mut config).await?;
-    if config.listen != listen {
-        // The joined cluster uses IPv6, so bind the listener again.
-        drop(listener);
-        listener = startup_requirements::bind(config.listen)?;
-    }
-    api_vip::check_flag(&config)?;
+    let (listener, joining) = join(&mut config, listener).await?;
     let server = Server::open(&config, listener, joining).await?;
     machine_name::save(&config.data_dir, &config.name)?;
     let stop = CancellationToken::new();
@@ -106,6 +99,22 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     }
 }
 
+/// Finds or joins the cluster and adopts its settings. Returns the API listener, and the cluster if the datastore is new.
+async fn join(
+    config: &mut ServerConfig,
+    mut listener: TcpListener,
+) -> anyhow::Result<(TcpListener, Option<ClusterId>)> {
+    let listen = config.listen;
+    let joining = resolve_cluster(&config.join_options(), config).await?;
+    if config.listen != listen {
+        // The joined cluster uses IPv6, so bind the listener again.
+        drop(listener);
+        listener = startup_requirements::bind(config.listen)?;
+    }
+    api_vip::check_flag(config)?;
+    Ok((listener, joining))
+}
+
 /// Why a server stops.
 enum StopReason {
     Signal,
@@ -117,7 +126,7 @@ enum StopReason {
 /// The components that run on top of the API server.
 struct Components {
     /// Held until the etcd endpoint starts.
-    etcd_listener: Option<std::net::TcpListener>,
+    etcd_listener: Option<TcpListener>,
     /// This machine's address.
     own: watch::Sender<IpAddr>,
     stop: CancellationToken,
