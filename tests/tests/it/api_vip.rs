@@ -86,7 +86,7 @@ fn virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds() {
     let kubectl = Kubectl::on(&laptop, &copy);
     assert_eq!(kubectl.ok(&["config", "view", "-o=jsonpath={..server}"]), format!("https://{VIP}:6443"));
     let hijack = format!(
-        "{{apiVersion: v1, kind: Service, metadata: {{name: a}}, spec: {{externalIPs: [{VIP}], ports: [{{port: 6443}}]}}}}"
+        "---\n{{apiVersion: v1, kind: Service, metadata: {{name: a}}, spec: {{externalIPs: [{VIP}], ports: [{{port: 6443}}]}}}}"
     );
     let refusal = kubectl.fails(&["apply", "-f", "-"], Some(&hijack));
     assert!(refusal.contains("the address of an API server"), "{refusal}");

@@ -27,7 +27,8 @@ fn witness_is_current(server: &Server) {
 }
 
 fn write(server: &Server, name: &str) {
-    let manifest = format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{p: {PASSWORD}}}}}");
+    let manifest =
+        format!("---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{p: {PASSWORD}}}}}");
     until("the write succeeds", START, || {
         server.kubectl(|kubectl| check(&mut kubectl.command(&["apply", "-f", "-"]), Some(&manifest)))
     });
