@@ -13,6 +13,7 @@ use crate::member_types::{ClusterId, Exclusion, Member, MemberId};
 use crate::rpc::frame::{self, Envelope};
 use crate::rpc::{Refusal, Request, Response};
 use crate::transport::{Transport, TransportError};
+use crate::witness;
 
 /// Why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,6 +103,9 @@ impl PeerClient {
                 self.refused(id, member, refusal);
                 Err(CallError::Refused(refusal))
             }
+            Ok(response) if member.is_witness() && !witness::may_respond(&response, self.term()) => {
+                Err(CallError::Lost)
+            }
             Ok(response) => {
                 if proves_space(request) {
                     self.full().remove(&id);
@@ -114,6 +118,11 @@ impl PeerClient {
                 Err(CallError::Lost)
             }
         }
+    }
+
+    /// This member's current term.
+    pub(crate) fn term(&self) -> u64 {
+        self.metrics.get().map_or(0, |metrics| metrics.borrow().vote.leader_id.term)
     }
 
     /// Time since a member's last response.

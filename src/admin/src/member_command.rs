@@ -89,7 +89,8 @@ fn removal_message(removed: &MemberRow) -> String {
     if removed.role == "witness" {
         return format!(
             "witness {name} ({}) is no longer a member.\nIt stops as soon as it learns of its removal, and does not \
-             restart. To let it join again, delete /var/lib/rk/witness on that host.",
+             restart. To let it join again, delete /var/lib/rk/witness on that host.\nIts token \
+             remains valid until you run `rk token rotate server`.",
             removed.id
         );
     }

@@ -30,7 +30,7 @@ const TOKEN_USER: &str = "witness";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct WitnessRequest {
-    /// The member name, with [`WITNESS_PREFIX`].
+    /// The host name.
     name: String,
     id: MemberId,
     version: String,

@@ -26,6 +26,10 @@ impl Cluster {
             return Some(self.advertised());
         }
         let member = self.metrics().borrow().membership_config.membership().get_node(&id).cloned()?;
+        // A witness serves no clients, and must not direct them elsewhere.
+        if member.is_witness() {
+            return Some(Vec::new());
+        }
         match self.link.call(id, &member, &Request::Describe, self.timing.heartbeat * 2).await {
             Ok(Response::Described(urls)) => Some(urls),
             Ok(_) | Err(_) => None,

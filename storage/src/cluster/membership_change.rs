@@ -227,25 +227,26 @@ impl Cluster {
         Err(MemberError::NotTakenOver(to))
     }
 
-    /// The member that is best able to take over leadership.
-    fn successor(&self) -> Option<MemberId> {
+    /// The members that can take over leadership, those with the most entries first.
+    fn successors(&self) -> Vec<MemberId> {
         let members = self.members();
         let voters = members.iter().filter(|(_, (member, role))| *role == Role::Voter && !member.is_witness());
         let healthy = voters.map(|(id, _)| *id).filter(|id| self.reachable(*id) && !self.link.is_full(*id));
-        healthy.min_by_key(|id| self.lag(*id).unwrap_or(u64::MAX))
+        let mut successors: Vec<_> = healthy.collect();
+        successors.sort_by_key(|id| self.lag(*id).unwrap_or(u64::MAX));
+        successors
     }
 
-    /// Transfers a witness's leadership to the first member that has all entries. Runs until it is aborted.
+    /// Transfers a witness's leadership to a member that has all entries. Runs until it is aborted.
     pub(super) async fn hand_over_as_witness(self: Arc<Self>) {
         tracing::info!("this witness is the Raft leader until a server has received its log");
         let mut warn_at = Some(Instant::now() + self.timing.answer);
         loop {
-            if self.successor().is_some_and(|id| self.lag(id) == Some(0)) {
-                self.hand_over().await;
-            }
+            self.transfer_to_any().await;
             if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
                 tracing::warn!(
-                    "no server has caught up with this witness's log, which may not reach back far enough; the API is \
+                    "no server has caught up with this witness's log, which may not reach back far enough or may include \
+                     a membership change; the API is \
                      unavailable until the server with the newest data returns"
                 );
             }
@@ -254,12 +255,21 @@ impl Cluster {
         }
     }
 
+    /// Tries each member that has all entries, because one that recovers from log corruption does not take over.
+    async fn transfer_to_any(&self) {
+        for successor in self.successors().into_iter().filter(|id| self.lag(*id) == Some(0)) {
+            if self.leading_term().is_none() || self.change_as_leader(Change::Transfer(successor)).await.is_ok() {
+                return;
+            }
+        }
+    }
+
     /// Tries briefly to transfer leadership before this member stops.
     pub(crate) async fn hand_over(&self) {
         if self.alone() || self.leading_term().is_none() {
             return;
         }
-        let Some(successor) = self.successor() else { return };
+        let Some(&successor) = self.successors().first() else { return };
         let handed =
             tokio::time::timeout(self.timing.election.0, self.change_as_leader(Change::Transfer(successor))).await;
         if !matches!(handed, Ok(Ok(()))) {

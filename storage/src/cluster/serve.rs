@@ -8,8 +8,8 @@ use std::io;
 use std::sync::PoisonError;
 
 use bytes::Bytes;
-use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteResponse};
+use openraft::{Entry, EntryPayload, LogId, Vote};
 
 use super::Cluster;
 use super::disk_space::FailedWrite;
@@ -145,17 +145,29 @@ impl Cluster {
             return Ok(request);
         }
         let known = self.metrics().borrow().membership_config.membership().get_node(&envelope.from).cloned();
-        if !witness::may_send(envelope.from, known.as_ref(), &request) {
+        if !witness::may_send(envelope.from, known.as_ref(), self.link.term(), &request) {
             return Err(Refusal::WrongIdentity);
         }
-        if let Request::Append(append) = &mut request
-            && !self.link.witness
-            && self.link.transport.as_deref().and_then(|keys| witness::decrypt(keys, &mut append.entries)).is_none()
-        {
-            tracing::error!(witness = envelope.from, "rejected Raft entries from a witness: cannot decrypt them");
+        let Request::Append(append) = &mut request else { return Ok(request) };
+        let decrypt = |keys| witness::decrypt(keys, self.link.cluster, &mut append.entries, |id| self.local_entry(id));
+        if self.link.transport.as_deref().and_then(decrypt).is_none() {
+            tracing::error!(
+                witness = envelope.from,
+                "rejected Raft entries from the witness: they change the membership or cannot be decrypted; only \
+                 another server can provide them"
+            );
             return Err(Refusal::Malformed);
         }
         Ok(request)
+    }
+
+    /// The entry at the index of `log_id`. The Raft core skips applied entries, so their content does not matter.
+    fn local_entry(&self, log_id: LogId<u64>) -> Option<Entry<Types>> {
+        if log_id.index <= self.shared.applied() {
+            return Some(Entry { log_id, payload: EntryPayload::Blank });
+        }
+        let run = self.files.log().read(log_id.index..log_id.index.saturating_add(1), 1).ok()?;
+        raft::decode(run.bodies().next()?).ok()
     }
 
     /// Rejects a sender that is not in the leader's membership.

@@ -216,7 +216,11 @@ impl RaftNetwork<Types> for Peer {
         let link = &self.network.link;
         if self.member.is_witness()
             && !link.witness
-            && link.transport.as_deref().and_then(|keys| witness::encrypt(keys, &mut request.entries)).is_none()
+            && link
+                .transport
+                .as_deref()
+                .and_then(|keys| witness::encrypt(keys, link.cluster, &mut request.entries))
+                .is_none()
         {
             return self.failed(NotEncrypted(self.id)).await;
         }

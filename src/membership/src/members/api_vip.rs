@@ -79,6 +79,11 @@ fn read(store: &Store) -> anyhow::Result<(Revision, VipRecord)> {
     Ok((found.mod_revision, stored))
 }
 
+/// Whether this server last started with the same flag, according to the local datastore.
+pub fn is_unchanged(store: &Store, flag: Option<VipSetting>) -> anyhow::Result<bool> {
+    Ok(read(store)?.1.flags.get(&store.node_id()) == flag.as_ref())
+}
+
 /// The cluster's virtual IP, according to the local datastore.
 pub fn stored(store: &Store) -> anyhow::Result<Option<IpAddr>> {
     Ok(read(store)?.1.address.0)

@@ -58,7 +58,10 @@ impl MembershipApi {
             serde_json::from_slice(body).map_err(|_| MembershipError::Malformed("the request is malformed"))?;
         if step == RotationStep::Successor {
             // A server whose version supports only one CA could no longer authenticate anyone.
-            let response = self.peer_certificates().await.into_iter();
+            let path = format!("{CERTIFICATES_PATH}?here");
+            let response = peer_requests::get_from_servers::<CertificateList>(&self.store, &self.credentials, &path)
+                .await
+                .into_iter();
             let is_older =
                 |response: &anyhow::Result<_>| response.as_ref().err().is_some_and(peer_requests::is_unsupported);
             let older: Vec<_> = response.filter(|(_, response)| is_older(response)).map(|(name, _)| name).collect();

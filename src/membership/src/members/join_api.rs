@@ -361,6 +361,11 @@ impl MembershipApi {
         Ok(row)
     }
 
+    /// Whether a member has this name in the Raft membership.
+    pub fn has_member(&self, name: &str) -> bool {
+        self.store.members().iter().any(|known| known.member.name == name)
+    }
+
     /// Finds a member by name or by hexadecimal ID.
     fn find(&self, which: &str) -> Result<(MemberId, MemberRow), MembershipError> {
         let members = self.store.members();

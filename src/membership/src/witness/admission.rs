@@ -27,14 +27,13 @@ impl MembershipApi {
         }
         let request: WitnessRequest =
             serde_json::from_slice(body).map_err(|_| MembershipError::Malformed("the request is malformed"))?;
+        let (name, addresses) = (request.name.as_str(), request.address.iter().map(ToString::to_string).collect());
+        let member = Member { name: Member::witness_name(name, request.id), addresses };
         // A removed witness still has its certificate, so only the token can add a member.
-        if !has_token && (request.address.is_some() || certified != Some(&request.name)) {
+        if !has_token && (request.address.is_some() || certified != Some(&member.name)) {
             return Err(MembershipError::WitnessToken);
         }
-        let member =
-            Member { name: request.name, addresses: request.address.iter().map(ToString::to_string).collect() };
-        let name = member.host_name();
-        if !member.is_witness() || !dns1123_subdomain(name).is_empty() || is_reserved_name(name) {
+        if !dns1123_subdomain(name).is_empty() || is_reserved_name(name) {
             return Err(MembershipError::Malformed("invalid witness name: choose another with --node-name"));
         }
         self.authority.catch_up();

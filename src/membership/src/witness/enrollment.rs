@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use storage::{ClusterId, MemberId, WITNESS_PREFIX};
+use storage::{ClusterId, MemberId};
 
 /// The directory of a witness's files.
 pub fn dir(data_dir: &Path) -> PathBuf {
@@ -28,7 +28,7 @@ pub fn dir(data_dir: &Path) -> PathBuf {
 /// the key.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Enrollment {
-    /// The member name, with [`WITNESS_PREFIX`].
+    /// The host name.
     pub name: String,
     pub id: MemberId,
     key: String,
@@ -43,13 +43,13 @@ impl Enrollment {
 
     /// Loads the enrollment, or joins the cluster as a learner at `address`. Retries until a server responds.
     pub async fn load_or_join(options: &ServerOptions, address: SocketAddr) -> anyhow::Result<Self> {
-        let (path, name) = (Self::path(&options.data_dir), format!("{WITNESS_PREFIX}{}", options.name));
+        let (path, name) = (Self::path(&options.data_dir), &options.name);
         if let Some(text) = files::read_if_present(&path)? {
             let saved: Self = serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))?;
             ensure!(
-                saved.name == name,
+                saved.name == *name,
                 "this witness is a member under the name {:?} and cannot be renamed: remove --node-name",
-                saved.name.trim_start_matches(WITNESS_PREFIX)
+                saved.name
             );
             return Ok(saved);
         }
@@ -58,7 +58,7 @@ impl Enrollment {
              token witness` on a server",
         )?;
         let id = member_id(&options.data_dir)?;
-        let (name, token) = (&name, &token);
+        let token = &token;
         let joined = retry_across_servers(&options.servers, |server| async move {
             request_with_token(&server, token, name, id, Some(address)).await
         })

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use storage::{MAX_RPC_BYTES, PeerIdentity, Store, WITNESS_PREFIX};
+use storage::{MAX_RPC_BYTES, PeerIdentity, Store};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -59,7 +59,7 @@ impl Listener {
         tls.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
         let issuer = trusted.iter().find(|ca| pki::leaf::is_signed_by(enrollment.cert_pem(), ca));
         let own = CertificateInfo {
-            holder: format!("witness {}", enrollment.name.trim_start_matches(WITNESS_PREFIX)),
+            holder: format!("witness {}", enrollment.name),
             end: pki::leaf::validity(enrollment.cert_pem()).map(|(_, end)| end),
             authority: issuer.map(|ca| short_ca_hash(ca)),
         };

@@ -4,8 +4,10 @@ use super::ServerConfig;
 use anyhow::{Context, ensure};
 use controllers::AddressPool;
 use ipnet::IpNet;
+use membership::members::api_vip;
 use net::VirtualIp;
 use std::net::IpAddr;
+use storage::Store;
 
 /// The settings that restrict the virtual IP.
 #[derive(Debug)]
@@ -50,6 +52,11 @@ pub(crate) fn check_flag(config: &ServerConfig) -> anyhow::Result<()> {
     let constraints = VipConstraints::new(config);
     let checked = constraints.check_unallocated(ip).and_then(|()| constraints.check_listener(ip));
     checked.and_then(|()| Ok(VirtualIp::check(ip)?)).with_context(|| format!("--api-vip {ip}"))
+}
+
+/// Like [`check_flag`], for a server that has run before. An outdated flag must not keep it from restoring the quorum.
+pub(crate) fn check_changed_flag(config: &ServerConfig, store: &Store) -> anyhow::Result<()> {
+    if api_vip::is_unchanged(store, config.api_vip)? { Ok(()) } else { check_flag(config) }
 }
 
 #[cfg(test)]

@@ -269,9 +269,11 @@ impl Routes {
 
     async fn members(&self, method: &Method, path: &str, query: Option<&str>, user: &User) -> Response<Body> {
         let administrator = user.in_group(ADMINISTRATORS);
+        let witness = witness::member_name(&user.name, &user.groups);
+        let is_member = server_name(user).is_some() || witness.is_some_and(|name| self.membership.has_member(name));
         let rest: Vec<_> = path.trim_start_matches(MEMBERS_PATH).trim_matches('/').split('/').collect();
         match (method, rest.as_slice()) {
-            (&Method::GET, [""]) if administrator || member_name(user).is_some() => {
+            (&Method::GET, [""]) if administrator || is_member => {
                 membership_response(Ok(self.membership.list(query == Some("here")).await))
             }
             _ if !administrator => {

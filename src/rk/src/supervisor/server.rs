@@ -111,7 +111,9 @@ async fn join(
         drop(listener);
         listener = startup_requirements::bind(config.listen)?;
     }
-    api_vip::check_flag(config)?;
+    if !local_state::has_store(&config.data_dir) {
+        api_vip::check_flag(config)?;
+    }
     Ok((listener, joining))
 }
 

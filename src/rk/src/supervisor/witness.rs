@@ -35,7 +35,8 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     let address = SocketAddr::new(config.advertise, port.local_addr().context("read the listener's address")?.port());
     let enrollment = Enrollment::load_or_join(options, address).await?;
     machine_name::save(&options.data_dir, &options.name)?;
-    let me = Member { name: enrollment.name.clone(), addresses: vec![address.to_string()] };
+    let me =
+        Member { name: Member::witness_name(&enrollment.name, enrollment.id), addresses: vec![address.to_string()] };
     let (peers, credentials) = (Arc::new(Peers::default()), enrollment.credentials()?);
     peers.start(credentials.clone())?;
     let store = open_log(options, &enrollment, &me, &peers).await?;
@@ -52,6 +53,7 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
         Registrar { store: &store, credentials: &credentials, peers: &peers, me: &me, hints: &options.servers };
     let registered = async {
         registrar.register().await?;
+        wait_for_leader(&store).await;
         progress.step(&format!("witness ready at {address}, one of {} members", store.members().len()));
         notify::ready();
         std::future::pending().await
@@ -67,6 +69,21 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     stop.cancel();
     store.shutdown().await;
     outcome.or_else(|error| handle_exclusion(options, error))
+}
+
+/// Waits until a leader confirms that this witness is a member and has the whole log.
+async fn wait_for_leader(store: &Store) {
+    let mut warned = false;
+    while let Err(error) = store.read_barrier().await {
+        if !std::mem::replace(&mut warned, true) {
+            tracing::warn!(
+                %error,
+                "waiting for a server to lead the cluster; if the cluster was restored on a new machine, delete the \
+                 directory `witness` in the data directory and join again"
+            );
+        }
+        tokio::time::sleep(FIRST_RENEWAL_RETRY).await;
+    }
 }
 
 async fn open_log(

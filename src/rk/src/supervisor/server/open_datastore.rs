@@ -2,7 +2,7 @@
 
 use super::{SLOW_START_THRESHOLD, Server};
 use crate::config::ServerConfig;
-use crate::config::auth_config;
+use crate::config::{api_vip, auth_config};
 use crate::process::threads::SecondaryRuntime;
 use crate::supervisor::admin_policy_server::AdminPolicyServer;
 use crate::supervisor::api_config::api_config;
@@ -76,6 +76,7 @@ impl Server {
         let opened = await_with_warning(&what, thread.handle().spawn(opening)).await?;
         let store = opened.map_err(|error| with_recovery_advice(config, error)).context("open the datastore")?;
         validate(config, &store, join.is_some())?;
+        api_vip::check_changed_flag(config, &store)?;
         custom_ca::import(&tls)?;
         let ca = Ca::load_or_create(&tls, "ca", &format!("rk-{:016x}", store.cluster_id()), now)?;
         let credentials = PeerCredentials::issue(&ca, &config.name)?;
