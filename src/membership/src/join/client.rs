@@ -117,6 +117,16 @@ pub(crate) fn is_final(error: &anyhow::Error) -> bool {
     error.is::<OtherCluster>() || is_refusal(error)
 }
 
+/// Whether an error of [`renew`] or [`rejoin_when_rejected`] means that the cluster no longer accepts this node. A
+/// timeout or a server error does not.
+pub fn is_node_rejected(error: &anyhow::Error) -> bool {
+    match error.downcast_ref::<ErrorResponse>() {
+        Some(response) => matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
+        // `NoToken` is the root cause only after the certificate was rejected.
+        None => error.root_cause().is::<NoToken>(),
+    }
+}
+
 /// The Authorization header for a token.
 pub(crate) fn basic(token: &JoinToken) -> String {
     format!("Basic {}", STANDARD.encode(format!("{}:{}", token.user(), token.secret())))
@@ -455,5 +465,13 @@ mod tests {
         std::fs::write(files.path("client.key"), &renewed.key_pem).unwrap();
         assert_eq!(loaded(), renewed.cert_pem);
         std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn unreachable_server_is_not_a_rejection() {
+        let timeout = || anyhow::Error::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
+        assert!(!is_node_rejected(&timeout().context("the certificate is no longer accepted")));
+        assert!(!is_node_rejected(&timeout().context(NoToken)), "an expired certificate can still be renewed");
+        assert!(is_node_rejected(&anyhow::Error::from(NoToken).context("the certificate is no longer accepted")));
     }
 }

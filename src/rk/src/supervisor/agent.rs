@@ -16,7 +16,7 @@ use host::ExitAction;
 use host::{machine_name, startup_requirements};
 use membership::https::HttpsClient;
 use membership::join::client::{
-    Membership, check_backoff, machine_secret, membership, rejoin_when_rejected, renew, verified_tls,
+    Membership, check_backoff, is_node_rejected, machine_secret, membership, rejoin_when_rejected, renew, verified_tls,
 };
 use membership::join::client_certificate::RotatingClientCert;
 use membership::join::renewal;
@@ -194,8 +194,10 @@ async fn start_or_rejoin(
         stop.cancel();
         kept.into_iter().for_each(|kept| kept.keeper().wipe());
     };
-    let leave = |_: &anyhow::Error| {
-        node_startup::remove_data_plane(&config.node.data_dir, &config.node.state_dir, &config.node.cgroup_root);
+    let leave = |error: &anyhow::Error| {
+        if is_node_rejected(error) {
+            node_startup::remove_data_plane(&config.node.data_dir, &config.node.state_dir, &config.node.cgroup_root);
+        }
     };
     let started = tokio::select! {
         started = start => started,
