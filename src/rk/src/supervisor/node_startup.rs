@@ -31,6 +31,8 @@ const CNI_BIN_DIRS: [&str; 3] =
 const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 /// The pod network's state, in the data directory.
 const NET_STATE_DIR: &str = "agent/net";
+/// The file in the state directory that names the data directory whose node started the data plane processes.
+const DATA_PLANE_OWNER: &str = "data-plane-owner";
 
 /// A running node and its container runtime.
 pub(crate) struct Worker {
@@ -48,13 +50,23 @@ pub(crate) fn check(what: &str, node: &mut NodeConfig, network: Option<&ClusterN
 /// Ends the data plane processes of a node that has left the cluster. They hold private keys and announce addresses.
 /// Stop the node first, because it would restart them.
 pub(super) fn remove_data_plane(data_dir: &Path, state_dir: &Path, cgroup_root: &str) {
-    // If this data directory never had a node, the processes belong to an agent on the same host.
-    if !data_dir.join(NET_STATE_DIR).exists() {
+    // A server without a node can share its state directory with an agent on the same host.
+    if !owns_data_plane(data_dir, state_dir) {
         return;
     }
     if let Err(error) = Sandboxes::open(state_dir, cgroup_root).and_then(|sandboxes| sandboxes.remove_all()) {
         tracing::warn!(%error, "cannot stop the data plane processes; run `rk kill-all`");
     }
+}
+
+fn record_data_plane_owner(data_dir: &Path, state_dir: &Path) -> anyhow::Result<()> {
+    let owner = data_dir.canonicalize().with_context(|| format!("resolve {}", data_dir.display()))?;
+    Ok(pki::files::write_private(&state_dir.join(DATA_PLANE_OWNER), owner.as_os_str().as_encoded_bytes())?)
+}
+
+fn owns_data_plane(data_dir: &Path, state_dir: &Path) -> bool {
+    let Ok(owner) = std::fs::read(state_dir.join(DATA_PLANE_OWNER)) else { return false };
+    data_dir.canonicalize().is_ok_and(|own| own.as_os_str().as_encoded_bytes() == owner.as_slice())
 }
 
 /// The node's IPv4 address (unspecified in an IPv6-only cluster) and its IPv6 address.
@@ -168,10 +180,27 @@ pub(crate) async fn start(
         ..node::NodeConfig::default()
     };
     kubelet::apply(&config.kubelet_args, &mut settings)?;
+    record_data_plane_owner(&config.data_dir, &config.state_dir)?;
     let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
     let launcher = launcher.context("prepare the data plane processes")?;
     let node = Node::start_with_data_plane(settings, client, informers, runtime.clone(), net, &launcher, stop);
     let node = node.await.context("start the node")?;
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_plane_belongs_to_the_node_that_started_last() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let [server, agent, state] = dirs.each_ref().map(tempfile::TempDir::path);
+        assert!(!owns_data_plane(server, state));
+        record_data_plane_owner(server, state).unwrap();
+        assert!(owns_data_plane(server, state));
+        record_data_plane_owner(agent, state).unwrap();
+        assert!(!owns_data_plane(server, state) && owns_data_plane(agent, state));
+    }
 }
