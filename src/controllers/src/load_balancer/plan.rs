@@ -90,7 +90,7 @@ struct AddressAllocator<'v, 'a> {
     used: BTreeSet<IpAddr>,
     /// The published pool addresses that each Service may keep.
     kept: HashMap<ObjectKey, Vec<IpAddr>>,
-    /// The name of the oldest node that reports each address.
+    /// The name of the node that reports each address. Ready nodes come first, and then older nodes.
     node_addresses: BTreeMap<IpAddr, &'a str>,
     /// Per family, the pool addresses that automatic assignment has not tried yet.
     untried: [Box<dyn Iterator<Item = IpAddr> + 'a>; 2],
@@ -125,7 +125,8 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
             FAMILIES.map(|is_ipv4| wishes.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4)).into_iter().flatten()
         });
         let mut nodes: Vec<&'a Node> = view.nodes.iter().map(|node| &**node).collect();
-        nodes.sort_by_cached_key(|node| node.metadata.creation_timestamp.clone());
+        // A host that was reinstalled under another name leaves a NotReady Node with the same address.
+        nodes.sort_by_cached_key(|node| (!objects::nodes::is_ready(node), node.metadata.creation_timestamp.clone()));
         let mut node_addresses = BTreeMap::new();
         for node in nodes {
             for ip in [reported(node, "ExternalIP"), reported(node, "InternalIP")].concat() {
@@ -399,5 +400,28 @@ mod tests {
             "--load-balancer-pool has no IPv6 addresses"
         );
         assert_eq!(assignments(&[six], &nodes, "2001:db8:1::/120")["six"], "2001:db8:1::1");
+    }
+
+    #[test]
+    fn ready_node_gets_a_requested_address_unless_an_owner_is_recorded() {
+        let created = |name: &str, day: u8, ready: &str| {
+            let metadata = json!({"creationTimestamp": format!("2026-01-0{day}T00:00:00Z")});
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            node(name, "192.0.2.2", json!({"metadata": metadata, "status": status}))
+        };
+        let owner = |extra: &Value, old_is_ready: &str| {
+            let (services, pool) = ([service("web", 80, extra.clone())], AddressPool::default());
+            let nodes = [created("new", 2, "True"), created("old", 1, old_is_ready)];
+            let view = ClusterSnapshot { services: &services, slices: &[], nodes: &nodes, pool: &pool, pod_cidrs: &[] };
+            let (_, assignment) = plan(&view).remove(0);
+            let Assignment::Addresses(_, _, owners) = assignment else { panic!("no address") };
+            owners[0].node.clone().unwrap()
+        };
+        let mut request = json!({"spec": {"loadBalancerIP": "192.0.2.2"}});
+        assert_eq!(owner(&request, "Unknown"), "new");
+        assert_eq!(owner(&request, "True"), "old");
+        merge(&mut request, served("192.0.2.2", REASON_NODE_ADDRESSES));
+        request["status"]["conditions"][0]["message"] = json!("the requested address 192.0.2.2 belongs to node old");
+        assert_eq!(owner(&request, "Unknown"), "old");
     }
 }
