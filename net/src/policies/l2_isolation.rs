@@ -7,14 +7,15 @@
 //! forwards translated packets between ports.
 //!
 //! The bridge floods broadcast and multicast frames without routing them, so it must not forward them from or to a pod
-//! that a policy restricts in that direction. Interfaces of secondary networks are in no set, and are not affected.
+//! whose traffic with other pods a policy can deny in that direction. Interfaces of secondary networks are in no set,
+//! and are not affected.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use tracing::warn;
 
-use super::{AttachedPods, PolicyTable, Tiers};
+use super::{AdminRuleAction, AdminRuleList, Allowed, AttachedPods, Peers, PolicyTable, Ports, Tiers};
 use crate::family::Address;
 use crate::links::{mac_of, pod};
 use crate::netlink::expression::{Base as Header, Expression, Op, Register, Verdict, meta};
@@ -42,18 +43,44 @@ pub(super) struct L2Isolation {
 }
 
 fn members<A: Address>(table: &PolicyTable<A>, pods: &[(String, A)]) -> BTreeSet<Member> {
-    let has_rules = |tiers: &Tiers<A>| tiers.first.is_some() || tiers.last.is_some();
+    let local: BTreeSet<A> = pods.iter().map(|(_, ip)| *ip).collect();
     let mut members = BTreeSet::new();
     for (pod_id, _) in pods {
         let (own, admin) = (table.pods.get(pod_id), table.rulings.get(pod_id));
-        let ingress =
-            own.is_some_and(|own| own.ingress.is_some()) || admin.is_some_and(|admin| has_rules(&admin.ingress));
-        let egress = own.is_some_and(|own| own.egress.is_some()) || admin.is_some_and(|admin| has_rules(&admin.egress));
+        let ingress = is_restricted(own.and_then(|own| own.ingress.as_deref()), admin.map(|all| &all.ingress), &local);
+        let egress = is_restricted(own.and_then(|own| own.egress.as_deref()), admin.map(|all| &all.egress), &local);
         for (set, is_member) in [(PODS, true), (INGRESS_PODS, ingress), (EGRESS_PODS, egress)] {
             members.extend(is_member.then(|| (set, pod::interface_name(pod_id))));
         }
     }
     members
+}
+
+/// Whether a pod's rules for one direction can deny traffic with the `local` pods.
+fn is_restricted<A: Address>(own: Option<&Allowed<A>>, admin: Option<&Tiers<A>>, local: &BTreeSet<A>) -> bool {
+    let denies = |tier: Option<&AdminRuleList<A>>| tier.is_some_and(|rules| can_deny(rules, local));
+    denies(admin.and_then(|tiers| tiers.first.as_deref()))
+        || match own {
+            Some(own) => !own.connections.get(&Ports::All).is_some_and(|peers| peers.everybody),
+            None => denies(admin.and_then(|tiers| tiers.last.as_deref())),
+        }
+}
+
+/// Whether a Deny rule matches a `local` pod, and no earlier rule matches all traffic with those pods.
+fn can_deny<A: Address>(rules: &AdminRuleList<A>, local: &BTreeSet<A>) -> bool {
+    let has_local_pod = |peers: &Peers<A>| {
+        peers.everybody
+            || !peers.addresses.is_disjoint(local)
+            || peers.ranges.iter().any(|(first, last)| local.range(*first..).next().is_some_and(|ip| ip <= last))
+    };
+    let matches_all = |connections: &BTreeMap<Ports, Peers<A>>| {
+        connections.get(&Ports::All).is_some_and(|peers| local.iter().all(|ip| peers.contain(*ip)))
+    };
+    let deciding = rules.steps.iter().find(|step| match step.verdict {
+        AdminRuleAction::Refuse => step.connections.values().any(has_local_pod),
+        AdminRuleAction::Accept | AdminRuleAction::Pass => matches_all(&step.connections),
+    });
+    deciding.is_some_and(|step| step.verdict == AdminRuleAction::Refuse)
 }
 
 impl L2Isolation {
@@ -173,4 +200,57 @@ fn multicast_rule(interface: u32, set: &'static str) -> Vec<Expression> {
 pub(super) fn is_unsupported(error: &netlink::Error) -> bool {
     // A kernel may support a family's tables but not its chains.
     error.is_not_found() || error.is_not_supported() || error.is_unknown_family()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::Protocol;
+    use crate::policies::AdminRuleAction::{Accept, Refuse};
+    use crate::policies::AdminRuleGroup;
+
+    const POD: Ipv4Addr = Ipv4Addr::new(10, 42, 0, 2);
+    const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+    fn allowed(ports: Ports, everybody: bool) -> Allowed {
+        let peers = Peers { everybody, ..Peers::default() };
+        Allowed { name: String::new(), connections: BTreeMap::from([(ports, peers)]) }
+    }
+
+    /// Each step has an action and the first and last address of its peers.
+    fn tier(steps: &[(AdminRuleAction, Ipv4Addr, Ipv4Addr)]) -> Arc<AdminRuleList> {
+        let steps = steps.iter().map(|&(verdict, first, last)| {
+            let peers = Peers { ranges: vec![(first, last)], ..Peers::default() };
+            AdminRuleGroup { verdict, connections: BTreeMap::from([(Ports::All, peers)]) }
+        });
+        Arc::new(AdminRuleList { name: String::new(), steps: steps.collect() })
+    }
+
+    #[test]
+    fn policy_that_allows_all_peers_and_ports_does_not_restrict_multicast() {
+        let restricts = |own: Allowed| is_restricted(Some(&own), None, &BTreeSet::from([POD]));
+        assert!(!restricts(allowed(Ports::All, true)));
+        assert!(restricts(allowed(Ports::All, false)));
+        assert!(restricts(allowed(Ports::Range { protocol: Protocol::Tcp, first: 80, last: 80 }, true)));
+    }
+
+    #[test]
+    fn admin_tier_restricts_multicast_only_if_it_can_deny_a_pod() {
+        let (local, allow_all) = (BTreeSet::from([POD]), allowed(Ports::All, true));
+        let deny_all = (Refuse, Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);
+        for (steps, denies) in [
+            (vec![(Refuse, OUTSIDE, OUTSIDE)], false),
+            (vec![(Refuse, POD, POD)], true),
+            (vec![(Accept, POD, POD), deny_all], false),
+            (vec![(Accept, OUTSIDE, OUTSIDE), deny_all], true),
+        ] {
+            let admin = Tiers { first: Some(tier(&steps)), last: None };
+            assert_eq!(is_restricted(Some(&allow_all), Some(&admin), &local), denies, "{steps:?}");
+            let baseline = Tiers { first: None, last: Some(tier(&steps)) };
+            assert_eq!(is_restricted(None, Some(&baseline), &local), denies, "{steps:?}");
+            assert!(!is_restricted(Some(&allow_all), Some(&baseline), &local), "{steps:?}");
+        }
+    }
 }
