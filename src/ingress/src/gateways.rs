@@ -15,6 +15,7 @@ mod gateway_spec;
 mod grpc;
 mod listener_ports;
 mod listener_sets;
+mod route_kinds;
 mod route_view;
 mod rules;
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::backend_tls::GatewaysByService;
 use super::listener_ports::dedicated_port;
+use super::route_kinds::{self, HostRequest, RouteKinds};
 use super::route_view::{RouteRules, RouteView};
 use super::rules::{Problem, RuleCompiler};
 use super::{
@@ -56,7 +57,9 @@ pub(super) struct Attachments {
     /// The listeners that the current route is attached to.
     now: BTreeSet<usize>,
     /// The route kind that owns each host of a listener.
-    kinds: BTreeMap<(usize, Option<String>), &'static str>,
+    kinds: RouteKinds,
+    /// By Gateway namespace and host, a precedence that follows all routes that name the host.
+    after_named: BTreeMap<(String, Option<String>), String>,
     pub(super) reached: GatewaysByService,
 }
 
@@ -74,9 +77,20 @@ fn parent_listeners<'s, 'a>(
 }
 
 /// Splits a route's table entry into one entry for each precedence that its hosts have.
-fn split_by_precedence(entry: TableEntry, route_view: &RouteView<'_>, hosts: &Hosts) -> Vec<(String, TableEntry)> {
+fn split_by_precedence(
+    entry: TableEntry,
+    route_view: &RouteView<'_>,
+    hosts: &Hosts,
+    attachments: &Attachments,
+) -> Vec<(String, TableEntry)> {
     let precedence = |host: Option<&String>, gateway: Option<&String>| {
-        route_view.precedence(hosts, host.map(String::as_str), gateway.map_or("", String::as_str))
+        let (key, host) = ((gateway.cloned().unwrap_or_default(), host.cloned()), host.map(String::as_str));
+        let own = route_view.precedence(hosts, host, &key.0);
+        // A route that gets the host from its listener follows the routes that name the host, as in the Gateway API.
+        match attachments.after_named.get(&key).filter(|_| !route_view.names_host(host)) {
+            Some(after) => format!("{after}{own}").max(own),
+            None => own,
+        }
     };
     match entry {
         TableEntry::Routes(routes) => {
@@ -93,28 +107,37 @@ fn split_by_precedence(entry: TableEntry, route_view: &RouteView<'_>, hosts: &Ho
 
 impl Gateways {
     /// Gives each host of a listener to the kind of the route that has precedence on that host. No route is attached
-    /// in the result.
+    /// in the result. A host that stays free goes to the first route that attaches.
     pub(super) fn assign_route_kinds(
         &self,
         routes: &[RouteView<'_>],
         scene: &ListenerIndex<'_>,
         hosts: &Hosts,
     ) -> Attachments {
-        let mut single_hosts = Vec::new();
-        for route in routes {
-            single_hosts.extend(route.hosts.chunks(1).map(|hosts| RouteView { hosts, ..*route }));
-            single_hosts.extend(route.hosts.is_empty().then_some(*route));
-        }
-        // The routes of one listener have the same Gateway, so its namespace does not change their order.
-        single_hosts.sort_by_cached_key(|route| route.precedence(hosts, route.hosts.first().map(String::as_str), ""));
-        let mut tried = Attachments::default();
-        for route in &single_hosts {
+        let (mut result, mut requests) = (Attachments::default(), Vec::new());
+        for (index, route) in routes.iter().enumerate() {
+            // Attach the route alone, to find the listeners that accept it apart from conflicts between kinds.
+            let mut alone = Attachments::default();
             for parent in route.parents {
                 let listeners = parent_listeners(route, parent, scene);
-                self.attach_to_parent(route, parent, &listeners, hosts, &mut AttachmentPoints::new(), &mut tried);
+                self.attach_to_parent(route, parent, &listeners, hosts, &mut AttachmentPoints::new(), &mut alone);
+            }
+            for ((at, host), kind) in alone.kinds {
+                let gateway = scene.listeners[at].gateway.metadata.namespace.clone().unwrap_or_default();
+                let is_named = route.names_host(host.as_deref());
+                let precedence = route.precedence(hosts, host.as_deref(), &gateway);
+                if is_named {
+                    // In a table key, `/` and the kind follow the precedence. `~` sorts after every kind.
+                    let after = result.after_named.entry((gateway, host.clone())).or_default();
+                    *after = format!("{precedence}/~").max(std::mem::take(after));
+                }
+                requests
+                    .push(((!is_named, precedence), HostRequest { attachment: (index, at), kind, host: (at, host) }));
             }
         }
-        Attachments { kinds: tried.kinds, ..Attachments::default() }
+        requests.sort_by(|(one, _), (other, _)| one.cmp(other));
+        result.kinds = route_kinds::assign(requests.into_iter().map(|(_, request)| request).collect());
+        result
     }
 
     /// Attaches a route to the listeners that it names. Returns `None` if they all belong to other controllers.
@@ -179,7 +202,7 @@ impl Gateways {
             *attachments.counts.entry(at).or_default() += 1;
         }
         if !places.is_empty() {
-            let entries = split_by_precedence(piece, route_view, inputs.hosts).into_iter();
+            let entries = split_by_precedence(piece, route_view, inputs.hosts, attachments).into_iter();
             pieces.extend(entries.map(|(precedence, entry)| (format!("route/{precedence}/{kind}"), entry)));
         }
         let own = parents.into_iter().map(|(parent, refusal, _)| {

@@ -5,6 +5,7 @@ use objects::gateway::{GRPCRouteRule, HTTPRouteRule, Reference, TLSRouteRule};
 use serde_json::Value;
 
 use super::Gateways;
+use super::attach::proxy_host;
 use crate::compile::age;
 use crate::hosts::Hosts;
 
@@ -46,6 +47,11 @@ impl RouteView<'_> {
             RouteRules::Tcp(_) => "TCPRoute",
             RouteRules::Udp(_) => "UDPRoute",
         }
+    }
+
+    /// Whether `hostnames` has exactly this host, which is in the proxy's notation.
+    pub(super) fn names_host(&self, host: Option<&str>) -> bool {
+        host.is_some_and(|host| self.hosts.iter().any(|own| proxy_host(own).eq_ignore_ascii_case(host)))
     }
 
     /// The route's [`Hosts::precedence`] on a host, through a Gateway in namespace `gateway`. A route without host

@@ -80,6 +80,8 @@ mod tests {
         secrets: BTreeMap<String, Arc<Secret>>,
         records: HostRecords,
         day: u8,
+        /// Replaces `*` as the list of shared hosts.
+        shared: Option<&'static str>,
     }
 
     fn object<T: DeserializeOwned>(value: Value) -> Arc<T> {
@@ -98,7 +100,8 @@ mod tests {
             let metadata = json!({"namespace": namespace, "name": "web", "creationTimestamp": now});
             self.objects.entry((kind, namespace)).or_insert(json!({"metadata": metadata}))["spec"] = spec;
 
-            let class = json!({"metadata": {"annotations": {SHARED: "*"}}, "spec": {"controller": "rk.io/ingress"}});
+            let shared = self.shared.unwrap_or("*");
+            let class = json!({"metadata": {"annotations": {SHARED: shared}}, "spec": {"controller": "rk.io/ingress"}});
             let classes: [Arc<IngressClass>; 1] = [object(class)];
             let ingresses: Vec<Arc<Ingress>> = self.list("Ingress");
             let mut traefik = Traefik::default();
@@ -233,5 +236,42 @@ mod tests {
         cluster.route("HTTPRoute", "a", "infra", &["mine.x"]);
         cluster.route("HTTPRoute", "b", "infra", &[]);
         assert_eq!(winner(&cluster.route("HTTPRoute", "a", "infra", &[]), None), "a");
+    }
+
+    #[test]
+    fn route_that_conflicts_with_another_kind_reserves_no_host() {
+        let mut cluster = Cluster::with_gateways(&["infra"]);
+        cluster.route("HTTPRoute", "a", "infra", &["one.x"]);
+        cluster.route("GRPCRoute", "b", "infra", &["two.x", "one.x"]);
+        cluster.route("HTTPRoute", "c", "infra", &["two.x"]);
+        let table = cluster.route("GRPCRoute", "d", "infra", &["two.x"]);
+        assert_eq!(["one.x", "two.x"].map(|host| winner(&table, Some(host))), ["a", "c"]);
+    }
+
+    #[test]
+    fn route_with_a_host_of_another_namespace_reserves_no_host() {
+        let mut cluster = Cluster { shared: Some("two.x"), ..Cluster::with_gateways(&["infra"]) };
+        cluster.route("Ingress", "a", "", &["one.x"]);
+        cluster.route("GRPCRoute", "b", "infra", &["one.x", "two.x"]);
+        let table = cluster.route("HTTPRoute", "c", "infra", &["two.x"]);
+        assert_eq!(winner(&table, Some("two.x")), "c");
+    }
+
+    #[test]
+    fn route_that_names_the_host_of_its_listener_comes_first() {
+        let allowed = json!({"namespaces": {"from": "All"}});
+        let listener =
+            json!({"name": "http", "port": 80, "protocol": "HTTP", "hostname": "shop.x", "allowedRoutes": allowed});
+        for (kind, hosts) in [("HTTPRoute", &[][..]), ("HTTPRoute", &["*.x"][..]), ("GRPCRoute", &[][..])] {
+            let mut cluster = Cluster::default();
+            cluster.write("Gateway", "infra", json!({"gatewayClassName": "rk", "listeners": [listener]}));
+            cluster.route(kind, "a", "infra", hosts);
+            let table = cluster.route("HTTPRoute", "b", "infra", &["shop.x"]);
+            assert_eq!(winner(&table, Some("shop.x")), "b", "{kind} {hosts:?}");
+        }
+        let mut cluster = Cluster::default();
+        cluster.write("Gateway", "infra", json!({"gatewayClassName": "rk", "listeners": [listener]}));
+        cluster.route("HTTPRoute", "a", "infra", &[]);
+        assert_eq!(winner(&cluster.route("Ingress", "b", "", &["shop.x"]), Some("shop.x")), "a");
     }
 }
