@@ -25,6 +25,7 @@ pub(crate) mod payload;
 mod pod_certificates;
 mod pvc;
 pub(crate) mod referenced_objects;
+mod server_address;
 pub(crate) mod subpath;
 pub(crate) mod tear_down;
 mod tokens;

@@ -19,6 +19,7 @@ use egress::{AddressPolicy, DialError};
 use k8s_openapi::api::core::v1::{ISCSIPersistentVolumeSource, ISCSIVolumeSource, Secret};
 use nix::sys::stat::makedev;
 
+use super::server_address::ServerResolver;
 use super::volume_plugins::VolumeTarget;
 use super::{MountedVolume, VolumeError, block, hung_io, io_error, mountinfo};
 use crate::context::Context;
@@ -128,15 +129,15 @@ fn portals(main: &str, more: Option<&[String]>) -> Vec<String> {
     all.map(with_port).collect()
 }
 
-/// Replaces host names with the addresses that `policy` allows, so that `iscsiadm` resolves nothing. Fails if no portal
-/// remains.
-async fn allowed_portals(portals: &[String], policy: AddressPolicy) -> Result<Vec<String>, IscsiError> {
-    if policy == AddressPolicy::Unrestricted {
+/// Replaces host names with the addresses that `resolver` allows, so that `iscsiadm` resolves nothing. Fails if no
+/// portal remains.
+async fn allowed_portals(portals: &[String], resolver: &ServerResolver) -> Result<Vec<String>, IscsiError> {
+    if resolver.policy == AddressPolicy::Unrestricted {
         return Ok(portals.to_vec());
     }
     let (mut allowed, mut first_error) = (Vec::new(), None);
     for portal in portals {
-        match resolve_portal(portal, policy).await {
+        match resolve_portal(portal, resolver).await {
             Ok(resolved) => allowed.extend(resolved),
             Err(error) => first_error = first_error.or(Some(error)),
         }
@@ -144,12 +145,12 @@ async fn allowed_portals(portals: &[String], policy: AddressPolicy) -> Result<Ve
     first_error.filter(|_| allowed.is_empty()).map_or(Ok(allowed), Err)
 }
 
-async fn resolve_portal(portal: &str, policy: AddressPolicy) -> Result<Vec<String>, IscsiError> {
+async fn resolve_portal(portal: &str, resolver: &ServerResolver) -> Result<Vec<String>, IscsiError> {
     // A portal group tag can follow the port, as in `3260,1`.
     let is_port = |text: &str| text.split(',').all(|number| number.parse::<u16>().is_ok());
     let parts = portal.rsplit_once(':').filter(|(_, port)| is_port(port));
     let (host, port) = parts.ok_or_else(|| IscsiError::Name(portal.to_owned()))?;
-    let addresses = policy.resolve(host).await.map_err(|error| match error {
+    let addresses = resolver.resolve(host).await.map_err(|error| match error {
         DialError::Resolve(source) => IscsiError::Resolve { portal: portal.to_owned(), source },
         other => IscsiError::Forbidden { portal: portal.to_owned(), source: Box::new(other) },
     })?;
@@ -173,7 +174,8 @@ pub(super) async fn set_up(
     let (turn, dir) = (lock_key(&disk.iqn), target_volume.dir("iscsi"));
     // A pod that already has the disk mounted keeps it, even if its Secret or its portals' addresses have changed.
     let is_mounted = mountinfo::is_listed(&dir).map_err(io_error(&dir))?;
-    disk.portals = match Box::pin(allowed_portals(&disk.portals, policy)).await {
+    let resolver = ServerResolver::new(context, policy);
+    disk.portals = match Box::pin(allowed_portals(&disk.portals, &resolver)).await {
         Err(_) if is_mounted => Vec::new(),
         allowed => allowed?,
     };
@@ -512,7 +514,7 @@ mod tests {
     async fn restricted_volume_gets_only_checked_addresses() {
         let allowed = async |list: &[&str], policy: AddressPolicy| {
             let list: Vec<String> = list.iter().map(|portal| (*portal).to_owned()).collect();
-            allowed_portals(&portals(&list[0], Some(&list[1..])), policy).await
+            allowed_portals(&portals(&list[0], Some(&list[1..])), &ServerResolver::for_test(policy)).await
         };
         for portal in ["127.0.0.1", "localhost:3261", "[::1]", "[::ffff:127.0.0.1]:9", "169.254.1.1", "0.0.0.0"] {
             let error = allowed(&[portal], AddressPolicy::Restricted).await.unwrap_err();

@@ -8,12 +8,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use egress::{AddressPolicy, DialError};
+use egress::DialError;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use tokio::net::TcpStream;
 
+use super::server_address::ServerResolver;
 use super::volume_plugins::VolumeTarget;
 use super::{MountedVolume, UsageSource, VolumeError, create_dir, hung_io, io_error, mount_options, mountinfo};
 
@@ -49,7 +50,7 @@ struct NfsMount {
 
 pub(super) async fn set_up(
     source: &NFSVolumeSource,
-    policy: AddressPolicy,
+    resolver: &ServerResolver,
     target: &VolumeTarget,
 ) -> Result<MountedVolume, VolumeError> {
     let dir = target.dir("nfs");
@@ -61,7 +62,7 @@ pub(super) async fn set_up(
     create_dir(&dir, 0o750).map_err(io_error(&dir))?;
     let options = mount_options::parse(&target.options, read_only);
     let (versions, data) = versions(options.data);
-    let address = reachable_address(&source.server, policy, &data).await?;
+    let address = reachable_address(&source.server, resolver, &data).await?;
     let export = export(&source.server, &source.path);
     let nfs_mount = NfsMount { export, dir, flags: options.flags, address, data };
     negotiate(&nfs_mount, &versions).await?;
@@ -74,9 +75,9 @@ fn export(server: &str, path: &str) -> String {
     if bare { format!("[{server}]:{path}") } else { format!("{server}:{path}") }
 }
 
-/// The server's first reachable address that `policy` allows. The kernel gets this address and resolves nothing.
-async fn reachable_address(server: &str, policy: AddressPolicy, data: &[String]) -> Result<IpAddr, NfsError> {
-    let addresses = policy.resolve(server).await.map_err(|error| match error {
+/// The server's first reachable address that `resolver` allows. The kernel gets this address and resolves nothing.
+async fn reachable_address(server: &str, resolver: &ServerResolver, data: &[String]) -> Result<IpAddr, NfsError> {
+    let addresses = resolver.resolve(server).await.map_err(|error| match error {
         DialError::Resolve(source) => NfsError::Name { server: server.to_owned(), source },
         other => NfsError::Forbidden { server: server.to_owned(), source: Box::new(other) },
     })?;
@@ -177,6 +178,8 @@ fn data(nfs_mount: &NfsMount, version: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use egress::AddressPolicy;
+
     use super::*;
 
     fn tried(options: &[&str]) -> (Vec<String>, Vec<String>) {
@@ -196,13 +199,15 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let data = [format!("port={}", listener.local_addr().unwrap().port())];
+        let [restricted, unrestricted] =
+            [AddressPolicy::Restricted, AddressPolicy::Unrestricted].map(ServerResolver::for_test);
         for server in ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"] {
-            let error = reachable_address(server, AddressPolicy::Restricted, &data).await.unwrap_err();
+            let error = reachable_address(server, &restricted, &data).await.unwrap_err();
             let message = VolumeError::from(error).event_message("v");
             assert!(message.contains("only a PersistentVolume") && message.contains("loopback"), "{message}");
         }
         assert!(listener.accept().is_err());
-        assert!(reachable_address("127.0.0.1", AddressPolicy::Unrestricted, &data).await.unwrap().is_loopback());
+        assert!(reachable_address("127.0.0.1", &unrestricted, &data).await.unwrap().is_loopback());
     }
 
     #[test]

@@ -13,6 +13,7 @@ use runtime::block_in_place;
 use serde::Serialize;
 
 use super::fs_group::FsGroup;
+use super::server_address::ServerResolver;
 use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
     mountinfo, nfs, payload, pvc, subpath,
@@ -88,7 +89,7 @@ pub(super) async fn set_up_inline(
         return host_path::set_up(source, target).await;
     }
     if let Some(source) = &volume.nfs {
-        return nfs::set_up(source, address_policy::for_pod(pod), target).await;
+        return nfs::set_up(source, &ServerResolver::new(context, address_policy::for_pod(pod)), target).await;
     }
     if let Some(source) = &volume.iscsi {
         let home = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -156,7 +157,7 @@ pub(super) async fn set_up_persistent(
         let expandable = !target.read_only && !is_local(volume);
         MountedVolume { expandable, ..block::local(source, target).await? }
     } else if let Some(source) = &spec.nfs {
-        nfs::set_up(source, AddressPolicy::Unrestricted, target).await?
+        nfs::set_up(source, &ServerResolver::new(context, AddressPolicy::Unrestricted), target).await?
     } else if let Some(source) = &spec.iscsi {
         let claim = spec.claim_ref.as_ref().and_then(|claim| claim.namespace.as_deref());
         let disk = iscsi::IscsiDisk::from_persistent(source, claim.unwrap_or_default());
