@@ -52,6 +52,11 @@ pub(crate) enum IscsiError {
          of this target"
     )]
     CredentialMismatch(String),
+    #[error(
+        "this node is already logged in to {0} through a portal that the volume does not list: add that portal to \
+         the volume, or use a PersistentVolume"
+    )]
+    PortalMismatch(String),
     #[error("{0:?} is not a valid iSCSI target, portal or interface name")]
     Name(String),
     #[error("cannot resolve the iSCSI portal {portal}")]
@@ -181,6 +186,9 @@ pub(super) async fn set_up(
     };
     let enter = move || {
         if !is_mounted {
+            if policy != AddressPolicy::Unrestricted {
+                check_session_portals(Path::new(SESSIONS_DIR), &disk.iqn, &disk.portals)?;
+            }
             let defaults = fs::read_to_string(ISCSID_CONF).unwrap_or_default();
             check_session_credentials(Path::new(SESSIONS_DIR), &disk.iqn, &settings, &defaults)?;
         }
@@ -205,6 +213,22 @@ async fn settings(context: &Context, disk: &IscsiDisk) -> Result<Vec<(String, St
     let mut settings = vec![(format!("{AUTH_SETTING_PREFIX}authmethod"), "CHAP".to_owned())];
     settings.extend(own.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())));
     Ok(settings)
+}
+
+/// Checks that each open session with the target has the address of one of `portals`, which are resolved. Sessions are
+/// found by IQN, so a volume could otherwise name an allowed portal and get the disk of a forbidden one.
+fn check_session_portals(sessions: &Path, iqn: &str, portals: &[String]) -> Result<(), IscsiError> {
+    let parse = |text: &str| text.trim().trim_matches(['[', ']']).parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+    let allowed: Vec<IpAddr> = portals.iter().filter_map(|portal| parse(portal.rsplit_once(':')?.0)).collect();
+    let is_allowed = |session: PathBuf| {
+        // <session>/device/connection<N>/iscsi_connection/connection<N>
+        let devices = entries(&session.join("device")).into_iter();
+        let connections = devices.flat_map(|device| entries(&device.join("iscsi_connection")));
+        // The first is the portal of the login, which can be a host name. The second differs after a redirect.
+        let files = connections.flat_map(|dir| ["persistent_address", "address"].map(|name| dir.join(name)));
+        files.filter_map(|file| parse(&fs::read_to_string(file).ok()?)).any(|ip| allowed.contains(&ip))
+    };
+    if with_target(sessions, iqn).all(is_allowed) { Ok(()) } else { Err(IscsiError::PortalMismatch(iqn.to_owned())) }
 }
 
 /// Checks that the open sessions with the target use the same credentials as these settings. A session without
@@ -553,5 +577,33 @@ mod tests {
         assert!(!is_last(&record("one"), ""), "a record that lost its content is of no target");
         log_out(&record("one"), "iqn.test:none").unwrap();
         assert!(!record("one").exists() && record("two").exists());
+    }
+
+    #[test]
+    fn restricted_volume_reuses_only_sessions_with_its_portals() {
+        let sys = tempfile::tempdir().unwrap();
+        for (number, iqn, portal, peer) in [
+            (1, "iqn.local", "127.0.0.1", "127.0.0.1"),
+            (2, "iqn.redirected", "192.0.2.1", "192.0.2.9"),
+            (3, "iqn.named", "nas.example", "2001:0db8:0000:0000:0000:0000:0000:0001"),
+            (4, "iqn.both", "192.0.2.1", "192.0.2.1"),
+            (5, "iqn.both", "127.0.0.1", "127.0.0.1"),
+            (6, "iqn.unknown", "", ""),
+        ] {
+            let session = sys.path().join(format!("session{number}"));
+            let connection = session.join(format!("device/connection{number}:0/iscsi_connection/connection{number}:0"));
+            fs::create_dir_all(&connection).unwrap();
+            fs::write(session.join("targetname"), format!("{iqn}\n")).unwrap();
+            fs::write(connection.join("persistent_address"), format!("{portal}\n")).unwrap();
+            fs::write(connection.join("address"), format!("{peer}\n")).unwrap();
+        }
+        let portals = ["192.0.2.1:3260,1".to_owned(), "[2001:db8::1]:3260".to_owned()];
+        for iqn in ["iqn.new", "iqn.redirected", "iqn.named"] {
+            check_session_portals(sys.path(), iqn, &portals).unwrap();
+        }
+        for iqn in ["iqn.local", "iqn.both", "iqn.unknown"] {
+            let checked = check_session_portals(sys.path(), iqn, &portals);
+            assert!(matches!(checked, Err(IscsiError::PortalMismatch(_))), "{iqn}");
+        }
     }
 }
