@@ -351,7 +351,10 @@ impl Testbed {
         Ok(found)
     }
 
+    /// Removes the resolved entries. If an entry is removed while it is being resolved, the kernel fails the waiting
+    /// connections with "No route to host". `ip` repeats the flush, so it would hit the entries that clients recreate.
     fn flush_arp_cache(&self) -> anyhow::Result<()> {
-        check(self.outside.command("ip").args(["neigh", "flush", "all"]), None).map(drop)
+        let states = ["reachable", "stale", "delay", "probe"].into_iter().flat_map(|state| ["nud", state]);
+        check(self.outside.command("ip").args(["neigh", "flush", "all"]).args(states), None).map(drop)
     }
 }
