@@ -26,16 +26,16 @@ use socket2::{Domain, Protocol, Type};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 use tokio::sync::watch;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-use self::failover::{FailoverAction, FailoverState};
+use self::failover::{FailoverAction, FailoverState, Observation};
 use self::frame::{Message, NeighborProtocol, ZERO_MAC};
 use self::local_subnets::LocalSubnets;
 use crate::family::Address;
 use crate::route_monitor::Changes;
 
-/// A host's role in announcing an IP.
+/// The two basic values of [`AnnouncerRole`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The primary: always announces the IP.
@@ -44,7 +44,31 @@ pub enum Role {
     Deputy,
 }
 
-type DesiredRoles<A> = BTreeMap<A, Role>;
+/// A host's role in announcing an IP. All roles but the primary yield to any other host that announces the IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AnnouncerRole {
+    /// Always announces the IP.
+    Primary,
+    /// Takes over if no host replies for a second.
+    Standby,
+    /// A standby whose predecessors are already known to be dead, so it takes over sooner.
+    Successor,
+    /// A successor that reaches no other node. It is either the last one or disconnected, and cannot tell which. So it
+    /// checks that no other host announces the IP before each reply.
+    Isolated,
+}
+
+impl From<Role> for AnnouncerRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::First => Self::Primary,
+            Role::Deputy => Self::Standby,
+        }
+    }
+}
+
+type DesiredRoles<A> = BTreeMap<A, AnnouncerRole>;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -75,8 +99,13 @@ impl Announcer {
         packet_socket::<Ipv6Addr>()
     }
 
-    /// Replaces the set of IPs to announce.
+    /// Like [`Announcer::set_roles`], with only the basic roles.
     pub fn set(&self, desired: &BTreeMap<IpAddr, Role>) {
+        self.set_roles(&desired.iter().map(|(ip, role)| (*ip, AnnouncerRole::from(*role))).collect());
+    }
+
+    /// Replaces the set of IPs to announce.
+    pub fn set_roles(&self, desired: &BTreeMap<IpAddr, AnnouncerRole>) {
         publish(&self.ipv4, desired);
         publish(&self.ipv6, desired);
     }
@@ -89,7 +118,7 @@ fn start<A: NeighborProtocol>(socket: Option<OwnedFd>) -> watch::Sender<DesiredR
     desired
 }
 
-fn publish<A: Address>(to: &watch::Sender<DesiredRoles<A>>, desired: &BTreeMap<IpAddr, Role>) {
+fn publish<A: Address>(to: &watch::Sender<DesiredRoles<A>>, desired: &BTreeMap<IpAddr, AnnouncerRole>) {
     let desired: DesiredRoles<A> = desired.iter().filter_map(|(ip, role)| Some((A::of(*ip)?, *role))).collect();
     to.send_if_modified(|known| {
         let differs = *known != desired;
@@ -118,16 +147,15 @@ async fn announce<A: NeighborProtocol>(
 ) -> io::Result<()> {
     let changes = Changes::watch()?;
     let socket = socket.map_or_else(packet_socket::<A>, OwnedFd::try_clone)?;
-    let (socket, failover, subnets) = (Socket::new(socket)?, FailoverState::default(), LocalSubnets::discover()?);
+    let (socket, failover, subnets) =
+        (Socket::new(socket)?, FailoverState::new(Instant::now()), LocalSubnets::discover()?);
     let mut responder = Responder { socket, failover, subnets, _groups: None };
-    let mut ticks = tokio::time::interval(failover::TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut all = desired.borrow_and_update().clone();
     while !all.is_empty() {
         responder.set_desired(&all)?;
         // The desired IPs and the local subnets do not change within this loop.
         let event = loop {
-            match next(desired, &changes, &responder, &mut ticks).await? {
+            match next(desired, &changes, &responder).await? {
                 Event::Received(received) => responder.handle_message(&received),
                 Event::Tick => responder.run_tick(),
                 other => break other,
@@ -156,14 +184,13 @@ async fn next<A: NeighborProtocol>(
     desired: &mut watch::Receiver<DesiredRoles<A>>,
     changes: &Changes,
     responder: &Responder<A>,
-    ticks: &mut Interval,
 ) -> io::Result<Event<A>> {
-    let is_awake = responder.failover.needs_tick();
+    let next_tick = responder.failover.next_tick();
     tokio::select! {
         changed = desired.changed() => Ok(if changed.is_ok() { Event::DesiredChanged } else { Event::Ended }),
         moved = changes.next() => moved.map(|()| Event::NetworkChanged),
         received = responder.socket.receive::<A>() => received.map(Event::Received),
-        _ = ticks.tick(), if is_awake => Ok(Event::Tick),
+        () = sleep_until(next_tick.unwrap_or_else(Instant::now)), if next_tick.is_some() => Ok(Event::Tick),
     }
 }
 
@@ -171,6 +198,24 @@ async fn next<A: NeighborProtocol>(
 struct ReceivedMessage<A> {
     message: Message<A>,
     interface: Option<usize>,
+    /// Whether the frame was sent to only one host.
+    is_unicast: bool,
+}
+
+impl<A: Address> ReceivedMessage<A> {
+    fn observation(&self) -> Observation {
+        let Message { is_request, sender, target } = self.message;
+        match (self.is_unicast, is_request && sender.1 == target) {
+            (false, _) => Observation::Broadcast,
+            (true, false) => Observation::Reply,
+            (true, true) => Observation::HandOver,
+        }
+    }
+}
+
+/// The lowest bit of the destination MAC address is set for multicast and broadcast.
+fn is_unicast(frame: &[u8]) -> bool {
+    frame.first().is_some_and(|byte| byte & 1 == 0)
 }
 
 struct Responder<A> {
@@ -190,27 +235,31 @@ impl<A: NeighborProtocol> Responder<A> {
         let asked = desired.keys().filter_map(|ip| Some((*ip, self.subnets.containing(*ip)?.link.ifindex())));
         self._groups = A::join(&asked.collect::<Vec<_>>())?;
         let near = desired.iter().filter(|(ip, _)| self.subnets.containing(**ip).is_some());
-        self.failover.set(near.map(|(ip, role)| (*ip, *role)).collect(), Instant::now());
-        self.run_tick();
+        let actions = self.failover.set(near.map(|(ip, role)| (*ip, *role)).collect());
+        self.perform(actions);
         Ok(())
     }
 
     fn run_tick(&mut self) {
-        for step in self.failover.tick(Instant::now()) {
-            let (FailoverAction::TakeOver(ip) | FailoverAction::Announce(ip) | FailoverAction::Probe(ip, _)) = step;
-            let Some(place) = self.subnets.containing(ip) else { continue };
-            match step {
+        let actions = self.failover.tick(Instant::now());
+        self.perform(actions);
+    }
+
+    fn perform(&self, actions: impl IntoIterator<Item = FailoverAction<A>>) {
+        for action in actions {
+            let ip = action.ip();
+            let Some(subnet) = self.subnets.containing(ip) else { continue };
+            let (own, send) = ((subnet.mac, ip), |frame: Vec<u8>| self.socket.send(&frame, &subnet.link));
+            match action {
                 FailoverAction::TakeOver(_) => {
-                    info!(%ip, interface = %place.name, "this node is now announcing a load balancer IP")
+                    info!(%ip, interface = %subnet.name, "this node is now announcing a load balancer IP");
                 }
-                FailoverAction::Announce(_) => {
-                    for frame in A::announcements((place.mac, ip)) {
-                        self.socket.send(&frame, &place.link);
-                    }
-                }
-                FailoverAction::Probe(_, whom) => {
-                    self.socket.send(&A::request(whom, (place.mac, place.ip), ip), &place.link);
-                }
+                FailoverAction::Announce(_) => A::announcements(own).into_iter().for_each(send),
+                FailoverAction::Probe(_, to) => send(A::request(to, (subnet.mac, subnet.ip), ip)),
+                FailoverAction::Reply(_, to) => send(A::reply(own, to)),
+                // A gratuitous request to only that host. Older versions take it for an announcement, which a primary
+                // also answers with its own.
+                FailoverAction::HandOver(_, to) => send(A::request(Some(to), own, ip)),
             }
         }
     }
@@ -224,14 +273,12 @@ impl<A: NeighborProtocol> Responder<A> {
             && sender.0 != place.mac
             && sender.0 != ZERO_MAC
         {
-            self.failover.observe_announcement(sender.1, sender.0, Instant::now());
+            let action = self.failover.observe(sender.1, sender.0, received.observation());
+            self.perform(action);
         }
-        if is_request
-            && sender.1 != target
-            && self.failover.answers_for(target)
-            && let Some(place) = self.subnets.containing(target).filter(|place| is_here(place))
-        {
-            self.socket.send(&A::reply((place.mac, target), sender), &place.link);
+        if is_request && sender.1 != target && self.subnets.containing(target).is_some_and(is_here) {
+            let action = self.failover.request(target, sender, Instant::now());
+            self.perform(action);
         }
     }
 }
@@ -264,7 +311,8 @@ impl Socket {
             let receive = || recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).map_err(io::Error::from);
             let (length, from) = self.0.async_io(Interest::READABLE, receive).await?;
             if let Some(message) = buffer.get(..length).and_then(A::parse) {
-                return Ok(ReceivedMessage { message, interface: from.map(|from| from.ifindex()) });
+                let interface = from.map(|from| from.ifindex());
+                return Ok(ReceivedMessage { message, interface, is_unicast: is_unicast(&buffer) });
             }
         }
     }
@@ -274,5 +322,28 @@ impl Socket {
         if let Err(error) = sendto(self.0.as_raw_fd(), frame, by, MsgFlags::MSG_DONTWAIT) {
             debug!(%error, "cannot send ARP or NDP packet");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check_observations<A: NeighborProtocol>(ip: A, prober: A) {
+        let (own, other) = (([2, 0, 0, 0, 0, 1], ip), [2, 0, 0, 0, 0, 2]);
+        let observe = |frame: Vec<u8>| {
+            let message = A::parse(&frame).unwrap();
+            assert!(message.sender == own);
+            ReceivedMessage { message, interface: None, is_unicast: is_unicast(&frame) }.observation()
+        };
+        assert!(A::announcements(own).into_iter().all(|frame| observe(frame) == Observation::Broadcast));
+        assert_eq!(observe(A::reply(own, (other, prober))), Observation::Reply);
+        assert_eq!(observe(A::request(Some(other), own, ip)), Observation::HandOver);
+    }
+
+    #[test]
+    fn distinguishes_announcements_replies_and_handovers() {
+        check_observations(Ipv4Addr::new(192, 0, 2, 50), Ipv4Addr::new(192, 0, 2, 2));
+        check_observations::<Ipv6Addr>("2001:db8::50".parse().unwrap(), "2001:db8::2".parse().unwrap());
     }
 }

@@ -53,7 +53,7 @@ pub use host_firewall::FirewallConflict;
 pub use ipam::placeholder_cidr;
 pub use kernel_features::{MissingFeature, probe, probe_wireguard};
 pub use l2_announcer::virtual_ip::{VirtualIp, VirtualIpError};
-pub use l2_announcer::{Announcer, Role};
+pub use l2_announcer::{Announcer, AnnouncerRole, Role};
 pub use links::dummy_interface::ALIAS as STAND_ALIAS;
 pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
 pub use policies::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use net::Role;
+use net::AnnouncerRole;
 use net::dns::{Custom, Zone};
 use proxy::Table;
 use rustls::RootCertStore;
@@ -24,7 +24,7 @@ pub enum Config {
         custom: Custom,
     },
     /// Needs the ARP and the NDP socket, unless it is empty.
-    Announcer(BTreeMap<IpAddr, Role>),
+    Announcer(BTreeMap<IpAddr, AnnouncerRole>),
 }
 
 /// How the proxy serves a TCP port.

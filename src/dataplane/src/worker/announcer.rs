@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use net::{Announcer, Role};
+use net::{Announcer, AnnouncerRole};
 use tokio::sync::watch;
 
 use super::service::{Sockets, required};
@@ -16,7 +16,7 @@ use crate::protocol::ROLE_LIFETIME;
 /// hosts' announcements.
 const OVERLAP: Duration = Duration::from_secs(3);
 
-type Roles = BTreeMap<IpAddr, Role>;
+type Roles = BTreeMap<IpAddr, AnnouncerRole>;
 
 #[derive(Default)]
 pub(super) struct AnnouncerService {
@@ -34,7 +34,7 @@ impl AnnouncerService {
             let copy = |wanted| required(sockets, |id| id == wanted)?.fd.try_clone();
             let announcer = Announcer::with_sockets(copy(SocketId::Arp)?, copy(SocketId::Ndp)?);
             let (sender, receiver) = watch::channel(roles);
-            tokio::spawn(apply_roles(receiver, move |roles| announcer.set(roles)));
+            tokio::spawn(apply_roles(receiver, move |roles| announcer.set_roles(roles)));
             self.roles = Some(sender);
         }
         Ok(())
@@ -54,7 +54,7 @@ impl AnnouncerService {
 }
 
 fn demote(roles: &mut Roles) {
-    roles.values_mut().for_each(|role| *role = Role::Deputy);
+    roles.values_mut().filter(|role| **role == AnnouncerRole::Primary).for_each(|role| *role = AnnouncerRole::Standby);
 }
 
 /// Applies each update, and steps down if updates stop. A frozen rk does not close its connection, and the cluster gives
@@ -89,18 +89,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn primary_steps_down_while_rk_does_not_renew_its_role() {
         let ip = IpAddr::from([192, 0, 2, 1]);
-        let ((rk, updates), (sender, mut applied)) = (watch::channel([(ip, Role::First)].into()), mpsc::channel(8));
+        let ((rk, updates), (sender, mut applied)) =
+            (watch::channel([(ip, AnnouncerRole::Primary)].into()), mpsc::channel(8));
         tokio::spawn(apply_roles(updates, move |roles| sender.try_send(roles[&ip]).unwrap()));
         for _ in 0..2 {
-            assert_eq!(applied.recv().await, Some(Role::First));
+            assert_eq!(applied.recv().await, Some(AnnouncerRole::Primary));
             tokio::time::sleep(ROLE_RENEWAL_INTERVAL).await;
             rk.send_modify(|_| {});
         }
-        assert_eq!(applied.recv().await, Some(Role::First));
+        assert_eq!(applied.recv().await, Some(AnnouncerRole::Primary));
         let frozen = Instant::now();
-        assert_eq!((applied.recv().await, frozen.elapsed()), (Some(Role::Deputy), ROLE_LIFETIME));
+        assert_eq!((applied.recv().await, frozen.elapsed()), (Some(AnnouncerRole::Standby), ROLE_LIFETIME));
         rk.send_modify(|_| {});
-        assert_eq!(applied.recv().await, Some(Role::First));
+        assert_eq!(applied.recv().await, Some(AnnouncerRole::Primary));
         drop(rk);
         assert_eq!(applied.recv().await, None);
     }

@@ -5,6 +5,8 @@
 //! Every node computes the election from the same objects. A node that has not reached a server for a whole lease
 //! duration may have a stale result: it keeps announcing, but yields to any other node that announces the address.
 
+mod election;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,17 +15,17 @@ use std::time::Duration;
 use client::Api;
 use dataplane::{Config, DataPlane, Socket, SocketId};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
-use net::{Net, Protocol, Role};
-use objects::load_balancers::{
-    AnnouncerCandidates, EndpointNodes, REASON_POOL_ADDRESS, TAKEN_PORTS_ANNOTATION, is_ours, ranked, served_by,
-};
+use net::{AnnouncerRole, Net, Protocol};
+use objects::load_balancers::{REASON_POOL_ADDRESS, TAKEN_PORTS_ANNOTATION, is_ours, served_by};
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use self::election::Election;
 use crate::context::{Context, deref_to_base};
-use crate::network::peer_liveness::{DeadPeers, PeerLiveness};
+use crate::network::ingress::Ingresses;
+use crate::network::peer_liveness::PeerLiveness;
 use crate::network::services::{ServiceInformers, endpoints};
 use crate::network::sleep;
 
@@ -34,12 +36,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A reachable API server responds within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a boot, the node's endpoints include pods that have not started again yet. So the node takes no address from
+/// another node for this time, which is as long as its peers wait before they send traffic to it.
+const BOOT_HOLD_TIME: Duration = Duration::from_secs(2);
 
 /// The handles that LoadBalancer Services need.
 pub(crate) struct LoadBalancerContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
     pub(crate) data_plane: Arc<DataPlane>,
+    pub(crate) ingresses: Arc<Ingresses>,
     /// Whether the node's Lease was renewed recently.
     pub(crate) lease_fresh: watch::Sender<bool>,
     pub(crate) peer_liveness: PeerLiveness,
@@ -57,15 +63,19 @@ async fn run(context: &LoadBalancerContext) {
     let sources = ServiceInformers::new(&context.informers);
     let (mut changes, mut nodes, mut lease_freshness) =
         (sources.subscribe(), context.node.subscribe(), context.lease_fresh.subscribe());
-    tokio::join!(sources.synced(), context.node.synced());
+    tokio::join!(sources.synced(), context.node.synced(), context.ingresses.rules_applied());
+    let was_announcing = !context.data_plane.announcer.adopted_sockets().is_empty();
+    let hold_until = Instant::now() + if was_announcing { Duration::ZERO } else { BOOT_HOLD_TIME };
     let (mut announced, mut dead_peers) = (Announced::default(), context.peer_liveness.subscribe());
     loop {
         let dead = dead_peers.borrow_and_update().clone();
-        let lease_fresh = *lease_freshness.borrow_and_update();
+        let is_holding = Instant::now() < hold_until;
+        let may_preempt = *lease_freshness.borrow_and_update() && !is_holding;
         let mut services = sources.services.list();
         services.retain(|service| is_ours(service));
-        let own = context.config.name.as_str();
-        let desired = roles(&services, &sources.slices.list(), &context.node.list(), own, lease_fresh, &dead);
+        let election =
+            Election { own: &context.config.name, may_preempt, dead: &dead, previous: announced.roles.as_ref() };
+        let desired = election.roles(&services, &sources.slices.list(), &context.node.list());
         let retry = announced.update(&context.data_plane, desired).await.err().map(|error| {
             tracing::warn!(%error, "cannot announce load balancer IPs; retrying");
             ANNOUNCE_RETRY_DELAY
@@ -77,6 +87,7 @@ async fn run(context: &LoadBalancerContext) {
             changed = lease_freshness.changed() => changed.is_ok(),
             changed = dead_peers.changed() => changed.is_ok(),
             () = sleep(pause) => true,
+            () = tokio::time::sleep_until(hold_until), if is_holding => true,
         };
         if !is_alive {
             return;
@@ -88,12 +99,12 @@ async fn run(context: &LoadBalancerContext) {
 /// The configuration of the announcer process.
 #[derive(Default)]
 struct Announced {
-    roles: Option<BTreeMap<IpAddr, Role>>,
+    roles: Option<BTreeMap<IpAddr, AnnouncerRole>>,
     sockets: Vec<Socket>,
 }
 
 impl Announced {
-    async fn update(&mut self, data_plane: &DataPlane, roles: BTreeMap<IpAddr, Role>) -> std::io::Result<()> {
+    async fn update(&mut self, data_plane: &DataPlane, roles: BTreeMap<IpAddr, AnnouncerRole>) -> std::io::Result<()> {
         if self.roles.as_ref() == Some(&roles) {
             return Ok(());
         }
@@ -106,24 +117,6 @@ impl Announced {
         data_plane.announcer.apply(Config::Announcer(roles), self.sockets.clone()).await;
         Ok(())
     }
-}
-
-/// This node's role for each pool address.
-fn roles(
-    services: &[Arc<Service>],
-    slices: &[Arc<EndpointSlice>],
-    nodes: &[Arc<NodeObject>],
-    own: &str,
-    lease_fresh: bool,
-    dead: &DeadPeers,
-) -> BTreeMap<IpAddr, Role> {
-    let placement = AnnouncerCandidates::new(services, nodes, &EndpointNodes::new(services, slices));
-    let role = |ip: IpAddr, nodes: &[&NodeObject]| match dead.announcer_rank(&ranked(nodes, ip), own)? {
-        0 if lease_fresh => Some(Role::First),
-        0 | 1 => Some(Role::Deputy),
-        _ => None,
-    };
-    placement.nodes.iter().filter_map(|(ip, nodes)| Some((*ip, role(*ip, nodes)?))).collect()
 }
 
 /// Publishes the Service ports that are already in use on this node's address. Returns the delay until the next check.
@@ -184,68 +177,6 @@ fn protocol_name(protocol: Protocol) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use objects::load_balancers::CONDITION;
-    use serde_json::Value;
-
-    fn node(name: &str) -> Arc<NodeObject> {
-        let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap())
-    }
-
-    fn service(name: &str, ip: &str, reason: &str, policy: &str) -> Arc<Service> {
-        let condition = json!({"type": CONDITION, "status": "True", "reason": reason, "message": "",
-            "lastTransitionTime": "2026-01-01T00:00:00Z"});
-        let object = json!({"metadata": {"namespace": "n", "name": name},
-            "spec": {"type": "LoadBalancer", "externalTrafficPolicy": policy, "ports": [{"port": 80}]},
-            "status": {"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}, "conditions": [condition]}});
-        Arc::new(serde_json::from_value(object).unwrap())
-    }
-
-    fn slice(service: &str, node: &str) -> Arc<EndpointSlice> {
-        let endpoints: Value = json!([{"addresses": ["10.42.0.2"], "nodeName": node, "conditions": {"ready": true}}]);
-        let meta = json!({"namespace": "n", "name": service, "labels": {"kubernetes.io/service-name": service}});
-        let object = json!({"metadata": meta, "addressType": "IPv4", "endpoints": endpoints});
-        Arc::new(serde_json::from_value(object).unwrap())
-    }
-
-    #[test]
-    fn one_node_announces_an_address_and_one_stands_by() {
-        let nodes = [node("a"), node("b"), node("c")];
-        let services = [
-            service("web", "192.0.2.10", REASON_POOL_ADDRESS, "Cluster"),
-            service("own", "192.0.2.1", "NodeAddresses", "Cluster"),
-        ];
-        let of = |own: &str, lease_fresh: bool| roles(&services, &[], &nodes, own, lease_fresh, &DeadPeers::default());
-        let ip = IpAddr::from([192, 0, 2, 10]);
-        let all: Vec<Option<Role>> = ["a", "b", "c"].iter().map(|own| of(own, true).get(&ip).copied()).collect();
-        let count = |role: Option<Role>| all.iter().filter(|one| **one == role).count();
-        assert_eq!((count(Some(Role::First)), count(Some(Role::Deputy)), count(None)), (1, 1, 1));
-        for own in ["a", "b", "c"] {
-            assert!(!of(own, true).contains_key(&IpAddr::from([192, 0, 2, 1])), "nodes have their own addresses");
-            assert_ne!(of(own, false).get(&ip), Some(&Role::First), "who hears nothing insists on nothing");
-        }
-    }
-
-    #[test]
-    fn local_traffic_policy_is_announced_by_a_node_with_endpoints() {
-        let nodes = [node("a"), node("b"), node("c")];
-        let ip = "192.0.2.10";
-        let mut services = vec![service("web", ip, REASON_POOL_ADDRESS, "Local")];
-        let slices = [slice("web", "b"), slice("tls", "b"), slice("tls", "c")];
-        let first = |services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]| {
-            let is_first = |own: &&str| {
-                roles(services, slices, &nodes, own, true, &DeadPeers::default())
-                    .values()
-                    .any(|role| *role == Role::First)
-            };
-            ["a", "b", "c"].into_iter().filter(is_first).collect::<Vec<_>>()
-        };
-        assert_eq!(first(&services, &slices), ["b"]);
-        assert_eq!(first(&services, &[]), [""; 0]);
-        services.push(service("tls", ip, REASON_POOL_ADDRESS, "Local"));
-        assert_eq!(first(&services, &slices), ["b"], "the one that has both");
-        assert_eq!(first(&services, &slices[2..]), ["c"], "who has no pods keeps nobody else from the address");
-    }
 
     #[test]
     fn ports_are_named_as_in_the_service_table() {

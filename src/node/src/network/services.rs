@@ -251,6 +251,7 @@ async fn run(context: &ServiceContext) {
         let began = Instant::now();
         context.proxy_status.sync_started(began);
         led.mark_unchanged();
+        let is_proxy_configured = context.ingresses.is_proxy_configured();
         let inputs = NodeInputs::current(context);
         let dead = dead_peers.borrow_and_update().clone();
         place.zone.clone_from(&inputs.zone);
@@ -275,6 +276,7 @@ async fn run(context: &ServiceContext) {
         let retry = match set.apply(&context.net, first, second).await {
             Ok(()) => {
                 backoff.reset();
+                context.ingresses.set_rules_applied(is_proxy_configured);
                 context.proxy_status.record_latencies(&latency.record_applied(&slices, Timestamp::now()));
                 None
             }

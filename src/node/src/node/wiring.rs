@@ -125,6 +125,7 @@ impl Subsystems {
                 base: base.clone(),
                 net: net.clone(),
                 data_plane: data_plane.clone(),
+                ingresses: Arc::clone(&ingresses),
                 lease_fresh,
                 peer_liveness: peer_liveness.clone(),
             }),

@@ -70,7 +70,12 @@ async fn run(context: Arc<HeartbeatContext>) {
         };
         let lease_fresh = renewed.is_some_and(|at| at.elapsed() < context.config.timing.lease_duration);
         context.lease_fresh.send_if_modified(|before| std::mem::replace(before, lease_fresh) != lease_fresh);
-        tokio::time::sleep(rest).await;
+        // After an offline start, the node takes back its pool addresses as soon as the control plane returns.
+        let is_offline = !lease_fresh && !context.node.is_synced_from_server();
+        tokio::select! {
+            () = tokio::time::sleep(rest) => {}
+            () = context.node.synced_from_server(), if is_offline => {}
+        }
     }
 }
 

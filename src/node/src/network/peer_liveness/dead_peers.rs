@@ -1,4 +1,4 @@
-//! The set of dead peers, and how it changes the choice of endpoints and announcers. Pure.
+//! The set of dead peers, and how it changes the choice of endpoints. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -44,13 +44,6 @@ impl DeadPeers {
             endpoints.retain(is_reachable);
         }
     }
-
-    /// The position of `own` among the ranked candidates for a pool address: 0 is the primary, and 1 the standby. Dead
-    /// peers are skipped, except the primary, because the standby takes over from the primary by ARP probing.
-    pub(crate) fn announcer_rank(&self, ranked: &[&str], own: &str) -> Option<usize> {
-        let candidates = ranked.iter().enumerate().filter(|(rank, name)| *rank == 0 || !self.contains_node(name));
-        candidates.map(|(_, name)| *name).position(|name| name == own)
-    }
 }
 
 #[cfg(test)]
@@ -76,13 +69,5 @@ mod tests {
         let mut endpoints = lost.clone();
         dead().retain_reachable(&mut endpoints);
         assert_eq!(endpoints, lost);
-    }
-
-    #[test]
-    fn standby_is_the_first_live_node_after_the_primary() {
-        for primary in ["a", "live"] {
-            let rank = |own| dead().announcer_rank(&[primary, "b", "c", "d"], own);
-            assert_eq!([rank(primary), rank("c"), rank("d"), rank("e")], [Some(0), Some(1), Some(2), None]);
-        }
     }
 }
