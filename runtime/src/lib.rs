@@ -78,6 +78,12 @@ pub fn bound_heap() {
     sys::process::bound_heap();
 }
 
+/// Frees the memory of code that ran only at startup. For a process that uses a small part of the executable: code that
+/// runs later is read from disk again. Blocking.
+pub fn evict_code() {
+    sys::process::evict_code();
+}
+
 /// Returns free heap pages to the kernel. Takes milliseconds; call after freeing a lot of memory.
 pub fn trim_heap() {
     sys::process::trim_heap();

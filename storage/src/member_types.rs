@@ -82,8 +82,8 @@ pub enum Exclusion {
     #[error("this member was removed from the cluster; move its data directory aside and join again")]
     Removed,
     #[error(
-        "the cluster was reset without this member after it lost its quorum (generation {generation}); move \
-         its data directory aside and join again"
+        "the cluster was reset without this member after it lost its quorum (generation {generation}); it must \
+         join again with an empty datastore"
     )]
     Forked { generation: u64 },
     #[error(

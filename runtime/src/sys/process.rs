@@ -117,6 +117,20 @@ pub(crate) fn trim_heap() {
     unsafe { libc::malloc_trim(0) };
 }
 
+/// Asks the kernel to evict this executable's code, and to read it back page by page instead of in large blocks.
+pub(crate) fn evict_code() {
+    unsafe extern "C" {
+        static __executable_start: u8;
+        static etext: u8;
+    }
+    let (start, end) = (&raw const __executable_start, &raw const etext);
+    for advice in [libc::MADV_RANDOM, libc::MADV_PAGEOUT] {
+        // SAFETY: the linker defines both symbols, and neither advice changes the content of memory. A kernel that
+        // rejects an advice keeps the pages.
+        unsafe { libc::madvise(start.cast_mut().cast(), end.addr() - start.addr(), advice) };
+    }
+}
+
 /// Tunes the allocator for a multi-threaded process with occasional large responses. By default it keeps an arena per
 /// thread and retains more and more freed memory.
 pub(crate) fn bound_heap() {

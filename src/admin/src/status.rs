@@ -76,6 +76,9 @@ fn connection_advice(why: &str) -> &'static str {
     } else if says(&["UnknownIssuer", "BadSignature", "Unauthorized"]) {
         "the server belongs to another cluster than this kubeconfig; run `rk check` on that machine to see \
          what uses the port (for example k3s), or copy /etc/rk/rk.yaml from a server again"
+    } else if says(&["no leader", "waiting for a leader"]) {
+        "the cluster has lost quorum; `rk member list` shows which members do not respond; start them, or, if they \
+         are permanently lost, see `rk member recover --help`"
     } else {
         "on that server, check `systemctl status rk` and `journalctl -u rk`"
     }

@@ -26,7 +26,7 @@ pub const PATH: &str = "/rk/v1/witness";
 pub(crate) const TLS_NAME: &str = "_witness.rk";
 /// A witness's user name is this prefix and its member name.
 const USER_PREFIX: &str = "system:rk:";
-const TOKEN_USER: &str = "witness";
+pub(crate) const TOKEN_USER: &str = "witness";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct WitnessRequest {

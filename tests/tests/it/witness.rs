@@ -51,7 +51,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     let (agent_token, token) = (token_flag(&cluster.server, "agent"), token_flag(&cluster.server, "witness"));
 
     let witness = cluster.further_server("tie", &["--disable-agent", &token]);
-    assert!(witness.refused().contains("the token is not valid"), "the witness token admits no server");
+    assert!(witness.refused().contains("add --witness"), "the witness token admits no server");
     witness.set_flag("--witness");
     witness.set_flag(&agent_token);
     assert!(witness.refused().contains("rk token witness"));
@@ -94,6 +94,7 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     administer(&cluster.server, &["member", "recover"]).unwrap();
     cluster.server.start();
     cluster.named("tie").set_flag(&token);
+    cluster.named("tie").drop_flags("--server");
     cluster.named("tie").start();
     witness_is_current(&cluster.server);
 

@@ -107,7 +107,8 @@ fn unreachable_servers(members: &MemberList) -> impl Iterator<Item = Finding> {
     lost.map(|row| {
         let next =
             format!("on that host: systemctl status rk; if it is permanently gone: rk member remove {}", row.name);
-        Finding::new(format!("server {} is unreachable from the other servers", row.name), next)
+        let role = if row.role == "witness" { "witness" } else { "server" };
+        Finding::new(format!("{role} {} is unreachable from the other servers", row.name), next)
     })
 }
 
@@ -115,7 +116,9 @@ fn servers(members: &MemberList) -> String {
     let answer =
         members.members.iter().filter(|row| row.name == members.told_by || !is_unreachable(row.heard_seconds)).count();
     let leader = members.members.iter().find(|row| row.leader).map_or("none", |row| row.name.as_str());
-    format!("{answer} of {} reachable, leader: {leader}", members.members.len())
+    let voters = members.members.iter().filter(|row| row.role != "learner").count();
+    let advice = if voters == 2 { "; two voters tolerate no failure" } else { "" };
+    format!("{answer} of {} reachable, leader: {leader}{advice}", members.members.len())
 }
 
 fn node_findings(node: &Node) -> Vec<Finding> {
@@ -277,7 +280,7 @@ mod tests {
         };
         let report = told(&facts);
         assert!(report.well);
-        let text = "No problems found.\n\nservers  2 of 2 reachable, leader: a\nnodes    1 of 1 ready\npods     0 \
+        let text = "No problems found.\n\nservers  2 of 2 reachable, leader: a; two voters tolerate no failure\nnodes    1 of 1 ready\npods     0 \
              running\nstore    13 MiB\n";
         assert_eq!(report.text(80), text);
     }

@@ -172,6 +172,8 @@ impl RestoreReport {
                 about.node, about.node
             );
         }
-        println!("now start the server; other servers of the old cluster must join again");
+        println!(
+            "now start the server; other servers of the old cluster discard their data and rejoin by themselves, unless this is a new machine"
+        );
     }
 }

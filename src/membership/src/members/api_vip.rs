@@ -133,7 +133,7 @@ async fn try_publish(store: &Store, flag: Option<VipSetting>, joining: bool) -> 
             ensure!(
                 addresses.all(|address| address.ip() != ip),
                 "--api-vip {ip} is the address of server {}: use a free address",
-                member.name
+                member.host_name()
             );
         }
     }

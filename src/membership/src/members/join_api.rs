@@ -83,6 +83,8 @@ pub enum MembershipError {
     OutdatedServers(String),
     #[error("the token does not admit a witness: run `rk token witness` on a server to get the current one")]
     WitnessToken,
+    #[error("this is a witness token: add --witness, or use the token from `rk token server` to join as a server")]
+    OnlyForWitness,
     #[error("these servers run a version without support for witnesses; upgrade them first: {0}")]
     NoWitnessSupport(String),
     #[error(
@@ -96,7 +98,7 @@ impl MembershipError {
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Token | Self::WitnessToken => StatusCode::UNAUTHORIZED,
-            Self::AgentToken => StatusCode::FORBIDDEN,
+            Self::AgentToken | Self::OnlyForWitness => StatusCode::FORBIDDEN,
             Self::Malformed(_) => StatusCode::BAD_REQUEST,
             Self::NoSuchMember(_) => StatusCode::NOT_FOUND,
             Self::NameTaken { .. } | Self::NodeTaken(_) | Self::Version { .. } | Self::CannotDecrypt => {
@@ -231,6 +233,9 @@ impl MembershipApi {
         if self.tokens.current().await?.server.has_secret(&secret) {
             return Ok(());
         }
+        if user == crate::witness::TOKEN_USER {
+            return Err(MembershipError::OnlyForWitness);
+        }
         match self.joins.check_token(&user, &secret).await {
             Ok(()) | Err(agents::JoinError::Expired(_)) => Err(MembershipError::AgentToken),
             Err(error @ (agents::JoinError::Store(_) | agents::JoinError::Tokens(_))) => {
@@ -299,8 +304,14 @@ impl MembershipApi {
         {
             return list;
         }
-        let present =
-            |known: &MemberStatus| MemberRow { addresses: self.peers.addresses(known.id, &known.member), ..row(known) };
+        // Raft still names a leader that has lost its quorum, and that leader still reports the last lag.
+        let leader = self.store.reachable_leader();
+        let present = |known: &MemberStatus| MemberRow {
+            addresses: self.peers.addresses(known.id, &known.member),
+            leader: leader == Some(known.id),
+            lag: known.lag.filter(|_| leader.is_some()),
+            ..row(known)
+        };
         let mut members: Vec<_> = status.members.iter().map(present).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         MemberList { cluster: status.cluster.to_string(), told_by: self.name.clone(), members }

@@ -24,6 +24,22 @@ pub fn dir(data_dir: &Path) -> PathBuf {
     data_dir.join("witness")
 }
 
+/// The file with further server URLs for the next join, one per line.
+fn servers_path(data_dir: &Path) -> PathBuf {
+    dir(data_dir).join("servers")
+}
+
+/// Deletes the enrollment and the log, so that the next start joins again. That join also tries `servers`.
+pub fn reset(data_dir: &Path, servers: &[String]) -> anyhow::Result<()> {
+    // The rename is atomic, so that a power failure cannot leave an enrollment without its log.
+    let old = dir(data_dir).with_extension("old");
+    drop(std::fs::remove_dir_all(&old));
+    durable::rename(&dir(data_dir), &old)?;
+    startup_requirements::create_private_dir(&dir(data_dir))?;
+    files::write_private(&servers_path(data_dir), servers.join("\n").as_bytes())?;
+    Ok(std::fs::remove_dir_all(&old)?)
+}
+
 /// A witness's membership and credentials. They are in one file, so that a renewal is atomic. Not `Debug`, because of
 /// the key.
 #[derive(Clone, Serialize, Deserialize)]
@@ -53,13 +69,15 @@ impl Enrollment {
             );
             return Ok(saved);
         }
-        let token = parse_token(options)?.filter(|_| !options.servers.is_empty()).context(
+        let known = files::read_if_present(&servers_path(&options.data_dir))?.unwrap_or_default();
+        let servers: Vec<_> = options.servers.iter().cloned().chain(known.lines().map(str::to_owned)).collect();
+        let token = parse_token(options)?.filter(|_| !servers.is_empty()).context(
             "a witness needs --server and --token (or RK_URL and RK_TOKEN) to join its cluster: get the token with `rk \
              token witness` on a server",
         )?;
         let id = member_id(&options.data_dir)?;
         let token = &token;
-        let joined = retry_across_servers(&options.servers, |server| async move {
+        let joined = retry_across_servers(&servers, |server| async move {
             request_with_token(&server, token, name, id, Some(address)).await
         })
         .await?;

@@ -86,9 +86,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     running.stop(&local).await;
     server.stop().await;
     vip_stop.cancel();
-    if let Err(error) = vip.await {
-        tracing::error!(%error, "internal error: the task of the API server's virtual IP panicked");
-    }
+    wait_for_task(vip).await;
     server.node_threads.shutdown().await;
     match ended? {
         StopReason::Signal => Ok(ExitAction::Success),
@@ -140,10 +138,14 @@ impl Components {
         self.stop.cancel();
         node.stopped().await;
         for task in self.background_tasks.drain(..) {
-            if let Err(error) = task.await {
-                tracing::error!(%error, "internal error: a background task of the server panicked or was cancelled");
-            }
+            wait_for_task(task).await;
         }
+    }
+}
+
+async fn wait_for_task(task: JoinHandle<()>) {
+    if let Err(error) = task.await {
+        tracing::error!(%error, "internal error: a background task of the server panicked or was cancelled");
     }
 }
 

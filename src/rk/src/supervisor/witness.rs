@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// The log that a witness retains for a server that was down.
 const RETAINED_LOG_BYTES: u64 = 128 << 20;
 const SEGMENT_BYTES: u64 = 4 << 20;
+const WRITEBACK_TIME: Duration = Duration::from_secs(45);
 const FIRST_RENEWAL_RETRY: Duration = Duration::from_secs(1);
 const LAST_RENEWAL_RETRY: Duration = Duration::from_secs(60);
 /// The longest wait before the certificate's age is checked again, because the clock may be corrected.
@@ -56,6 +57,12 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
         wait_for_leader(&store).await;
         progress.step(&format!("witness ready at {address}, one of {} members", store.members().len()));
         notify::ready();
+        if store.members().len() == 2 {
+            tracing::warn!(
+                "with one server and a witness, the failure of either stops the cluster: add a second server"
+            );
+        }
+        free_startup_memory().await;
         std::future::pending().await
     };
     let outcome = tokio::select! {
@@ -67,8 +74,19 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
         () = store.failed() => Err(anyhow!("the Raft log has failed, most likely because of its disk: see the errors above")),
     };
     stop.cancel();
+    let servers = registrar.servers();
     store.shutdown().await;
-    outcome.or_else(|error| handle_exclusion(options, error))
+    outcome.or_else(|error| handle_exclusion(options, &servers, error))
+}
+
+/// The kernel maps code in blocks of up to 2 MiB, so the startup leaves half of the executable resident. It cannot evict
+/// a newly installed executable until that is written to disk, hence the second round.
+async fn free_startup_memory() {
+    for delay in [Duration::ZERO, WRITEBACK_TIME] {
+        tokio::time::sleep(delay).await;
+        heap_trim::trim().await;
+        drop(tokio::task::spawn_blocking(runtime::evict_code).await);
+    }
 }
 
 /// Waits until a leader confirms that this witness is a member and has the whole log.
@@ -160,17 +178,12 @@ async fn request_certificates(options: &ServerOptions, current: &Enrollment, reg
 }
 
 /// Joins again after the cluster was recovered or restored. A witness has no data of its own to lose.
-fn handle_exclusion(options: &ServerOptions, error: anyhow::Error) -> anyhow::Result<ExitAction> {
+fn handle_exclusion(options: &ServerOptions, servers: &[String], error: anyhow::Error) -> anyhow::Result<ExitAction> {
     let dir = enrollment::dir(&options.data_dir);
     match error.downcast_ref() {
         Some(Exclusion::Forked { generation }) => {
             tracing::warn!(generation, "the cluster was recovered or restored without this witness; joining again");
-            // The rename is atomic, so that a power failure cannot leave an enrollment without its log.
-            let old = dir.with_extension("old");
-            drop(std::fs::remove_dir_all(&old));
-            durable::rename(&dir, &old)
-                .and_then(|()| std::fs::remove_dir_all(&old))
-                .with_context(|| format!("delete {}", dir.display()))?;
+            enrollment::reset(&options.data_dir, servers).with_context(|| format!("reset {}", dir.display()))?;
             Ok(ExitAction::Restart)
         }
         Some(Exclusion::Removed | Exclusion::Twin) => {
