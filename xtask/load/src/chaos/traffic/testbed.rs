@@ -318,10 +318,11 @@ impl Testbed {
         self.clients().try_for_each(|client| accounting::check_client(&samples, client, since))
     }
 
-    /// Checks that the replicas on `nodes` responded to every HTTP and Service client in the last `period`.
+    /// Checks that the replicas on `nodes` responded to every Service client in the last `period`.
     pub(super) fn check_replicas(&self, period: Duration, nodes: &[&str]) -> anyhow::Result<()> {
         let (samples, since) = (self.samples(), Instant::now() - period);
-        let mut clients = self.clients().filter(|client| matches!(client.kind, Kind::Http | Kind::Service));
+        // HTTP clients that share a proxy can each get the same replica every time, because the proxy takes turns.
+        let mut clients = self.clients().filter(|client| matches!(client.kind, Kind::Service));
         clients.try_for_each(|client| accounting::check_replicas(&samples, client, since, nodes))
     }
 
