@@ -83,7 +83,10 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     // The old CA is removed only after the witness has a certificate from the new one.
     administer(&cluster.server, &["certificate", "rotate-ca"]).unwrap();
     until("the rotation completes", START, || administer(&cluster.server, &["certificate", "rotate-ca", "--finish"]));
-    assert!(administer(&cluster.server, &["certificate", "check"]).unwrap().contains("witness tie"));
+    until("the witness reports its certificate", START, || {
+        let listed = administer(&cluster.server, &["certificate", "check"]).map_err(|error| format!("{error:#}"))?;
+        if listed.contains("witness tie") { Ok(()) } else { Err(listed) }
+    });
     cluster.named("second").stop(Signal::SIGKILL);
     write(&cluster.server, "rotated");
 
