@@ -99,6 +99,8 @@ impl Registrar<'_> {
         loop {
             let step = next_step(&self.store.status(), self.me)?;
             let outcome = match step {
+                // The join request has added a witness already, so it only waits for the leader's entries.
+                RegistrationStep::Announce if self.me.is_witness() => Err(MemberError::NotFound(id)),
                 RegistrationStep::Announce => {
                     self.announce().await?;
                     Ok(())

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// The log that a witness retains for a server that was down.
 const RETAINED_LOG_BYTES: u64 = 128 << 20;
 const SEGMENT_BYTES: u64 = 4 << 20;
+const SLOW_JOIN: Duration = Duration::from_secs(5);
 const WRITEBACK_TIME: Duration = Duration::from_secs(45);
 const FIRST_RENEWAL_RETRY: Duration = Duration::from_secs(1);
 const LAST_RENEWAL_RETRY: Duration = Duration::from_secs(60);
@@ -53,7 +54,14 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     let registrar =
         Registrar { store: &store, credentials: &credentials, peers: &peers, me: &me, hints: &options.servers };
     let registered = async {
-        registrar.register().await?;
+        let mut registering = std::pin::pin!(registrar.register());
+        match tokio::time::timeout(SLOW_JOIN, &mut registering).await {
+            Ok(registered) => registered?,
+            Err(_) => {
+                tracing::warn!("waiting for the Raft leader; check that the servers can connect to {address}");
+                registering.await?;
+            }
+        }
         wait_for_leader(&store).await;
         progress.step(&format!("witness ready at {address}, one of {} members", store.members().len()));
         notify::ready();
