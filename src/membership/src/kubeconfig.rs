@@ -1,8 +1,12 @@
 //! Reads and writes the admin kubeconfig.
 
 use anyhow::{Context, anyhow, bail};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use client::Kubeconfig;
 use jiff::Timestamp;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::pem::PemObject;
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
@@ -10,6 +14,14 @@ use std::path::{Path, PathBuf};
 
 /// A larger existing file is not treated as a kubeconfig.
 const MAX_KUBECONFIG_BYTES: u64 = 1 << 20;
+
+/// The named curve P-256, as a DER object identifier.
+const P256_OID: &[u8] = b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
+/// The DER of a PKCS#8 P-256 key that includes its public key, up to the fields of the inner `ECPrivateKey`.
+const PKCS8_P256_PREFIX: &[&[u8]] =
+    &[b"\x30\x81\x87\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01", P256_OID, b"\x04\x6d\x30\x6b"];
+/// The length of the first two fields of a P-256 `ECPrivateKey` (RFC 5915): `version` and `privateKey`.
+const VERSION_AND_PRIVATE_KEY_BYTES: usize = 37;
 
 /// Reads the kubeconfig for rk's own commands. On the server that wrote it, they use that server instead of the virtual
 /// IP, because they must work without quorum.
@@ -55,7 +67,11 @@ fn local_server_path(kubeconfig: &Path) -> PathBuf {
 
 /// Writes the kubeconfig with the given mode and group. The file is created with mode 0600 and widened afterwards.
 /// Other entries and the owner are preserved, because it may be a user's `~/.kube/config`.
+///
+/// A P-256 key is written as SEC1, as k3s does, because the fabric8 Java client cannot read PKCS#8 EC keys.
 pub fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<u32>) -> anyhow::Result<()> {
+    let key_pem = p256_to_sec1(&config.key_pem).unwrap_or_else(|| config.key_pem.clone());
+    let config = &Kubeconfig { key_pem, ..config.clone() };
     let (mut text, mut owner) = (config.render(), None);
     if let Some((file, metadata)) = open(path) {
         owner = owner_of(path, &metadata);
@@ -88,6 +104,18 @@ pub fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<
         file.sync_all().with_context(|| format!("sync {}", path.display()))?;
     }
     Ok(())
+}
+
+/// Converts a PKCS#8 P-256 key, the only kind that rk's CA issues, to SEC1. Both are PEM. `None` for any other key.
+fn p256_to_sec1(pem: &[u8]) -> Option<Vec<u8>> {
+    let key = PrivatePkcs8KeyDer::from_pem_slice(pem).ok()?;
+    let fields = key.secret_pkcs8_der().strip_prefix(PKCS8_P256_PREFIX.concat().as_slice())?;
+    let (private, public) = fields.split_at_checked(VERSION_AND_PRIVATE_KEY_BYTES)?;
+    // PKCS#8 names the curve outside the `ECPrivateKey`. SEC1 names it in the field `[0]`, before the public key.
+    let parts: [&[u8]; 5] = [b"\x30\x77", private, b"\xa0\x0a", P256_OID, public];
+    let text = STANDARD.encode(parts.concat());
+    let lines = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect::<Vec<_>>().join("\n");
+    Some(format!("-----BEGIN EC PRIVATE KEY-----\n{lines}\n-----END EC PRIVATE KEY-----\n").into_bytes())
 }
 
 /// Limits mode and group so that no additional user can read other clusters' credentials.
@@ -183,6 +211,50 @@ fn number(named: &str, known: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn converts_a_key_as_openssl_does() {
+        // A key that was generated for this test, and the output of `openssl ec` for it.
+        let pkcs8 = "-----BEGIN PRIVATE KEY-----\n\
+                     MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQge3PgOw/YNT+PvH+i\n\
+                     QVftBDGraCOOHnG5/zpVc/LGwe2hRANCAASH9G+k0hdluQie7rty2TxlLFmAsLte\n\
+                     xbOlChqdukvqRQ0KBs/qb5oC4PPwEFz7Kx5o7gLpgqp8u7uhNE5SFQq5\n\
+                     -----END PRIVATE KEY-----\n";
+        let sec1 = "-----BEGIN EC PRIVATE KEY-----\n\
+                    MHcCAQEEIHtz4DsP2DU/j7x/okFX7QQxq2gjjh5xuf86VXPyxsHtoAoGCCqGSM49\n\
+                    AwEHoUQDQgAEh/RvpNIXZbkInu67ctk8ZSxZgLC7XsWzpQoanbpL6kUNCgbP6m+a\n\
+                    AuDz8BBc+yseaO4C6YKqfLu7oTROUhUKuQ==\n\
+                    -----END EC PRIVATE KEY-----\n";
+        assert_eq!(String::from_utf8(p256_to_sec1(pkcs8.as_bytes()).unwrap()).unwrap(), sec1);
+        assert_eq!(p256_to_sec1(sec1.as_bytes()), None);
+    }
+
+    #[test]
+    fn rewrites_an_issued_key_as_sec1_and_both_forms_load() {
+        let now = Timestamp::now();
+        let ca = pki::Ca::from_pem(&pki::Ca::generate("rk-test", now).unwrap()).unwrap();
+        let issued = ca.issue(&pki::Leaf::Client(pki::Identity::new("admin", &[])), now).unwrap();
+        let own = Kubeconfig {
+            server: "https://a:1".to_owned(),
+            ca_pem: ca.cert_pem().into(),
+            cert_pem: issued.cert_pem.into(),
+            key_pem: issued.key_pem.into(),
+        };
+        let folder = std::env::temp_dir().join(format!("rk-kubeconfig-sec1-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let path = folder.join("config");
+        std::fs::write(&path, own.render()).unwrap();
+        let before = read(&path).unwrap();
+        write(&path, &own, 0o600, None).unwrap();
+        let after = read(&path).unwrap();
+        std::fs::remove_dir_all(&folder).unwrap();
+        assert!(before.key_pem.starts_with(b"-----BEGIN PRIVATE KEY-----\n"));
+        assert!(after.key_pem.starts_with(b"-----BEGIN EC PRIVATE KEY-----\n"));
+        for config in [before, after] {
+            let identity = client::tls::Identity { cert_pem: &config.cert_pem, key_pem: &config.key_pem };
+            assert!(client::tls::trusting(&config.ca_pem, Some(identity)).is_ok());
+        }
+    }
 
     #[test]
     fn preserves_other_clusters_and_does_not_follow_symlinks() {
