@@ -1,6 +1,6 @@
 //! One HTTP/1.1 exchange with a node or proxy target, including protocol upgrades and link rewriting.
 
-use std::sync::Arc;
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, BodyStream};
 use hyper::{body::Incoming, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use objects::status::Status;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::html::{LinkPrefix, Rewriter};
 use crate::{
@@ -34,6 +35,10 @@ const HOP_BY_HOP_HEADERS: [&str; 7] =
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of an unread stream: this buffer plus the tunnel's window of 256 KiB.
 const STREAM_MEMORY_BYTES: usize = READ_BUFFER_BYTES + (256 << 10);
+/// The buffer for each direction of an upgraded connection.
+const SPLICE_BUFFER_BYTES: usize = 8 << 10;
+/// How long the backend may take to read the remaining input after a write to the client has failed.
+const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The request to send to the backend.
 pub(crate) struct ProxyRequest {
@@ -187,13 +192,62 @@ fn join(
             Ok(both) => both,
             Err(error) => return tracing::debug!(%error, "upgrade failed"),
         };
-        let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
         tokio::select! {
-            joined = tokio::io::copy_bidirectional(&mut client, &mut node) => if let Err(error) = joined {
+            joined = splice(TokioIo::new(client), TokioIo::new(node)) => if let Err(error) = joined {
                 tracing::debug!(%error, "upgraded stream ended");
             },
             () = stop.cancelled() => {}
         }
     });
     Ok(answer)
+}
+
+/// Copies in both directions. Input from a client that has disconnected still reaches the backend, because exec clients
+/// close the connection directly after they write stdin.
+async fn splice(client: impl AsyncRead + AsyncWrite, backend: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_backend, mut to_backend) = tokio::io::split(backend);
+    let output = async {
+        let result = copy_to_end(&mut from_backend, &mut to_client).await;
+        if result.is_err() {
+            // Discard the output, so that the backend keeps reading. This ends at once if the backend has failed.
+            let mut sink = tokio::io::sink();
+            drop(tokio::time::timeout(INPUT_DRAIN_TIMEOUT, tokio::io::copy(&mut from_backend, &mut sink)).await);
+        }
+        result
+    };
+    tokio::try_join!(copy_to_end(&mut from_client, &mut to_backend), output).map(drop)
+}
+
+/// Copies one direction and propagates EOF. `tokio::io::copy` reads ahead and loses its buffer if that read fails, as it
+/// does when a TLS client closes without `close_notify`.
+async fn copy_to_end(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut buffer = vec![0; SPLICE_BUFFER_BYTES];
+    loop {
+        let count = from.read(&mut buffer).await?;
+        if count == 0 {
+            return to.shutdown().await;
+        }
+        to.write_all(&buffer[..count]).await?;
+        to.flush().await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn input_of_a_disconnected_client_reaches_a_backend_that_writes_output() {
+        const SIZE: usize = 100_000;
+        let (mut client, client_end) = tokio::io::duplex(SIZE);
+        let (mut backend, backend_end) = tokio::io::duplex(1 << 10);
+        client.write_all(&vec![b'x'; SIZE]).await.unwrap();
+        drop(client);
+        let spliced = tokio::spawn(splice(client_end, backend_end));
+        backend.write_all(&vec![b'y'; SIZE]).await.unwrap();
+        assert_eq!(backend.read_to_end(&mut Vec::new()).await.unwrap(), SIZE);
+        drop(backend);
+        assert_eq!(spliced.await.unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
 }

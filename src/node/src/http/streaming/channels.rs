@@ -146,7 +146,8 @@ where
         ERROR
     };
     if protocol != "v5.channel.k8s.io" && sender.send(Outgoing::Data(encoding.encode(first, &[]))).await.is_err() {
-        return;
+        // The command still runs, because the client may have sent its stdin before it closed.
+        tracing::debug!("websocket closed before the command started");
     }
     command::run(command, client).await;
     let farewell = async {
@@ -183,6 +184,74 @@ async fn read<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, encoding: Ch
             && pipe.write_all(&data).await.is_err()
         {
             *input = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::http::backend::Process;
+    use crate::http::streaming::command::{RequestedStreams, SessionKind};
+
+    const START_DELAY: Duration = Duration::from_secs(1);
+
+    /// The client sends `size` bytes of stdin and closes before the process has started. The process exits at EOF if
+    /// `exits` is set. Returns the number of bytes that the process read, and the duration of the session.
+    async fn send_and_close(kind: SessionKind, tty: bool, exits: bool, size: usize) -> (usize, Duration) {
+        let (stdin, mut input) = tokio::io::duplex(1 << 10);
+        let (running, exited) = tokio::sync::oneshot::channel::<()>();
+        let process = Process {
+            stdin: Some(Box::new(stdin)),
+            stdout: Some(Box::new(tokio::io::empty())),
+            stderr: None,
+            resize: tokio::sync::mpsc::channel(1).0,
+            exit: Box::pin(async move {
+                exited.await.unwrap();
+                if exits { Ok(0) } else { std::future::pending().await }
+            }),
+            resizing: Box::pin(std::future::pending()),
+        };
+        let start = Box::pin(async move {
+            tokio::time::sleep(START_DELAY).await;
+            Ok(process)
+        });
+        let requested = RequestedStreams { stdin: true, stdout: true, stderr: false, tty };
+        let mut frames = Vec::new();
+        Outgoing::Data(ChannelEncoding::Binary.encode(STDIN, &vec![b'x'; size])).encode(&mut frames, Some([1; 4]));
+        Outgoing::Close(close::NORMAL).encode(&mut frames, Some([1; 4]));
+        let (mut client, server) = tokio::io::duplex(frames.len());
+        client.write_all(&frames).await.unwrap();
+        drop(client);
+        let reader = tokio::spawn(async move {
+            let count = input.read_to_end(&mut Vec::new()).await.unwrap();
+            running.send(()).unwrap_or_default();
+            count
+        });
+        let began = Instant::now();
+        serve(server, "v4.channel.k8s.io", RemoteCommand { kind, requested, start }).await;
+        (reader.await.unwrap(), began.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stdin_sent_before_the_close_reaches_the_process() {
+        for size in [100, 100_000, 2_000_000] {
+            let attach = |outlives_stdin| SessionKind::Attach { outlives_stdin };
+            for kind in [SessionKind::Exec(Vec::new()), attach(true), attach(false)] {
+                let (count, duration) = send_and_close(kind, false, true, size).await;
+                assert_eq!((count, duration.as_secs()), (size, START_DELAY.as_secs()));
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn session_ends_after_the_close_if_the_process_keeps_running() {
+        for (tty, seconds) in [(false, 30), (true, 1)] {
+            let (count, duration) = send_and_close(SessionKind::Exec(Vec::new()), tty, false, 100).await;
+            assert_eq!((count, duration.as_secs()), (100, seconds));
         }
     }
 }

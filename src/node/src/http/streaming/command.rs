@@ -5,7 +5,7 @@ use std::time::Duration;
 use client::format_error;
 use futures::future::BoxFuture;
 use runtime::RuntimeError;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_util::sync::CancellationToken;
 
 use super::exit_status::{CommandStatus, StatusFormat};
@@ -46,6 +46,18 @@ pub(crate) enum SessionKind {
 /// How long to wait for the process's output after stdin has ended.
 const OUTPUT_DRAIN_DELAY: Duration = Duration::from_millis(500);
 
+/// How long a process may take to read the remaining stdin after its client has disconnected.
+const STDIN_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a session does when the client's stdin has ended.
+#[derive(Clone, Copy)]
+enum AfterStdin {
+    End,
+    /// A terminal has no EOF, so only a hangup stops its shell.
+    EndOnDisconnect,
+    WaitForExit,
+}
+
 /// A command about to run.
 pub(crate) struct RemoteCommand {
     pub(crate) kind: SessionKind,
@@ -53,31 +65,43 @@ pub(crate) struct RemoteCommand {
     pub(crate) start: BoxFuture<'static, Result<Process, RuntimeError>>,
 }
 
-/// Runs the session and reports its status to the client. Returns early if the client disconnects; the process then
-/// only sees its streams close.
+/// Runs the session and reports its status to the client.
+///
+/// Clients copy files by writing to stdin and closing the connection at once. After a disconnect, the process therefore
+/// still gets the stdin that was received, and then EOF. Its other streams close after [`STDIN_DRAIN_TIMEOUT`], or at
+/// once if the session has no stdin.
 pub(crate) async fn run(command: RemoteCommand, client: ClientStreams) {
-    let gone = client.disconnected.clone();
-    let ClientStreams { stdin, stdout, stderr, resize, mut error, status_format, disconnected: _ } = client;
-    let outlives_stdin = !matches!(command.kind, SessionKind::Attach { outlives_stdin: false });
+    let ClientStreams { stdin, stdout, stderr, resize, mut error, status_format, disconnected } = client;
+    let RemoteCommand { kind, requested, start } = command;
+    let after_stdin = match kind {
+        SessionKind::Attach { outlives_stdin: false } => AfterStdin::End,
+        _ if requested.tty => AfterStdin::EndOnDisconnect,
+        _ => AfterStdin::WaitForExit,
+    };
     let session = async {
-        let status = match command.start.await {
-            Ok(process) => match copy_streams(process, Streams { stdin, stdout, stderr, resize }, outlives_stdin).await
-            {
-                Ok(code) => exit_status_for(command.kind, code),
-                Err(error) => failed(&error),
-            },
-            Err(error) => failed(&error),
+        let streams = Streams { stdin, stdout, stderr, resize };
+        let code = match start.await {
+            Ok(process) => copy_streams(process, streams, after_stdin, &disconnected).await,
+            Err(error) => Err(error),
         };
-        let told = async {
+        let status = code.map_or_else(|error| failed(&error), |code| exit_status_for(kind, code));
+        let report = async {
             error.write_all(&status.encode(status_format)).await?;
             error.shutdown().await
         };
-        if let Err(error) = told.await {
+        if let Some(Err(error)) = disconnected.run_until_cancelled(report).await {
             tracing::debug!(%error, "cannot send the exit status: the client has disconnected");
         }
     };
-    if gone.run_until_cancelled(session).await.is_none() {
-        tracing::debug!("exec or attach client disconnected");
+    let deadline = async {
+        disconnected.cancelled().await;
+        if requested.stdin {
+            tokio::time::sleep(STDIN_DRAIN_TIMEOUT).await;
+        }
+    };
+    tokio::select! {
+        () = session => {}
+        () = deadline => tracing::debug!("exec or attach client disconnected"),
     }
 }
 
@@ -99,14 +123,21 @@ struct Streams {
     resize: Option<Output>,
 }
 
-/// Copies the streams until the process has exited and its output is delivered. Without `outlives_stdin`, it stops when
-/// stdin ends.
-async fn copy_streams(process: Process, streams: Streams, outlives_stdin: bool) -> Result<i32, RuntimeError> {
+/// Copies the streams until the process has exited and its output is delivered, or until `after_stdin` ends the
+/// session.
+async fn copy_streams(
+    process: Process,
+    streams: Streams,
+    after_stdin: AfterStdin,
+    disconnected: &CancellationToken,
+) -> Result<i32, RuntimeError> {
     let Process { stdin, stdout, stderr, resize, exit, resizing } = process;
     let input = async {
         copy(streams.stdin, stdin).await;
-        if outlives_stdin {
-            std::future::pending::<()>().await;
+        match after_stdin {
+            AfterStdin::End => {}
+            AfterStdin::EndOnDisconnect => disconnected.cancelled().await,
+            AfterStdin::WaitForExit => std::future::pending::<()>().await,
         }
         tokio::time::sleep(OUTPUT_DRAIN_DELAY).await;
     };
@@ -118,7 +149,9 @@ async fn copy_streams(process: Process, streams: Streams, outlives_stdin: bool) 
     // The process continues without input. Forwarding resizes never ends.
     let sizes = async { tokio::join!(sizes, resizing) };
     let outputs = async {
-        tokio::join!(copy(stdout, streams.stdout), copy(stderr, streams.stderr));
+        // After a disconnect the outputs are dropped. The runtime then discards them, so the process does not block.
+        let copies = async { tokio::join!(copy(stdout, streams.stdout), copy(stderr, streams.stderr)) };
+        disconnected.run_until_cancelled(copies).await;
         exit.await
     };
     tokio::select! {
@@ -131,7 +164,8 @@ async fn copy_streams(process: Process, streams: Streams, outlives_stdin: bool) 
 /// Copies one stream and propagates its end. Unrequested output is discarded, so that the writer never blocks.
 async fn copy(from: Option<impl AsyncRead + Unpin>, to: Option<impl AsyncWrite + Unpin>) {
     let copied = match (from, to) {
-        (Some(mut from), Some(mut to)) => match tokio::io::copy(&mut from, &mut to).await {
+        // `tokio::io::copy` reads ahead, and loses its buffer if the client has reset the stream.
+        (Some(from), Some(mut to)) => match tokio::io::copy_buf(&mut BufReader::new(from), &mut to).await {
             Ok(_) => to.shutdown().await,
             Err(error) => Err(error),
         },
