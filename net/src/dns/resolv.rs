@@ -6,12 +6,12 @@ use std::fs;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 /// The file in which systemd-resolved lists its upstream servers.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
-/// Minimum time between checks of the file.
+/// Minimum time between two reads of the files.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PORT: u16 = 53;
 
@@ -25,14 +25,15 @@ pub struct HostResolvers {
     /// This server's own address, which is excluded to avoid a forwarding loop.
     own: SocketAddr,
     checked: Option<Instant>,
-    stamp: Option<(SystemTime, u64)>,
+    /// Read if `path` lists only a loopback stub.
+    systemd_path: PathBuf,
     list: Vec<SocketAddr>,
 }
 
 impl HostResolvers {
     /// `own` is the address of the server that forwards to them.
     pub fn new(path: PathBuf, own: SocketAddr) -> Self {
-        Self { path, own, checked: None, stamp: None, list: Vec::new() }
+        Self { path, own, checked: None, systemd_path: SYSTEMD_RESOLV_CONF.into(), list: Vec::new() }
     }
 
     /// The current servers in query order, and whether the list has changed.
@@ -42,14 +43,9 @@ impl HostResolvers {
             return (self.list.clone(), false);
         }
         self.checked = Some(now);
-        let stamp = stamp(&self.path);
-        if stamp.is_some() && stamp == self.stamp {
-            return (self.list.clone(), false);
-        }
-        self.stamp = stamp;
         // Comments may be in any encoding.
         let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let list = choose(&read(&self.path), || read(Path::new(SYSTEMD_RESOLV_CONF)), self.own);
+        let list = choose(&read(&self.path), || read(&self.systemd_path), self.own);
         let changed = list != self.list;
         self.list = list;
         if changed {
@@ -65,11 +61,6 @@ impl HostResolvers {
             Box::pin(std::future::ready(list))
         })
     }
-}
-
-fn stamp(path: &Path) -> Option<(SystemTime, u64)> {
-    let metadata = fs::metadata(path).ok()?;
-    Some((metadata.modified().ok()?, metadata.len()))
 }
 
 /// Chooses the upstream servers. A loopback stub is used only if there is no other server.
@@ -146,5 +137,21 @@ mod tests {
         fs::write(&path, "nameserver 192.0.2.22\n").unwrap();
         assert!(!servers.current(now).1, "not looked at again so soon");
         assert_eq!(servers.current(now + RECHECK_INTERVAL), (vec!["192.0.2.22:53".parse().unwrap()], true));
+    }
+
+    #[test]
+    fn follows_systemd_resolved_while_the_stub_file_is_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, systemd_path) = (dir.path().join("stub"), dir.path().join("systemd"));
+        fs::write(&path, "nameserver 127.0.0.53\n").unwrap();
+        let mut servers = HostResolvers::new(path, "10.42.0.1:53".parse().unwrap());
+        servers.systemd_path.clone_from(&systemd_path);
+        let mut now = Instant::now();
+        assert_eq!(servers.current(now).0, [address("127.0.0.53").unwrap()]);
+        for ip in ["192.0.2.1", "192.0.2.2"] {
+            fs::write(&systemd_path, format!("nameserver {ip}\n")).unwrap();
+            now += RECHECK_INTERVAL;
+            assert_eq!(servers.current(now), (vec![address(ip).unwrap()], true));
+        }
     }
 }
