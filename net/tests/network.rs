@@ -26,6 +26,8 @@ mod dual_stack;
 #[cfg(test)]
 #[path = "network/dns.rs"]
 mod dns;
+#[path = "network/dns_forwarding.rs"]
+mod dns_forwarding;
 
 #[cfg(test)]
 #[path = "network/firewalls.rs"]

@@ -29,16 +29,16 @@ pub(super) enum QueryAction {
     Chase(Message, Name),
 }
 
-/// An empty reply with the query's ID, question and, if present, EDNS.
+/// An empty reply with the query's ID, question, CD bit and, if present, EDNS with its DO bit.
 pub(super) fn empty_reply(query: &Message, code: ResponseCode) -> Message {
     let mut reply = Message::new(query.metadata.id, MessageType::Response, query.metadata.op_code);
     reply.metadata = Metadata::response_from_request(&query.metadata);
     reply.metadata.recursion_available = true;
     reply.metadata.response_code = code;
     reply.queries.clone_from(&query.queries);
-    if query.edns.is_some() {
+    if let Some(requested) = &query.edns {
         let mut edns = hickory_proto::op::Edns::new();
-        edns.set_max_payload(UDP_LIMIT);
+        edns.set_max_payload(UDP_LIMIT).set_dnssec_ok(requested.flags().dnssec_ok);
         reply.edns = Some(edns);
     }
     reply
@@ -46,6 +46,10 @@ pub(super) fn empty_reply(query: &Message, code: ResponseCode) -> Message {
 
 /// Decides how to answer a query. Until the zone is loaded, all queries get SERVFAIL so that clients retry.
 pub(super) fn answer(query: &Message, zone: Option<&Zone>) -> QueryAction {
+    // RFC 6891 section 6.1.3.
+    if query.version() != 0 {
+        return QueryAction::Reply(empty_reply(query, ResponseCode::BADVERS));
+    }
     if query.metadata.op_code != OpCode::Query {
         return QueryAction::Reply(empty_reply(query, ResponseCode::NotImp));
     }

@@ -12,8 +12,16 @@ use super::custom::Servers;
 const MAX_TTL_SECONDS: u32 = 30;
 const CAPACITY: usize = 2048;
 
-/// Lower-case name, record type, DNSSEC OK bit, and the upstream servers if they are not the host's.
-pub(super) type Key = (String, RecordType, bool, Option<Servers>);
+/// The bits of a query that change the upstream response. A response with CD was not validated, so it must not be
+/// served to other clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct DnssecFlags {
+    pub(super) dnssec_ok: bool,
+    pub(super) checking_disabled: bool,
+}
+
+/// Lower-case name, record type, DNSSEC bits, and the upstream servers if they are not the host's.
+pub(super) type Key = (String, RecordType, DnssecFlags, Option<Servers>);
 
 struct Entry {
     answer: Message,
@@ -95,7 +103,7 @@ mod tests {
     use super::*;
 
     fn key(name: &str) -> Key {
-        (name.into(), RecordType::A, false, None)
+        (name.into(), RecordType::A, DnssecFlags::default(), None)
     }
 
     fn message(ttl: u32) -> Message {

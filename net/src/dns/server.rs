@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::answer::{QueryAction, empty_reply, encode_udp};
+use super::cache::DnssecFlags;
 use super::client_limits::FairLimiter;
 use super::custom::{Custom, ForwardTarget, restore};
 use super::metrics::{Metrics, QueryLabels};
@@ -106,7 +107,10 @@ impl Shared {
     /// Forwards `query` upstream.
     async fn forward(&self, query: &Message, forwarding: ForwardTarget) -> Message {
         let Some(question) = query.queries.first() else { return empty_reply(query, ResponseCode::FormErr) };
-        let dnssec = query.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok);
+        let dnssec = DnssecFlags {
+            dnssec_ok: query.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok),
+            checking_disabled: query.metadata.checking_disabled,
+        };
         let question = forwarding.renamed.as_ref().unwrap_or(question);
         let Some(answer) = self.upstream.resolve(question, dnssec, forwarding.servers, &self.metrics).await else {
             return empty_reply(query, ResponseCode::ServFail);
@@ -126,6 +130,8 @@ impl Shared {
         question.set_name(target);
         let mut query = Message::new(reply.metadata.id, MessageType::Query, OpCode::Query);
         query.queries.push(question);
+        query.metadata.checking_disabled = reply.metadata.checking_disabled;
+        query.edns.clone_from(&reply.edns);
         let answer = match self.decide(&query) {
             (QueryAction::Reply(answer), _) => answer,
             (_, forwarding) => self.forward(&query, forwarding).await,

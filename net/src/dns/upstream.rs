@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::cache::{Cache, Key};
+use super::cache::{Cache, DnssecFlags, Key};
 use super::custom::Servers as Chosen;
 use super::metrics::Metrics;
 use super::resolv::ResolverSource;
@@ -49,7 +49,7 @@ impl Upstream {
     pub(super) async fn resolve(
         &self,
         question: &Query,
-        dnssec: bool,
+        dnssec: DnssecFlags,
         chosen: Option<Chosen>,
         metrics: &Metrics,
     ) -> Option<Message> {
@@ -85,7 +85,7 @@ impl Upstream {
         list
     }
 
-    async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: bool) -> Option<Message> {
+    async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: DnssecFlags) -> Option<Message> {
         let mut refusal = None;
         for server in servers.iter().cycle().take(servers.len() * ROUNDS) {
             match timeout(QUERY_TIMEOUT, self.query_server(*server, question, dnssec)).await {
@@ -100,15 +100,15 @@ impl Upstream {
         refusal
     }
 
-    async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: bool) -> io::Result<Message> {
+    async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: DnssecFlags) -> io::Result<Message> {
         if self.lacks_edns(server) {
-            return send_query(server, question, None).await;
+            return send_query(server, question, dnssec, false).await;
         }
-        let answer = send_query(server, question, Some(dnssec)).await?;
+        let answer = send_query(server, question, dnssec, true).await?;
         if !is_refusal(&answer) {
             return Ok(answer);
         }
-        match send_query(server, question, None).await {
+        match send_query(server, question, dnssec, false).await {
             // The server rejected EDNS, not the question.
             Ok(other) if !is_refusal(&other) => {
                 tracing::debug!(%server, "upstream DNS server does not support EDNS");
@@ -135,14 +135,14 @@ fn is_refusal(answer: &Message) -> bool {
     matches!(answer.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp | ResponseCode::Refused)
 }
 
-/// Sends the query without EDNS if `dnssec` is `None`.
-async fn send_query(server: SocketAddr, question: &Query, dnssec: Option<bool>) -> io::Result<Message> {
+async fn send_query(server: SocketAddr, question: &Query, dnssec: DnssecFlags, use_edns: bool) -> io::Result<Message> {
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.queries.push(question.clone());
-    query.edns = dnssec.map(|dnssec| {
+    query.metadata.checking_disabled = dnssec.checking_disabled;
+    query.edns = use_edns.then(|| {
         let mut edns = Edns::new();
-        edns.set_max_payload(PAYLOAD).set_dnssec_ok(dnssec);
+        edns.set_max_payload(PAYLOAD).set_dnssec_ok(dnssec.dnssec_ok);
         edns
     });
     let bytes = query.to_vec().map_err(io::Error::other)?;
@@ -234,8 +234,10 @@ mod tests {
         let serving = tokio::spawn(old_server(socket));
         let upstream = Upstream::new(Box::new(|| Box::pin(async { Vec::new() })));
         for _ in 0..2 {
-            let answer =
-                upstream.query_server(server, &Query::query(Name::root(), RecordType::NS), false).await.unwrap();
+            let answer = upstream
+                .query_server(server, &Query::query(Name::root(), RecordType::NS), DnssecFlags::default())
+                .await
+                .unwrap();
             assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
         }
         assert_eq!(serving.await.unwrap(), [true, false, false]);

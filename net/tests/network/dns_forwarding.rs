@@ -1,0 +1,121 @@
+//! Tests of DNS forwarding against mock upstream servers on the loopback interface.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use net::dns::{Custom, Dns, Zone};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The type and data of an A record.
+const ADDRESS: (u16, &[u8]) = (1, &[192, 0, 2, 1]);
+
+/// A UDP and a TCP socket on the same port.
+struct Sockets {
+    udp: UdpSocket,
+    tcp: TcpListener,
+}
+
+impl Sockets {
+    async fn bind() -> Self {
+        loop {
+            let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            match UdpSocket::bind(tcp.local_addr().unwrap()).await {
+                Ok(udp) => return Self { udp, tcp },
+                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+            }
+        }
+    }
+
+    /// Receives one UDP query, sends the result of `respond`, and returns the query.
+    async fn serve_udp(&self, respond: impl FnOnce(&Message) -> Vec<u8>) -> Message {
+        let mut buffer = [0; 512];
+        let (length, from) = timeout(TIMEOUT, self.udp.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let query = Message::from_vec(&buffer[..length]).unwrap();
+        self.udp.send_to(&respond(&query), from).await.unwrap();
+        query
+    }
+}
+
+async fn start(upstreams: &[&Sockets]) -> Dns {
+    let servers: Vec<SocketAddr> = upstreams.iter().map(|mock| mock.udp.local_addr().unwrap()).collect();
+    let Sockets { udp, tcp } = Sockets::bind().await;
+    let (udp, tcp) = (udp.into_std().unwrap(), tcp.into_std().unwrap());
+    let source: net::dns::ResolverSource = Box::new(move || Box::pin(std::future::ready(servers.clone())));
+    Dns::serve(udp, tcp, Zone::new("cluster.local"), Custom::default(), source).unwrap()
+}
+
+fn query(name: &str) -> Message {
+    let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+    query.queries.push(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query
+}
+
+/// Encodes a response with records of the given types and data, which need not be valid.
+fn response(query: &Message, records: &[(u16, &[u8])]) -> Vec<u8> {
+    let mut empty = Message::response(query.metadata.id, OpCode::Query);
+    empty.queries.clone_from(&query.queries);
+    let mut bytes = empty.to_vec().unwrap();
+    bytes[6..8].copy_from_slice(&u16::try_from(records.len()).unwrap().to_be_bytes());
+    for (kind, data) in records {
+        // A pointer to the question's name, the type, class IN, a TTL of 60, and the length.
+        for word in [0xc00c, *kind, 1, 0, 60, u16::try_from(data.len()).unwrap()] {
+            bytes.extend(word.to_be_bytes());
+        }
+        bytes.extend_from_slice(data);
+    }
+    bytes
+}
+
+async fn write(stream: &mut TcpStream, message: &[u8]) {
+    stream.write_u16(u16::try_from(message.len()).unwrap()).await.unwrap();
+    stream.write_all(message).await.unwrap();
+}
+
+async fn read(stream: &mut TcpStream) -> Vec<u8> {
+    let mut message = vec![0; usize::from(timeout(TIMEOUT, stream.read_u16()).await.unwrap().unwrap())];
+    stream.read_exact(&mut message).await.unwrap();
+    message
+}
+
+async fn exchange(dns: &Dns, query: &Message) -> Vec<u8> {
+    let mut stream = TcpStream::connect(dns.addr()).await.unwrap();
+    write(&mut stream, &query.to_vec().unwrap()).await;
+    read(&mut stream).await
+}
+
+async fn resolve(dns: &Dns, query: &Message) -> Message {
+    Message::from_vec(&exchange(dns, query).await).unwrap()
+}
+
+#[tokio::test]
+async fn forwards_and_echoes_cd_and_do_and_caches_each_combination_separately() {
+    let mock = Sockets::bind().await;
+    let dns = start(&[&mock]).await;
+    let bits =
+        |message: &Message| (message.metadata.checking_disabled, message.edns.as_ref().unwrap().flags().dnssec_ok);
+    for expected in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut query = query("example.org.");
+        query.metadata.checking_disabled = expected.0;
+        query.edns.insert(Edns::new()).set_dnssec_ok(expected.1);
+        let (reply, forwarded) =
+            tokio::join!(resolve(&dns, &query), mock.serve_udp(|query| response(query, &[ADDRESS])));
+        assert_eq!((bits(&forwarded), bits(&reply)), (expected, expected));
+        assert_eq!(reply.metadata.response_code, ResponseCode::NoError);
+    }
+}
+
+#[tokio::test]
+async fn unknown_edns_version_gets_badvers() {
+    let dns = start(&[]).await;
+    for name in ["example.org.", "cluster.local."] {
+        let mut query = query(name);
+        query.edns.insert(Edns::new()).set_version(1);
+        let reply = resolve(&dns, &query).await;
+        assert_eq!((u16::from(reply.metadata.response_code), reply.version()), (16, 0));
+    }
+}
