@@ -9,6 +9,7 @@ mod client_limits;
 mod custom;
 mod metrics;
 mod resolv;
+mod response;
 mod server;
 mod upstream;
 mod zone;

@@ -1,5 +1,5 @@
-//! Forwards queries to upstream DNS servers: over UDP first, over TCP if the response is truncated, and to the next
-//! server on failure.
+//! Forwards queries to upstream DNS servers: over UDP first, over TCP if the response is truncated or malformed,
+//! and to the next server on failure.
 //!
 //! Each query uses a new socket and a random ID, and only a response from that server with the same ID and question is
 //! accepted. If a server rejects EDNS, the query is retried without it, and so are later queries.
@@ -20,6 +20,7 @@ use super::cache::{Cache, DnssecFlags, Key};
 use super::custom::Servers as Chosen;
 use super::metrics::Metrics;
 use super::resolv::ResolverSource;
+use super::response;
 use super::zone::normalize_name;
 
 /// Timeout per server, and the number of passes over all servers. Chosen to fit the five seconds that most clients
@@ -27,6 +28,8 @@ use super::zone::normalize_name;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 2;
 const PAYLOAD: u16 = 1232;
+/// Some servers ignore [`PAYLOAD`]. A UDP response above this size is cut off, and so retried over TCP.
+const RECEIVE_BUFFER: usize = 4096;
 /// How long to avoid EDNS with a server that rejected it. The server may be upgraded.
 const EDNS_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -158,7 +161,7 @@ async fn over_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Resu
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
-    let mut buffer = vec![0; usize::from(PAYLOAD)];
+    let mut buffer = vec![0; RECEIVE_BUFFER];
     loop {
         let length = socket.recv(&mut buffer).await?;
         if let Some(answer) = matching(&buffer[..length], query) {
@@ -171,13 +174,14 @@ async fn over_tcp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Resu
     let mut stream = TcpStream::connect(server).await?;
     write_framed(&mut stream, bytes).await?;
     let answer = read_framed(&mut stream).await?;
-    matching(&answer, query)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the DNS response does not match the query"))
+    matching(&answer, query).filter(|answer| !answer.metadata.truncation).ok_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidData, "the DNS response is malformed or does not match the query")
+    })
 }
 
 /// Parses the response if it matches the query. A server that cannot parse a query may omit the question.
 fn matching(bytes: &[u8], query: &Message) -> Option<Message> {
-    let answer = Message::from_vec(bytes).ok()?;
+    let answer = response::parse(bytes)?;
     let same = answer.metadata.id == query.metadata.id
         && answer.metadata.message_type == MessageType::Response
         && (answer.queries.iter().map(question).eq(query.queries.iter().map(question))

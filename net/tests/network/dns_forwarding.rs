@@ -119,3 +119,48 @@ async fn unknown_edns_version_gets_badvers() {
         assert_eq!((u16::from(reply.metadata.response_code), reply.version()), (16, 0));
     }
 }
+
+#[tokio::test]
+async fn accepts_udp_response_above_the_advertised_size() {
+    let mock = Sockets::bind().await;
+    let (dns, query) = (start(&[&mock]).await, query("example.org."));
+    let (reply, _) = tokio::join!(resolve(&dns, &query), mock.serve_udp(|query| response(query, &[ADDRESS; 100])));
+    assert_eq!(reply.answers.len(), 100);
+}
+
+#[tokio::test]
+async fn retries_incomplete_and_malformed_responses_over_tcp() {
+    let mock = Sockets::bind().await;
+    let dns = start(&[&mock]).await;
+    for name in ["oversized.", "cut.", "cut-with-tc.", "malformed."] {
+        let respond = |query: &Message| {
+            let mut bytes = response(query, &[ADDRESS; 400]);
+            match name {
+                "oversized." => {}
+                "malformed." => bytes = response(query, &[(1, &[192, 0, 2])]),
+                _ => bytes.truncate(500),
+            }
+            bytes[2] |= if name == "cut-with-tc." { 2 } else { 0 };
+            bytes
+        };
+        let upstream = async {
+            mock.serve_udp(respond).await;
+            let (mut stream, _) = timeout(TIMEOUT, mock.tcp.accept()).await.unwrap().unwrap();
+            let query = Message::from_vec(&read(&mut stream).await).unwrap();
+            write(&mut stream, &response(&query, &[ADDRESS; 400])).await;
+        };
+        let query = query(name);
+        let (reply, ()) = tokio::join!(resolve(&dns, &query), upstream);
+        assert_eq!(reply.answers.len(), 400, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn passes_on_records_that_it_cannot_parse() {
+    let mock = Sockets::bind().await;
+    let (dns, query) = (start(&[&mock]).await, query("example.org."));
+    // An HTTPS record with an empty ALPN list, and an empty record of a private type.
+    let records: [(u16, &[u8]); 3] = [(65, &[0, 1, 0, 0, 1, 0, 0]), (65280, &[]), ADDRESS];
+    let (reply, _) = tokio::join!(exchange(&dns, &query), mock.serve_udp(|query| response(query, &records)));
+    assert_eq!(reply[4..], response(&query, &records)[4..]);
+}
