@@ -7,6 +7,7 @@ mod answer;
 mod cache;
 mod client_limits;
 mod custom;
+mod health;
 mod metrics;
 mod resolv;
 mod response;

@@ -7,17 +7,18 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::Name;
+use hickory_proto::rr::{Name, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::cache::{Cache, DnssecFlags, Key};
 use super::custom::Servers as Chosen;
+use super::health::Health;
 use super::metrics::Metrics;
 use super::resolv::ResolverSource;
 use super::response;
@@ -38,13 +39,20 @@ pub(super) struct Upstream {
     /// The servers whose responses are in the cache.
     servers: Mutex<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
+    health: Arc<Health>,
     /// Servers that do not support EDNS, and when that was detected.
     without_edns: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Upstream {
     pub(super) fn new(source: ResolverSource) -> Self {
-        Self { source, servers: Mutex::default(), cache: Mutex::default(), without_edns: Mutex::default() }
+        Self {
+            source,
+            servers: Mutex::default(),
+            cache: Mutex::default(),
+            health: Arc::default(),
+            without_edns: Mutex::default(),
+        }
     }
 
     /// Resolves `question` using the `chosen` servers, or the host's resolvers by default. `None` if no server
@@ -89,18 +97,46 @@ impl Upstream {
     }
 
     async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: DnssecFlags) -> Option<Message> {
+        let (servers, due) = self.health.order(servers, Instant::now());
+        for server in due {
+            self.check_health(server);
+        }
         let mut refusal = None;
-        for server in servers.iter().cycle().take(servers.len() * ROUNDS) {
-            match timeout(QUERY_TIMEOUT, self.query_server(*server, question, dnssec)).await {
-                Ok(Ok(answer)) => match answer.metadata.response_code {
-                    ResponseCode::NoError | ResponseCode::NXDomain => return Some(answer),
-                    _ => refusal = Some(answer),
-                },
-                Ok(Err(error)) => tracing::debug!(%server, %error, "query to upstream DNS server failed"),
-                Err(_) => tracing::debug!(%server, "query to upstream DNS server timed out"),
+        for server in servers.repeat(ROUNDS) {
+            let result = timeout(QUERY_TIMEOUT, self.query_server(server, question, dnssec)).await;
+            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(answer) => {
+                    self.health.record_response(server);
+                    match answer.metadata.response_code {
+                        ResponseCode::NoError | ResponseCode::NXDomain => return Some(answer),
+                        _ => refusal = Some(answer),
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(%server, %error, "query to upstream DNS server failed");
+                    // Check at once: only this name may be slow, and the next server may not have the private zones.
+                    if servers.len() > 1 && self.health.record_failure(server, Instant::now()) {
+                        self.check_health(server);
+                    }
+                }
             }
         }
         refusal
+    }
+
+    /// Queries the root's NS records in the background, as CoreDNS does. Any response code counts as healthy.
+    fn check_health(&self, server: SocketAddr) {
+        let health = Arc::clone(&self.health);
+        tokio::spawn(async move {
+            let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+            query.metadata.recursion_desired = true;
+            query.queries.push(Query::query(Name::root(), RecordType::NS));
+            let Ok(bytes) = query.to_vec() else { return };
+            let check = over_udp(server, &query, &bytes);
+            if matches!(timeout(QUERY_TIMEOUT, check).await, Ok(Ok(_))) {
+                health.record_response(server);
+            }
+        });
     }
 
     async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: DnssecFlags) -> io::Result<Message> {
@@ -189,7 +225,7 @@ fn matching(bytes: &[u8], query: &Message) -> Option<Message> {
     same.then_some(answer)
 }
 
-fn question(query: &Query) -> (Name, hickory_proto::rr::RecordType) {
+fn question(query: &Query) -> (Name, RecordType) {
     (query.name().to_lowercase(), query.query_type())
 }
 
@@ -212,7 +248,6 @@ pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hickory_proto::rr::RecordType;
 
     /// Answers three queries and returns which of them used EDNS.
     async fn old_server(socket: UdpSocket) -> Vec<bool> {

@@ -164,3 +164,34 @@ async fn passes_on_records_that_it_cannot_parse() {
     let (reply, _) = tokio::join!(exchange(&dns, &query), mock.serve_udp(|query| response(query, &records)));
     assert_eq!(reply[4..], response(&query, &records)[4..]);
 }
+
+#[tokio::test]
+async fn skips_unresponsive_server_until_it_passes_a_health_check() {
+    let (first, second) = (Sockets::bind().await, Sockets::bind().await);
+    let dns = start(&[&first, &second]).await;
+    for name in ["one.", "two."] {
+        let query = query(name);
+        let (reply, _) = tokio::join!(resolve(&dns, &query), second.serve_udp(|query| response(query, &[ADDRESS])));
+        assert_eq!(reply.answers.len(), 1);
+    }
+    let recover = async {
+        // Responses without an SOA record are not cached. The response to "one." comes too late.
+        loop {
+            let name = first.serve_udp(|query| response(query, &[])).await.queries[0].name().to_ascii();
+            assert_ne!(name, "two.", "the unresponsive server is skipped");
+            if name == "three." {
+                return;
+            }
+        }
+    };
+    let traffic = async {
+        let query = query("three.");
+        loop {
+            tokio::join!(resolve(&dns, &query), second.serve_udp(|query| response(query, &[])));
+        }
+    };
+    tokio::select! {
+        result = timeout(TIMEOUT, recover) => result.unwrap(),
+        () = traffic => {}
+    }
+}
