@@ -26,6 +26,8 @@ mod dual_stack;
 #[cfg(test)]
 #[path = "network/dns.rs"]
 mod dns;
+
+#[cfg(test)]
 #[path = "network/dns_forwarding.rs"]
 mod dns_forwarding;
 
