@@ -28,6 +28,10 @@ mod dual_stack;
 mod dns;
 
 #[cfg(test)]
+#[path = "network/dns_forwarding.rs"]
+mod dns_forwarding;
+
+#[cfg(test)]
 #[path = "network/firewalls.rs"]
 mod firewalls;
 

@@ -1,5 +1,5 @@
-//! Forwards queries to upstream DNS servers: over UDP first, over TCP if the response is truncated, and to the next
-//! server on failure.
+//! Forwards queries to upstream DNS servers: over UDP first, over TCP if the response is truncated or malformed,
+//! and to the next server on failure.
 //!
 //! Each query uses a new socket and a random ID, and only a response from that server with the same ID and question is
 //! accepted. If a server rejects EDNS, the query is retried without it, and so are later queries.
@@ -7,19 +7,21 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::Name;
+use hickory_proto::rr::{Name, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::cache::{Cache, Key};
+use super::cache::{Cache, DnssecFlags, Key};
 use super::custom::Servers as Chosen;
+use super::health::Health;
 use super::metrics::Metrics;
 use super::resolv::ResolverSource;
+use super::response;
 use super::zone::normalize_name;
 
 /// Timeout per server, and the number of passes over all servers. Chosen to fit the five seconds that most clients
@@ -27,6 +29,8 @@ use super::zone::normalize_name;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 2;
 const PAYLOAD: u16 = 1232;
+/// Some servers ignore [`PAYLOAD`]. A UDP response above this size is cut off, and so retried over TCP.
+const RECEIVE_BUFFER: usize = 4096;
 /// How long to avoid EDNS with a server that rejected it. The server may be upgraded.
 const EDNS_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -35,13 +39,20 @@ pub(super) struct Upstream {
     /// The servers whose responses are in the cache.
     servers: Mutex<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
+    health: Arc<Health>,
     /// Servers that do not support EDNS, and when that was detected.
     without_edns: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Upstream {
     pub(super) fn new(source: ResolverSource) -> Self {
-        Self { source, servers: Mutex::default(), cache: Mutex::default(), without_edns: Mutex::default() }
+        Self {
+            source,
+            servers: Mutex::default(),
+            cache: Mutex::default(),
+            health: Arc::default(),
+            without_edns: Mutex::default(),
+        }
     }
 
     /// Resolves `question` using the `chosen` servers, or the host's resolvers by default. `None` if no server
@@ -49,7 +60,7 @@ impl Upstream {
     pub(super) async fn resolve(
         &self,
         question: &Query,
-        dnssec: bool,
+        dnssec: DnssecFlags,
         chosen: Option<Chosen>,
         metrics: &Metrics,
     ) -> Option<Message> {
@@ -85,30 +96,58 @@ impl Upstream {
         list
     }
 
-    async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: bool) -> Option<Message> {
+    async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: DnssecFlags) -> Option<Message> {
+        let (servers, due) = self.health.order(servers, Instant::now());
+        for server in due {
+            self.check_health(server);
+        }
         let mut refusal = None;
-        for server in servers.iter().cycle().take(servers.len() * ROUNDS) {
-            match timeout(QUERY_TIMEOUT, self.query_server(*server, question, dnssec)).await {
-                Ok(Ok(answer)) => match answer.metadata.response_code {
-                    ResponseCode::NoError | ResponseCode::NXDomain => return Some(answer),
-                    _ => refusal = Some(answer),
-                },
-                Ok(Err(error)) => tracing::debug!(%server, %error, "query to upstream DNS server failed"),
-                Err(_) => tracing::debug!(%server, "query to upstream DNS server timed out"),
+        for server in servers.repeat(ROUNDS) {
+            let result = timeout(QUERY_TIMEOUT, self.query_server(server, question, dnssec)).await;
+            match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(answer) => {
+                    self.health.record_response(server);
+                    match answer.metadata.response_code {
+                        ResponseCode::NoError | ResponseCode::NXDomain => return Some(answer),
+                        _ => refusal = Some(answer),
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(%server, %error, "query to upstream DNS server failed");
+                    // Check at once: only this name may be slow, and the next server may not have the private zones.
+                    if servers.len() > 1 && self.health.record_failure(server, Instant::now()) {
+                        self.check_health(server);
+                    }
+                }
             }
         }
         refusal
     }
 
-    async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: bool) -> io::Result<Message> {
+    /// Queries the root's NS records in the background, as CoreDNS does. Any response code counts as healthy.
+    fn check_health(&self, server: SocketAddr) {
+        let health = Arc::clone(&self.health);
+        tokio::spawn(async move {
+            let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+            query.metadata.recursion_desired = true;
+            query.queries.push(Query::query(Name::root(), RecordType::NS));
+            let Ok(bytes) = query.to_vec() else { return };
+            let check = over_udp(server, &query, &bytes);
+            if matches!(timeout(QUERY_TIMEOUT, check).await, Ok(Ok(_))) {
+                health.record_response(server);
+            }
+        });
+    }
+
+    async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: DnssecFlags) -> io::Result<Message> {
         if self.lacks_edns(server) {
-            return send_query(server, question, None).await;
+            return send_query(server, question, dnssec, false).await;
         }
-        let answer = send_query(server, question, Some(dnssec)).await?;
+        let answer = send_query(server, question, dnssec, true).await?;
         if !is_refusal(&answer) {
             return Ok(answer);
         }
-        match send_query(server, question, None).await {
+        match send_query(server, question, dnssec, false).await {
             // The server rejected EDNS, not the question.
             Ok(other) if !is_refusal(&other) => {
                 tracing::debug!(%server, "upstream DNS server does not support EDNS");
@@ -135,14 +174,14 @@ fn is_refusal(answer: &Message) -> bool {
     matches!(answer.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp | ResponseCode::Refused)
 }
 
-/// Sends the query without EDNS if `dnssec` is `None`.
-async fn send_query(server: SocketAddr, question: &Query, dnssec: Option<bool>) -> io::Result<Message> {
+async fn send_query(server: SocketAddr, question: &Query, dnssec: DnssecFlags, use_edns: bool) -> io::Result<Message> {
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.queries.push(question.clone());
-    query.edns = dnssec.map(|dnssec| {
+    query.metadata.checking_disabled = dnssec.checking_disabled;
+    query.edns = use_edns.then(|| {
         let mut edns = Edns::new();
-        edns.set_max_payload(PAYLOAD).set_dnssec_ok(dnssec);
+        edns.set_max_payload(PAYLOAD).set_dnssec_ok(dnssec.dnssec_ok);
         edns
     });
     let bytes = query.to_vec().map_err(io::Error::other)?;
@@ -158,7 +197,7 @@ async fn over_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Resu
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
-    let mut buffer = vec![0; usize::from(PAYLOAD)];
+    let mut buffer = vec![0; RECEIVE_BUFFER];
     loop {
         let length = socket.recv(&mut buffer).await?;
         if let Some(answer) = matching(&buffer[..length], query) {
@@ -171,13 +210,14 @@ async fn over_tcp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Resu
     let mut stream = TcpStream::connect(server).await?;
     write_framed(&mut stream, bytes).await?;
     let answer = read_framed(&mut stream).await?;
-    matching(&answer, query)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the DNS response does not match the query"))
+    matching(&answer, query).filter(|answer| !answer.metadata.truncation).ok_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidData, "the DNS response is malformed or does not match the query")
+    })
 }
 
 /// Parses the response if it matches the query. A server that cannot parse a query may omit the question.
 fn matching(bytes: &[u8], query: &Message) -> Option<Message> {
-    let answer = Message::from_vec(bytes).ok()?;
+    let answer = response::parse(bytes)?;
     let same = answer.metadata.id == query.metadata.id
         && answer.metadata.message_type == MessageType::Response
         && (answer.queries.iter().map(question).eq(query.queries.iter().map(question))
@@ -185,7 +225,7 @@ fn matching(bytes: &[u8], query: &Message) -> Option<Message> {
     same.then_some(answer)
 }
 
-fn question(query: &Query) -> (Name, hickory_proto::rr::RecordType) {
+fn question(query: &Query) -> (Name, RecordType) {
     (query.name().to_lowercase(), query.query_type())
 }
 
@@ -208,7 +248,6 @@ pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hickory_proto::rr::RecordType;
 
     /// Answers three queries and returns which of them used EDNS.
     async fn old_server(socket: UdpSocket) -> Vec<bool> {
@@ -234,8 +273,10 @@ mod tests {
         let serving = tokio::spawn(old_server(socket));
         let upstream = Upstream::new(Box::new(|| Box::pin(async { Vec::new() })));
         for _ in 0..2 {
-            let answer =
-                upstream.query_server(server, &Query::query(Name::root(), RecordType::NS), false).await.unwrap();
+            let answer = upstream
+                .query_server(server, &Query::query(Name::root(), RecordType::NS), DnssecFlags::default())
+                .await
+                .unwrap();
             assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
         }
         assert_eq!(serving.await.unwrap(), [true, false, false]);
