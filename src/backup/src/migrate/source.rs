@@ -14,8 +14,16 @@ use std::path::{Path, PathBuf};
 const ROOT: &[u8] = b"/registry/";
 /// The prefix of encrypted values.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// Numerous short-lived objects that are never imported.
-const SKIPPED_PREFIXES: [&[u8]; 3] = [b"/registry/events/", b"/registry/leases/", b"/registry/masterleases/"];
+/// Numerous short-lived objects, and the API server's internal records, which have no name.
+const SKIPPED_PREFIXES: [&[u8]; 5] = [
+    b"/registry/events/",
+    b"/registry/leases/",
+    b"/registry/masterleases/",
+    b"/registry/peerserverleases/",
+    b"/registry/ranges/",
+];
+/// kine writes this key at startup. Its value is not an object.
+const HEALTH_KEY: &[u8] = b"/registry/health";
 
 /// Values by their keys, as they are stored.
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -81,7 +89,7 @@ pub(super) fn read(datastore: &Path, keys: &EncryptionConfiguration) -> anyhow::
 }
 
 fn is_wanted(key: &[u8]) -> bool {
-    key.starts_with(ROOT) && !SKIPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+    key.starts_with(ROOT) && key != HEALTH_KEY && !SKIPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// kine stores a row for each change of a key. The last one wins.
@@ -187,5 +195,17 @@ mod tests {
     fn hex(text: &str) -> Vec<u8> {
         let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
         pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
+    }
+
+    #[test]
+    fn skips_internal_keys() {
+        for key in
+            ["ranges/servicenodeports", "ranges/serviceips", "masterleases/10.0.0.1", "peerserverleases/a", "health"]
+        {
+            assert!(!is_wanted(format!("/registry/{key}").as_bytes()), "{key}");
+        }
+        for key in ["health.example.com/checks/a/b", "limitranges/a/b", "services/specs/a/b"] {
+            assert!(is_wanted(format!("/registry/{key}").as_bytes()), "{key}");
+        }
     }
 }
