@@ -208,4 +208,14 @@ mod tests {
             assert!(is_wanted(format!("/registry/{key}").as_bytes()), "{key}");
         }
     }
+
+    #[test]
+    fn finds_the_wal_behind_a_symbolic_link() {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/migrate/fixtures/kine.db");
+        let link = std::env::temp_dir().join(format!("rk-migrate-link-{}", std::process::id()));
+        std::os::unix::fs::symlink(fixture, &link).unwrap();
+        let found = read(&link, &EncryptionConfiguration::default());
+        std::fs::remove_file(&link).unwrap();
+        assert_eq!(values(&found.unwrap())["c4"], "of the log");
+    }
 }

@@ -54,7 +54,8 @@ impl Database {
         ensure!(page_size >= 512 && page_size.is_power_of_two(), "the SQLite header is damaged");
         let usable = page_size - usize::from(header[20]);
         ensure!(usable >= 480, "the SQLite header is damaged");
-        let mut log = path.as_os_str().to_owned();
+        // SQLite keeps the log next to the real file, not next to a symbolic link.
+        let mut log = std::fs::canonicalize(path)?.into_os_string();
         log.push("-wal");
         let log = match File::open(&log) {
             Ok(file) => Some(Log::read(file, page_size).context("read the write-ahead log")?),
