@@ -58,8 +58,20 @@ pub(crate) fn merge(command: &clap::Command, args: Vec<OsString>) -> anyhow::Res
     {
         eprintln!("rk: {}: ignoring unknown key {:?}{}", stray.location, stray.key, suggestion(subcommand, &stray.key));
     }
+    if is_service {
+        for warning in settings.iter().flat_map(metrics_warnings) {
+            eprintln!("rk: {warning}");
+        }
+    }
     let entries = arguments(subcommand, &others, &settings)?;
     Ok(args[..2].iter().cloned().chain(entries.into_iter().map(OsString::from)).chain(typed).collect())
+}
+
+/// Warnings for the values of a k3s key that only open metrics ports.
+fn metrics_warnings(setting: &Setting) -> Vec<String> {
+    let values = setting.items.iter().map(|item| item.word(k3s::is_switch(&setting.key)));
+    let warnings = values.filter_map(|value| k3s::metrics_warning(&setting.key, value));
+    warnings.map(|warning| format!("{}: {warning}", setting.location)).collect()
 }
 
 fn config_path(typed: &[OsString]) -> (PathBuf, bool) {
@@ -399,5 +411,15 @@ mod tests {
         assert!(read("token: {a: b}").unwrap_err().to_string().contains("token"));
         let colon = format!("{:#}", read("demo: true\noidc-groups-prefix: oidc:\n").unwrap_err());
         assert!(colon.contains("line 2: ") && colon.ends_with("needs quotes"), "{colon}");
+    }
+
+    #[test]
+    fn metrics_keys_give_warnings() {
+        let text = "etcd-expose-metrics: true\nkube-scheduler-arg: [bind-address=0.0.0.0]\n";
+        assert!(read(text).unwrap().is_empty());
+        let settings = super::read(Path::new("config.yaml"), text.as_bytes()).unwrap();
+        let warnings: Vec<_> = settings.iter().flat_map(metrics_warnings).collect();
+        assert_eq!(warnings.len(), 2);
+        assert!(warnings[1].contains("line 2: ignoring bind-address in kube-scheduler-arg"), "{warnings:?}");
     }
 }

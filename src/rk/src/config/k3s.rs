@@ -1,5 +1,5 @@
 //! k3s compatibility: translates k3s flags, configuration keys and commands, or explains what to use instead. [`flags`]
-//! has the table. Only [`warn_about_k3s_variables`] has side effects.
+//! has the table. Only [`translate_args`] and [`warn_about_k3s_variables`] have side effects: they print warnings.
 
 mod flags;
 
@@ -42,6 +42,20 @@ const OPTIONS: [(&str, &str); 2] = [
 ];
 const ENCRYPTION: &str = "use `rk secrets-encrypt rotate-keys`, which runs all steps";
 
+/// Component settings that only configure a port for metrics and health checks.
+const METRICS_SETTINGS: [&str; 9] = [
+    "address",
+    "authorization-always-allow-paths",
+    "bind-address",
+    "healthz-bind-address",
+    "listen-metrics-urls",
+    "metrics",
+    "metrics-bind-address",
+    "metrics-port",
+    "secure-port",
+];
+const METRICS_ADVICE: &str = "all metrics are served at the API server's /metrics";
+
 fn row(name: &str) -> Option<&'static K3sFlag> {
     K3S_FLAGS.iter().find(|row| row.name == name)
 }
@@ -70,6 +84,18 @@ pub(super) fn translate_flag(
     Some(given.map(|words| words.into_iter().filter(|word| has(flag_of(word))).collect()))
 }
 
+/// The warning for a k3s flag and value that rk ignores because it only opens a metrics port.
+pub(super) fn metrics_warning(name: &str, value: &str) -> Option<String> {
+    let setting = flag_of(value);
+    match row(name)?.mapping {
+        FlagMapping::Metrics if value != "false" => Some(format!("ignoring {name}: {METRICS_ADVICE}")),
+        FlagMapping::Controllers | FlagMapping::Component if METRICS_SETTINGS.contains(&setting) => {
+            Some(format!("ignoring {setting} in {name}: {METRICS_ADVICE}"))
+        }
+        _ => None,
+    }
+}
+
 /// Returns the flag name of a command-line argument.
 pub(super) fn flag_of(word: &str) -> &str {
     let word = word.trim_start_matches('-');
@@ -95,7 +121,7 @@ fn translate_value(mapping: FlagMapping, value: &str) -> Result<Vec<String>, Str
             vec![format!("--snapshot-interval={value}")]
         }
         FlagMapping::Only(values, _) if value.split(',').all(|one| values.contains(&one.trim())) => Vec::new(),
-        FlagMapping::Needless => Vec::new(),
+        FlagMapping::Needless | FlagMapping::Metrics => Vec::new(),
         FlagMapping::Only(..)
         | FlagMapping::Refused(_)
         | FlagMapping::Api
@@ -125,10 +151,7 @@ fn component(setting: &str, mapping: FlagMapping) -> Result<Vec<String>, String>
     let (name, value) = setting.trim_start_matches('-').split_once('=').unwrap_or((flag_of(setting), ""));
     match name {
         "node-monitor-grace-period" if mapping == FlagMapping::Controllers => Ok(vec![format!("--{name}={value}")]),
-        "profiling" => Ok(Vec::new()),
-        "bind-address" | "address" | "metrics-bind-address" | "secure-port" | "listen-metrics-urls" => {
-            Err(format!("{name}: all metrics are served at the API server's /metrics: remove it"))
-        }
+        _ if name == "profiling" || METRICS_SETTINGS.contains(&name) => Ok(Vec::new()),
         _ => Err(format!("{name}: {}", advice(mapping))),
     }
 }
@@ -146,6 +169,7 @@ fn advice(mapping: FlagMapping) -> String {
             "node-monitor-grace-period is the only supported controller setting: remove it".to_owned()
         }
         FlagMapping::Component => "this component has no settings: remove it".to_owned(),
+        FlagMapping::Metrics => format!("{METRICS_ADVICE}: remove it"),
         FlagMapping::Needless => "it has no effect: remove it".to_owned(),
         FlagMapping::Only(_, advice) | FlagMapping::Words(_, advice) | FlagMapping::Refused(advice) => {
             advice.to_owned()
@@ -179,6 +203,10 @@ pub(super) fn translate_args(words: &[OsString], has: &dyn Fn(&str) -> bool) -> 
             None => words.next().and_then(|next| next.to_str()),
             given => given,
         };
+        if let Some(warning) = metrics_warning(row.name, value.unwrap_or_default()) {
+            // Logging is not initialized yet.
+            eprintln!("rk: {warning}");
+        }
         match translate_flag(row.name, value.unwrap_or_default(), has) {
             Some(Ok(more)) => kept.extend(more.into_iter().map(OsString::from)),
             Some(Err(why)) => refused.push(format!("{name}: {why}")),
@@ -393,5 +421,22 @@ mod tests {
         for flag in flags.flat_map(clap::Command::get_arguments).filter_map(clap::Arg::get_long) {
             assert_eq!(alternative(flag), None, "{flag}");
         }
+    }
+
+    #[test]
+    fn metrics_ports_are_ignored_with_a_warning() {
+        for (name, value) in [
+            ("etcd-expose-metrics", "true"),
+            ("etcd-arg", "listen-metrics-urls=http://0.0.0.0:2381"),
+            ("kube-controller-manager-arg", "--bind-address=0.0.0.0"),
+            ("kube-proxy-arg", "metrics-bind-address=0.0.0.0"),
+            ("kube-scheduler-arg", "secure-port=10259"),
+        ] {
+            assert_eq!(words(&format!("--{name}={value}")).as_deref(), Ok(""), "{name}");
+            assert!(metrics_warning(name, value).unwrap().contains(name));
+        }
+        assert_eq!(metrics_warning("etcd-expose-metrics", "false"), None);
+        assert_eq!(metrics_warning("kube-apiserver-arg", "bind-address=0.0.0.0"), None);
+        assert!(words("--kube-scheduler-arg=config=/scheduler.yaml").is_err());
     }
 }

@@ -23,6 +23,8 @@ pub(super) enum FlagMapping {
     Component,
     /// Accepted and ignored, because rk does this anyway.
     Needless,
+    /// Only opens a metrics port. Ignored with a warning.
+    Metrics,
     /// Ignored with these values. Other values get the advice.
     Only(&'static [&'static str], &'static str),
     /// Not supported, with advice.
@@ -30,7 +32,7 @@ pub(super) enum FlagMapping {
 }
 
 use FlagMapping::{
-    Api, Component, Controllers, Is, Kubelet, Means, Needless, Only, Refused, Registry, Schedule, Words,
+    Api, Component, Controllers, Is, Kubelet, Means, Metrics, Needless, Only, Refused, Registry, Schedule, Words,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -116,7 +118,7 @@ pub(super) const K3S_FLAGS: &[K3sFlag] = &[
     value("datastore-certfile", STORE),
     value("datastore-keyfile", STORE),
     switch("kine-tls", STORE),
-    switch("etcd-expose-metrics", Refused("datastore metrics are served at the API server's /metrics: remove it")),
+    switch("etcd-expose-metrics", Metrics),
     switch("etcd-disable-snapshots", Means("--snapshot-interval=0")),
     value("etcd-snapshot-name", Refused("snapshots are named after their server and time: remove it")),
     value("etcd-snapshot-schedule-cron", Schedule),
