@@ -9,11 +9,12 @@ mod filter;
 mod nodes;
 mod source;
 mod sqlite;
+mod traefik;
 mod volumes;
 
 use anyhow::{Context, ensure};
 use create_objects::{ImportItem, Importer};
-use filter::{ImportFilter, cleaned, rank, text};
+use filter::{ImportFilter, cleaned, qualified_name, rank, text};
 use host::{machine_name, terminal};
 use membership::kubeconfig;
 use pki::JoinToken;
@@ -52,6 +53,15 @@ pub async fn run(
             Some(why) => *skipped.entry((why.to_owned(), text(&object, "/kind").to_owned())).or_default() += 1,
         }
     }
+    let grants = traefik::reference_grants(&imported);
+    for grant in &grants {
+        let from = text(grant, "/spec/from/0/namespace");
+        warn(&format!("adding ReferenceGrant {} for the Ingresses in namespace {from}", qualified_name(grant)));
+    }
+    imported.extend(grants);
+    for warning in traefik::warnings(&imported) {
+        warn(&warning);
+    }
     imported.sort_by_key(rank);
     print!("{}", summary(&imported, &skipped));
     found.unreadable.iter().for_each(|(key, why)| eprintln!("rk: cannot read {key}: {why}"));
@@ -73,6 +83,11 @@ pub async fn run(
     }
     ensure!(found.unreadable.is_empty(), "{} objects could not be read, see above", found.unreadable.len());
     Ok(())
+}
+
+/// Prints a message that contains text from the datastore.
+fn warn(message: &str) {
+    eprint!("{}", terminal::sanitize_lines(&format!("rk: {message}\n")));
 }
 
 /// Counts the imported and skipped objects by kind.
