@@ -14,7 +14,7 @@ mod volumes;
 
 use anyhow::{Context, ensure};
 use create_objects::{ImportItem, Importer};
-use filter::{ImportFilter, cleaned, qualified_name, rank, text};
+use filter::{ImportFilter, SKIP_UNSUPPORTED, cleaned, qualified_name, rank, text};
 use host::{machine_name, terminal};
 use membership::kubeconfig;
 use pki::JoinToken;
@@ -50,7 +50,17 @@ pub async fn run(
     for object in found.objects {
         match world.skip_reason(&object) {
             None => imported.push(object),
-            Some(why) => *skipped.entry((why.to_owned(), text(&object, "/kind").to_owned())).or_default() += 1,
+            Some(why) => {
+                let kind = text(&object, "/kind");
+                if why == SKIP_UNSUPPORTED {
+                    warn(&format!(
+                        "skipping {kind} {} ({}): {why}",
+                        qualified_name(&object),
+                        text(&object, "/apiVersion")
+                    ));
+                }
+                *skipped.entry((why.to_owned(), kind.to_owned())).or_default() += 1;
+            }
         }
     }
     let grants = traefik::reference_grants(&imported);
@@ -63,6 +73,11 @@ pub async fn run(
         warn(&warning);
     }
     imported.sort_by_key(rank);
+    if args.dry_run
+        && let Err(error) = validate(&args, &mut imported).await
+    {
+        warn(&format!("cannot validate the objects against the cluster, so the import may reject some: {error:#}"));
+    }
     print!("{}", summary(&imported, &skipped));
     found.unreadable.iter().for_each(|(key, why)| eprintln!("rk: cannot read {key}: {why}"));
     if args.dry_run {
@@ -82,6 +97,15 @@ pub async fn run(
         import_tokens(&args, set_tokens).await?;
     }
     ensure!(found.unreadable.is_empty(), "{} objects could not be read, see above", found.unreadable.len());
+    Ok(())
+}
+
+/// Reports and removes the objects that the cluster would reject. Changes nothing in the cluster.
+async fn validate(args: &K3sOptions, objects: &mut Vec<Value>) -> anyhow::Result<()> {
+    let client = client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?;
+    for (object, why) in Importer::new(client).remove_rejected(objects).await? {
+        warn(&format!("{object} would be rejected: {why}"));
+    }
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Creates the imported objects through the API. Rejected objects are retried as long as others succeed, because their
 //! CRD, namespace or owner may just have been created.
 
-use super::filter::{has_pull_secrets, qualified_name, text};
+use super::filter::{cleaned, defined_kind, group_kind, has_pull_secrets, qualified_name, text};
 use client::backoff::Backoff;
 use kube::api::{DynamicObject, GetParams, Patch, PatchParams, PostParams};
 use kube::core::{GroupVersionKind, Request};
@@ -85,6 +85,56 @@ impl Importer {
         outcome
     }
 
+    /// Validates the objects with server-side dry runs, and removes those that an import would reject. Returns their
+    /// names with the reasons. Fails if the cluster is unreachable or denies access.
+    pub(super) async fn remove_rejected(mut self, objects: &mut Vec<Value>) -> Result<Vec<(String, String)>, Error> {
+        self.client.list_core_api_versions().await?;
+        let custom_kinds: HashSet<_> = objects.iter().filter_map(defined_kind).collect();
+        let (mut rejected, mut accepted) = (Vec::new(), Vec::new());
+        for object in objects.iter() {
+            let error = match self.dry_run(cleaned(object.clone())).await {
+                Ok(()) => None,
+                // The CRD has not been imported yet.
+                Err(error) if is_not_found(&error) && custom_kinds.contains(&group_kind(object)) => None,
+                // Admission can depend on objects that have not been imported yet, such as a pod's ServiceAccount.
+                Err(Error::Api(status)) if !matches!(status.code, 400 | 401 | 404 | 405 | 413 | 422) => None,
+                Err(error @ (Error::Api(_) | Error::Discovery(_))) => Some(error),
+                Err(error) => return Err(error),
+            };
+            accepted.push(error.is_none());
+            if let Some(error) = error {
+                rejected.push((format!("{} {}", text(object, "/kind"), qualified_name(object)), error_message(&error)));
+            }
+        }
+        let mut accepted = accepted.into_iter();
+        objects.retain(|_| accepted.next().unwrap_or(true));
+        Ok(rejected)
+    }
+
+    async fn dry_run(&mut self, mut object: Value) -> Result<(), Error> {
+        let path = self.path(&object).await?;
+        let get = Request::new(path).get(text(&object, "/metadata/name"), &GetParams::default());
+        if self.client.request_text(get.map_err(Error::BuildRequest)?).await.is_ok() {
+            return Ok(());
+        }
+        match self.create_dry_run(&object).await {
+            // The namespace has not been imported yet, so validate the object in one that exists.
+            Err(Error::Api(status)) if status.code == 404 && !text(&object, "/metadata/namespace").is_empty() => {
+                object["metadata"]["namespace"] = "default".into();
+                self.create_dry_run(&object).await
+            }
+            result => result,
+        }
+    }
+
+    async fn create_dry_run(&mut self, object: &Value) -> Result<(), Error> {
+        let path = self.path(object).await?;
+        let body = serde_json::to_vec(object).map_err(Error::SerdeError)?;
+        let params = PostParams { dry_run: true, ..PostParams::default() };
+        let request = Request::new(path).create(&params, body).map_err(Error::BuildRequest)?;
+        self.client.request_text(request).await.map(drop)
+    }
+
     /// Returns whether the object was created, or false if it already existed.
     async fn create(&mut self, parcel: &ImportItem) -> Result<bool, Error> {
         let object = self.with_new_owners(parcel.object.clone());
@@ -152,6 +202,10 @@ impl Importer {
 fn owners(object: &Value) -> impl Iterator<Item = &str> {
     let owners = object.pointer("/metadata/ownerReferences").and_then(Value::as_array);
     owners.into_iter().flatten().map(|owner| text(owner, "/uid"))
+}
+
+fn is_not_found(error: &Error) -> bool {
+    matches!(error, Error::Discovery(_)) || matches!(error, Error::Api(status) if status.code == 404)
 }
 
 fn error_message(error: &Error) -> String {

@@ -34,6 +34,12 @@ const CONTROLLER_KINDS: [&str; 8] =
 /// The namespaces that every cluster has.
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
+/// The kinds in `traefik.io` that rk has CRDs for.
+const TRAEFIK_KINDS: [&str; 7] =
+    ["IngressRoute", "IngressRouteTCP", "IngressRouteUDP", "Middleware", "MiddlewareTCP", "TLSOption", "TLSStore"];
+
+pub(super) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
+const SKIP_DELETED: &str = "being deleted";
 const SKIP_K3S_COMPONENT: &str = "part of k3s";
 const SKIP_RECREATED: &str = "recreated by controllers";
 const SKIP_BUILT_IN: &str = "built into the cluster";
@@ -43,6 +49,25 @@ const SKIP_FINISHED: &str = "finished";
 pub(super) struct ImportFilter {
     /// As `namespace/name`. Their endpoints are recreated.
     services_with_selector: BTreeSet<String>,
+    terminating_namespaces: BTreeSet<String>,
+    /// The group and kind of each CRD that is imported.
+    custom_kinds: BTreeSet<(String, String)>,
+}
+
+fn is_deleted(object: &Value) -> bool {
+    !object["metadata"]["deletionTimestamp"].is_null()
+}
+
+/// The group and kind of an object.
+pub(super) fn group_kind(object: &Value) -> (String, String) {
+    let group = text(object, "/apiVersion").split_once('/').map_or("", |(group, _)| group);
+    (group.to_owned(), text(object, "/kind").to_owned())
+}
+
+/// The group and kind that an object defines, if it is a CRD.
+pub(super) fn defined_kind(object: &Value) -> Option<(String, String)> {
+    (object["kind"] == "CustomResourceDefinition")
+        .then(|| (text(object, "/spec/group").to_owned(), text(object, "/spec/names/kind").to_owned()))
 }
 
 pub(super) fn text<'o>(object: &'o Value, path: &str) -> &'o str {
@@ -63,16 +88,36 @@ impl ImportFilter {
     pub(super) fn new(objects: &[Value]) -> Self {
         let services = objects.iter().filter(|object| object["kind"] == "Service");
         let chosen = services.filter(|one| one["spec"]["selector"].as_object().is_some_and(|all| !all.is_empty()));
-        Self { services_with_selector: chosen.map(qualified_name).collect() }
+        let terminating = objects.iter().filter(|object| object["kind"] == "Namespace" && is_deleted(object));
+        let kept = objects.iter().filter(|object| !is_deleted(object) && !is_k3s(object));
+        Self {
+            services_with_selector: chosen.map(qualified_name).collect(),
+            terminating_namespaces: terminating.map(qualified_name).collect(),
+            custom_kinds: kept.filter_map(defined_kind).collect(),
+        }
+    }
+
+    /// Whether the object's CRD is part of k3s's Traefik, and rk has no replacement for it.
+    fn is_unsupported(&self, object: &Value) -> bool {
+        let key = group_kind(object);
+        let is_missing = match key.0.as_str() {
+            "traefik.io" => !TRAEFIK_KINDS.contains(&key.1.as_str()),
+            "traefik.containo.us" | "hub.traefik.io" => true,
+            _ => false,
+        };
+        is_missing && !self.custom_kinds.contains(&key)
     }
 
     /// Why an object is skipped, or `None` to import it.
     pub(super) fn skip_reason(&self, object: &Value) -> Option<&'static str> {
-        if !object["metadata"]["deletionTimestamp"].is_null() {
-            return Some("being deleted");
+        if is_deleted(object) || self.terminating_namespaces.contains(text(object, "/metadata/namespace")) {
+            return Some(SKIP_DELETED);
         }
         if is_k3s(object) {
             return Some(SKIP_K3S_COMPONENT);
+        }
+        if self.is_unsupported(object) {
+            return Some(SKIP_UNSUPPORTED);
         }
         // In k3s, a HelmChart's ServiceAccount is cluster-admin in any namespace.
         if metadata_entry(object, "annotations", OWNER_KIND).contains("Kind=HelmChart") {
@@ -327,5 +372,19 @@ mod tests {
             "spec": {"volumeName": "pvc-1"}});
         assert_eq!(cleaned(claim), expected);
         assert!(rank(&json!({"kind": "PersistentVolume"})) < rank(&json!({"kind": "PersistentVolumeClaim"})));
+    }
+
+    #[test]
+    fn skips_objects_whose_crd_or_namespace_is_not_imported() {
+        let transport = object("traefik.io/v1alpha1", "ServersTransport", "a", "x");
+        assert_eq!(obstacle(transport.clone()), Some(SKIP_UNSUPPORTED));
+        assert_eq!(obstacle(object("traefik.containo.us/v1alpha1", "Middleware", "a", "x")), Some(SKIP_UNSUPPORTED));
+        assert_eq!(obstacle(object("traefik.io/v1alpha1", "Middleware", "a", "x")), None);
+        let crd = json!({"kind": "CustomResourceDefinition", "spec": {"group": "traefik.io", "names": {"kind": "ServersTransport"}}});
+        let namespace =
+            json!({"kind": "Namespace", "metadata": {"name": "old", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        let filter = ImportFilter::new(&[crd, namespace]);
+        assert_eq!(filter.skip_reason(&transport), None, "the user installed this CRD");
+        assert_eq!(filter.skip_reason(&object("v1", "Secret", "old", "x")), Some(SKIP_DELETED));
     }
 }
