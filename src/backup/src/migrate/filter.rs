@@ -159,6 +159,7 @@ impl ImportFilter {
             ("", "ConfigMap") if matches!(name, "kube-root-ca.crt" | "extension-apiserver-authentication") => {
                 Some(SKIP_BUILT_IN)
             }
+            ("", "ConfigMap") if name == "kube-apiserver-legacy-service-account-token-tracking" => Some(SKIP_BUILT_IN),
             ("", "Secret") => secret_skip_reason(object),
             ("scheduling.k8s.io", "PriorityClass") if name.starts_with("system-") => Some(SKIP_BUILT_IN),
             ("", "Pod") if !metadata_entry(object, "annotations", "kubernetes.io/config.mirror").is_empty() => {
@@ -333,6 +334,7 @@ mod tests {
             ("v1", "Node", "", "edge", "nodes must rejoin"),
             ("v1", "Endpoints", "a", "web", SKIP_RECREATED),
             ("v1", "ConfigMap", "a", "kube-root-ca.crt", SKIP_BUILT_IN),
+            ("v1", "ConfigMap", "kube-system", "kube-apiserver-legacy-service-account-token-tracking", SKIP_BUILT_IN),
             ("k3s.cattle.io/v1", "Addon", "kube-system", "coredns", SKIP_K3S_COMPONENT),
             ("helm.cattle.io/v1", "HelmChart", "kube-system", "traefik", SKIP_K3S_COMPONENT),
             ("v1", "Secret", "kube-system", "sh.helm.release.v1.traefik.v1", SKIP_K3S_COMPONENT),
