@@ -26,6 +26,8 @@ enum Part {
     Text(String),
     Path(Vec<Step>),
     Range(Vec<Step>, Vec<Part>),
+    /// A range without `{end}`. As upstream, the body runs for each item and then once more for the enclosing value.
+    UnclosedRange(Vec<Step>, Vec<Part>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -116,8 +118,14 @@ fn render(parts: &[Part], context: EvalContext<'_>, current: &Value, text: &mut 
         match part {
             Part::Text(plain) => text.push_str(plain),
             Part::Path(steps) => {
-                let found: Vec<_> = walk(steps, context, current)?.into_iter().map(shown).collect();
+                let format = |value: &Value| if value.is_null() { "null".to_owned() } else { shown(value) };
+                let found: Vec<_> = walk(steps, context, current)?.into_iter().map(format).collect();
                 text.push_str(&found.join(" "));
+            }
+            Part::UnclosedRange(steps, inner) => {
+                for item in walk(steps, context, current)?.into_iter().chain([current]) {
+                    render(inner, context, item, text)?;
+                }
             }
             Part::Range(steps, inner) => {
                 for item in walk(steps, context, current)? {
@@ -300,11 +308,28 @@ mod tests {
         assert_eq!(render("{.items[?(@.status.phase!='Running')].metadata.name}"), "b");
     }
 
+    /// The expected values come from upstream kubectl.
+    #[test]
+    fn accepts_empty_index_and_missing_end() {
+        let object = json!({"l": [{"n": "a"}, {"n": "b"}], "e": [], "z": null});
+        let output = |template: &str| Template::parse(template).unwrap().render(&object);
+        for (template, text) in [
+            ("{.l[].n}", "a"),
+            ("{range .l[*]}{.n} ", "a b  "),
+            ("{range .l[*]}x", "xxx"),
+            ("{range .e[*]}{.n} ", " "),
+            ("{range .l[*]}", ""),
+            ("{.z}", "null"),
+        ] {
+            assert_eq!(output(template).unwrap(), text, "{template}");
+        }
+        assert_eq!(output("{.e[].n}").unwrap_err(), "array index out of bounds: index 0, length 0");
+    }
+
     #[test]
     fn reports_template_errors() {
         assert_eq!(render("{.items[9]}"), "! array index out of bounds: index 9, length 2");
         assert_eq!(render("{.items"), "! unclosed action");
-        assert_eq!(render("{range .items[*]}x"), "! range without {end}");
         assert!(Template::relaxed("{a}{b}").is_err());
     }
 

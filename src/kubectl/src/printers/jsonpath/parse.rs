@@ -32,10 +32,7 @@ fn parts(rest: &mut &str, depth: usize) -> Result<(Vec<Part>, bool), String> {
         } else if let Some(path) = action.strip_prefix("range").filter(|path| path.starts_with([' ', '.', '['])) {
             let path = steps(path.trim(), 0)?;
             let (inner, closed) = self::parts(rest, depth + 1)?;
-            if !closed {
-                return Err("range without {end}".to_owned());
-            }
-            parts.push(Part::Range(path, inner));
+            parts.push(if closed { Part::Range(path, inner) } else { Part::UnclosedRange(path, inner) });
         } else if action.starts_with(['"', '\'']) {
             parts.push(Part::Text(unquoted(action)?));
         } else {
@@ -168,7 +165,7 @@ fn one(text: &str, depth: usize) -> Result<Step, String> {
     };
     let parts: Vec<Option<i64>> = text.split(':').map(number).collect::<Result<_, _>>()?;
     match parts.as_slice() {
-        [Some(index)] => Ok(Step::Index(*index)),
+        [index] => Ok(Step::Index(index.unwrap_or(0))),
         [from, to] => Ok(Step::Slice { from: *from, to: *to, step: 1 }),
         [from, to, step] => {
             let step = step.map_or(Some(1), |step| usize::try_from(step).ok()).filter(|step| *step > 0);
