@@ -194,6 +194,7 @@ mod tests {
             ("patched", "patched"),
             ("schemas", "schemas"),
             ("twice", "twice"),
+            ("empty-source", "empty-source"),
         ] {
             let expected = fs::read_to_string(samples.join(sample).join("expected.yaml")).unwrap();
             let got = written(&samples.join(folder), BuildOptions::default()).unwrap();
@@ -276,6 +277,17 @@ mod tests {
         let objects = format!("{MAP}---\napiVersion: x.io/v1\nkind: Foo\nmetadata: {{name: f}}\nspec: {{map: a}}\n");
         let files = [("kustomization.yaml", kustomization), ("rules.yaml", rules), ("a.yaml", objects.as_str())];
         assert!(built(&files, "", BuildOptions::default()).unwrap().ends_with("spec:\n  map: p-a\n"));
+    }
+
+    #[test]
+    fn rejects_null_and_empty_collections_as_replacement_source() {
+        let kustomization = "resources: [a.yaml]\nreplacements:\n- source: {kind: ConfigMap, fieldPath: data}\n  \
+                             targets: [{select: {kind: ConfigMap}}]\n";
+        for value in ["null", "{}", "[]"] {
+            let map = format!("{MAP}data: {value}\n");
+            let error = fault(&[("kustomization.yaml", kustomization), ("a.yaml", map.as_str())], "");
+            assert!(error.contains("fieldPath `data` is missing"), "{error}");
+        }
     }
 
     #[test]

@@ -87,7 +87,6 @@ fn source_value(resources: &[Resource], source: &Source) -> Result<Value> {
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
-        Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
         Value::Object(members) => members.is_empty(),
         _ => false,
