@@ -194,6 +194,8 @@ mod tests {
             ("patched", "patched"),
             ("schemas", "schemas"),
             ("twice", "twice"),
+            ("configured-overlay", "configured-overlay"),
+            ("configured", "configured"),
             ("empty-source", "empty-source"),
         ] {
             let expected = fs::read_to_string(samples.join(sample).join("expected.yaml")).unwrap();

@@ -1,6 +1,5 @@
 //! Builds a kustomization: accumulates its resources, then runs the generators and transformers in Kustomize's order.
 
-use std::borrow::Cow;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -20,13 +19,13 @@ use crate::error::{Result, local_error};
 /// The resources, field specs and variables accumulated so far.
 pub(super) struct Accumulator {
     pub(super) resources: Vec<Resource>,
-    pub(super) rules: Cow<'static, TransformerConfig>,
+    pub(super) rules: TransformerConfig,
     pub(super) variables: Vec<Variable>,
 }
 
 impl Accumulator {
     pub(super) fn empty() -> Self {
-        Self { resources: Vec::new(), rules: TransformerConfig::built_in(), variables: Vec::new() }
+        Self { resources: Vec::new(), rules: TransformerConfig::default(), variables: Vec::new() }
     }
 }
 
@@ -71,15 +70,21 @@ impl Build {
             self.resource(&work, path, place, &mut accumulator)?;
         }
         check(&accumulator.resources).map_err(|error| error.context(&work.shown))?;
+        let mut configured = TransformerConfig::default();
         for path in &file.configurations {
             let wrong = |error: yaml::Error| local_error(format!("{}: {error}", folder.shown(path)));
-            let more: TransformerConfig =
+            let mut more: TransformerConfig =
                 yaml::configuration(&yaml::text(&folder.load(path)?).map_err(wrong)?).map_err(wrong)?;
-            accumulator.rules.to_mut().merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
+            more.sort();
+            configured.merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
         }
+        // The order of these merges decides which field specs remain: see `TransformerConfig::sort`.
+        let mut rules = TransformerConfig::built_in();
+        rules.merge(&configured).map_err(|error| error.context(&work.shown))?;
+        accumulator.rules.merge(&rules).map_err(|error| error.context(&work.shown))?;
         for path in &file.crds {
             for definitions in read::values(&folder.load(path)?, &folder.shown(path))? {
-                accumulator.rules.to_mut().merge(&crds::rules(&definitions))?;
+                accumulator.rules.merge(&crds::rules(&definitions))?;
             }
         }
         self.generate(&work, &mut accumulator.resources)?;
@@ -95,10 +100,7 @@ impl Build {
         if work.folder.has_dir(path) {
             let mut below = self.build_nested(work, path, place, false, Accumulator::empty())?;
             accumulator.resources.append(&mut below.resources);
-            // The built-in field specs are already present.
-            if let Cow::Owned(rules) = &below.rules {
-                accumulator.rules.to_mut().merge(rules)?;
-            }
+            accumulator.rules.merge(&below.rules)?;
             return variables::add(&mut accumulator.variables, below.variables);
         }
         for object in read::objects(&work.folder.load(path)?, &work.folder.shown(path))? {

@@ -1,7 +1,6 @@
 //! The field specs for names, namespaces, labels, images and replica counts: Kustomize's defaults for built-in kinds,
 //! plus those from `configurations` and `crds`.
 
-use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use serde::Deserialize;
@@ -64,8 +63,35 @@ pub(super) fn add_all(specs: &mut Vec<FieldSpec>, more: &[FieldSpec]) -> Result<
 }
 
 impl TransformerConfig {
-    pub(super) fn built_in() -> Cow<'static, Self> {
-        Cow::Borrowed(&*BUILT_IN)
+    pub(super) fn built_in() -> Self {
+        BUILT_IN.clone()
+    }
+
+    /// Sorts specific field specs before general ones, as Kustomize does. When the result is merged into another
+    /// configuration, a field spec for one kind therefore replaces the default for all kinds with the same path.
+    pub(super) fn sort(&mut self) {
+        const LAST: [&str; 2] = ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"];
+        for specs in [
+            &mut self.name_prefix,
+            &mut self.name_suffix,
+            &mut self.namespace,
+            &mut self.common_labels,
+            &mut self.labels,
+            &mut self.template_labels,
+            &mut self.common_annotations,
+            &mut self.var_reference,
+            &mut self.images,
+            &mut self.replicas,
+        ] {
+            specs.sort_by_key(|spec| {
+                (
+                    LAST.contains(&spec.kind.as_str()),
+                    spec.group.is_empty(),
+                    spec.version.is_empty(),
+                    spec.kind.is_empty(),
+                )
+            });
+        }
     }
 
     pub(super) fn merge(&mut self, other: &Self) -> Result<()> {
@@ -89,6 +115,7 @@ impl TransformerConfig {
                 None => self.name_reference.push(named.clone()),
             }
         }
+        self.sort();
         Ok(())
     }
 }

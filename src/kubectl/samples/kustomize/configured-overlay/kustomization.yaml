@@ -1,0 +1,3 @@
+resources: [base]
+namePrefix: x-
+configurations: [refs.yaml]

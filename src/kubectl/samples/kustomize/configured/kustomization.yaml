@@ -1,0 +1,3 @@
+resources: [all.yaml]
+namePrefix: x-
+configurations: [refs.yaml]
