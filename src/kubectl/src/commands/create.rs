@@ -1,6 +1,7 @@
 //! `kubectl create`, `run`, `expose` and `replace`, which create objects from manifests or flags.
 
 mod configuration;
+mod key_pair;
 mod network;
 pub(crate) mod rbac;
 mod workloads;

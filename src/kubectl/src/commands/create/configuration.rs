@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::{int_or_string, pairs};
+use super::{int_or_string, key_pair, pairs};
 use crate::cli::flags::Args;
 use crate::error::{Result, local_error};
 
@@ -71,7 +71,9 @@ pub(super) fn secret(kind: &str, name: &str, args: &Args) -> Result<Value> {
                 let file = flag(name)?;
                 std::fs::read(file).map_err(|error| local_error(format!("read {file}: {error}")))
             };
-            ("kubernetes.io/tls", vec![("tls.crt".to_owned(), read("cert")?), ("tls.key".to_owned(), read("key")?)])
+            let (cert, key) = (read("cert")?, read("key")?);
+            key_pair::check(&cert, &key)?;
+            ("kubernetes.io/tls", vec![("tls.crt".to_owned(), cert), ("tls.key".to_owned(), key)])
         }
         "docker-registry" => {
             let mut found = Vec::new();
