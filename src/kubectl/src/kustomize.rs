@@ -6,6 +6,7 @@
 //! are run.
 
 mod build;
+mod builtins;
 mod crds;
 mod embedded_json;
 mod field_spec;
@@ -194,6 +195,7 @@ mod tests {
             ("patched", "patched"),
             ("schemas", "schemas"),
             ("twice", "twice"),
+            ("builtins", "builtins"),
             ("configured-overlay", "configured-overlay"),
             ("configured", "configured"),
             ("empty-source", "empty-source"),
@@ -289,6 +291,15 @@ mod tests {
             let map = format!("{MAP}data: {value}\n");
             let error = fault(&[("kustomization.yaml", kustomization), ("a.yaml", map.as_str())], "");
             assert!(error.contains("fieldPath `data` is missing"), "{error}");
+        }
+    }
+
+    #[test]
+    fn rejects_external_plugins() {
+        for kustomization in ["generators: [p.yaml]", "transformers: [p.yaml]"] {
+            let plugin = "apiVersion: x.io/v1\nkind: LabelTransformer\nmetadata: {name: p}\n";
+            let error = fault(&[("kustomization.yaml", kustomization), ("p.yaml", plugin)], "");
+            assert!(error.contains("`kustomize build DIR | rk kubectl apply -f -`"), "{error}");
         }
     }
 

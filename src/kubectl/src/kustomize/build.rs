@@ -9,11 +9,11 @@ use serde_json::{Map, Value};
 use super::field_spec::{FieldSpec, scalar_text};
 use super::kustomization::{Kustomization, Label, Replicas, StringMap, Variable};
 use super::loader::{KustomizationDir, is_remote, remote_error};
-use super::names::{self, Affix};
+use super::names::{self, Affix, NamespaceOptions};
 use super::patches::{self, PatchContext};
 use super::resource::{Behavior, Resource, check};
 use super::transformer_config::{TransformerConfig, add, add_all};
-use super::{crds, generate, images, read, replacements, variables};
+use super::{builtins, crds, generate, images, read, replacements, variables};
 use crate::error::{Result, local_error};
 
 /// The resources, field specs and variables accumulated so far.
@@ -88,10 +88,24 @@ impl Build {
             }
         }
         self.generate(&work, &mut accumulator.resources)?;
+        for plugin in self.plugins(&work, &file.generators, place)? {
+            let mut generated = builtins::run_generator(&plugin, folder).map_err(|error| error.context(&work.shown))?;
+            if self.track_origin {
+                generated.origin = origin_entry(&work.origin, builtins::kind(&plugin)?);
+            }
+            absorb(&mut accumulator.resources, generated).map_err(|error| error.context(&work.shown))?;
+        }
         for path in &file.components {
             accumulator = self.build_nested(&work, path, place, true, accumulator)?;
         }
         self.transform(&work, &mut accumulator).map_err(|error| error.context(&work.shown))?;
+        for plugin in self.plugins(&work, &file.transformers, place)? {
+            let schemas = self.schemas.borrow().clone();
+            let context = PatchContext { folder, schemas: schemas.as_deref() };
+            builtins::run_transformer(&plugin, &mut accumulator.resources, &context)
+                .map_err(|error| error.context(&work.shown))?;
+            self.record_transformer(&mut accumulator.resources, &work.origin, builtins::kind(&plugin)?);
+        }
         variables::declare(&mut accumulator.variables, &mut accumulator.resources, file.vars.clone())?;
         Ok(accumulator)
     }
@@ -111,6 +125,20 @@ impl Build {
             accumulator.resources.push(resource);
         }
         Ok(())
+    }
+
+    /// Loads the entries of `generators` or `transformers`: inline objects first, then files and directories.
+    fn plugins(&self, work: &BuildTarget<'_>, entries: &[String], place: &str) -> Result<Vec<Resource>> {
+        let (mut plugins, mut loaded) = (Vec::new(), Accumulator::empty());
+        for entry in entries {
+            if read::values(entry.as_bytes(), "").is_ok_and(|values| values.iter().any(Value::is_object)) {
+                plugins.extend(read::objects(entry.as_bytes(), &work.shown)?.into_iter().map(Resource::new));
+            } else {
+                self.resource(work, entry, place, &mut loaded)?;
+            }
+        }
+        plugins.append(&mut loaded.resources);
+        Ok(plugins)
     }
 
     /// Builds a nested kustomization.
@@ -172,7 +200,7 @@ impl Build {
             done(resources, "PatchTransformer");
         }
         if !file.namespace.is_empty() {
-            names::move_to(resources, &file.namespace, &rules.namespace)?;
+            names::move_to(resources, &file.namespace, &rules.namespace, NamespaceOptions::default())?;
             done(resources, "NamespaceTransformer");
         }
         if !file.name_prefix.is_empty() {
@@ -320,7 +348,7 @@ fn label_field_specs(label: &Label, rules: &TransformerConfig) -> Result<Vec<Fie
 }
 
 /// Sets labels or annotations.
-fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[FieldSpec]) -> Result<()> {
+pub(super) fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[FieldSpec]) -> Result<()> {
     if entries.is_empty() {
         return Ok(());
     }
@@ -344,7 +372,7 @@ fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[Fi
     Ok(())
 }
 
-fn scale(resources: &mut [Resource], replicas: &Replicas, specs: &[FieldSpec]) -> Result<()> {
+pub(super) fn scale(resources: &mut [Resource], replicas: &Replicas, specs: &[FieldSpec]) -> Result<()> {
     let mut is_found = false;
     for place in specs {
         for resource in resources.iter_mut() {

@@ -48,8 +48,8 @@ pub(super) struct Kustomization {
     helm_globals: Option<IgnoredAny>,
     helm_charts: Vec<IgnoredAny>,
     helm_chart_inflation_generator: Vec<IgnoredAny>,
-    generators: Vec<String>,
-    transformers: Vec<String>,
+    pub(super) generators: Vec<String>,
+    pub(super) transformers: Vec<String>,
     validators: Vec<String>,
 }
 
@@ -273,15 +273,11 @@ impl Kustomization {
                  under resources",
             ));
         }
-        for (field, plugins) in
-            [("generators", &self.generators), ("transformers", &self.transformers), ("validators", &self.validators)]
-        {
-            if !plugins.is_empty() {
-                return Err(local_error(format!(
-                    "{field} use Kustomize plugins, which are not supported: run `kustomize build DIR | rk \
-                     kubectl apply -f -` instead"
-                )));
-            }
+        if !self.validators.is_empty() {
+            return Err(local_error(
+                "validators use Kustomize plugins, which are not supported: run `kustomize build DIR | rk \
+                 kubectl apply -f -` instead",
+            ));
         }
         Ok(())
     }
@@ -329,6 +325,6 @@ mod tests {
     #[test]
     fn rejects_helm_charts_and_plugins() {
         assert!(fault("helmCharts: [{name: a}]").contains("`helm template`"));
-        assert!(fault("transformers: [a.yaml]").contains("`kustomize build DIR | rk kubectl apply -f -`"));
+        assert!(fault("validators: [a.yaml]").contains("`kustomize build DIR | rk kubectl apply -f -`"));
     }
 }

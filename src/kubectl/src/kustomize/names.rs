@@ -9,24 +9,55 @@ use crate::error::Result;
 
 const BINDINGS: [&str; 2] = ["RoleBinding", "ClusterRoleBinding"];
 
+/// The subjects of a RoleBinding or ClusterRoleBinding that get the namespace.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Subjects {
+    /// ServiceAccounts with other names are assumed to be in other namespaces, unless the build contains them.
+    #[default]
+    DefaultOnly,
+    AllServiceAccounts,
+    None,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct NamespaceOptions {
+    /// Whether to keep namespaces that are already set.
+    pub(super) unset_only: bool,
+    pub(super) subjects: Subjects,
+}
+
 /// Sets the namespace of all namespaced objects.
-pub(super) fn move_to(resources: &mut [Resource], namespace: &str, places: &[FieldSpec]) -> Result<()> {
+pub(super) fn move_to(
+    resources: &mut [Resource],
+    namespace: &str,
+    places: &[FieldSpec],
+    options: NamespaceOptions,
+) -> Result<()> {
+    let may_set = |value: &Value| !options.unset_only || value.is_null() || value.as_str() == Some("");
+    let is_selected = |subject: &Value| match options.subjects {
+        Subjects::DefaultOnly => subject["name"] == "default",
+        Subjects::AllServiceAccounts => subject["kind"] == "ServiceAccount",
+        Subjects::None => false,
+    };
     let mut set = |value: &mut Value| {
-        *value = namespace.into();
+        if may_set(value) {
+            *value = namespace.into();
+        }
         Ok(())
     };
     for resource in resources.iter_mut() {
         resource.record_id();
         let id = resource.id();
-        if !id.is_cluster_wide() {
+        if !id.is_cluster_wide() && may_set(&resource.object["metadata"]["namespace"]) {
             resource.set("namespace", namespace);
         }
         let is_binding = BINDINGS.contains(&id.kind.as_str());
         if is_binding {
-            // ServiceAccounts with other names are assumed to be in other namespaces, unless the build contains them.
             let subjects = resource.object.get_mut("subjects").and_then(Value::as_array_mut);
-            for subject in subjects.into_iter().flatten().filter(|subject| subject["name"] == "default") {
-                subject["namespace"] = namespace.into();
+            for subject in subjects.into_iter().flatten() {
+                if is_selected(subject) && may_set(&subject["namespace"]) {
+                    subject["namespace"] = namespace.into();
+                }
             }
         }
         let is_core = id.group.is_empty() && id.version == "v1";

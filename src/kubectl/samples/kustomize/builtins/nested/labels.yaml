@@ -1,0 +1,5 @@
+apiVersion: builtin
+kind: LabelTransformer
+metadata: {name: l}
+labels: {a: b}
+fieldSpecs: [{kind: Secret, path: metadata/labels, create: true}]
