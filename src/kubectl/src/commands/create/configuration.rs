@@ -122,8 +122,8 @@ fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
     for literal in args.all("from-literal") {
         let (key, value) = literal
             .split_once('=')
+            .filter(|(key, _)| !key.is_empty())
             .ok_or_else(|| local_error(format!("invalid literal source {literal}, expected key=value")))?;
-        let value = value.trim_matches(['"', '\'']);
         found.push((key.to_owned(), value.as_bytes().to_vec()));
     }
     for source in args.all("from-file") {
@@ -194,6 +194,16 @@ mod tests {
         assert_eq!(map["binaryData"], json!({"bytes": "/wA="}));
         let twice = args("create configmap", &["c", "--from-literal=a=1", "--from-literal=a=2"]);
         assert!(from_flags("configmap", "c", &twice).unwrap_err().to_string().contains("cannot add key a"));
+    }
+
+    /// The expected values come from upstream kubectl.
+    #[test]
+    fn literals_keep_quotes_and_need_a_key() {
+        let create = |flag: &str| secret("generic", "s", &args("create secret generic", &["s", flag]));
+        assert_eq!(create("--from-literal=a=\"b\"").unwrap()["data"], json!({"a": "ImIi"}));
+        assert_eq!(create("--from-literal=a=b'").unwrap()["data"], json!({"a": "Yic="}));
+        let error = create("--from-literal==c").unwrap_err().to_string();
+        assert_eq!(error, "error: invalid literal source =c, expected key=value");
     }
 
     #[test]
