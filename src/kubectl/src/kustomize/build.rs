@@ -1,6 +1,5 @@
 //! Builds a kustomization: accumulates its resources, then runs the generators and transformers in Kustomize's order.
 
-use std::borrow::Cow;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -10,23 +9,23 @@ use serde_json::{Map, Value};
 use super::field_spec::{FieldSpec, scalar_text};
 use super::kustomization::{Kustomization, Label, Replicas, StringMap, Variable};
 use super::loader::{KustomizationDir, is_remote, remote_error};
-use super::names::{self, Affix};
+use super::names::{self, Affix, NamespaceOptions};
 use super::patches::{self, PatchContext};
 use super::resource::{Behavior, Resource, check};
 use super::transformer_config::{TransformerConfig, add, add_all};
-use super::{crds, generate, images, read, replacements, variables};
+use super::{builtins, crds, generate, images, read, replacements, variables};
 use crate::error::{Result, local_error};
 
 /// The resources, field specs and variables accumulated so far.
 pub(super) struct Accumulator {
     pub(super) resources: Vec<Resource>,
-    pub(super) rules: Cow<'static, TransformerConfig>,
+    pub(super) rules: TransformerConfig,
     pub(super) variables: Vec<Variable>,
 }
 
 impl Accumulator {
     pub(super) fn empty() -> Self {
-        Self { resources: Vec::new(), rules: TransformerConfig::built_in(), variables: Vec::new() }
+        Self { resources: Vec::new(), rules: TransformerConfig::default(), variables: Vec::new() }
     }
 }
 
@@ -71,22 +70,42 @@ impl Build {
             self.resource(&work, path, place, &mut accumulator)?;
         }
         check(&accumulator.resources).map_err(|error| error.context(&work.shown))?;
+        let mut configured = TransformerConfig::default();
         for path in &file.configurations {
             let wrong = |error: yaml::Error| local_error(format!("{}: {error}", folder.shown(path)));
-            let more: TransformerConfig =
+            let mut more: TransformerConfig =
                 yaml::configuration(&yaml::text(&folder.load(path)?).map_err(wrong)?).map_err(wrong)?;
-            accumulator.rules.to_mut().merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
+            more.sort();
+            configured.merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
         }
+        // The order of these merges decides which field specs remain: see `TransformerConfig::sort`.
+        let mut rules = TransformerConfig::built_in();
+        rules.merge(&configured).map_err(|error| error.context(&work.shown))?;
+        accumulator.rules.merge(&rules).map_err(|error| error.context(&work.shown))?;
         for path in &file.crds {
             for definitions in read::values(&folder.load(path)?, &folder.shown(path))? {
-                accumulator.rules.to_mut().merge(&crds::rules(&definitions))?;
+                accumulator.rules.merge(&crds::rules(&definitions))?;
             }
         }
         self.generate(&work, &mut accumulator.resources)?;
+        for plugin in self.plugins(&work, &file.generators, place)? {
+            let mut generated = builtins::run_generator(&plugin, folder).map_err(|error| error.context(&work.shown))?;
+            if self.track_origin {
+                generated.origin = origin_entry(&work.origin, builtins::kind(&plugin)?);
+            }
+            absorb(&mut accumulator.resources, generated).map_err(|error| error.context(&work.shown))?;
+        }
         for path in &file.components {
             accumulator = self.build_nested(&work, path, place, true, accumulator)?;
         }
         self.transform(&work, &mut accumulator).map_err(|error| error.context(&work.shown))?;
+        for plugin in self.plugins(&work, &file.transformers, place)? {
+            let schemas = self.schemas.borrow().clone();
+            let context = PatchContext { folder, schemas: schemas.as_deref() };
+            builtins::run_transformer(&plugin, &mut accumulator.resources, &context)
+                .map_err(|error| error.context(&work.shown))?;
+            self.record_transformer(&mut accumulator.resources, &work.origin, builtins::kind(&plugin)?);
+        }
         variables::declare(&mut accumulator.variables, &mut accumulator.resources, file.vars.clone())?;
         Ok(accumulator)
     }
@@ -95,10 +114,7 @@ impl Build {
         if work.folder.has_dir(path) {
             let mut below = self.build_nested(work, path, place, false, Accumulator::empty())?;
             accumulator.resources.append(&mut below.resources);
-            // The built-in field specs are already present.
-            if let Cow::Owned(rules) = &below.rules {
-                accumulator.rules.to_mut().merge(rules)?;
-            }
+            accumulator.rules.merge(&below.rules)?;
             return variables::add(&mut accumulator.variables, below.variables);
         }
         for object in read::objects(&work.folder.load(path)?, &work.folder.shown(path))? {
@@ -109,6 +125,20 @@ impl Build {
             accumulator.resources.push(resource);
         }
         Ok(())
+    }
+
+    /// Loads the entries of `generators` or `transformers`: inline objects first, then files and directories.
+    fn plugins(&self, work: &BuildTarget<'_>, entries: &[String], place: &str) -> Result<Vec<Resource>> {
+        let (mut plugins, mut loaded) = (Vec::new(), Accumulator::empty());
+        for entry in entries {
+            if read::values(entry.as_bytes(), "").is_ok_and(|values| values.iter().any(Value::is_object)) {
+                plugins.extend(read::objects(entry.as_bytes(), &work.shown)?.into_iter().map(Resource::new));
+            } else {
+                self.resource(work, entry, place, &mut loaded)?;
+            }
+        }
+        plugins.append(&mut loaded.resources);
+        Ok(plugins)
     }
 
     /// Builds a nested kustomization.
@@ -170,7 +200,7 @@ impl Build {
             done(resources, "PatchTransformer");
         }
         if !file.namespace.is_empty() {
-            names::move_to(resources, &file.namespace, &rules.namespace)?;
+            names::move_to(resources, &file.namespace, &rules.namespace, NamespaceOptions::default())?;
             done(resources, "NamespaceTransformer");
         }
         if !file.name_prefix.is_empty() {
@@ -318,7 +348,7 @@ fn label_field_specs(label: &Label, rules: &TransformerConfig) -> Result<Vec<Fie
 }
 
 /// Sets labels or annotations.
-fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[FieldSpec]) -> Result<()> {
+pub(super) fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[FieldSpec]) -> Result<()> {
     if entries.is_empty() {
         return Ok(());
     }
@@ -342,7 +372,7 @@ fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[Fi
     Ok(())
 }
 
-fn scale(resources: &mut [Resource], replicas: &Replicas, specs: &[FieldSpec]) -> Result<()> {
+pub(super) fn scale(resources: &mut [Resource], replicas: &Replicas, specs: &[FieldSpec]) -> Result<()> {
     let mut is_found = false;
     for place in specs {
         for resource in resources.iter_mut() {

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::{int_or_string, pairs};
+use super::{int_or_string, key_pair, pairs};
 use crate::cli::flags::Args;
 use crate::error::{Result, local_error};
 
@@ -71,7 +71,9 @@ pub(super) fn secret(kind: &str, name: &str, args: &Args) -> Result<Value> {
                 let file = flag(name)?;
                 std::fs::read(file).map_err(|error| local_error(format!("read {file}: {error}")))
             };
-            ("kubernetes.io/tls", vec![("tls.crt".to_owned(), read("cert")?), ("tls.key".to_owned(), read("key")?)])
+            let (cert, key) = (read("cert")?, read("key")?);
+            key_pair::check(&cert, &key)?;
+            ("kubernetes.io/tls", vec![("tls.crt".to_owned(), cert), ("tls.key".to_owned(), key)])
         }
         "docker-registry" => {
             let mut found = Vec::new();
@@ -120,8 +122,8 @@ fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
     for literal in args.all("from-literal") {
         let (key, value) = literal
             .split_once('=')
+            .filter(|(key, _)| !key.is_empty())
             .ok_or_else(|| local_error(format!("invalid literal source {literal}, expected key=value")))?;
-        let value = value.trim_matches(['"', '\'']);
         found.push((key.to_owned(), value.as_bytes().to_vec()));
     }
     for source in args.all("from-file") {
@@ -192,6 +194,16 @@ mod tests {
         assert_eq!(map["binaryData"], json!({"bytes": "/wA="}));
         let twice = args("create configmap", &["c", "--from-literal=a=1", "--from-literal=a=2"]);
         assert!(from_flags("configmap", "c", &twice).unwrap_err().to_string().contains("cannot add key a"));
+    }
+
+    /// The expected values come from upstream kubectl.
+    #[test]
+    fn literals_keep_quotes_and_need_a_key() {
+        let create = |flag: &str| secret("generic", "s", &args("create secret generic", &["s", flag]));
+        assert_eq!(create("--from-literal=a=\"b\"").unwrap()["data"], json!({"a": "ImIi"}));
+        assert_eq!(create("--from-literal=a=b'").unwrap()["data"], json!({"a": "Yic="}));
+        let error = create("--from-literal==c").unwrap_err().to_string();
+        assert_eq!(error, "error: invalid literal source =c, expected key=value");
     }
 
     #[test]
