@@ -151,13 +151,14 @@ fn ephemeral_container(container: &mut EphemeralContainer) {
     container_fields!(container);
 }
 
-/// Whether an image reference means the moving `latest` tag: neither another tag nor a digest.
+/// Whether an image reference has the tag `latest`, or has neither a tag nor a digest.
 pub fn is_latest(image: &str) -> bool {
-    if image.is_empty() || image.contains('@') {
+    if image.is_empty() {
         return false;
     }
+    let (image, has_digest) = image.split_once('@').map_or((image, false), |(image, _)| (image, true));
     let name = image.rsplit('/').next().unwrap_or(image);
-    name.split_once(':').is_none_or(|(_, tag)| tag == "latest")
+    name.split_once(':').map_or(!has_digest, |(_, tag)| tag == "latest")
 }
 
 fn env(env: &mut EnvVar) {
@@ -217,6 +218,8 @@ mod tests {
             ("localhost:5000/nginx", true),
             ("localhost:5000/nginx:1.2", false),
             ("nginx@sha256:abc", false),
+            ("nginx:latest@sha256:abc", true),
+            ("localhost:5000/nginx@sha256:abc", false),
             ("nginx:1", false),
             ("", false),
         ] {
