@@ -452,6 +452,12 @@ mod tests {
     }
 
     #[test]
+    fn ignores_spare_base64_bits() {
+        let secret = |text: &str| decode::<Secret>(json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": text}}));
+        assert_eq!(secret("YR==").unwrap(), secret("YQ==").unwrap());
+    }
+
+    #[test]
     fn reports_invalid_base64_and_times() {
         let secret = decode::<Secret>(json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "a*b="}}));
         assert_eq!(secret.unwrap_err().to_string(), "illegal base64 data at input byte 1");

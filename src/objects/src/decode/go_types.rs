@@ -52,19 +52,23 @@ pub(super) fn is_optional(rust: &str, what: &str) -> bool {
     generic(rust, "Option").is_some_and(|inner| generic(inner, what).is_some())
 }
 
-/// Validates base64 when `T` is a byte string, dropping line breaks as Go's decoder does.
+/// Validates base64 when `T` is a byte string, ignoring line breaks and spare bits as Go's decoder does.
 ///
 /// # Errors
 /// Go's error message for invalid base64.
 pub(super) fn check_base64<T>(text: &str) -> Result<Cow<'_, str>, String> {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
+
+    use crate::base64_text::LENIENT;
     if !type_name::<T>().ends_with("ByteString") {
         return Ok(text.into());
     }
     let is_broken = text.contains(['\r', '\n']);
     let text = if is_broken { Cow::Owned(text.replace(['\r', '\n'], "")) } else { Cow::Borrowed(text) };
-    let at = match STANDARD.decode(&*text) {
+    let at = match LENIENT.decode(&*text) {
+        // The typed decoder requires the spare bits before the padding to be zero.
+        Ok(bytes) if text.ends_with('=') => return Ok(STANDARD.encode(bytes).into()),
         Ok(_) => return Ok(text),
         Err(base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _)) => at,
         Err(base64::DecodeError::InvalidLength(_) | base64::DecodeError::InvalidPadding) => text.len(),
