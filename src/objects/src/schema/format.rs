@@ -15,7 +15,7 @@ pub(super) fn matches(name: &str, text: &str) -> Option<bool> {
         "cidr" => is_cidr(text),
         "byte" => crate::base64_text::LENIENT.decode(text).is_ok(),
         "date" => text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(),
-        "datetime" => text.parse::<jiff::Timestamp>().is_ok(),
+        "datetime" => is_date_time(text),
         "duration" => expressions::is_duration(text),
         "isbn" => is_isbn10(text) || is_isbn13(text),
         "isbn10" => is_isbn10(text),
@@ -59,6 +59,15 @@ static PATTERNS: LazyLock<Vec<(&'static str, Regex)>> = LazyLock::new(|| {
     ];
     sources.into_iter().filter_map(|(name, source)| Some((name, Regex::new(source).ok()?))).collect()
 });
+
+fn is_date_time(text: &str) -> bool {
+    let Some((date, time)) = text.split_once(['T', 't']) else { return false };
+    matches("date", date) == Some(true) && TIME.as_ref().is_some_and(|regex| regex.is_match(time))
+}
+
+/// The time in a `date-time`. As upstream, any character may start the fraction, and the offset has no range.
+static TIME: LazyLock<Option<Regex>> =
+    LazyLock::new(|| Regex::new(r"^([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?([zZ]|[+-]\d\d:\d\d)$").ok());
 
 fn is_cidr(text: &str) -> bool {
     let Some((address, bits)) = text.split_once('/') else { return false };
@@ -124,6 +133,10 @@ mod tests {
             ("byte", "YR==", "YR="),
             ("date", "2026-01-31", "2026-02-31"),
             ("date-time", "2026-01-31T10:00:00.5Z", "2026-01-31"),
+            ("date-time", "2026-01-31t10:00:00z", "2026-01-31 10:00:00Z"),
+            ("date-time", "2026-01-31T10:00:00+01:00", "2026-01-31T10:00:00+01"),
+            ("date-time", "2026-01-31T10:00:00,5Z", "2026-01-31T10:00Z"),
+            ("date-time", "2026-01-31T23:59:59Z", "2026-01-31T10:00:60Z"),
             ("duration", "1h30m", "soon"),
             ("k8s-short-name", "a-b", "a.b"),
             ("k8s-long-name", "a.b", "A.b"),
