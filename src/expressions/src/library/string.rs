@@ -58,8 +58,17 @@ fn char_at<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Err
     part(&args[0], |whole| &whole[at..end], budget)
 }
 
+/// The result of a search that needs no scan: an empty needle is found at any offset, and nothing else past the end.
+fn search_outside(whole: &str, needle: &str, from: Option<&Value>) -> Result<Option<i64>, Error> {
+    let from = from.map(int).transpose()?;
+    Ok(if needle.is_empty() { from } else { from.filter(|from| *from >= characters(whole)).map(|_| -1) })
+}
+
 fn index_of<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let (whole, needle) = (text(&args[0])?, text(&args[1])?);
+    if let Some(result) = search_outside(whole, needle, args.get(2))? {
+        return Ok(Value::Int(result));
+    }
     let from = match args.get(2) {
         Some(from) => byte_offset(whole, int(from)?)?,
         None => 0,
@@ -69,6 +78,9 @@ fn index_of<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
 
 fn last_index_of<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let (whole, needle) = (text(&args[0])?, text(&args[1])?);
+    if let Some(result) = search_outside(whole, needle, args.get(2))? {
+        return Ok(Value::Int(result));
+    }
     let mut end = match args.get(2) {
         // `from` is the last index at which a match may start.
         Some(from) => (byte_offset(whole, int(from)?)? + needle.len()).min(whole.len()),

@@ -33,10 +33,7 @@ pub(super) const TABLE: &[Function] = &[
     row("getHours", BOTH, CostRule::Fixed(1), |_, args| either(args, 3600 * SECOND, |at| at.hour().into())),
     row("getMinutes", BOTH, CostRule::Fixed(1), |_, args| either(args, 60 * SECOND, |at| at.minute().into())),
     row("getSeconds", BOTH, CostRule::Fixed(1), |_, args| either(args, SECOND, |at| at.second().into())),
-    row("getMilliseconds", BOTH, CostRule::Fixed(1), |_, args| match args {
-        [Value::Duration(nanoseconds)] => Ok(Value::Int(nanoseconds % SECOND / 1_000_000)),
-        _ => date(args, |at| at.millisecond().into()),
-    }),
+    row("getMilliseconds", BOTH, CostRule::Fixed(1), |_, args| either(args, 1_000_000, |at| at.millisecond().into())),
 ];
 
 /// Parses a strict RFC 3339 timestamp with date, time and offset.

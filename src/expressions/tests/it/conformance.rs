@@ -5,7 +5,12 @@ use expressions::{Budget, Environment, Text, Type, Value, limits};
 use serde_json::{Value as Json, json};
 
 /// Cases that Kubernetes handles differently or does not support.
-const SKIPPED: &[(&str, &str)] = &[("string_ext/reverse/", "Kubernetes has version 2 of the strings library")];
+const SKIPPED: &[(&str, &str)] = &[
+    ("string_ext/value_errors/indexof_out_of_range", "Kubernetes returns -1"),
+    ("string_ext/value_errors/lastindexof_out_of_range", "Kubernetes returns -1"),
+    ("timestamps/duration_converters/get_milliseconds", "Kubernetes returns the whole duration"),
+    ("string_ext/reverse/", "Kubernetes has version 2 of the strings library"),
+];
 
 const EPOCH: jiff::civil::DateTime = jiff::civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
