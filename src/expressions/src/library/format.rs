@@ -48,6 +48,30 @@ fn append(out: &mut String, text: &str, budget: &mut Budget) -> Result<(), Error
     Ok(())
 }
 
+/// Appends a string in quotes, with Go's escapes.
+fn append_quoted(out: &mut String, text: &str, budget: &mut Budget) -> Result<(), Error> {
+    out.push('"');
+    budget.work(text.len() as u64 / 8)?;
+    for letter in text.chars() {
+        let code = u32::from(letter);
+        let escaped = match letter {
+            '\u{7}' => "\\a".to_owned(),
+            '\u{8}' => "\\b".to_owned(),
+            '\u{b}' => "\\v".to_owned(),
+            '\u{c}' => "\\f".to_owned(),
+            '\n' | '\r' | '\t' | '\\' | '"' => letter.escape_default().to_string(),
+            _ if letter.is_ascii_control() => format!("\\x{code:02x}"),
+            _ if letter.is_control() || (letter.is_whitespace() && letter != ' ') => format!("\\u{code:04x}"),
+            _ => {
+                append(out, letter.encode_utf8(&mut [0; 4]), budget)?;
+                continue;
+            }
+        };
+        append(out, &escaped, budget)?;
+    }
+    append(out, "\"", budget)
+}
+
 fn clause_error(why: &str) -> Error {
     Error::new(format!("could not parse formatting clause: {why}"))
 }
@@ -125,6 +149,19 @@ fn write_value(value: &Value, out: &mut String, depth: usize, budget: &mut Budge
     }
     match value {
         Value::Null => append(out, "null", budget),
+        // Inside a list or map, values are written as CEL literals.
+        Value::String(text) if depth > 0 => append_quoted(out, text, budget),
+        Value::Bytes(bytes) if depth > 0 => {
+            out.push('b');
+            append_quoted(out, &String::from_utf8_lossy(bytes), budget)
+        }
+        Value::Double(double) if depth > 0 && double.is_finite() => append(out, &format!("{double:.6}"), budget),
+        Value::Double(double) if depth > 0 && double.is_nan() => append_quoted(out, "NaN", budget),
+        Value::Double(double) if depth > 0 => append_quoted(out, if *double > 0.0 { "+Inf" } else { "-Inf" }, budget),
+        Value::Duration(_) if depth > 0 => append(out, &format!("duration({:?})", conversion::display(value)), budget),
+        Value::Timestamp(_) if depth > 0 => {
+            append(out, &format!("timestamp({:?})", conversion::display(value)), budget)
+        }
         Value::String(text) => append(out, text, budget),
         Value::Type(name) => append(out, name, budget),
         Value::Bytes(bytes) => append(out, &String::from_utf8_lossy(bytes), budget),
@@ -152,13 +189,18 @@ fn write_value(value: &Value, out: &mut String, depth: usize, budget: &mut Budge
 /// Writes the entries sorted by the string form of their keys.
 fn write_map(map: &Map, out: &mut String, depth: usize, budget: &mut Budget) -> Result<(), Error> {
     budget.grow(map.len() * 2 * size_of::<Value>())?;
-    let mut entries: Vec<_> = map.iter().map(|(key, value)| (conversion::display(&key), value)).collect();
+    let mut entries = Vec::new();
+    for (key, value) in map.iter() {
+        let mut literal = String::new();
+        write_value(&key, &mut literal, depth + 1, budget)?;
+        entries.push((literal, value));
+    }
     entries.sort_by(|(a, _), (b, _)| a.cmp(b));
     out.push('{');
     for (n, (key, value)) in entries.iter().enumerate() {
         out.push_str(if n > 0 { ", " } else { "" });
         append(out, key, budget)?;
-        out.push_str(": ");
+        out.push(':');
         write_value(value, out, depth + 1, budget)?;
     }
     append(out, "}", budget)

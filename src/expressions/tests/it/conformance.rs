@@ -6,6 +6,12 @@ use serde_json::{Value as Json, json};
 
 /// Cases that Kubernetes handles differently or does not support.
 const SKIPPED: &[(&str, &str)] = &[
+    ("string_ext/format/list support for string", "Kubernetes has version 2 of the strings library"),
+    ("string_ext/format/map support for string", "Kubernetes has version 2 of the strings library"),
+    ("string_ext/format/map support (all key types)", "Kubernetes has version 2 of the strings library"),
+    ("string_ext/format/dyntype NaN/infinity support", "Kubernetes has version 2 of the strings library"),
+    ("string_ext/format/dyntype support for maps", "Kubernetes has version 2 of the strings library"),
+    ("string_ext/format/dyntype support for lists", "Kubernetes has version 2 of the strings library"),
     ("string_ext/value_errors/indexof_out_of_range", "Kubernetes returns -1"),
     ("string_ext/value_errors/lastindexof_out_of_range", "Kubernetes returns -1"),
     ("timestamps/duration_converters/get_milliseconds", "Kubernetes returns the whole duration"),
