@@ -54,10 +54,13 @@ pub(super) const TABLE: &[Function] = &[
 ];
 
 /// `digits × 10^power`, without zeros at the end of the digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub struct Quantity {
     digits: i128,
     power: i32,
+    /// Whether upstream stores the value as a scaled 64-bit integer without decimal places. Only such a value converts
+    /// to an integer, so `1000m` does not.
+    is_integral: bool,
 }
 
 /// The limit on the digits, above which addition is not exact.
@@ -89,14 +92,27 @@ impl std::str::FromStr for Quantity {
             return Err(unread());
         }
         let (factor, power) = suffix_of(suffix).ok_or_else(|| Error::new("unable to parse quantity's suffix"))?;
+        let is_integral = is_integral(whole, fraction, factor, power);
         let fraction = fraction.trim_end_matches('0');
         let places = i32::try_from(fraction.len()).map_err(|_| unread())?;
         let digits = format!("{whole}{fraction}").parse::<i128>().ok().and_then(|digits| digits.checked_mul(factor));
         let quantity = digits.and_then(|digits| {
             Self::new(if text.starts_with('-') { -digits } else { digits }, power.checked_sub(places)?)
         });
-        quantity.ok_or_else(|| Error::new("quantity has too many digits"))
+        quantity
+            .map(|quantity| Self { is_integral, ..quantity })
+            .ok_or_else(|| Error::new("quantity has too many digits"))
     }
+}
+
+/// Whether a number as written has no decimal places after scaling, and few enough digits for upstream's 64-bit form.
+fn is_integral(whole: &str, fraction: &str, factor: i128, power: i32) -> bool {
+    let digits = whole.trim_start_matches('0').len().max(1) + fraction.len();
+    if factor == 1 {
+        return digits <= 18 && usize::try_from(power).is_ok_and(|power| power >= fraction.len());
+    }
+    fraction.is_empty()
+        && u32::try_from(digits).is_ok_and(|digits| digits <= 14_u32.saturating_sub(factor.ilog2() * 3 / 10))
 }
 
 /// A suffix's multiplier, as a factor and a power of ten.
@@ -117,13 +133,13 @@ fn suffix_of(suffix: &str) -> Option<(i128, i32)> {
 impl Quantity {
     fn new(mut digits: i128, mut power: i32) -> Option<Self> {
         if digits == 0 {
-            return Some(Self { digits, power: 0 });
+            return Some(Self { digits, power: 0, is_integral: true });
         }
         while digits % 10 == 0 {
             digits /= 10;
             power = power.checked_add(1)?;
         }
-        (digits.unsigned_abs() < MAX_DIGITS).then_some(Self { digits, power })
+        (digits.unsigned_abs() < MAX_DIGITS).then_some(Self { digits, power, is_integral: true })
     }
 
     /// The digits rescaled to `power`, which must not exceed the quantity's own.
@@ -134,10 +150,11 @@ impl Quantity {
 
     fn plus(self, other: Self) -> Option<Self> {
         if self.digits == 0 || other.digits == 0 {
-            return Some(if self.digits == 0 { other } else { self });
+            return Some(if other.digits == 0 { self } else { other });
         }
         let power = self.power.min(other.power);
-        Self::new(self.digits_at(power)?.checked_add(other.digits_at(power)?)?, power)
+        let sum = Self::new(self.digits_at(power)?.checked_add(other.digits_at(power)?)?, power)?;
+        Some(Self { is_integral: self.is_integral && other.is_integral, ..sum })
     }
 
     /// Divides, and rounds or truncates to `places` decimal places.
@@ -160,7 +177,7 @@ impl Quantity {
     }
 
     fn integer(self) -> Option<i64> {
-        i64::try_from(self.digits_at(0)?).ok()
+        i64::try_from(self.digits_at(0)?).ok().filter(|_| self.is_integral)
     }
 
     /// The decimal exponent of the leading digit.
@@ -184,6 +201,14 @@ impl Ord for Quantity {
         self.digits_at(power).cmp(&other.digits_at(power))
     }
 }
+
+impl PartialEq for Quantity {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Quantity {}
 
 impl PartialOrd for Quantity {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
