@@ -72,6 +72,11 @@ impl Checker<'_> {
         if let Some(most) = cost::bound(name, &args) {
             of = with_max_size(of, most, !(name == "_+_" || is_rearranging(name)));
         }
+        // A literal limit bounds the number of parts, but not their length.
+        if let ("split", Some(Op::Literal(Value::Int(limit)))) = (name, args.get(2).map(|arg| &arg.op)) {
+            let most = u64::try_from(*limit).unwrap_or(u64::MAX).min(of.most());
+            of = with_max_size(of, most, false);
+        }
         self.literals(name, &mut args);
         Node { at, of, op: Op::Call { functions: chosen, args } }
     }

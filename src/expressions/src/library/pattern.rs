@@ -20,11 +20,9 @@ const MIN_COMPILED_BYTES: usize = 4 << 10;
 const MAX_COMPILED_BYTES: usize = 1 << 20;
 
 pub(super) const TABLE: &[Function] = &[
-    row("matches", "string.(string):bool | (string,string):bool", CostRule::Pattern, |budget, args| {
-        let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
-        budget.work(pattern.scan_work(text.len()))?;
-        Ok(pattern.regex.is_match(text).into())
-    }),
+    row("matches", "string.(string):bool", CostRule::Pattern, matches),
+    // Upstream prices only the method by size. The work budget limits both forms.
+    row("matches", "(string,string):bool", CostRule::Fixed(1), matches),
     row("find", "string.(string):string", CostRule::Pattern, |budget, args| {
         let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
         budget.work(pattern.scan_work(text.len()))?;
@@ -92,6 +90,12 @@ fn compiled(value: &Value, budget: &mut Budget) -> Result<Arc<Pattern>, Error> {
         Value::Opaque(Opaque::Pattern(pattern)) => Ok(pattern.clone()),
         value => budget.pattern(text(value)?),
     }
+}
+
+fn matches<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
+    let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
+    budget.work(pattern.scan_work(text.len()))?;
+    Ok(pattern.is_match(text).into())
 }
 
 fn find_all<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {

@@ -70,6 +70,16 @@ fn error_messages_match_upstream() {
 }
 
 #[test]
+fn split_limit_and_global_matches_lower_the_estimate() {
+    let environment =
+        Environment::new().variable("self", Type::from_schema(&json!({"type": "string"}), false).unwrap());
+    let cost = |rule: &str| environment.compile(rule).unwrap().cost();
+    assert!(cost("self.split('.', 16).all(f, f.matches('^a$'))") < limits::RULE);
+    assert!(cost("self.split('.', -1).all(f, f.matches('^a$'))") > limits::RULE);
+    assert_eq!(cost("matches(self, '^[a-z]+$')"), 2);
+}
+
+#[test]
 fn runtime_costs_match_upstream() {
     const TEXTS: &str = "['012345678901', '012345678901', '012345678901', '012345678901', '012345678901']";
     let cases = [
