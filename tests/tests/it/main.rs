@@ -24,6 +24,7 @@ mod high_availability;
 mod images;
 mod install;
 mod kill_all;
+mod kubectl_apply;
 mod kubectl_commands;
 mod kubectl_pod_commands;
 mod layering;

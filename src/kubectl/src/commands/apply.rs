@@ -1,12 +1,10 @@
-//! `kubectl apply`, implemented with server-side apply. The server merges the manifest and removes the fields that it
-//! no longer sets.
-//!
-//! Fields that another kubectl set with client-side apply are migrated to this field manager.
+//! `kubectl apply`: client-side apply by default, and server-side apply with `--server-side`.
 
 mod applyset;
+mod client_side;
 pub(crate) mod last_applied;
 pub(crate) mod prune;
-pub(crate) mod retain_keys;
+mod three_way;
 
 use objects::patch::merge_patch;
 use objects::selector::Selector;
@@ -16,7 +14,6 @@ use self::applyset::ApplySet;
 use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
 use crate::cli::record;
-use crate::commands::delete;
 use crate::error::{Result, local_error};
 use crate::printers::output::{OutputFormat, print_text, without_managed_fields};
 use crate::resource::manifests::{self, Manifest};
@@ -113,6 +110,8 @@ pub(crate) fn body(manifest: &Manifest, target: &Target) -> Result<Value> {
     let mut object = without_managed_fields(manifest.object.clone());
     if !target.namespace.is_empty() {
         object["metadata"]["namespace"] = target.namespace.clone().into();
+    } else if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        meta.remove("namespace");
     }
     Ok(object)
 }
@@ -121,76 +120,69 @@ async fn apply_one(session: &Session, manifest: &Manifest, dry: DryRun) -> Resul
     let target = manifest.target(session).await?;
     let mut object = body(manifest, &target)?;
     record::annotate(&session.args, &mut object);
-    let mut before = session.api.optional(&target.path()).await?;
-    let (on_server, is_whole) = (session.args.on("server-side"), !session.args.has("subresource"));
-    if !on_server || (is_whole && before.as_ref().is_some_and(owns_last_applied)) {
-        set_last_applied(&mut object);
-    }
+    let live = session.api.optional(&target.path()).await?;
     if dry == DryRun::Client {
-        return Ok((target, if before.is_some() { "configured" } else { "created" }, object));
+        set_last_applied(&mut object);
+        return Ok((target, if live.is_some() { "configured" } else { "created" }, object));
     }
-    if dry == DryRun::Off
-        && is_whole
-        && let Some(patch) = before.as_ref().and_then(migration_patch)
-    {
-        before = Some(session.api.json(ApiRequest::patch(target.path(), JSON_PATCH, &patch)).await?);
+    let object = annotated(&session.args, object, live.as_ref());
+    if let Some(live) = live.as_ref().filter(|_| !session.args.on("server-side")) {
+        client_side::warn_if_not_applied(&target, &object, live);
     }
-    let force = !on_server || session.args.on("force-conflicts");
-    let (status, after) = match retain_keys::applied(session, &target, &object, before.as_ref(), force, dry).await {
-        Err(error)
-            if dry == DryRun::Off && session.args.on("force") && (error.has_code(409) || error.has_code(422)) =>
-        {
-            recreate(session, &target, &object, before.as_ref().ok_or(error)?).await?
-        }
-        sent => sent?,
-    };
+    let (done, after) = send(session, &target, &object, live.as_ref(), dry).await?;
     if !after["metadata"]["deletionTimestamp"].is_null() {
         eprintln!("Warning: Detected changes to resource {} which is currently being deleted.", target.name);
     }
-    let done = match before {
-        _ if on_server => "serverside-applied",
-        _ if status == 201 => "created",
-        Some(before) if same(&before, &after) => "unchanged",
-        _ => "configured",
-    };
     Ok((target, done, after))
 }
 
-/// `--force`: deletes and recreates an object that cannot be updated. Restores the old object if the server rejects the
-/// new one.
-async fn recreate(session: &Session, target: &Target, object: &Value, before: &Value) -> Result<(u16, Value)> {
-    session.api.json(ApiRequest::delete(target.path(), &delete::options(&session.args)?)).await?;
-    delete::wait_for_deletion(session, target, before["metadata"]["uid"].as_str().unwrap_or_default()).await?;
-    let sent = send(session, target, object, true, "").await;
-    if sent.is_err() {
-        restore(session, target, before).await;
+/// The manifest with the last-applied annotation, if this kind of apply maintains it.
+pub(crate) fn annotated(args: &Args, mut object: Value, live: Option<&Value>) -> Value {
+    if !args.on("server-side") || (!args.has("subresource") && live.is_some_and(owns_last_applied)) {
+        // A manifest saved from a live object has an old annotation, which would remain if the new one is too large.
+        object = without_last_applied(object);
+        set_last_applied(&mut object);
     }
-    sent
+    object
 }
 
-async fn restore(session: &Session, target: &Target, before: &Value) {
-    let mut object = without_managed_fields(before.clone());
-    if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        // These belong to the deleted object.
-        meta.remove("resourceVersion");
-        meta.remove("uid");
+/// Applies the result of [`annotated`]. Returns the word to print and the resulting object.
+pub(crate) async fn send(
+    session: &Session,
+    target: &Target,
+    object: &Value,
+    live: Option<&Value>,
+    dry: DryRun,
+) -> Result<(&'static str, Value)> {
+    if !session.args.on("server-side") {
+        return Box::pin(client_side::apply(session, target, object, live, dry)).await;
     }
-    let path = target.resource.path(Some(&target.namespace));
-    if let Err(error) = session.api.json(ApiRequest::post(path, &object)).await {
-        eprintln!("error: {} was deleted and could not be restored: {}", target.display_name(), error.message());
-    }
+    let force = session.args.on("force-conflicts");
+    Ok(("serverside-applied", server_side(session, target, object, live, force, dry).await?))
 }
 
-/// Sends the apply patch. The status is 201 if the object was created.
-async fn send(session: &Session, target: &Target, object: &Value, force: bool, dry: &str) -> Result<(u16, Value)> {
+/// Server-side apply. It first takes ownership of the fields of client-side apply, so that it can remove them.
+async fn server_side(
+    session: &Session,
+    target: &Target,
+    object: &Value,
+    live: Option<&Value>,
+    force: bool,
+    dry: DryRun,
+) -> Result<Value> {
+    if dry == DryRun::Off
+        && !session.args.has("subresource")
+        && let Some(patch) = live.and_then(migration_patch)
+    {
+        session.api.json(ApiRequest::patch(target.path(), JSON_PATCH, &patch)).await?;
+    }
     let query = [
         ("fieldManager", session.field_manager(MANAGER)),
         ("force", if force { "true" } else { "false" }),
         ("fieldValidation", manifests::validation(&session.args)),
-        ("dryRun", dry),
+        ("dryRun", dry.query()),
     ];
-    let answer =
-        session.api.with_status(ApiRequest::patch(with_query(&session.path(target), &query), APPLY, object)).await;
+    let answer = session.api.json(ApiRequest::patch(with_query(&session.path(target), &query), APPLY, object)).await;
     answer.map_err(|error| match error.has_code(409) {
         true => error.context("Apply failed; use --force-conflicts to take ownership of the conflicting fields"),
         false => error,
@@ -223,8 +215,7 @@ pub(crate) fn without_last_applied(mut object: Value) -> Value {
     object
 }
 
-/// Sets the last-applied annotation for a kubectl that later uses client-side apply. Without it, that kubectl warns and
-/// does not remove dropped fields. The annotation is omitted if it would be too large.
+/// Sets the last-applied annotation, with the same bytes as upstream kubectl. It is omitted if it would be too large.
 pub(crate) fn set_last_applied(object: &mut Value) {
     let mut noted = without_managed_fields(without_last_applied(object.clone()));
     let Some(meta) = noted.get_mut("metadata").and_then(Value::as_object_mut) else { return };
@@ -235,7 +226,11 @@ pub(crate) fn set_last_applied(object: &mut Value) {
     let Some(others) = others.as_object() else { return };
     let size = |(name, value): (&String, &Value)| name.len() + value.as_str().map_or(0, str::len);
     let taken = others.iter().map(size).sum::<usize>() + LAST_APPLIED.len();
-    let text = format!("{noted}\n");
+    let mut text = format!("{noted}\n");
+    // Go's JSON encoder escapes these characters.
+    for character in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
+        text = text.replace(character, &format!("\\u{:04x}", u32::from(character)));
+    }
     if taken + text.len() <= MAX_ANNOTATION_BYTES {
         object["metadata"]["annotations"][LAST_APPLIED] = text.into();
     }

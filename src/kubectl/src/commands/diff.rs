@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
-use crate::commands::apply::{self, prune, retain_keys};
+use crate::commands::apply::{self, prune};
 use crate::error::{Error, Result, local_error};
 use crate::printers::output::without_managed_fields;
 use crate::printers::yaml;
@@ -25,13 +25,15 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
 
 async fn differs(session: &Session) -> Result<bool> {
     let args = &session.args;
-    let (force, mut known) = (forces(args)?, Vec::new());
+    check_arguments(args)?;
+    let mut known = Vec::new();
     let (live, merged) = (temp_dir("LIVE-")?, temp_dir("MERGED-")?);
     for manifest in apply::selected_manifests(session, "diff").await? {
         let target = manifest.target(session).await?;
         let body = apply::body(&manifest, &target)?;
         let before = session.api.optional(&target.path()).await?;
-        let (_, after) = retain_keys::applied(session, &target, &body, before.as_ref(), force, DryRun::Server).await?;
+        let body = apply::annotated(args, body, before.as_ref());
+        let (_, after) = apply::send(session, &target, &body, before.as_ref(), DryRun::Server).await?;
         if !before.as_ref().is_some_and(|before| apply::same(before, &after)) {
             let (mut before, mut after) = (before.map(|before| shown(args, before)), shown(args, after.clone()));
             if hides(args, &target) {
@@ -69,14 +71,13 @@ pub(crate) fn map_exit_code(outcome: Result<()>) -> Result<()> {
     }
 }
 
-/// Whether to force field ownership conflicts.
-fn forces(args: &Args) -> Result<bool> {
+fn check_arguments(args: &Args) -> Result<()> {
     if let Some(word) = args.words.first() {
         return Err(local_error(format!("Unexpected args: [{word}]\nSee 'kubectl diff -h' for help and examples")));
     }
     match (args.on("server-side"), args.on("force-conflicts")) {
         (false, true) => Err(local_error("--force-conflicts only works with --server-side")),
-        (on_server, force) => Ok(force || !on_server),
+        _ => Ok(()),
     }
 }
 
@@ -142,15 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn server_side_diff_reports_conflicts() {
-        let forces = |line: &str| {
+    fn force_conflicts_requires_server_side() {
+        let is_valid = |line: &str| {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-            super::forces(&flags::parse(&verbs::flags_of("diff"), &words).unwrap()).ok()
+            check_arguments(&flags::parse(&verbs::flags_of("diff"), &words).unwrap()).is_ok()
         };
-        assert_eq!(forces("-f x"), Some(true));
-        assert_eq!(forces("-f x --server-side"), Some(false));
-        assert_eq!(forces("-f x --server-side --force-conflicts"), Some(true));
-        assert_eq!((forces("-f x --force-conflicts"), forces("x")), (None, None));
+        assert!(is_valid("-f x") && is_valid("-f x --server-side --force-conflicts"));
+        assert!(!is_valid("-f x --force-conflicts") && !is_valid("x"));
     }
 
     #[test]

@@ -67,7 +67,7 @@ const WRITE: &[Flag] = &[
     switch("record", "Record this command in the object's change-cause annotation, for rollout history"),
 ];
 const SERVER_SIDE: &[Flag] = &[
-    switch("server-side", "Use plain server-side apply: conflicts are errors and no last-applied annotation is added"),
+    switch("server-side", "Use server-side apply instead of client-side apply; field ownership conflicts are errors"),
     switch("force-conflicts", "With --server-side, take ownership of fields that conflict with other managers"),
     value(
         "prune-allowlist",
@@ -180,11 +180,8 @@ pub(super) static VERBS: &[Verb] = &[
                 value("grace-period", "Termination grace period in seconds for objects that are deleted"),
                 optional_value("cascade", "background", "How to delete dependents: background, foreground or orphan"),
                 switch("wait", "Has no effect: --force always waits for the deletion"),
-                switch(
-                    "overwrite",
-                    "Has no effect: without --server-side, the manifest always overwrites conflicting values",
-                ),
-                switch("openapi-patch", "Has no effect: the server always merges by the resource's schema"),
+                switch("overwrite", "Overwrite fields that have changed since the last apply (default: true)"),
+                switch("openapi-patch", "Has no effect: patches always use the built-in schemas"),
             ],
         ],
     ),

@@ -1,0 +1,121 @@
+//! Runs generated command sequences with `rk kubectl` and upstream kubectl, and compares the output and the objects.
+
+use rk_tests::need::{self, Need};
+use rk_tests::process::output;
+use rk_tests::{Corner, beside_others};
+use serde_json::{Value, json};
+
+const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
+const STEPS: usize = 10;
+
+/// A linear congruential generator, so that a seed always gives the same commands.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, limit: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) % limit
+    }
+
+    fn manifest(&mut self) -> Value {
+        let mut labels = json!({"app": "web"});
+        let mut containers = Vec::new();
+        for name in ["a", "b"] {
+            match self.below(3) {
+                0 => labels[name] = Value::Null,
+                1 => labels[name] = self.below(2).to_string().into(),
+                _ => {}
+            }
+            let mut env = Vec::new();
+            for variable in ["X", "Y", "Z"] {
+                if self.below(3) > 0 {
+                    env.push(json!({"name": variable, "value": format!("<{}>", self.below(2))}));
+                }
+            }
+            if self.below(2) == 0 {
+                env.reverse();
+            }
+            if name == "a" || self.below(2) == 0 {
+                containers.push(json!({"name": name, "image": "rk.local/none", "env": env}));
+            }
+        }
+        let strategy = if self.below(2) == 0 { "Recreate" } else { "RollingUpdate" };
+        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "labels": labels}, "spec": {
+            "replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "strategy": {"type": strategy},
+            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": containers}},
+        }})
+    }
+
+    fn command(&mut self, step: usize) -> &'static str {
+        match (step, self.below(8)) {
+            (0, 0..=2) => "create -f -",
+            (0, 3..=5) => "create --save-config -f -",
+            (1.., 0) => r#"patch deployment web -p {"metadata":{"labels":{"a":"patched","c":"patched"}}}"#,
+            (1.., 1) => "set env deployment/web -c a X=set W=set",
+            (1.., 2) => "set image deployment/web a=rk.local/other",
+            _ => "apply -f -",
+        }
+    }
+}
+
+/// Runs a command with `rk kubectl` or upstream kubectl in the namespace, and returns its standard output.
+fn run(corner: &Corner, namespace: &str, built_in: bool, line: &str, manifest: &Value) -> String {
+    let server = &corner.cluster.server;
+    let mut command = if built_in {
+        server.rk(&["kubectl", "--kubeconfig", &server.kubeconfig().display().to_string()])
+    } else {
+        corner.kubectl(|kubectl| kubectl.command(&[]))
+    };
+    command.args(line.split(' ')).args(["-n", namespace]);
+    let input = line.ends_with("-f -").then(|| manifest.to_string());
+    let result = output(&mut command, input.as_deref()).expect("run kubectl");
+    assert!(result.status.success(), "{line} (built-in: {built_in}) with {manifest}: {result:?}");
+    String::from_utf8_lossy(&result.stdout).into_owned()
+}
+
+#[test]
+fn generated_commands_match_upstream_kubectl() {
+    if !need::met("generated_commands_match_upstream_kubectl", NEEDS) {
+        return;
+    }
+    let _turn = beside_others();
+    let (upstream, mixed) = ("apply-upstream", "apply-mixed");
+    let corner = Corner::bare(upstream);
+    run(&corner, upstream, true, &format!("create namespace {mixed}"), &Value::Null);
+    let state = |namespace: &str| {
+        let text = run(&corner, namespace, true, "get deployment web -o json", &Value::Null);
+        let object: Value = serde_json::from_str(&text.replace(namespace, "")).expect("parse the Deployment");
+        let meta = &object["metadata"];
+        json!([meta["labels"], meta["annotations"]["kubectl.kubernetes.io/last-applied-configuration"], object["spec"]])
+    };
+    for seed in 1..=3 {
+        let mut random = Random(seed);
+        let mut manifest = random.manifest();
+        for step in 0..STEPS {
+            if random.below(3) > 0 {
+                manifest = random.manifest();
+            }
+            let line = random.command(step);
+            // Upstream kubectl runs some commands on the second object too, so that the tools take turns.
+            let built_in = random.below(4) > 0;
+            let context = format!("seed {seed}, step {step}: {line} with {manifest}");
+            let expected = run(&corner, upstream, false, line, &manifest);
+            assert_eq!(run(&corner, mixed, built_in, line, &manifest), expected, "{context}");
+            assert_eq!(state(mixed), state(upstream), "{context}");
+        }
+        for namespace in [upstream, mixed] {
+            run(&corner, namespace, true, "delete deployment web", &Value::Null);
+        }
+    }
+
+    // A saved object with an unknown field is restored, and converges after server-side apply.
+    let map = |data: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": data});
+    let mut saved = map(json!({"a": "1"}));
+    saved["metadata"]["uid"] = "0b5e6f0a-1111-4222-8333-444455556666".into();
+    saved["metadata"]["resourceVersion"] = "812".into();
+    saved["remark"] = "unknown".into();
+    assert_eq!(run(&corner, mixed, true, "apply --validate=false -f -", &saved), "configmap/a created\n");
+    run(&corner, upstream, true, "apply --server-side -f -", &map(json!({"a": "1", "b": "2"})));
+    run(&corner, upstream, true, "apply --force-conflicts -f -", &map(json!({"a": "1"})));
+    assert_eq!(run(&corner, upstream, true, "get configmap a -o jsonpath={.data}", &Value::Null), r#"{"a":"1"}"#);
+}
