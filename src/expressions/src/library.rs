@@ -97,8 +97,6 @@ pub enum Opaque<'a> {
     Format(&'static named_formats::Format),
     Pattern(Arc<pattern::Pattern>),
     Access(Arc<Access<'a>>),
-    /// A timestamp in UTC, and the nonzero offset in seconds that it was written with.
-    OffsetTimestamp(jiff::civil::DateTime, i64),
 }
 
 impl Opaque<'_> {
@@ -111,7 +109,6 @@ impl Opaque<'_> {
             Self::Semver(_) => "kubernetes.Semver",
             Self::Format(_) => "kubernetes.NamedFormat",
             Self::Pattern(_) => "string",
-            Self::OffsetTimestamp(..) => "google.protobuf.Timestamp",
             Self::Access(access) => access.type_name(),
         }
     }
@@ -146,7 +143,6 @@ impl Opaque<'_> {
             Self::Quantity(quantity) => Some(quantity.to_string()),
             Self::Semver(version) => Some(version.to_string()),
             Self::Pattern(pattern) => Some(pattern.source.clone()),
-            Self::OffsetTimestamp(at, offset) => time::offset_text(*at, *offset),
             Self::Format(_) | Self::Access(_) => None,
         }
     }

@@ -127,12 +127,7 @@ impl<'a> Value<'a> {
             Type::Timestamp => time::timestamp(text).or_else(|| time::timestamp(&format!("{text}T00:00:00Z"))),
             Type::Duration => time::formatted_duration(text),
             Type::Bytes(_) => {
-                // As in Go, the spare bits before the padding need not be zero.
-                let config = base64::engine::GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
-                base64::engine::GeneralPurpose::new(&base64::alphabet::STANDARD, config)
-                    .decode(text)
-                    .ok()
-                    .map(|bytes| Self::Bytes(bytes.into()))
+                base64::engine::general_purpose::STANDARD.decode(text).ok().map(|bytes| Self::Bytes(bytes.into()))
             }
             Type::Opaque(_) if matches!(of, Type::Opaque(name) if *name == "kubernetes.Quantity") => {
                 Self::quantity(text).ok()
@@ -244,7 +239,7 @@ impl<'a> Value<'a> {
             (Self::Bool(a), Self::Bool(b)) => a == b,
             (Self::String(a), Self::String(b)) => **a == **b,
             (Self::Bytes(a), Self::Bytes(b)) => a == b,
-            (a, b) if time::utc(a).is_some() => time::utc(a) == time::utc(b),
+            (Self::Timestamp(a), Self::Timestamp(b)) => a == b,
             (Self::Duration(a), Self::Duration(b)) => a == b,
             (Self::Type(a), Self::Type(b)) => **a == **b,
             (Self::Opaque(a), Self::Opaque(b)) => a.equals(b),

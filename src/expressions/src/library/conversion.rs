@@ -48,7 +48,7 @@ fn int<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
         }
         Value::Double(_) => return Err(overflow_error("integer")),
         Value::String(text) => text.parse().map_err(|_| parse_error(text, "int"))?,
-        Value::Timestamp(at) | Value::Opaque(Opaque::OffsetTimestamp(at, _)) => time::seconds(*at),
+        Value::Timestamp(at) => time::seconds(*at),
         Value::Duration(nanoseconds) => *nanoseconds,
         _ => return Err(Error::no_overload()),
     }))
@@ -115,7 +115,7 @@ pub(super) fn plain(value: &Value) -> Option<String> {
         Value::Timestamp(at) => time::timestamp_text(*at),
         Value::Duration(nanoseconds) => time::duration_text(*nanoseconds),
         Value::String(text) => text.to_string(),
-        Value::Opaque(value @ (Opaque::Ip(_) | Opaque::Cidr(_) | Opaque::OffsetTimestamp(..))) => value.text()?,
+        Value::Opaque(value @ (Opaque::Ip(_) | Opaque::Cidr(_))) => value.text()?,
         _ => return None,
     })
 }

@@ -1,7 +1,7 @@
 //! String formatting: `'%d of %s'.format([3, 'x'])`.
 
 use super::number::pad_exponent;
-use super::{conversion, text, time};
+use super::{conversion, text};
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::value::{Map, Value};
@@ -159,7 +159,7 @@ fn write_value(value: &Value, out: &mut String, depth: usize, budget: &mut Budge
         Value::Double(double) if depth > 0 && double.is_nan() => append_quoted(out, "NaN", budget),
         Value::Double(double) if depth > 0 => append_quoted(out, if *double > 0.0 { "+Inf" } else { "-Inf" }, budget),
         Value::Duration(_) if depth > 0 => append(out, &format!("duration({:?})", conversion::display(value)), budget),
-        _ if depth > 0 && time::utc(value).is_some() => {
+        Value::Timestamp(_) if depth > 0 => {
             append(out, &format!("timestamp({:?})", conversion::display(value)), budget)
         }
         Value::String(text) => append(out, text, budget),

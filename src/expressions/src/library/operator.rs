@@ -71,7 +71,9 @@ fn add<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
             Value::Bytes([&**a, &**b].concat().into())
         }
         [Value::Duration(a), Value::Duration(b)] => Value::Duration(a.checked_add(*b).ok_or_else(overflow)?),
-        [at, Value::Duration(by)] | [Value::Duration(by), at] => time::add_nanoseconds(at, *by)?,
+        [Value::Timestamp(at), Value::Duration(by)] | [Value::Duration(by), Value::Timestamp(at)] => {
+            time::add_nanoseconds(*at, *by)?
+        }
         [Value::List(a), Value::List(b)] => concat(a, b, budget)?,
         _ => return Err(Error::no_overload()),
     })
@@ -130,10 +132,11 @@ fn subtract<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
         [Value::Uint(a), Value::Uint(b)] => Value::Uint(a.checked_sub(*b).ok_or_else(overflow)?),
         [Value::Double(a), Value::Double(b)] => Value::Double(a - b),
         [Value::Duration(a), Value::Duration(b)] => Value::Duration(a.checked_sub(*b).ok_or_else(overflow)?),
-        [at, Value::Duration(by)] => time::add_nanoseconds(at, by.checked_neg().ok_or_else(overflow)?)?,
-        [a, b] => {
-            let (a, b) = time::utc(a).zip(time::utc(b)).ok_or_else(Error::no_overload)?;
-            Value::Duration(a.duration_since(b).as_nanos().try_into().map_err(|_| overflow())?)
+        [Value::Timestamp(a), Value::Timestamp(b)] => {
+            Value::Duration(a.duration_since(*b).as_nanos().try_into().map_err(|_| overflow())?)
+        }
+        [Value::Timestamp(at), Value::Duration(by)] => {
+            time::add_nanoseconds(*at, by.checked_neg().ok_or_else(overflow)?)?
         }
         _ => return Err(Error::no_overload()),
     })
@@ -192,7 +195,7 @@ pub(super) fn order(a: &Value, b: &Value) -> Result<Option<Ordering>, Error> {
         (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
         (Value::String(a), Value::String(b)) => (**a).cmp(&**b),
         (Value::Bytes(a), Value::Bytes(b)) => a.cmp(b),
-        (a, b) if time::utc(a).is_some() && time::utc(b).is_some() => time::utc(a).cmp(&time::utc(b)),
+        (Value::Timestamp(a), Value::Timestamp(b)) => a.cmp(b),
         (Value::Duration(a), Value::Duration(b)) => a.cmp(b),
         (a, b) if number(a) && number(b) => return Ok(compare(a, b)),
         _ => return Err(Error::no_overload()),

@@ -7,7 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Function, Opaque, row, text};
+use super::{Function, row, text};
 use crate::budget::Budget;
 use crate::cost::CostRule;
 use crate::error::Error;
@@ -50,7 +50,7 @@ pub(crate) fn timestamp(text: &str) -> Option<Value<'static>> {
     if !shaped || !bytes.iter().all(|byte| byte.is_ascii_digit() || b"-T:.".contains(byte)) {
         return None;
     }
-    later(local.parse().ok()?, SignedDuration::from_secs(-offset)).ok().map(|at| with_offset(at, offset))
+    later(local.parse().ok()?, SignedDuration::from_secs(-offset)).ok()
 }
 
 fn later<'a>(at: DateTime, by: SignedDuration) -> Result<Value<'a>, Error> {
@@ -58,33 +58,9 @@ fn later<'a>(at: DateTime, by: SignedDuration) -> Result<Value<'a>, Error> {
     at.map(Value::Timestamp).ok_or_else(|| Error::new("timestamp overflow"))
 }
 
-fn with_offset(value: Value<'_>, offset: i64) -> Value<'_> {
-    match value {
-        Value::Timestamp(at) if offset != 0 => Value::Opaque(Opaque::OffsetTimestamp(at, offset)),
-        value => value,
-    }
-}
-
-/// A timestamp's time in UTC.
-pub(crate) fn utc(value: &Value) -> Option<DateTime> {
-    match value {
-        Value::Timestamp(at) | Value::Opaque(Opaque::OffsetTimestamp(at, _)) => Some(*at),
-        _ => None,
-    }
-}
-
-/// Adds nanoseconds to a timestamp, which keeps its offset.
-pub(super) fn add_nanoseconds<'a>(value: &Value, by: i64) -> Result<Value<'a>, Error> {
-    let offset = if let Value::Opaque(Opaque::OffsetTimestamp(_, offset)) = value { *offset } else { 0 };
-    let at = utc(value).ok_or_else(Error::no_overload)?;
-    later(at, SignedDuration::from_nanos(by)).map(|at| with_offset(at, offset))
-}
-
-/// Formats a UTC time as local time with its offset.
-pub(super) fn offset_text(at: DateTime, offset: i64) -> Option<String> {
-    let local = at.checked_add(SignedDuration::from_secs(offset)).ok()?;
-    let (sign, minutes) = (if offset < 0 { '-' } else { '+' }, offset.abs() / 60);
-    Some(format!("{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60))
+/// Adds nanoseconds to a timestamp.
+pub(super) fn add_nanoseconds<'a>(at: DateTime, by: i64) -> Result<Value<'a>, Error> {
+    later(at, SignedDuration::from_nanos(by))
 }
 
 /// Seconds since the Unix epoch.
@@ -99,7 +75,7 @@ pub(crate) fn timestamp_text(at: DateTime) -> String {
 
 fn to_timestamp<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     match &args[0] {
-        value if utc(value).is_some() => Ok(value.clone()),
+        Value::Timestamp(at) => Ok(Value::Timestamp(*at)),
         Value::Int(seconds) => later(EPOCH, SignedDuration::from_secs(*seconds)),
         Value::String(text) => timestamp(text).ok_or_else(|| Error::new(format!("invalid timestamp {:?}", &**text))),
         _ => Err(Error::no_overload()),
@@ -238,8 +214,8 @@ fn offset(at: DateTime, zone: &str) -> Result<i64, Error> {
 }
 
 fn date<'a>(args: &[Value<'a>], part: fn(DateTime) -> i64) -> Result<Value<'a>, Error> {
-    let at = utc(&args[0]).ok_or_else(Error::no_overload)?;
-    let ahead = args.get(1).map_or(Ok(0), |zone| offset(at, text(zone)?))?;
+    let Value::Timestamp(at) = &args[0] else { return Err(Error::no_overload()) };
+    let ahead = args.get(1).map_or(Ok(0), |zone| offset(*at, text(zone)?))?;
     let local = at.checked_add(SignedDuration::from_secs(ahead)).map_err(|_| Error::new("timestamp overflow"))?;
     Ok(Value::Int(part(local)))
 }
