@@ -308,16 +308,7 @@ impl ApiClient {
     }
 
     pub(crate) async fn json(&self, call: ApiRequest) -> Result<Value> {
-        self.with_status(call).await.map(|(_, answer)| answer)
-    }
-
-    /// Also returns the status code, which shows whether the object was created.
-    pub(crate) async fn with_status(&self, call: ApiRequest) -> Result<(u16, Value)> {
-        let (response, sender) = self.send(call).await?;
-        let status = response.status().as_u16();
-        let body = response.into_body().collect().await.map_err(connection_error)?.to_bytes();
-        self.keep(sender);
-        Ok((status, serde_json::from_slice(&body)?))
+        Ok(serde_json::from_slice(&self.bytes(call).await?)?)
     }
 
     /// Returns `None` if the object does not exist.

@@ -26,7 +26,7 @@ pub(super) async fn apply(
 ) -> Result<(&'static str, Value)> {
     let outcome = match live {
         _ if needs_server_side(object, live) => {
-            let after = server_side(session, target, object, live, true, dry).await;
+            let after = apply_server_side(session, target, object, live, dry).await;
             after.map(|after| match live {
                 None => ("created", after),
                 Some(live) if super::same(live, &after) => ("unchanged", after),
@@ -40,6 +40,27 @@ pub(super) async fn apply(
     match (outcome, live) {
         (Err(error), Some(live)) if force && (error.has_code(409) || error.has_code(422)) => {
             Ok(("configured", recreate(session, target, object, live).await?))
+        }
+        (outcome, _) => outcome,
+    }
+}
+
+/// Server-side apply that overwrites conflicts. It keeps a server default next to a field that excludes it, such as
+/// `rollingUpdate` next to the Recreate strategy. After HTTP 422, a patch with `$retainKeys` removes the default.
+async fn apply_server_side(
+    session: &Session,
+    target: &Target,
+    object: &Value,
+    live: Option<&Value>,
+    dry: DryRun,
+) -> Result<Value> {
+    match (server_side(session, target, object, live, true, dry).await, live) {
+        (Err(error), Some(live)) if error.has_code(422) && last_applied(live).is_none() => {
+            let (_, patched) = update(session, target, object, live.clone(), dry).await?;
+            if dry == DryRun::Server {
+                return Ok(patched);
+            }
+            server_side(session, target, object, None, true, dry).await
         }
         (outcome, _) => outcome,
     }
