@@ -127,7 +127,12 @@ impl<'a> Value<'a> {
             Type::Timestamp => time::timestamp(text).or_else(|| time::timestamp(&format!("{text}T00:00:00Z"))),
             Type::Duration => time::formatted_duration(text),
             Type::Bytes(_) => {
-                base64::engine::general_purpose::STANDARD.decode(text).ok().map(|bytes| Self::Bytes(bytes.into()))
+                // As in Go, the spare bits before the padding need not be zero.
+                let config = base64::engine::GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
+                base64::engine::GeneralPurpose::new(&base64::alphabet::STANDARD, config)
+                    .decode(text)
+                    .ok()
+                    .map(|bytes| Self::Bytes(bytes.into()))
             }
             Type::Opaque(_) if matches!(of, Type::Opaque(name) if *name == "kubernetes.Quantity") => {
                 Self::quantity(text).ok()
