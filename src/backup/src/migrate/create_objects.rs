@@ -90,12 +90,16 @@ impl Importer {
     pub(super) async fn remove_rejected(mut self, objects: &mut Vec<Value>) -> Result<Vec<(String, String)>, Error> {
         self.client.list_core_api_versions().await?;
         let custom_kinds: HashSet<_> = objects.iter().filter_map(defined_kind).collect();
+        let is_denied = |message: &str| message.contains("cannot create resource");
         let (mut rejected, mut accepted) = (Vec::new(), Vec::new());
         for object in objects.iter() {
             let error = match self.dry_run(cleaned(object.clone())).await {
                 Ok(()) => None,
                 // The CRD has not been imported yet.
                 Err(error) if is_not_found(&error) && custom_kinds.contains(&group_kind(object)) => None,
+                Err(Error::Api(status)) if status.code == 429 || status.code >= 500 || is_denied(&status.message) => {
+                    return Err(Error::Api(status));
+                }
                 // Admission can depend on objects that have not been imported yet, such as a pod's ServiceAccount.
                 Err(Error::Api(status)) if !matches!(status.code, 400 | 401 | 404 | 405 | 413 | 422) => None,
                 Err(error @ (Error::Api(_) | Error::Discovery(_))) => Some(error),

@@ -95,6 +95,9 @@ fn keyed_list(
     key: &str,
     schema: Option<&Schema>,
 ) -> Vec<Value> {
+    if [last, new, live].into_iter().any(|items| shares_a_port(items, key)) {
+        return replace_ports([last, new, live], key);
+    }
     let retain_keys = schema.is_some_and(|schema| schema.patch_strategy().retain_keys);
     let (mut last_items, mut live_items) = (by_key(last, key), by_key(live, key));
     let mut changes = Vec::new();
@@ -121,6 +124,38 @@ fn keyed_list(
         patch.insert(format!("$setElementOrder/{name}"), order(new).into());
     }
     changes
+}
+
+fn protocol(port: &Value) -> &str {
+    port["protocol"].as_str().unwrap_or("TCP")
+}
+
+/// Whether two ports have the same number and different protocols, which the merge key cannot distinguish.
+fn shares_a_port(items: &[Value], key: &str) -> bool {
+    by_key(items, key).values().any(|ports| ports.iter().any(|port| protocol(port) != protocol(ports[0])))
+}
+
+/// Merges ports by number and protocol, and returns a patch that replaces the whole list. Upstream's patch would delete
+/// or overwrite the port with the other protocol.
+fn replace_ports([last, new, live]: [&[Value]; 3], key: &str) -> Vec<Value> {
+    let find = |ports: &[Value], port: &Value| {
+        let found = ports.iter().find(|other| other[key] == port[key] && protocol(other) == protocol(port));
+        found.and_then(Value::as_object).cloned()
+    };
+    let merge = |port: &Value| {
+        let (mut fields, last) = (find(live, port).unwrap_or_default(), find(last, port).unwrap_or_default());
+        fields.retain(|name, _| !last.contains_key(name));
+        fields.extend(port.as_object().cloned().unwrap_or_default());
+        fields.retain(|_, value| !value.is_null());
+        Value::Object(fields)
+    };
+    let foreign = live.iter().filter(|port| find(new, port).is_none() && find(last, port).is_none());
+    let mut ports: Vec<_> = new.iter().map(merge).chain(foreign.cloned()).collect();
+    if ports == live {
+        return Vec::new();
+    }
+    ports.push(json!({"$patch": "replace"}));
+    ports
 }
 
 /// Returns the added elements of a list that merges as a set, and adds the deletions and the order to `patch`.
@@ -227,5 +262,17 @@ mod tests {
         assert_eq!(conflict(&image("2"), &image("1"), &image("1"), schema()), None);
         let path = conflict(&image("2"), &image("1"), &image("3"), schema());
         assert_eq!(path.unwrap(), ".spec.template.spec.containers[name=\"a\"].image");
+    }
+
+    #[test]
+    fn keeps_the_port_with_the_other_protocol() {
+        let (tcp, udp) = (json!({"port": 53}), json!({"port": 53, "protocol": "UDP"}));
+        let live_tcp = json!({"port": 53, "protocol": "TCP", "nodePort": 30053});
+        let (both, live) = ([tcp, udp.clone()], [live_tcp.clone(), udp.clone()]);
+        let patch = |lists| keyed_list(&mut Object::new(), "ports", lists, "port", None);
+        let replace = json!({"$patch": "replace"});
+        assert_eq!(patch([&both[..], &both[..1], &live[..]]), [live_tcp.clone(), replace.clone()]);
+        assert_eq!(patch([&both[..1], &both[..], &live[..1]]), [live_tcp, udp, replace]);
+        assert!(patch([&both[..], &both[..], &live[..]]).is_empty());
     }
 }
