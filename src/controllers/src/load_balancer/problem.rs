@@ -76,14 +76,14 @@ impl fmt::Display for AssignmentProblem {
                 "this Service is unreachable at {ip}: with externalTrafficPolicy Local, one node must run pods \
                  of all Services that share an address"
             ),
-            Self::RequestIgnored(wish, true) => write!(
+            Self::RequestIgnored(address, true) => write!(
                 f,
-                "requested address {wish} is ignored: a Service gets one address of each IP family, from \
+                "requested address {address} is ignored: a Service gets one address of each IP family, from \
                  --load-balancer-pool"
             ),
-            Self::RequestIgnored(wish, false) => write!(
+            Self::RequestIgnored(address, false) => write!(
                 f,
-                "requested address {wish} is ignored because no load balancer node has it: to use it, add it \
+                "requested address {address} is ignored because no load balancer node has it: to use it, add it \
                  to --load-balancer-pool on all servers"
             ),
         }

@@ -229,8 +229,8 @@ mod tests {
 
     #[test]
     fn grants_requested_node_address_and_ignores_others() {
-        for (wish, given) in [("192.0.2.2", "192.0.2.2"), ("203.0.113.1", "192.0.2.1 192.0.2.2")] {
-            let web = service("web", 80, json!({"spec": {"loadBalancerIP": wish}}));
+        for (requested_ip, given) in [("192.0.2.2", "192.0.2.2"), ("203.0.113.1", "192.0.2.1 192.0.2.2")] {
+            let web = service("web", 80, json!({"spec": {"loadBalancerIP": requested_ip}}));
             assert_eq!(assignments(&[web], &two_nodes(), "")["web"], given);
         }
     }
