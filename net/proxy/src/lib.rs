@@ -27,6 +27,7 @@ mod data_frames;
 mod early_response;
 mod endpoint;
 mod expansion;
+pub mod extension;
 mod failover;
 mod headers;
 mod host_ownership;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use regex_lite::Regex;
 
 use super::expansion::Expansion;
+use super::extension::Extension;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
 use super::match_budget::{MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
@@ -30,6 +31,7 @@ const MAX_CANARIES: usize = 256;
 
 pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
+    pub(crate) extension: Extension,
     pattern: Option<Regex>,
     /// The pattern's compiled size.
     weight: usize,
@@ -65,10 +67,10 @@ impl CompiledRoute {
         let checks = Checks::new(&route.conditions, compiler)?;
         let compiled = |pattern: &String| compiler.anywhere(pattern);
         let moves = route.options.moves.iter().map(|one| compiled(&one.pattern)).collect::<Option<Vec<_>>>()?;
-        let closed = route.options.closed.iter().map(compiled).collect::<Option<Vec<_>>>()?;
+        let closed = route.options.blocked_paths().map(compiled).collect::<Option<Vec<_>>>()?;
         let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
         let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
-        Some(Self { route, pattern, weight, checks, moves, closed, steps, canaries })
+        Some(Self { extension: route.options.extension(), route, pattern, weight, checks, moves, closed, steps, canaries })
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {

@@ -11,6 +11,7 @@ mod api_vip;
 mod audit;
 mod bad_input;
 mod builtin_kubectl;
+mod compat;
 mod controller_rbac;
 mod core_workloads;
 mod dashboard;
