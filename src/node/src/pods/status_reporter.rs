@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::offline;
@@ -27,7 +28,8 @@ const OWNED_CONDITIONS: [&str; 5] =
 
 /// How long the statuses of a starting pod are coalesced.
 const COALESCE_DELAY: Duration = Duration::from_millis(200);
-/// The same for a container whose spec changed, because clients do not expect that to make the pod unready.
+/// The same for a container whose image changed. The kubelet stops it and starts the new one within one sync, and
+/// writes no status in between, so clients do not expect the pod to become unready.
 const REPLACEMENT_COALESCE_DELAY: Duration = Duration::from_secs(3);
 /// A reachable API server responds within this time.
 const SLOW_RESPONSE: Duration = Duration::from_secs(5);
@@ -48,8 +50,8 @@ struct DesiredStatus {
     /// The resource version at which another component overwrote the pod's conditions. The status must be written
     /// again.
     overwritten_at: u64,
-    /// A container that the API shows as running has an image that is no longer in the spec.
-    replaced: bool,
+    /// See [`is_replacing`].
+    replacing: bool,
 }
 
 #[derive(Clone, Default)]
@@ -99,9 +101,8 @@ impl StatusReporter {
         let newer = revision(pod);
         let overwritten =
             newer > self.reported.borrow().revision && pod.status.as_ref().is_some_and(|s| differ(status, s));
-        let replaced = is_replaced(pod, &self.reported.borrow().status);
         self.desired.send_if_modified(|desired| {
-            desired.replaced = replaced;
+            desired.replacing = is_replacing(pod, status);
             let differs = desired.status != *status;
             if differs {
                 desired.status.clone_from(status);
@@ -154,8 +155,10 @@ async fn run(
     let mut backoff = Duration::from_millis(100);
     let mut cached = PodStatus::default();
     loop {
-        let DesiredStatus { status, overwritten_at, .. } = desired.borrow_and_update().clone();
         let before = reported.borrow().clone();
+        // Every status is coalesced, including one that changed during the previous write.
+        coalesce(&mut desired, &before.status).await;
+        let DesiredStatus { status, overwritten_at, .. } = desired.borrow_and_update().clone();
         if !before.is_done_with(&status) || overwritten_at > before.revision {
             let body = Patch::Strategic(patch(&pod.uid, &before.status, &status));
             let params = PatchParams::default();
@@ -197,8 +200,6 @@ async fn run(
         if !wait_for_change(&mut desired, &reported).await {
             return;
         }
-        let known = reported.borrow().status.clone();
-        coalesce(&mut desired, &known).await;
     }
 }
 
@@ -242,16 +243,20 @@ async fn await_response<T>(request: impl Future<Output = T>, late: impl FnOnce()
 /// Coalesces the transient states of a starting pod or a restarting container. Each write costs the datastore an fsync,
 /// and the final status would have to wait behind the others.
 async fn coalesce(desired: &mut watch::Receiver<DesiredStatus>, known: &PodStatus) {
-    let delay = if desired.borrow().replaced { REPLACEMENT_COALESCE_DELAY } else { COALESCE_DELAY };
+    let began = Instant::now();
+    let replaced = desired.wait_for(|desired| !(desired.replacing && is_transient(&desired.status, known)));
+    drop(timeout_at(began + REPLACEMENT_COALESCE_DELAY, replaced).await);
     let arrived = desired.wait_for(|desired| !is_transient(&desired.status, known));
     // Send the status now, whether or not it has stabilized.
-    drop(tokio::time::timeout(delay, arrived).await);
+    drop(timeout_at(began + COALESCE_DELAY, arrived).await);
 }
 
-fn is_replaced(pod: &Pod, known: &PodStatus) -> bool {
+/// Whether a container with an outdated image has exited, and the start of the new one has not failed.
+fn is_replacing(pod: &Pod, status: &PodStatus) -> bool {
     let image = |name: &str| crate::spec::find(pod, name).and_then(|(_, container)| container.image.clone());
-    let mut running = known.container_statuses.iter().flatten().filter(|c| is_running(c));
-    running.any(|c| image(&c.name).is_some_and(|image| image != c.image))
+    let has_exited = |c: &ContainerStatus| c.state.as_ref().is_some_and(|state| state.terminated.is_some());
+    let mut containers = status.container_statuses.iter().flatten();
+    containers.any(|c| has_exited(c) && image(&c.name).is_some_and(|image| image != c.image))
 }
 
 fn is_running(container: &ContainerStatus) -> bool {
@@ -344,7 +349,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transient_states_are_coalesced_and_final_state_is_sent_at_once() {
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         let in_phase =
             |phase: &str| DesiredStatus { status: status(json!({"phase": phase})), ..DesiredStatus::default() };
         let (sender, mut receiver) = watch::channel(in_phase("Pending"));
@@ -359,7 +364,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn container_with_new_image_is_coalesced_longer() {
-        let began = tokio::time::Instant::now();
         let with = |state: Value| {
             status(json!({"phase": "Running", "containerStatuses": [{"name": "c", "image": "a:1", "imageID": "",
                 "ready": true, "restartCount": 0, "state": state}]}))
@@ -369,16 +373,18 @@ mod tests {
             let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "c", "image": image}]}});
             serde_json::from_value::<Pod>(pod).unwrap()
         };
-        assert!(!is_replaced(&pod("a:1"), &known));
-        let replaced = is_replaced(&pod("a:2"), &known);
-        let ended = DesiredStatus {
-            status: with(json!({"terminated": {"exitCode": 0}})),
-            replaced,
-            ..DesiredStatus::default()
-        };
-        let (_sender, mut receiver) = watch::channel(ended);
-        coalesce(&mut receiver, &known).await;
-        assert_eq!(began.elapsed(), REPLACEMENT_COALESCE_DELAY);
+        for (image, state, delay) in [
+            ("a:2", json!({"terminated": {"exitCode": 0}}), REPLACEMENT_COALESCE_DELAY),
+            ("a:2", json!({"waiting": {"reason": "ErrImagePull"}}), COALESCE_DELAY),
+            ("a:1", json!({"terminated": {"exitCode": 0}}), COALESCE_DELAY),
+            ("a:2", json!({"running": {}}), Duration::ZERO),
+        ] {
+            let (began, status) = (Instant::now(), with(state));
+            let replacing = is_replacing(&pod(image), &status);
+            let (_sender, mut receiver) = watch::channel(DesiredStatus { status, replacing, overwritten_at: 0 });
+            coalesce(&mut receiver, &known).await;
+            assert_eq!(began.elapsed(), delay, "{image}");
+        }
     }
 
     #[test]
