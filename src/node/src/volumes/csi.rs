@@ -21,6 +21,7 @@ mod driver;
 pub(super) mod expand;
 mod mount;
 mod node_info;
+mod not_found;
 mod paths;
 mod proto;
 mod request;
@@ -43,6 +44,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 
 use self::driver::DriverClient;
 use self::mount::CsiMount;
+use self::not_found::NotFoundRetries;
 use self::paths::CsiPaths;
 pub(crate) use self::volume_spec::CsiVolumeSpec;
 use crate::metrics::kubelet_metrics::KubeletMetrics;
@@ -150,6 +152,7 @@ pub(crate) struct CsiManager {
     in_use: watch::Sender<VolumesInUse>,
     mounts: watch::Sender<Mounts>,
     volume_locks: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    not_found: NotFoundRetries,
     /// Held while this node's CSINode or driver labels are updated.
     node_info: tokio::sync::Mutex<()>,
     metrics: Arc<KubeletMetrics>,
@@ -191,6 +194,7 @@ impl CsiManager {
             in_use: watch::Sender::new(in_use),
             mounts: watch::Sender::default(),
             volume_locks: Mutex::default(),
+            not_found: NotFoundRetries::default(),
             node_info: tokio::sync::Mutex::default(),
             metrics,
         })
@@ -460,7 +464,8 @@ mod tests {
         assert_eq!(refused, "MountVolume.SetUp failed for volume \"h\" : rpc error: code = Internal desc = no room");
         driver.set_behavior("NodePublishVolume", None);
         rk.csi.set_up(&pod("1"), volume("h")).await.unwrap();
-        // NotFound from the driver counts as a successful teardown.
+        // The fake driver mounts nothing, so NOT_FOUND means that the volume is gone.
+        driver.set_behavior("NodeUnpublishVolume", Some(Behavior::Fails(Code::NOT_FOUND, "what volume?")));
         driver.set_behavior("NodeUnstageVolume", Some(Behavior::Fails(Code::NOT_FOUND, "what volume?")));
         rk.csi.tear_down("1").await;
         assert!(!host.records("1"));

@@ -56,14 +56,6 @@ impl DriverClient {
         timeout(time, call).await.map_err(late)?
     }
 
-    /// Like [`Self::call`], for teardown calls: NotFound counts as success.
-    pub(super) async fn call_teardown(&self, method: &str, request: &impl Message) -> Result<(), CallError> {
-        match self.call::<EmptyMessage>(LONG_CALL_TIMEOUT, method, request).await {
-            Err(CallError::Status(status)) if status.code == Code::NOT_FOUND => Ok(()),
-            undone => undone.map(drop),
-        }
-    }
-
     /// Whether a failed call has definitely finished. After the other codes, the operation may still be running or may
     /// have succeeded.
     pub(super) fn is_final_error(code: Code) -> bool {

@@ -102,7 +102,9 @@ impl CsiManager {
         let driver = self.driver_of(record).await?;
         let _guard = self.lock_volume(&unique_name(&record.driver, &record.handle)).await;
         let request = UnpublishRequest { volume_id: record.handle.clone(), target_path: path_string(&paths.target) };
-        self.metrics.volume_unmount("csi", driver.call_teardown("NodeUnpublishVolume", &request)).await?;
+        let call = Box::pin(driver.call(LONG_CALL_TIMEOUT, "NodeUnpublishVolume", &request));
+        let unpublished = self.not_found.verify(call, &paths.target, is_mounted(&paths.target));
+        self.metrics.volume_unmount("csi", unpublished).await?;
         remove_target(&paths.target).await?;
         if record.lifecycle != EPHEMERAL
             && !self.is_shared(uid, record)
@@ -181,9 +183,19 @@ impl CsiManager {
         open.write(&stage.record).map_err(CsiError::at(&stage.record))?;
         let request =
             UnstageRequest { volume_id: record.handle.clone(), staging_target_path: path_string(&stage.target) };
-        driver.call_teardown("NodeUnstageVolume", &request).await?;
+        let call = Box::pin(driver.call(LONG_CALL_TIMEOUT, "NodeUnstageVolume", &request));
+        // A staged block volume need not have a mount.
+        let may_exist = async { block || is_mounted(&stage.target).await };
+        self.not_found.verify(call, &stage.target, may_exist).await?;
         clear_stage(&stage).await
     }
+}
+
+/// Whether the path is a mount point. A path that does not respond counts as one.
+async fn is_mounted(target: &Path) -> bool {
+    let work = Path::new("verify").join(target.strip_prefix("/").unwrap_or(target));
+    let at = target.to_owned();
+    hung_io::run(&work, hung_io::STAT_TIMEOUT, move || mountinfo::is_mounted(&at)).await.unwrap_or(true)
 }
 
 /// Removes the staging path and the record of an unstaged volume.
