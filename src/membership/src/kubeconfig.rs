@@ -26,7 +26,8 @@ const VERSION_AND_PRIVATE_KEY_BYTES: usize = 37;
 /// Reads the kubeconfig for rk's own commands. On the server that wrote it, they use that server instead of the virtual
 /// IP, because they must work without quorum.
 pub fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
-    let mut config = Kubeconfig::parse(&pki::files::read(path)?).with_context(|| format!("read {}", path.display()))?;
+    let parse = || anyhow::Ok(Kubeconfig::parse(&objects::yaml::text(&std::fs::read(path)?)?)?);
+    let mut config = parse().with_context(|| format!("cannot read {}", path.display()))?;
     if let Some(local) = local_server(path, &config.server) {
         config.server = local;
     }

@@ -13,5 +13,6 @@ pub mod network_settings;
 pub mod options;
 pub mod raft_transport;
 pub mod server_list;
+pub mod token_file;
 pub mod tunnel;
 pub mod witness;

@@ -249,6 +249,18 @@ mod tests {
         assert_eq!(lossy_text(b"# \xe4\na: 1\n"), "# \u{fffd}\na: 1\n");
     }
 
+    #[test]
+    fn lines_may_end_in_cr() {
+        let file = "# comment\na: |\n  x\n  y\n---\n\u{feff}# comment\nb: 2\n";
+        for end in ["\r", "\r\n"] {
+            let saved = file.replace('\n', end);
+            let expected = [(1, json!({"a": "x\ny\n"})), (5, json!({"b": 2}))];
+            assert_eq!(parts(&text(saved.as_bytes()).unwrap()), expected, "{end:?}");
+            assert_eq!(parts(&lossy_text(saved.as_bytes())), expected, "{end:?}");
+        }
+        assert_eq!(text(b"a: 1\r\nb: 2\rc: \xe4\r").unwrap_err(), Error::Encoding { line: 3 });
+    }
+
     fn parts(file: &str) -> Vec<(usize, Value)> {
         let value = |part: &Document<'_>| read(part.text, part.first_line).unwrap()[0].value(None).unwrap();
         documents(file).iter().map(|part| (part.first_line, value(part))).collect()

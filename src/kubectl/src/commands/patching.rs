@@ -78,7 +78,7 @@ pub(crate) async fn patch(session: &Session) -> Result<()> {
     let text = match (args.text("patch"), args.text("patch-file")) {
         (Some(text), None) => text.to_owned(),
         (None, Some(file)) => {
-            std::fs::read_to_string(file).map_err(|error| local_error(format!("read {file}: {error}")))?
+            manifests::read_text(file).map_err(|error| local_error(format!("read {file}: {error}")))?
         }
         _ => return Err(local_error("must specify --patch or --patch-file containing the contents of the patch")),
     };

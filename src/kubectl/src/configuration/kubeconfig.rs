@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::cli::flags::Args;
 use crate::cli::plugins;
 use crate::error::{Result, local_error};
+use crate::resource::manifests::read_text;
 use crate::terminal;
 use crate::transport::api::segment;
 
@@ -141,7 +142,10 @@ impl RestConfig {
         self.identity = certificate.zip(key);
         let token = match (args.text("token"), non_empty(&user.token), &user.token_file) {
             (Some(token), ..) => Some(token.to_owned()),
-            (None, _, Some(file)) => Some(std::fs::read_to_string(file)?.trim().to_owned()),
+            (None, _, Some(file)) => {
+                let text = read_text(file).map_err(|error| local_error(format!("read {}: {error}", file.display())))?;
+                Some(text.trim().to_owned())
+            }
             (None, token, None) => token,
         };
         self.authorization = token.map(|token| format!("Bearer {token}"));

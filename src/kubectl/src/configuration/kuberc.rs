@@ -112,7 +112,7 @@ impl Preferences {
         let Some((file, is_named)) = kuberc_path(named(args), |name| std::env::var(name).ok())? else {
             return Ok(Self::default());
         };
-        let text = match std::fs::read_to_string(&file) {
+        let text = match crate::resource::manifests::read_text(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_named => return Ok(Self::default()),
             text => text.map_err(|error| error.to_string()),
         };

@@ -170,6 +170,11 @@ fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Reads a text file in any encoding that manifests may have.
+pub(crate) fn read_text(file: impl AsRef<Path>) -> std::io::Result<String> {
+    Ok(yaml::text(&std::fs::read(file)?).map_err(std::io::Error::other)?.into_owned())
+}
+
 /// Parses the objects in one file, with Lists expanded.
 pub(crate) fn read(text: &[u8], source: &str) -> Result<Vec<Manifest>> {
     read_for(true, text, source)

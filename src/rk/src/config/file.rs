@@ -285,6 +285,14 @@ mod tests {
     }
 
     #[test]
+    fn lines_may_end_in_cr() {
+        assert_eq!(
+            read("# A comment.\rnode-name: shed\rtls-san:\r- a\r").unwrap(),
+            ["--node-name=shed", "--tls-san=a"]
+        );
+    }
+
+    #[test]
     fn tolerates_editor_artifacts_and_empty_values() {
         let expected = ["--tls-san=a"];
         for text in ["\u{feff}tls-san: a\r\n", "---\ntls-san: [a]\n---\n", "tls-san:\n- a\n-\ntoken:\nnode-label: ~\n"]

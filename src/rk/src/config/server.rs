@@ -312,8 +312,7 @@ fn parse_tls_san(given: &str) -> anyhow::Result<String> {
 }
 
 fn read_token(path: Option<PathBuf>) -> anyhow::Result<Option<String>> {
-    let text = path.map(|path| pki::files::read(&path)).transpose().context("--agent-token-file")?;
-    Ok(text.map(|text| text.trim().to_owned()))
+    path.map(|path| membership::token_file::read(&path)).transpose().context("--agent-token-file")
 }
 
 fn parse_port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {

@@ -81,7 +81,7 @@ impl Credential {
             Credential::None => Ok(None),
             Credential::Fixed(value) => Ok(Some(value.clone())),
             Credential::TokenFile(file) => {
-                let text = tokio::fs::read_to_string(file).await;
+                let text = tokio::fs::read(file).await.and_then(decode);
                 let text = text.map_err(|source| KubeconfigError::Read { file: file.clone(), source })?;
                 secret(file, "tokenFile", &format!("Bearer {}", text.trim())).map(Some)
             }
@@ -98,8 +98,11 @@ pub(super) fn read(file: &Path) -> Result<WebhookConnection, KubeconfigError> {
     reader.describe(&parsed)
 }
 
+fn decode(bytes: Vec<u8>) -> io::Result<String> {
+    yaml::text(&bytes).map(Cow::into_owned).map_err(io::Error::other)
+}
+
 fn text_of(file: &Path) -> Result<String, KubeconfigError> {
-    let decode = |bytes: Vec<u8>| yaml::text(&bytes).map(Cow::into_owned).map_err(io::Error::other);
     let text = std::fs::read(file).and_then(decode);
     text.map_err(|source| KubeconfigError::Read { file: file.to_owned(), source })
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use super::{int_or_string, key_pair, pairs};
 use crate::cli::flags::Args;
 use crate::error::{Result, local_error};
+use crate::resource::manifests::read_text;
 
 /// The key of a docker-registry Secret.
 const DOCKER: &str = ".dockerconfigjson";
@@ -131,13 +132,8 @@ fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
         files(key, Path::new(path), &mut found)?;
     }
     for file in args.all("from-env-file") {
-        let text = std::fs::read_to_string(file).map_err(|error| local_error(format!("read {file}: {error}")))?;
-        for line in text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim_start)
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        {
+        let text = read_text(file).map_err(|error| local_error(format!("read {file}: {error}")))?;
+        for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             // A name without a value is read from the environment.
             let (key, value) = match line.split_once('=') {
                 Some((key, value)) => (key, value.to_owned()),

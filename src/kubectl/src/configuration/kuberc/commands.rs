@@ -22,7 +22,7 @@ fn file(args: &Args) -> Result<(PathBuf, bool)> {
 
 /// Returns `None` if the file does not exist.
 fn content(file: &Path) -> Result<Option<String>> {
-    match std::fs::read_to_string(file) {
+    match crate::resource::manifests::read_text(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         content => content.map(Some).map_err(|error| local_error(format!("error reading kuberc file: {error}"))),
     }
