@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
 const STEPS: usize = 10;
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// A linear congruential generator, so that a seed always gives the same commands.
 struct Random(u64);
@@ -86,7 +87,7 @@ fn generated_commands_match_upstream_kubectl() {
         let text = run(&corner, namespace, true, "get deployment web -o json", &Value::Null);
         let object: Value = serde_json::from_str(&text.replace(namespace, "")).expect("parse the Deployment");
         let meta = &object["metadata"];
-        json!([meta["labels"], meta["annotations"]["kubectl.kubernetes.io/last-applied-configuration"], object["spec"]])
+        json!([meta["labels"], meta["annotations"][LAST_APPLIED], object["spec"]])
     };
     for seed in 1..=3 {
         let mut random = Random(seed);
@@ -118,4 +119,48 @@ fn generated_commands_match_upstream_kubectl() {
     run(&corner, upstream, true, "apply --server-side -f -", &map(json!({"a": "1", "b": "2"})));
     run(&corner, upstream, true, "apply --force-conflicts -f -", &map(json!({"a": "1"})));
     assert_eq!(run(&corner, upstream, true, "get configmap a -o jsonpath={.data}", &Value::Null), r#"{"a":"1"}"#);
+}
+
+/// An earlier release applied server-side as field manager `kubectl`, which also owned the last-applied annotation. A
+/// manifest that was too large for the annotation had none.
+#[test]
+fn apply_converges_on_objects_of_an_earlier_release() {
+    if !need::met("apply_converges_on_objects_of_an_earlier_release", NEEDS) {
+        return;
+    }
+    let _turn = beside_others();
+    let namespace = "apply-released";
+    let corner = Corner::bare(namespace);
+    let rk = |line: &str, manifest: &Value| run(&corner, namespace, true, line, manifest);
+    for (name, is_annotated) in [("annotated", true), ("plain", false)] {
+        let map = |data: Value| {
+            let metadata = json!({"name": name, "namespace": namespace});
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
+        };
+        let live = || -> Value {
+            let text = rk(&format!("get configmap {name} -o json --show-managed-fields"), &Value::Null);
+            serde_json::from_str(&text).expect("parse the ConfigMap")
+        };
+        let mut old = map(json!({"a": "1", "b": "2", "c": "3"}));
+        let mut fields = json!({"f:data": {"f:a": {}, "f:b": {}, "f:c": {}}});
+        if is_annotated {
+            old["metadata"]["annotations"] = json!({LAST_APPLIED: format!("{old}\n")});
+            fields["f:metadata"]["f:annotations"][format!("f:{LAST_APPLIED}")] = json!({});
+        }
+        run(&corner, namespace, false, "create -f -", &old);
+        let managers = json!([{"manager": "kubectl", "operation": "Apply", "apiVersion": "v1",
+            "time": "2026-01-01T00:00:00Z", "fieldsType": "FieldsV1", "fieldsV1": fields}]);
+        let patch = json!({"metadata": {"managedFields": managers}});
+        run(&corner, namespace, false, &format!("patch configmap {name} --type=merge -p {patch}"), &Value::Null);
+        assert_eq!(live()["metadata"]["managedFields"], managers);
+        rk(&format!(r#"patch configmap {name} -p {{"data":{{"other":"kept"}}}}"#), &Value::Null);
+
+        for mut data in [json!({"a": "changed", "c": "3"}), json!({"d": "4"})] {
+            for result in ["configured", "unchanged"] {
+                assert_eq!(rk("apply -f -", &map(data.clone())), format!("configmap/{name} {result}\n"));
+            }
+            data["other"] = "kept".into();
+            assert_eq!(live()["data"], data, "{name}");
+        }
+    }
 }

@@ -5,6 +5,7 @@ mod table;
 
 use std::pin::Pin;
 
+use crate::cli::dry_run::DryRun;
 use crate::cli::flags::{self, Args, Flag, FlagArity};
 use crate::cli::{flag_conflicts, plugins, record};
 use crate::commands::{
@@ -175,7 +176,9 @@ async fn run_command(verb: &'static Verb, rest: &[String], programs: PluginPolic
             if !parsed.on("local") {
                 Box::pin(oidc::renew(&parsed)).await?;
             }
-            let session = Session::start(parsed)?;
+            let only_generates = verb.name.starts_with("create ") && DryRun::from_args(&parsed)? == DryRun::Client;
+            let session =
+                if only_generates { Session::start_with_optional_cluster(parsed)? } else { Session::start(parsed)? };
             let outcome = match Box::pin(cluster::match_version(&session)).await {
                 Ok(()) => with_cluster(verb.name, &session).await,
                 refused => refused,

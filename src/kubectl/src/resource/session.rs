@@ -57,6 +57,27 @@ impl Session {
     pub(crate) fn start(args: Args) -> Result<Self> {
         let rest_config =
             if args.on("local") { RestConfig::offline(&args) } else { Config::load(&args)?.rest_config(&args)? };
+        Self::new(rest_config, args)
+    }
+
+    /// Like [`Session::start`], for a command that may not need a cluster. Without a usable kubeconfig, only requests
+    /// fail. As in upstream kubectl, the file that `--kubeconfig` names must be readable.
+    pub(crate) fn start_with_optional_cluster(args: Args) -> Result<Self> {
+        let config = match Config::load(&args) {
+            Err(error) if args.non_empty("kubeconfig").is_some() => return Err(error),
+            config => config,
+        };
+        match config.and_then(|config| config.rest_config(&args)) {
+            Ok(rest_config) => Self::new(rest_config, args),
+            Err(error) => {
+                let mut session = Self::new(RestConfig::offline(&args), args)?;
+                session.api.config_error = Some(error.message());
+                Ok(session)
+            }
+        }
+    }
+
+    fn new(rest_config: RestConfig, args: Args) -> Result<Self> {
         let api = ApiClient::new(rest_config, &args)?;
         Ok(Self { args, api, built_in: resources::built_in(), all: OnceCell::new(), deferred_errors: Mutex::default() })
     }

@@ -67,6 +67,8 @@ pub(crate) struct ApiClient {
     headers: HeaderMap,
     timeout: Option<Duration>,
     idle: Mutex<Option<Sender>>,
+    /// Why there is no cluster to connect to. Every request fails with this message.
+    pub(crate) config_error: Option<String>,
 }
 
 /// A request to the API server.
@@ -168,11 +170,15 @@ impl ApiClient {
             headers,
             timeout: args.duration("request-timeout").map_err(|_| local_error(INVALID_TIMEOUT))?,
             idle: Mutex::default(),
+            config_error: None,
             namespace: rest_config.namespace,
         })
     }
 
     async fn connect<B: RequestBody>(&self) -> Result<SendRequest<B>> {
+        if let Some(message) = &self.config_error {
+            return Err(local_error(message.as_str()));
+        }
         // Box the futures, because proxy support makes them large.
         if self.server.starts_with("http://") {
             let dialing = Box::pin(self.dialer.dial_plain(&self.server));
