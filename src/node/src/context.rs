@@ -3,6 +3,7 @@
 //! Each subsystem has its own context struct, such as `VolumeContext`, which adds only the handles that it needs and
 //! dereferences to [`Context`]. `node::wiring` builds them all. This module must not import from any subsystem.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -40,6 +41,8 @@ pub(crate) struct Ipv6State {
 /// Shared by reference. After the start, only the values inside channels change.
 pub(crate) struct Context {
     pub(crate) config: NodeConfig,
+    /// The RuntimeClass handler names that select rk's runtime.
+    pub(crate) runtime_handlers: BTreeSet<String>,
     /// The node's current IP address. The configuration has the address at startup.
     pub(crate) ip: tokio::sync::watch::Sender<IpAddr>,
     pub(crate) dual_stack: tokio::sync::watch::Sender<Ipv6State>,

@@ -49,7 +49,7 @@ pub use images::pull_authorization::proof as image_proof;
 pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
 pub use network::dual_stack::lasting as lasting_ipv6;
 pub use network::self_test::SelfTestMarker;
-pub use node::{ContainerHandle, LookupError, Node, StartError};
+pub use node::{ContainerHandle, LookupError, Node, StartError, StartOptions};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 pub use volumes::csi::storage_folders;

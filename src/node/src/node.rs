@@ -73,6 +73,14 @@ pub struct Node {
     pub(crate) subsystems: Arc<Subsystems>,
 }
 
+/// The settings of a node in addition to [`NodeConfig`].
+pub struct StartOptions {
+    /// Runs the Ingress proxy, DNS and the load balancer announcer.
+    pub launcher: Launcher,
+    /// Further RuntimeClass handler names that select rk's runtime.
+    pub runtime_handler_aliases: Vec<String>,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -121,17 +129,18 @@ impl Node {
         net: Net,
         stop: CancellationToken,
     ) -> Result<Node, StartError> {
-        Self::start_with_data_plane(config, client, informers, runtime, net, &Launcher::in_process(), stop).await
+        let options = StartOptions { launcher: Launcher::in_process(), runtime_handler_aliases: Vec::new() };
+        Self::start_with_options(config, client, informers, runtime, net, options, stop).await
     }
 
-    /// Like [`Node::start`], but `launcher` runs the Ingress proxy, DNS and the load balancer announcer.
-    pub async fn start_with_data_plane(
+    /// Like [`Node::start`], with further settings.
+    pub async fn start_with_options(
         config: NodeConfig,
         client: kube::Client,
         informers: Informers,
         runtime: Runtime,
         net: Net,
-        launcher: &Launcher,
+        options: StartOptions,
         stop: CancellationToken,
     ) -> Result<Node, StartError> {
         for path in [config.pods_root(), config.pod_logs.clone(), config.container_logs.clone()] {
@@ -143,8 +152,9 @@ impl Node {
         // Reading logs must not give access to other directories.
         let (path, private) = (config.pod_logs.clone(), Permissions::from_mode(0o750));
         std::fs::set_permissions(&path, private).map_err(|source| StartError::Folder { path, source })?;
-        let data_plane = Arc::new(DataPlane::adopt(launcher, &stop).await);
-        let subsystems = Arc::new(Subsystems::new(config, client, informers, runtime, net, data_plane, stop));
+        let data_plane = Arc::new(DataPlane::adopt(&options.launcher, &stop).await);
+        let settings = (config, options.runtime_handler_aliases);
+        let subsystems = Arc::new(Subsystems::new(settings, client, informers, runtime, net, data_plane, stop));
         let context = subsystems.base.clone();
         if reserved_memory::pods_memory_limit(&context.config, &subsystems.pods.machine) == 0 {
             return Err(StartError::NoMemory);

@@ -217,16 +217,19 @@ fn compute(context: &NodeStatusContext, health: NodeHealth, old: Option<&NodeSta
         images: Some(images(context)),
         conditions: Some(conditions(context, health, old, now)),
         features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
-        runtime_handlers: Some(vec![NodeRuntimeHandler {
-            name: Some(String::new()),
-            features: Some(NodeRuntimeHandlerFeatures {
-                recursive_read_only_mounts: Some(true),
-                user_namespaces: Some(runtime::check_user_namespaces().is_ok()),
-            }),
-        }]),
+        runtime_handlers: Some(runtime_handlers(context)),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
         ..resources
     }
+}
+
+fn runtime_handlers(context: &NodeStatusContext) -> Vec<NodeRuntimeHandler> {
+    let features = NodeRuntimeHandlerFeatures {
+        recursive_read_only_mounts: Some(true),
+        user_namespaces: Some(runtime::check_user_namespaces().is_ok()),
+    };
+    let handler = |name: &String| NodeRuntimeHandler { name: Some(name.clone()), features: Some(features.clone()) };
+    context.runtime_handlers.iter().map(handler).collect()
 }
 
 fn images(context: &NodeStatusContext) -> Vec<ContainerImage> {

@@ -19,7 +19,7 @@ pub(crate) mod probes;
 pub(crate) mod qos_cgroups;
 mod resize;
 mod resource_claims;
-mod runtime_class;
+pub(crate) mod runtime_class;
 mod sandbox;
 mod start;
 pub(crate) mod static_pods;

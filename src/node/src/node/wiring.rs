@@ -38,7 +38,7 @@ use crate::pods::admission::PodAdmission;
 use crate::pods::probes::ProbeContext;
 use crate::pods::static_pods::{PodSources, StaticPodContext};
 use crate::pods::termination_metrics::TerminationCounter;
-use crate::pods::{PodContext, cleanup};
+use crate::pods::{PodContext, cleanup, runtime_class};
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::CsiManager;
 use crate::volumes::local::LocalVolumes;
@@ -70,7 +70,7 @@ pub(crate) struct Subsystems {
 
 impl Subsystems {
     pub(super) fn new(
-        config: NodeConfig,
+        (config, runtime_handler_aliases): (NodeConfig, Vec<String>),
         client: kube::Client,
         informers: Informers,
         runtime: Runtime,
@@ -87,6 +87,7 @@ impl Subsystems {
             pods,
             node: informers.of(),
             tasks: TaskTracker::new(),
+            runtime_handlers: runtime_class::handlers(runtime_handler_aliases),
             config,
             client,
             informers,

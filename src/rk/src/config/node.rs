@@ -11,6 +11,7 @@ use host::paths::real_path;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use membership::network_settings::ClusterNetwork;
+use membership::token_file;
 use node::{ImageGc, ImageVerification};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -38,6 +39,7 @@ pub(crate) struct NodeConfig {
     pub(crate) reserved: BTreeMap<String, Quantity>,
     /// Validated `name=value` pairs.
     pub(crate) kubelet_args: Vec<String>,
+    pub(crate) runtime_handler_aliases: Vec<String>,
     pub(crate) image_verification: ImageVerification,
     pub(crate) image_gc: ImageGc,
     pub(crate) cgroup_root: String,
@@ -102,6 +104,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         pod_max_pids,
         system_reserved,
         kubelet_arg,
+        runtime_handler_alias,
         image_pull_credentials_verification_policy,
         preloaded_images_verification_allowlist,
         image_gc_high_threshold,
@@ -129,10 +132,9 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         (Some(token), _) => Some(token),
         // After rk re-executes itself, standard input is empty. The token has been used by then.
         (None, Some(path)) if path.as_os_str() == "-" => {
-            let text = std::io::read_to_string(std::io::stdin()).context("--token-file -")?;
-            Some(text.trim().to_owned()).filter(|token| !token.is_empty())
+            Some(token_file::read_from(std::io::stdin()).context("--token-file -")?).filter(|token| !token.is_empty())
         }
-        (None, Some(path)) => Some(pki::files::read(&path).context("--token-file")?.trim().to_owned()),
+        (None, Some(path)) => Some(token_file::read(&path).context("--token-file")?),
         (None, None) => None,
     };
     // An empty token would let anyone join.
@@ -161,6 +163,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         pod_max_pids,
         reserved: parse_reserved(&system_reserved)?,
         kubelet_args: kubelet_arg,
+        runtime_handler_aliases: check_handler_aliases(runtime_handler_alias)?,
         image_verification: image_verification(
             image_pull_credentials_verification_policy,
             preloaded_images_verification_allowlist,
@@ -228,6 +231,19 @@ fn image_verification(policy: VerificationPolicy, list: Vec<String>) -> anyhow::
     })
 }
 
+/// The API server accepts only DNS labels as the handler of a RuntimeClass.
+fn check_handler_aliases(aliases: Vec<String>) -> anyhow::Result<Vec<String>> {
+    for alias in &aliases {
+        let errors = objects::names::dns1123_label(alias);
+        ensure!(
+            errors.is_empty(),
+            "--runtime-handler-alias {alias:?} is not a valid handler name: {}",
+            errors.join("; ")
+        );
+    }
+    Ok(aliases)
+}
+
 fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) =
         text.split_once('=').with_context(|| format!("--node-label {text:?} must look like key=value"))?;
@@ -280,6 +296,15 @@ mod tests {
         }
         assert_eq!(parse_label("example.com/zone=").unwrap(), ("example.com/zone".to_owned(), String::new()));
         assert!(parse_taint("gpu=yes please:NoSchedule").unwrap_err().to_string().contains("--node-taint"));
+    }
+
+    #[test]
+    fn runtime_handler_alias_must_be_a_dns_label() {
+        assert_eq!(check_handler_aliases(vec!["test-handler".to_owned()]).unwrap(), ["test-handler"]);
+        for wrong in ["", "Crun", "io.containerd.runc.v2"] {
+            let error = check_handler_aliases(vec![wrong.to_owned()]).unwrap_err().to_string();
+            assert!(error.contains("--runtime-handler-alias"), "{error}");
+        }
     }
 
     #[test]
