@@ -210,6 +210,7 @@ async fn process_request(
         method: head.method.clone(),
         query: Query::parse(uri.query()),
         reservation: reservation.clone(),
+        in_process: !is_remote,
         local: origin.peer.is_none_or(|peer| peer.ip().is_loopback()),
         body: Mutex::new(Some(body)),
         warnings: Vec::new(),

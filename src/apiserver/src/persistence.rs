@@ -7,6 +7,7 @@ pub(crate) mod crd;
 pub(crate) mod encryption;
 pub(crate) mod event_ttl;
 pub(crate) mod excluded_nodes;
+pub(crate) mod json_objects;
 pub(crate) mod protobuf_objects;
 pub(crate) mod registry;
 pub(crate) mod selection;

@@ -3,9 +3,12 @@
 //! On the wire an object is the four bytes `k8s\0` and a `runtime.Unknown` message that names version and kind and
 //! carries the object's own message. Watches frame `meta.v1.WatchEvent` messages without that envelope, each object
 //! within enveloped. Kinds that the table does not know (custom resources) have no protobuf form.
+//!
+//! The same table defines the [`JsonShape`] of each kind.
 
 mod decode;
 mod encode;
+mod json_shape;
 mod json_tokenizer;
 mod special_types;
 mod table;
@@ -16,6 +19,7 @@ use encode::{Encoder, Scratch};
 use serde_json::Value;
 use wire::{Field, Reader, Writer, varint_size};
 
+pub use json_shape::JsonShape;
 pub use table::Definition;
 
 /// The prefix of every enveloped object.

@@ -169,7 +169,8 @@ fn field(line: &str, package: &str, scan: &Scan) -> Option<Field> {
     let (name, options) = json.split_once(',').unwrap_or((json, ""));
     let ty = head.split_whitespace().last()?;
     let base = ty.trim_start_matches(['*', '[', ']']);
-    let qualified = match base.split_once('.') {
+    // A dot in a map type qualifies its key or value, not the map.
+    let qualified = match base.split_once('.').filter(|_| !base.starts_with("map[")) {
         Some((alias, name)) => format!("{}.{name}", scan.aliases.get(alias)?),
         None => format!("{package}.{base}"),
     };

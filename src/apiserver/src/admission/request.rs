@@ -5,6 +5,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use objects::{
+    protobuf::JsonShape,
     selector::Selector,
     status::{Qualified, Status, quote},
     strategy::deletion::{DeleteOptions, Propagation},
@@ -309,14 +310,20 @@ impl<'r> AdmissionRequest<'r> {
         }
     }
 
-    /// Converts an object of the request to another version of its resource.
+    /// Converts an object of the request to another version of its resource, and to upstream's JSON shape.
     async fn convert_to(&self, row: &Resource, object: Option<&Value>) -> Result<Option<Value>, Status> {
         let Some(object) = object else { return Ok(None) };
         let own = &self.scope.resource;
         Ok(match self.form {
             ObjectForm::Own => Some(object.clone()),
             ObjectForm::Scale => own.strategy.scale(object).map(|scale| scale.to_object(object)),
-            ObjectForm::Whole => Some(conversion::to_other_version(self.api, own, row, object.clone()).await?),
+            ObjectForm::Whole => {
+                let mut shown = conversion::to_other_version(self.api, own, row, object.clone()).await?;
+                if let Some(shape) = row.json_shape {
+                    shape.apply(&mut shown);
+                }
+                Some(shown)
+            }
         })
     }
 
@@ -338,7 +345,11 @@ impl<'r> AdmissionRequest<'r> {
                 own.strategy.set_scale(object, replicas);
             }
             ObjectForm::Whole => {
-                *object = own.strategy.decode(conversion::from_other_version(self.api, matched, own, shown).await?)?
+                let mut mutated = conversion::from_other_version(self.api, matched, own, shown).await?;
+                if let Some(shape) = JsonShape::of_object(object) {
+                    shape.keep_zero_values(&mut mutated, object);
+                }
+                *object = own.strategy.decode(mutated)?;
             }
         }
         Ok(())

@@ -57,7 +57,7 @@ impl ProtobufEncoder {
         definition: Definition,
         budget: Arc<ProtobufBudget>,
     ) -> ProtobufEncoder {
-        let key = EncodingKey { definition, converted: !resource.same_shape };
+        let key = EncodingKey { definition, converted: !resource.same_shape, json: false };
         let (transcoder, json, message) = (Transcoder::default(), Vec::new(), Vec::new());
         ProtobufEncoder { resource, partial, key, budget, transcoder, json, message }
     }

@@ -11,6 +11,7 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use objects::{
     kinds::{KINDS, Kind},
+    protobuf::JsonShape,
     schema::{self, Schema},
     status::Qualified,
 };
@@ -40,6 +41,8 @@ pub(crate) struct Resource {
     pub(crate) projector: Projector,
     /// Whether stored objects can be served in this version by rewriting only their header.
     pub(crate) same_shape: bool,
+    /// Which zero values upstream writes. `None` for a custom resource, which is served as it is stored.
+    pub(crate) json_shape: Option<JsonShape>,
     /// Set for rows that come from a CRD.
     pub(crate) custom: Option<Arc<CustomResource>>,
 }
@@ -75,6 +78,7 @@ impl Resource {
             storage_api_version: kind.storage_api_version(),
             projector: Projector::for_built_in(&kind.storage_prefix),
             same_shape: kind.api_version() == kind.storage_api_version(),
+            json_shape: JsonShape::of(&kind.api_version(), &kind.kind),
             kind: kind.clone(),
             strategy,
             schema,

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use objects::columns::definitions;
+use objects::protobuf::JsonShape;
 use objects::status::Status;
 use objects::strategy::scale::{self, Scale};
 use serde_json::{Map, Value, json};
@@ -115,7 +116,14 @@ pub(crate) fn write_row(
     match include {
         IncludeObject::None => {}
         IncludeObject::Metadata => encoded::splice_partial(out, &entry.value, entry.revision)?,
-        IncludeObject::Object => convert::write_entry(out, resource, entry, entry.revision)?,
+        IncludeObject::Object => {
+            let start = out.len();
+            convert::write_entry(out, resource, entry, entry.revision)?;
+            if let Some(shape) = resource.json_shape {
+                let stored = out.split_off(start);
+                shape.write(out, &stored).map_err(Status::internal)?;
+            }
+        }
     }
     out.push(b'}');
     Ok(())
@@ -149,11 +157,16 @@ fn cells(resource: &Resource, object: &Value, now: Timestamp) -> Vec<Value> {
     stored.map(|stored| resource.strategy.cells(&stored, now)).unwrap_or_default()
 }
 
-fn row_of(cells: Vec<Value>, object: Value, include: IncludeObject) -> Value {
+fn row_of(cells: Vec<Value>, mut object: Value, include: IncludeObject) -> Value {
     let carried = match include {
         IncludeObject::None => return json!({ "cells": cells }),
         IncludeObject::Metadata => partial(&object),
-        IncludeObject::Object => object,
+        IncludeObject::Object => {
+            if let Some(shape) = JsonShape::of_object(&object) {
+                shape.apply(&mut object);
+            }
+            object
+        }
     };
     json!({ "cells": cells, "object": carried })
 }

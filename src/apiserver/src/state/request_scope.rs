@@ -51,6 +51,8 @@ pub(crate) struct WriteOptions {
     pub(crate) force: bool,
     /// Whether the request is a PATCH, which is a separate authorization verb.
     pub(crate) is_patch: bool,
+    /// Whether the client reads objects in upstream's JSON shape, and so may send them back in it.
+    pub(crate) is_shaped: bool,
     /// The options that the client set, for AdmissionReviews.
     pub(crate) given: Vec<(&'static str, String)>,
     /// The audit trail of the request.

@@ -100,8 +100,22 @@ pub(crate) fn splice(out: &mut Vec<u8>, stored: &[u8], revision: u64, api_versio
         return;
     };
     write_header(out, api_version, kind);
+    write_after_header(out, &stored[at..], revision);
+}
+
+/// Like [`splice`], for a list item without `apiVersion` and `kind`.
+pub(crate) fn splice_item(out: &mut Vec<u8>, stored: &[u8], revision: u64) {
+    let Some(at) = members_at(stored) else {
+        out.extend_from_slice(stored);
+        return;
+    };
+    out.push(b'{');
+    out.extend_from_slice(METADATA);
+    write_after_header(out, &stored[at..], revision);
+}
+
+fn write_after_header(out: &mut Vec<u8>, rest: &[u8], revision: u64) {
     write_revision(out, revision);
-    let rest = &stored[at..];
     if rest.first() != Some(&b'}') {
         out.push(b',');
     }

@@ -3,10 +3,12 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, Method, Uri, request::Parts};
+use objects::protobuf::JsonShape;
 
 use crate::{
     access::{audit::request_context::AuditTrail, authn::User},
     admission::{Api, webhooks::Requester},
+    persistence::registry::Resource,
     support::{body::RequestBody, memory_budget::MemoryReservation, path::ResourcePath, query::Query},
 };
 
@@ -22,6 +24,8 @@ pub(crate) struct RequestContext {
     pub(crate) body: Mutex<Option<RequestBody>>,
     /// The request's memory reservation; `None` for in-process components.
     pub(crate) reservation: Option<Arc<MemoryReservation>>,
+    /// Whether the client is part of this process.
+    pub(crate) in_process: bool,
     /// Whether the client is on this host, where compression costs more than it saves.
     pub(crate) local: bool,
     /// Messages for `Warning` headers.
@@ -53,6 +57,23 @@ impl RequestContext {
     /// The User-Agent, which provides the default field manager.
     pub(crate) fn user_agent(&self) -> &str {
         self.headers().get(http::header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or_default()
+    }
+
+    /// Whether the client is one of rk's controllers, its scheduler or a node agent, of any release. They read objects
+    /// as stored instead of in upstream's JSON shape. They hash and compare Rust types, in which an empty field differs
+    /// from an absent one, so another shape would roll out every workload.
+    pub(crate) fn is_component(&self) -> bool {
+        self.user_agent().is_empty() && (self.in_process || self.user.node_name().is_some())
+    }
+
+    /// The JSON shape in which the client reads a resource; `None` for objects as they are stored.
+    pub(crate) fn json_shape(&self, resource: &Resource) -> Option<JsonShape> {
+        resource.json_shape.filter(|_| !self.is_component())
+    }
+
+    /// Whether list items must have `apiVersion` and `kind`, which upstream omits. `rk kubectl` depends on them.
+    pub(crate) fn needs_item_types(&self) -> bool {
+        self.is_component() || self.user_agent().starts_with("kubectl/rk-")
     }
 }
 

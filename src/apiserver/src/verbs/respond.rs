@@ -10,7 +10,10 @@ use http::{
         ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, IF_NONE_MATCH, RETRY_AFTER, VARY, WARNING,
     },
 };
-use objects::{protobuf::Transcoder, status::Status};
+use objects::{
+    protobuf::{JsonShape, Transcoder},
+    status::Status,
+};
 use serde_json::Value;
 
 use crate::{
@@ -154,10 +157,9 @@ fn with_headers(body: Body, code: u16, encoding: Encoding, gzip: bool) -> Respon
 }
 
 /// A value that is not a stored object (a review, Scale or Status), in the requested format.
-pub(crate) fn value(call: &RequestContext, code: u16, value: &Value) -> Result<Response<Body>, Status> {
+pub(crate) fn value(call: &RequestContext, code: u16, value: Value) -> Result<Response<Body>, Status> {
     let form = negotiate::response_format(call.headers(), &call.query, true)?;
-    let encoding = form.encoding;
-    Ok(bytes(call, code, encoding, encode(value, encoding)?.into()))
+    Ok(bytes(call, code, form.encoding, encode_for(call, value, form.encoding)?.into()))
 }
 
 /// A stored object in the requested format.
@@ -171,7 +173,14 @@ pub(crate) fn stored(
     let form = negotiate::response_format(call.headers(), &call.query, !resource.kind.custom)?;
     let mut out = Vec::with_capacity(stored.len() + 64);
     match (form.encoding, form.view) {
-        (Encoding::Json, View::Full) => convert::write(&mut out, resource, stored, revision)?,
+        (Encoding::Json, View::Full) => match call.json_shape(resource) {
+            Some(shape) => {
+                let mut json = Vec::with_capacity(stored.len() + 64);
+                convert::write(&mut json, resource, stored, revision)?;
+                shape.write(&mut out, &json).map_err(Status::internal)?;
+            }
+            None => convert::write(&mut out, resource, stored, revision)?,
+        },
         (Encoding::Protobuf, View::Full) => {
             let mut json = Vec::with_capacity(stored.len() + 64);
             convert::write(&mut json, resource, stored, revision)?;
@@ -207,7 +216,31 @@ pub(crate) fn object(
     if form.beta {
         table_and_metadata::into_beta(&mut shown);
     }
-    Ok(bytes(call, code, form.encoding, encode(&shown, form.encoding)?.into()))
+    Ok(bytes(call, code, form.encoding, encode_for(call, shown, form.encoding)?.into()))
+}
+
+/// Encodes an object or a list in the JSON shape that the client reads.
+pub(crate) fn encode_for(call: &RequestContext, mut value: Value, encoding: Encoding) -> Result<Vec<u8>, Status> {
+    if encoding != Encoding::Protobuf
+        && !call.is_component()
+        && let Some(shape) = JsonShape::of_object(&value)
+    {
+        // One item at a time, so that a long list is never held twice.
+        let items = value.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take);
+        shape.apply(&mut value);
+        if let Some(mut items) = items {
+            let item_shape = items.first().and_then(JsonShape::of_object);
+            for item in &mut items {
+                item_shape.into_iter().for_each(|shape| shape.apply(item));
+                if let Some(members) = item.as_object_mut().filter(|_| !call.needs_item_types()) {
+                    members.remove("apiVersion");
+                    members.remove("kind");
+                }
+            }
+            value["items"] = Value::Array(items);
+        }
+    }
+    encode(&value, encoding)
 }
 
 /// Encodes a value.

@@ -45,7 +45,7 @@ pub(crate) async fn dispatch(
     let answered = Box::pin(evaluate_review(call, scope, review)).await?;
     let encoding = negotiate::whole(call.headers(), &call.query)?;
     let writing = async {
-        let written = respond::encode(&with_metadata(answered), encoding);
+        let written = respond::encode_for(call, with_metadata(answered), encoding);
         written.map(|written| respond::bytes(call, 201, encoding, written.into()))
     };
     offload::run(threads, size, writing).await
@@ -65,7 +65,7 @@ async fn evaluate_review(call: &RequestContext, scope: &RequestScope<'_>, review
 
 fn with_metadata(mut review: Value) -> Value {
     if !review["metadata"].is_object() {
-        review["metadata"] = serde_json::json!({ "creationTimestamp": null });
+        review["metadata"] = serde_json::json!({});
     }
     review
 }

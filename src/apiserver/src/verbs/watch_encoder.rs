@@ -1,7 +1,7 @@
 //! Encodes watch events in the requested view, as one JSON document per line or as length-delimited protobuf.
 
 use objects::{
-    protobuf::{self, Transcoder},
+    protobuf::{self, JsonShape, Transcoder},
     status::Status,
 };
 use serde_json::{Value, json};
@@ -12,6 +12,7 @@ use crate::{
         cache::{CacheEntry, ProtobufBudget},
         convert,
         encryption::UndecryptablePolicy,
+        json_objects::JsonEncoder,
         protobuf_objects::ProtobufEncoder,
         registry::Resource,
         table_and_metadata::{self, IncludeObject},
@@ -55,6 +56,7 @@ pub(crate) struct WatchEncoder {
     /// Whether the column definitions have been sent.
     columns_sent: bool,
     transcoder: Transcoder,
+    json: JsonEncoder,
     /// Set for protobuf, which has no Table view.
     protobuf: Option<ProtobufEncoder>,
 }
@@ -64,6 +66,7 @@ impl WatchEncoder {
         query: &Query,
         scope: &RequestScope<'_>,
         form: ResponseFormat,
+        shape: Option<JsonShape>,
         budget: &Arc<ProtobufBudget>,
     ) -> Result<WatchEncoder, Status> {
         let resource = scope.resource.clone();
@@ -74,7 +77,8 @@ impl WatchEncoder {
             _ => None,
         };
         let include = IncludeObject::from_query(query);
-        Ok(WatchEncoder { resource, form, include, columns_sent: false, transcoder: Transcoder::default(), protobuf })
+        let (transcoder, json) = (Transcoder::default(), JsonEncoder::new(resource.clone(), shape, budget.clone()));
+        Ok(WatchEncoder { resource, form, include, columns_sent: false, transcoder, json, protobuf })
     }
 
     pub(crate) fn view(&self) -> View {
@@ -120,7 +124,7 @@ impl WatchEncoder {
         match (self.form.encoding, self.form.view) {
             (_, View::Full) => {
                 begin(out, kind);
-                convert::write_entry(out, resource, entry, revision)?;
+                self.json.write(out, entry, revision)?;
                 out.extend_from_slice(b"}\n");
             }
             // The garbage collector watches the metadata of every object, so this path must be fast.
@@ -148,7 +152,7 @@ impl WatchEncoder {
 
     /// Writes a bookmark: no event older than `revision` will follow.
     pub(crate) fn bookmark(&mut self, out: &mut Vec<u8>, revision: Revision, ends_initial: bool) {
-        let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
+        let mut metadata = json!({"resourceVersion": revision.to_string()});
         if ends_initial {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
@@ -162,7 +166,10 @@ impl WatchEncoder {
         } else {
             ("meta.k8s.io/v1", "PartialObjectMetadata")
         };
-        let object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
+        let mut object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
+        if let Some(shape) = self.json.shape().filter(|_| is_whole && self.protobuf.is_none()) {
+            shape.apply(&mut object);
+        }
         let object = match self.form.view {
             View::Table => json!({
                 "kind": "Table",

@@ -1,5 +1,5 @@
-//! A zero-copy JSON tokenizer for `encode`. It expects valid JSON from the store. Invalid input may be rejected or
-//! misread, but is never read out of bounds.
+//! A zero-copy JSON tokenizer for `encode` and `json_shape`. It expects valid JSON from the store. Invalid input may be
+//! rejected or misread, but is never read out of bounds.
 
 use std::borrow::Cow;
 

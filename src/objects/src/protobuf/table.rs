@@ -113,6 +113,10 @@ impl Members {
         }
     }
 
+    pub(super) fn rows(&self) -> &[FieldRow] {
+        &self.rows
+    }
+
     pub(super) fn len(&self) -> usize {
         self.rows.len()
     }

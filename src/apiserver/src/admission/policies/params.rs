@@ -103,7 +103,11 @@ fn entries(
 
 async fn read(state: &ServerState, resource: &Resource, entry: &CacheEntry) -> Result<Value, Status> {
     let bytes = conversion::to_request_version(state, resource, &entry.value).await?;
-    convert::from_stored(resource, decode(&bytes, entry.revision)?)
+    let mut object = convert::from_stored(resource, decode(&bytes, entry.revision)?)?;
+    if let Some(shape) = resource.json_shape {
+        shape.apply(&mut object);
+    }
+    Ok(object)
 }
 
 /// The request's Namespace, without the fields that are hidden from expressions; `None` for cluster-scoped objects.

@@ -54,7 +54,7 @@ pub(crate) async fn discovery(
             }
             document["kind"] = "APIGroup".into();
             document["apiVersion"] = "v1".into();
-            respond::value(call, 200, &document)
+            respond::value(call, 200, document)
         }
         ["apis", group, version] => match remote::find(&handler.aggregator, handler, &format!("{group}/{version}"))? {
             Some(remote) => Box::pin(proxy::forward_discovery(call, &remote)).await,

@@ -1,6 +1,7 @@
-//! Caches the protobuf encodings of cached objects. The store holds JSON, but Go clients read protobuf, so an encoding
-//! is kept with its object and reused by later lists and watches. All encodings share a memory budget; beyond it,
-//! objects are encoded for each response. Unused encodings are evicted. Used by `protobuf_objects`.
+//! Caches the encodings of cached objects. Clients read protobuf, or JSON in upstream's shape, and the store holds
+//! neither. So an encoding is kept with its object and reused by later lists and watches. All encodings share a memory
+//! budget; beyond it, objects are encoded for each response. Unused encodings are evicted. Used by `protobuf_objects`
+//! and `json_objects`.
 
 use std::{
     sync::{
@@ -27,6 +28,8 @@ pub(crate) struct EncodingKey {
     pub(crate) definition: Definition,
     /// Whether the version needs a real conversion, which may also change the metadata.
     pub(crate) converted: bool,
+    /// Whether it is JSON instead of protobuf.
+    pub(crate) json: bool,
 }
 
 /// Accounts for the bytes of all encodings.
@@ -153,7 +156,7 @@ mod tests {
     use super::*;
 
     fn key(kind: &str) -> EncodingKey {
-        EncodingKey { definition: definition_of("v1", kind).unwrap(), converted: false }
+        EncodingKey { definition: definition_of("v1", kind).unwrap(), converted: false, json: false }
     }
 
     #[test]

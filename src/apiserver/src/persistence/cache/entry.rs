@@ -33,7 +33,7 @@ pub(crate) struct CacheEntry {
     pub(crate) projection: Projection,
     /// Whether decryption failed, in which case only the name is known.
     pub(crate) undecryptable: bool,
-    /// Its cached protobuf encodings.
+    /// Its cached protobuf and JSON encodings.
     pub(crate) encodings: CachedEncodings,
     /// A pod's summary, computed on first use; `None` if the pod cannot be decoded.
     pod: OnceLock<Option<Box<PodSummary>>>,

@@ -159,6 +159,7 @@ fn row(
         storage_api_version: kind.storage_api_version(),
         projector: common.projector.clone(),
         same_shape: common.same_shape,
+        json_shape: None,
         strategy: StrategyRef::Custom(strategy),
         schema,
         custom: Some(Arc::new(custom)),

@@ -88,6 +88,7 @@ fn row(
         schema,
         projector: Projector::default(),
         same_shape: true,
+        json_shape: None,
         custom: Some(Arc::new(custom)),
         kind,
     }

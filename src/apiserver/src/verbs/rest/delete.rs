@@ -67,7 +67,7 @@ pub(crate) async fn delete(call: &mut RequestContext, scope: &RequestScope<'_>) 
             let (uid, version) = (meta_str(&value, "uid"), meta_str(&value, "resourceVersion"));
             let status = Status::deleted(resource.qualified(), scope.name, uid).with_resource_version(version);
             let value = serde_json::to_value(&status).map_err(Status::internal)?;
-            respond::value(call, 200, &value)
+            respond::value(call, 200, value)
         }
         Deleted::Gone(value) | Deleted::Marked(value) => {
             let form = negotiate::response_format(call.headers(), &call.query, !resource.kind.custom)?;

@@ -201,7 +201,7 @@ pub(crate) async fn delete_collection(
         "metadata": {"resourceVersion": call.api.config.store.revision().to_string()},
         "items": collected.items,
     });
-    respond::value(call, 200, &list)
+    respond::value(call, 200, list)
 }
 
 #[cfg(test)]

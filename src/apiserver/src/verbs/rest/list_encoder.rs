@@ -10,7 +10,8 @@ use serde_json::{Map, Value};
 
 use crate::{
     persistence::{
-        cache::CacheEntry, convert, protobuf_objects::ProtobufEncoder, registry::Resource, table_and_metadata,
+        cache::CacheEntry, convert, json_objects::JsonEncoder, protobuf_objects::ProtobufEncoder, registry::Resource,
+        table_and_metadata,
     },
     support::{
         body::Body,
@@ -45,7 +46,7 @@ pub(super) fn send(call: &RequestContext, page: ListPage, form: ResponseFormat) 
         (Encoding::PrettyJson | Encoding::Yaml, _) => return send_buffered(call, &page, include, form),
         _ if form.beta => return send_buffered(call, &page, include, form),
         (Encoding::Protobuf, view) => protobuf(call, &page, view != View::Full)?,
-        (Encoding::Json, View::Full) => full(&page)?,
+        (Encoding::Json, View::Full) => full(call, &page)?,
         (Encoding::Json, View::Table) => table(&page, include)?,
         (Encoding::Json, View::PartialMetadata | View::PartialMetadataList) => partial(&page)?,
     };
@@ -79,12 +80,16 @@ fn json_parts(kind: &str, api_version: &str, members: &[(&str, &Value)], items: 
     ListParts { head: head.into_bytes(), separator: b",", write, end: b"]}".to_vec() }
 }
 
-fn full(page: &ListPage) -> Result<ListParts, Status> {
+fn full(call: &RequestContext, page: &ListPage) -> Result<ListParts, Status> {
     let resource = page.resource.clone();
     let (kind, metadata) = (resource.kind.list_kind.clone(), Value::Object(page.metadata.clone()));
     let version = resource.api_version.clone();
-    let write =
-        move |out: &mut Vec<u8>, entry: &CacheEntry| convert::write_entry(out, &resource, entry, entry.revision);
+    let (shape, needs_types) = (call.json_shape(&resource), call.needs_item_types());
+    let encoder = JsonEncoder::new(resource, shape, call.api.watch_cache.protobuf_budget().clone());
+    let write = move |out: &mut Vec<u8>, entry: &CacheEntry| match needs_types {
+        true => encoder.write(out, entry, entry.revision),
+        false => encoder.write_item(out, entry),
+    };
     Ok(json_parts(&kind, &version, &[("metadata", &metadata)], "items", Box::new(write)))
 }
 
@@ -158,5 +163,5 @@ fn send_buffered(
     if form.beta {
         table_and_metadata::into_beta(&mut list);
     }
-    Ok(respond::bytes(call, 200, form.encoding, respond::encode(&list, form.encoding)?.into()))
+    Ok(respond::bytes(call, 200, form.encoding, respond::encode_for(call, list, form.encoding)?.into()))
 }

@@ -32,6 +32,7 @@ impl WriteOptions {
             field_manager: manager.chars().take(MAX_FIELD_MANAGER_LEN).collect(),
             force: call.query.flag("force"),
             is_patch: call.method == Method::PATCH,
+            is_shaped: !call.is_component(),
             given: given.collect(),
             trail: Some(call.trail.clone()),
         })

@@ -170,7 +170,16 @@ impl Patch {
     fn apply(&self, old: &Value, resource: &Resource) -> Result<Value, Status> {
         let mut object = convert::from_stored(resource, old.clone())?;
         match self {
-            Patch::Json(bytes) => json_patch(&mut object, parse_json_patch(bytes)?)?,
+            // Its paths refer to the object as clients read it, for example to a container's empty `resources`.
+            Patch::Json(bytes) => match resource.json_shape {
+                Some(shape) => {
+                    let stored = object.clone();
+                    shape.apply(&mut object);
+                    json_patch(&mut object, parse_json_patch(bytes)?)?;
+                    shape.keep_zero_values(&mut object, &stored);
+                }
+                None => json_patch(&mut object, parse_json_patch(bytes)?)?,
+            },
             Patch::Merge(patch) => merge_patch(&mut object, patch.clone()),
             Patch::Strategic(patch) => {
                 if let Some(why) = type_mismatch(patch, &resource.schema) {

@@ -57,7 +57,7 @@ pub(crate) async fn scale(call: &mut RequestContext, scope: &RequestScope<'_>) -
             View::PartialMetadata | View::PartialMetadataList => table_and_metadata::partial(&view(&object)?),
             View::Full => view(&object)?,
         };
-        return Ok(respond::bytes(call, 200, form.encoding, respond::encode(&shown, form.encoding)?.into()));
+        return Ok(respond::bytes(call, 200, form.encoding, respond::encode_for(call, shown, form.encoding)?.into()));
     }
     let options = WriteOptions::from_request(call)?;
     let sent = ScaleUpdate::read(call, scope.resource.kind.custom).await?;
@@ -96,10 +96,10 @@ pub(crate) async fn scale(call: &mut RequestContext, scope: &RequestScope<'_>) -
     };
     match update::apply(&change, scope, &mut call.warnings, next).await? {
         update::UpdateOutcome::Stored(bytes, revision) => {
-            respond::value(call, 200, &view(&encoded::decode(&bytes, revision)?)?)
+            respond::value(call, 200, view(&encoded::decode(&bytes, revision)?)?)
         }
         update::UpdateOutcome::Removed(value) | update::UpdateOutcome::DryRun(value) => {
-            respond::value(call, 200, &view(&value)?)
+            respond::value(call, 200, view(&value)?)
         }
     }
 }

@@ -13,6 +13,7 @@ use k8s_openapi::api::coordination::v1::LeaseSpec;
 use objects::{
     decode::decode_ref,
     field::{BadValue, Errors, Path},
+    protobuf::JsonShape,
     status::Status,
     strategy::{Context, Part, check_view, deletion},
     validation::IMMUTABLE,
@@ -259,6 +260,12 @@ async fn prepare(
         return Ok((new, None));
     }
     managed_fields::preserve_reset(&mut new);
+    // A difference in zero values alone must not change the generation, a pod template or an immutable field.
+    if change.options.is_shaped
+        && let Some(shape) = JsonShape::of_object(old)
+    {
+        shape.keep_zero_values(&mut new, old);
+    }
     let strategy = &*scope.resource.strategy;
     let is_patched = change.mode == UpdateMode::Patched;
     let mut draft =

@@ -128,7 +128,8 @@ pub(crate) async fn watch(call: &RequestContext, scope: &RequestScope<'_>) -> Re
         }
     }
     let cache = api.watch_cache.for_resource(&scope.resource)?;
-    let encoder = WatchEncoder::new(&call.query, scope, form, api.watch_cache.protobuf_budget())?;
+    let shape = call.json_shape(&scope.resource);
+    let encoder = WatchEncoder::new(&call.query, scope, form, shape, api.watch_cache.protobuf_budget())?;
     let mut watcher = Watcher::new(api.clone(), cache, scope, selection, &options, encoder);
     api.metrics.watchers.inc();
     let initial = std::mem::take(&mut watcher.initial).into();

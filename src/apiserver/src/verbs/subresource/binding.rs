@@ -66,7 +66,7 @@ pub(crate) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) 
     };
     update::apply(&change, &pod, &mut call.warnings, next).await?;
     let status = serde_json::to_value(Status::success(201)).map_err(Status::internal)?;
-    respond::value(call, 201, &status)
+    respond::value(call, 201, status)
 }
 
 /// Returns the Binding's labels or annotations.

@@ -80,7 +80,7 @@ pub(super) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) 
     let (done, mut warnings) = evicting.await.map_err(Status::internal)?;
     call.warnings.append(&mut warnings);
     done?;
-    respond::value(call, 201, &serde_json::to_value(Status::success(201)).map_err(Status::internal)?)
+    respond::value(call, 201, serde_json::to_value(Status::success(201)).map_err(Status::internal)?)
 }
 
 fn check_options(document: &Value, name: &str) -> Result<(), Status> {

@@ -83,7 +83,7 @@ pub(super) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) 
     request["spec"]["audiences"] = json!(audiences);
     request["spec"]["expirationSeconds"] = lifetime.as_secs().into();
     request["status"] = json!({"token": token, "expirationTimestamp": expires});
-    respond::value(call, 201, &request)
+    respond::value(call, 201, request)
 }
 
 /// The request's namespace, name and UID, if set, must match the service account.

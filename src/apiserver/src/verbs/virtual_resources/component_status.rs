@@ -37,7 +37,7 @@ async fn statuses(call: &RequestContext) -> Vec<Value> {
             json!({
                 "apiVersion": "v1",
                 "kind": "ComponentStatus",
-                "metadata": {"name": name, "creationTimestamp": null},
+                "metadata": {"name": name},
                 "conditions": [condition],
             })
         })
@@ -72,5 +72,5 @@ pub(super) async fn serve(
         ),
         _ => json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": statuses}),
     };
-    Ok(respond::bytes(call, 200, form.encoding, respond::encode(&list, form.encoding)?.into()))
+    Ok(respond::bytes(call, 200, form.encoding, respond::encode_for(call, list, form.encoding)?.into()))
 }
