@@ -243,10 +243,7 @@ async fn protobuf_list_is_correct_in_each_served_version() {
     let one = frames(&binary, "/apis/events.k8s.io/v1/namespaces/default/events/e").await.concat();
     assert_eq!(objects::protobuf::decode(&one).unwrap().value["note"], "text");
     let watch = "/api/v1/namespaces/default/events?watch=true&timeoutSeconds=1";
-    let (_, stored) = admin.get("/api/v1/namespaces/default/events/e").await;
+    let enveloped = frames(&binary, "/api/v1/namespaces/default/events/e").await.concat();
     let watched = frames(&binary, watch).await.concat();
-    let mut enveloped = Vec::new();
-    let text = stored.to_string();
-    objects::protobuf::Transcoder::default().object(&mut enveloped, "v1", "Event", text.as_bytes()).unwrap();
     assert!(watched.windows(enveloped.len()).any(|window| window == enveloped));
 }

@@ -19,6 +19,7 @@ mod external_authentication;
 mod fairness;
 mod flood;
 mod high_availability;
+mod json_shape;
 mod kubectl;
 mod large_objects;
 mod lists;

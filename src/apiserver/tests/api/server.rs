@@ -313,6 +313,13 @@ impl Client {
         serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
     }
 
+    /// Sends a GET without a User-Agent, as rk's controllers do.
+    pub(crate) async fn get_as_component(&self, path: &str) -> Value {
+        let request = Request::get(path).body(Full::new(Bytes::new())).unwrap();
+        let response = self.api.service_for(self.user.clone()).call(request).await.unwrap();
+        serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
+    }
+
     pub(crate) async fn post(&self, path: &str, body: Value) -> (u16, Value) {
         self.json(Method::POST, path, "application/json", Some(&body)).await
     }

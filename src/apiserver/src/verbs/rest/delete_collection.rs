@@ -13,7 +13,7 @@ use super::{body, delete, options};
 use crate::{
     access::{audit::request_context::AuditTrail, authn::User},
     admission::Api,
-    persistence::{cache::CacheEntry, registry::Resource, selection::Selection},
+    persistence::{cache::CacheEntry, convert, registry::Resource, selection::Selection},
     state::{conversion, request_scope::RequestScope},
     support::{
         body::Body,
@@ -158,7 +158,9 @@ impl DeleteParams<'_> {
         let deleted =
             delete::delete_object(self.api, self.user, &scope, self.options, self.dry_run, collected, trail).await;
         let deleted = match deleted {
-            Ok(delete::Deleted::Gone(value) | delete::Deleted::Marked(value)) => Ok(Some(value)),
+            Ok(delete::Deleted::Gone(value) | delete::Deleted::Marked(value)) => {
+                convert::from_stored(&scope.resource, value).map(Some)
+            }
             Err(status) if status.is_not_found() => Ok(None),
             Err(status) => Err(status),
         };

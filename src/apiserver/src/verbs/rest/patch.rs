@@ -80,7 +80,7 @@ async fn patch_by(
             let resource = scope.resource.clone();
             let problems = std::sync::Mutex::new(Vec::new());
             let next = |old: &Value| {
-                let patched = patch.apply(old, &resource)?;
+                let patched = patch.apply(old, &resource, options)?;
                 let found = check(&resource, &patched, old, validation, &patch_errors)?;
                 *problems.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = found;
                 convert::to_stored(&resource, patched)
@@ -167,19 +167,16 @@ impl Patch {
     }
 
     /// The patched object, in the version of the request.
-    fn apply(&self, old: &Value, resource: &Resource) -> Result<Value, Status> {
+    fn apply(&self, old: &Value, resource: &Resource, options: &WriteOptions) -> Result<Value, Status> {
         let mut object = convert::from_stored(resource, old.clone())?;
         match self {
-            // Its paths refer to the object as clients read it, for example to a container's empty `resources`.
-            Patch::Json(bytes) => match resource.json_shape {
-                Some(shape) => {
-                    let stored = object.clone();
+            Patch::Json(bytes) => {
+                // Its paths refer to the object as the client reads it, for example to a container's empty `resources`.
+                if let Some(shape) = resource.json_shape.filter(|_| options.is_shaped) {
                     shape.apply(&mut object);
-                    json_patch(&mut object, parse_json_patch(bytes)?)?;
-                    shape.keep_zero_values(&mut object, &stored);
                 }
-                None => json_patch(&mut object, parse_json_patch(bytes)?)?,
-            },
+                json_patch(&mut object, parse_json_patch(bytes)?)?;
+            }
             Patch::Merge(patch) => merge_patch(&mut object, patch.clone()),
             Patch::Strategic(patch) => {
                 if let Some(why) = type_mismatch(patch, &resource.schema) {

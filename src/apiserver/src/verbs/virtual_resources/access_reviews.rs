@@ -65,7 +65,8 @@ fn is_bare(metadata: &Value, is_local: bool) -> bool {
             Value::String(text) => text.is_empty(),
             Value::Array(list) => list.is_empty(),
             Value::Object(map) => map.is_empty(),
-            Value::Bool(_) | Value::Number(_) => false,
+            Value::Number(number) => number.as_i64() == Some(0),
+            Value::Bool(_) => false,
         };
         !is_nothing && field != "managedFields" && !(is_local && field == "namespace")
     };
@@ -250,7 +251,7 @@ mod tests {
             read(&review, &ReviewSubject::Own).err().map(|refused| refused.message().to_owned()).unwrap_or_default()
         };
         let one = json!({"requirements": [{"key": "spec.nodeName", "operator": "In", "values": ["n"]}]});
-        assert_eq!(told(json!({"creationTimestamp": null, "managedFields": [{}]}), one.clone()), "");
+        assert_eq!(told(json!({"creationTimestamp": null, "generation": 0, "managedFields": [{}]}), one.clone()), "");
         assert!(
             told(json!({"name": "x"}), one.clone())
                 .contains("metadata: Invalid value: {\"name\":\"x\"}: must be empty")

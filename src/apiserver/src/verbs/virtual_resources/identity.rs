@@ -1,6 +1,6 @@
 //! SelfSubjectReview and TokenReview.
 
-use objects::status::Status;
+use objects::{status::Status, strategy::deletion::rfc3339};
 use serde_json::{Map, Value, json};
 
 use crate::{access::authn::User, verbs::request_context::RequestContext};
@@ -20,6 +20,7 @@ fn user_info(user: &User) -> Value {
 
 /// Handles a SelfSubjectReview.
 pub(super) fn self_subject_review(call: &RequestContext, mut review: Value) -> Value {
+    review["metadata"] = json!({ "creationTimestamp": rfc3339(jiff::Timestamp::now()) });
     review["status"] = json!({ "userInfo": user_info(&call.user) });
     review
 }
@@ -42,7 +43,7 @@ pub(super) async fn token_review(call: &RequestContext, mut review: Value) -> Re
         Some((user, audiences)) => {
             json!({"authenticated": true, "user": user_info(&user), "audiences": audiences})
         }
-        None => json!({"user": {}, "error": "[invalid bearer token]"}),
+        None => json!({"user": {}, "error": "invalid bearer token"}),
     };
     Ok(review)
 }

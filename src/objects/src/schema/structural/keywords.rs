@@ -19,7 +19,8 @@ pub(super) fn check(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
 
 fn unsupported(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
     for key in ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"] {
-        if schema.contains_key(key) {
+        // In Go an empty `id` is absent.
+        if schema.get(key).is_some_and(|value| key != "id" || value.as_str() != Some("")) {
             errors.forbidden(&path.child(key), &format!("{key} is not supported"));
         }
     }

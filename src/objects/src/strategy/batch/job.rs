@@ -36,11 +36,9 @@ impl Rules for JobRules {
     fn default(job: &mut Job) {
         let spec = job.spec.get_or_insert_default();
         spec_defaults(spec);
-        let template_labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone());
-        if job.metadata.labels.as_ref().is_none_or(BTreeMap::is_empty)
-            && let Some(labels) = template_labels
-        {
-            job.metadata.labels = Some(labels);
+        // Without a selector, the template's labels are not complete yet.
+        if spec.selector.is_some() {
+            inherit_labels(job);
         }
     }
 
@@ -51,6 +49,7 @@ impl Rules for JobRules {
         {
             generate_selector(spec, &name, &uid);
         }
+        inherit_labels(job);
         job.status = Some(JobStatus::default());
     }
 
@@ -110,6 +109,16 @@ pub(super) fn failure_policy_defaults(spec: &mut JobSpec) {
     }
 }
 
+/// A Job without labels gets those of its pod template, including the generated ones.
+fn inherit_labels(job: &mut Job) {
+    let template = job.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref());
+    if job.metadata.labels.as_ref().is_none_or(BTreeMap::is_empty)
+        && let Some(labels) = template.and_then(|meta| meta.labels.clone())
+    {
+        job.metadata.labels = Some(labels);
+    }
+}
+
 /// Labels the Job's pods with its name and UID, and selects them by the UID.
 fn generate_selector(spec: &mut JobSpec, name: &str, uid: &str) {
     let labels = spec.template.metadata.get_or_insert_default().labels.get_or_insert_default();
@@ -146,6 +155,7 @@ mod tests {
         let job = create(json!({"template": template(json!("Never"))})).unwrap();
         assert_eq!(job["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u-1"}}));
         assert_eq!(job["spec"]["template"]["metadata"]["labels"]["job-name"], "j");
+        assert_eq!(job["metadata"]["labels"], job["spec"]["template"]["metadata"]["labels"]);
         assert_eq!(job["spec"]["backoffLimit"], 6);
         assert_eq!(job["spec"]["completions"], 1);
         assert_eq!(job["status"], json!({}));

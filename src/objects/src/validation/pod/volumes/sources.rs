@@ -362,7 +362,8 @@ fn claim_metadata(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta) {
     labels::annotations(errors, &path.child("annotations"), meta.annotations.as_ref());
     labels::labels(errors, &path.child("labels"), meta.labels.as_ref());
     let rest = serde_json::to_value(ObjectMeta { annotations: None, labels: None, ..meta.clone() }).ok();
-    for (field, _) in rest.iter().filter_map(serde_json::Value::as_object).flatten() {
+    let fields = rest.iter().filter_map(serde_json::Value::as_object).flatten();
+    for (field, _) in fields.filter(|(_, value)| value.as_str() != Some("") && value.as_i64() != Some(0)) {
         errors.forbidden(&path.child(field), "cannot be set");
     }
 }
