@@ -104,7 +104,7 @@ pub async fn restore(
 ) -> anyhow::Result<()> {
     let Location { data_dir, dir, node, s3, .. } = location;
     let token = match token_file {
-        Some(path) => Some(pki::files::read(&path).context("--token-file")?),
+        Some(path) => Some(membership::token_file::read(&path).context("--token-file")?),
         None => token,
     };
     restore::run(RestoreRequest { data_dir, dir, node, snapshot, token, s3 }).await?;

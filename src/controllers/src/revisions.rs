@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::stored::store;
 use crate::controller_ref::{controller_of, controller_reference};
-use crate::template_hash::template_hash;
+use crate::template_hash::{are_equivalent, template_hash};
 
 /// The label that identifies the template of a pod or ControllerRevision.
 pub(crate) const HASH: &str = "controller-revision-hash";
@@ -72,7 +72,9 @@ pub(crate) fn current<O: Resource<DynamicType = ()>>(
     let data = data(template)?;
     let highest = existing.iter().map(|r| number(r)).max().unwrap_or(0);
     let same = existing.iter().filter(|r| r.data.0 == data).max_by_key(|r| number(r));
-    if let Some(same) = same {
+    let is_equivalent =
+        |r: &&Arc<ControllerRevision>| are_equivalent(&r.data.0["spec"]["template"], &data["spec"]["template"]);
+    if let Some(same) = same.or_else(|| existing.iter().filter(is_equivalent).max_by_key(|r| number(r))) {
         let mut current = (**same).clone();
         let change = if number(&current) < highest { Change::Renumber } else { Change::None };
         if change == Change::Renumber {
@@ -122,6 +124,15 @@ mod tests {
     fn template(label: &str) -> PodTemplateSpec {
         let labels = Some([("v".to_owned(), label.to_owned())].into());
         PodTemplateSpec { metadata: Some(ObjectMeta { labels, ..ObjectMeta::default() }), spec: None }
+    }
+
+    #[test]
+    fn an_empty_field_makes_no_new_revision() {
+        let owner = DaemonSet::default();
+        let stored = [Arc::new(current(&owner, &template("1"), None, &[]).unwrap().current)];
+        let mut shaped = template("1");
+        shaped.metadata.as_mut().unwrap().annotations = Some([].into());
+        assert_eq!(current(&owner, &shaped, None, &stored).unwrap().change, Change::None);
     }
 
     #[test]

@@ -2,7 +2,9 @@
 //! matches upstream's; the values do not.
 
 use objects::names;
+use objects::protobuf::JsonShape;
 use serde::Serialize;
+use serde_json::Value;
 
 fn fnv32a(bytes: &[u8], start: u32) -> u32 {
     bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(16_777_619))
@@ -15,6 +17,12 @@ pub(crate) fn template_hash<T: Serialize>(template: &T, collision: Option<i32>) 
         hash = fnv32a(&collision.to_le_bytes(), hash);
     }
     Ok(names::spell(hash.to_string().as_bytes()))
+}
+
+/// Whether two pod templates differ only in empty fields, such as `resources: {}`. A template can gain or lose them in
+/// a rollback, because clients read it in upstream's JSON shape.
+pub(crate) fn are_equivalent(one: &Value, other: &Value) -> bool {
+    JsonShape::of("v1", "PodTemplateSpec").is_some_and(|shape| shape.is_equivalent(one, other))
 }
 
 #[cfg(test)]

@@ -23,8 +23,12 @@ const TABLE: &[UnsupportedFeature] = &[
             Ok(classes.list("", |_| true).entries.is_empty())
         },
     ),
-    row("node.k8s.io", "runtimeclasses", "nodes support only rk's own runtime (handlers rk, runc and nvidia)")
-        .when(|_, object| Ok(!matches!(object["handler"].as_str(), Some("rk" | "runc" | "nvidia")))),
+    row(
+        "node.k8s.io",
+        "runtimeclasses",
+        "pods with this handler start only on nodes that list it in --runtime-handler-alias",
+    )
+    .when(|_, object| Ok(!matches!(object["handler"].as_str(), Some("rk" | "runc" | "nvidia")))),
     row(
         "scheduling.k8s.io",
         "workloads",

@@ -3,8 +3,10 @@
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::json;
 
 use crate::intstr::surge_and_unavailable;
+use crate::template_hash::are_equivalent;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 pub(super) const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
@@ -87,8 +89,8 @@ pub(super) fn name(set: &ReplicaSet) -> &str {
     set.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Whether two pod templates are equal, ignoring the hash label.
-pub(super) fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+/// Whether two pod templates are equal, ignoring the hash label. Unless `is_exact`, empty fields are ignored too.
+pub(super) fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec, is_exact: bool) -> bool {
     let plain = |template: &PodTemplateSpec| {
         let mut meta = template.metadata.clone().unwrap_or_default();
         if let Some(labels) = &mut meta.labels {
@@ -99,5 +101,9 @@ pub(super) fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
         meta.creation_timestamp = None;
         meta
     };
-    a.spec == b.spec && plain(a) == plain(b)
+    if is_exact {
+        return a.spec == b.spec && plain(a) == plain(b);
+    }
+    let [a, b] = [a, b].map(|template| json!({"metadata": plain(template), "spec": template.spec}));
+    are_equivalent(&a, &b)
 }

@@ -22,12 +22,18 @@ const NOT_COPIED: &[&str] = &[
     "deprecated.deployment.rollback.to",
 ];
 
-/// The position in `sets` of the oldest one whose template is the deployment's.
+/// The position in `sets` of the oldest one whose template is the deployment's. An exact match comes first, so that a
+/// Deployment never moves between two ReplicaSets that differ only in empty fields.
 pub(super) fn find_new(deployment: &Deployment, sets: &[ReplicaSet]) -> Option<usize> {
     let template = &deployment.spec.template;
-    let same = |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|t| accessors::same_template(t, template));
-    let candidates = sets.iter().enumerate().filter(|(_, set)| same(set));
-    candidates.min_by_key(|(_, set)| age_key(set)).map(|(position, _)| position)
+    let oldest = |is_exact: bool| {
+        let same = |set: &ReplicaSet| {
+            set.spec.template.as_ref().is_some_and(|t| accessors::same_template(t, template, is_exact))
+        };
+        let candidates = sets.iter().enumerate().filter(|(_, set)| same(set));
+        candidates.min_by_key(|(_, set)| age_key(set)).map(|(position, _)| position)
+    };
+    oldest(true).or_else(|| oldest(false))
 }
 
 /// Orders by creation, then name.

@@ -68,6 +68,10 @@ pub(crate) struct NodeArgs {
     /// Node setting by its kubelet flag name, such as eviction-hard=memory.available<200Mi; repeatable
     #[arg(long, env = "RK_KUBELET_ARG", help_heading = heading::NODE)]
     pub(crate) kubelet_arg: Vec<String>,
+    /// Further RuntimeClass handler name that selects the built-in runtime, such as crun; it adds no isolation;
+    /// repeatable
+    #[arg(long, env = "RK_RUNTIME_HANDLER_ALIAS", value_delimiter = ',', help_heading = heading::NODE)]
+    pub(crate) runtime_handler_alias: Vec<String>,
     /// Policy that selects the images already on this node for which a pod must prove its pull credentials
     #[arg(long, env = "RK_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_enum, default_value_t = VerificationPolicy::NeverVerifyPreloadedImages)]
     #[arg(help_heading = heading::IMAGES)]

@@ -183,7 +183,8 @@ pub(crate) async fn start(
     record_data_plane_owner(&config.data_dir, &config.state_dir)?;
     let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
     let launcher = launcher.context("prepare the data plane processes")?;
-    let node = Node::start_with_data_plane(settings, client, informers, runtime.clone(), net, &launcher, stop);
+    let options = node::StartOptions { launcher, runtime_handler_aliases: config.runtime_handler_aliases.clone() };
+    let node = Node::start_with_options(settings, client, informers, runtime.clone(), net, options, stop);
     let node = node.await.context("start the node")?;
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })
