@@ -1,12 +1,16 @@
 //! Compiles user-supplied regular expressions within size limits. Every node stores them, and matching time grows with
 //! their compiled size, called their weight.
 
+pub(crate) mod lookahead;
+
 use std::cell::RefCell;
 use std::collections::HashMap;
 
 use regex_lite::{Error, Regex, RegexBuilder};
 
+use self::lookahead::{Lookahead, Pattern};
 use super::expansion::Expansion;
+use super::extension::NginxSettings;
 use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path_rewrite::RewriteStep;
 use super::table::{Conditions, PathRule, Route, Value};
@@ -39,6 +43,9 @@ pub(super) fn anywhere(pattern: &str) -> Result<(Regex, usize), Error> {
 /// Compiled patterns and their weights, keyed by source text and case insensitivity.
 pub(crate) type RegexCache = HashMap<(String, bool), (Regex, usize)>;
 
+/// Compiled patterns by source text.
+pub(crate) type SnippetPatterns = HashMap<String, Pattern>;
+
 /// Compiles a table's patterns, reusing those of the previous table. Tables change whenever an endpoint does.
 pub(crate) struct RegexCompiler<'b> {
     before: &'b RegexCache,
@@ -67,6 +74,32 @@ impl<'b> RegexCompiler<'b> {
     /// Case-insensitive and anchored at the start, for paths.
     pub(super) fn beginning(&self, pattern: &str) -> Option<(Regex, usize)> {
         self.compile(format!("^(?:{pattern})"), true)
+    }
+
+    /// Like [`Self::beginning`], with lookahead.
+    pub(super) fn route_path(&self, pattern: &str) -> Option<(Pattern, usize)> {
+        let pattern = self.with_lookahead(pattern, true)?;
+        let weight = pattern.weight;
+        Some((pattern, weight))
+    }
+
+    /// Compiles a pattern that may contain lookahead. A route's path is case-insensitive and anchored at the start.
+    fn with_lookahead(&self, pattern: &str, is_path: bool) -> Option<Pattern> {
+        let parts = lookahead::split(pattern)?;
+        let (main, mut weight) = if is_path { self.beginning(&parts.main) } else { self.anywhere(&parts.main) }?;
+        let mut lookaheads = Vec::new();
+        for Lookahead { pattern, marker, is_positive } in parts.lookaheads {
+            let (pattern, more) = self.compile(pattern, is_path)?;
+            weight += more;
+            lookaheads.push(Lookahead { pattern, marker, is_positive });
+        }
+        Some(Pattern { main, lookaheads, weight })
+    }
+
+    /// The regular expressions of a route's nginx snippets.
+    pub(super) fn snippets(&self, settings: &NginxSettings) -> Option<SnippetPatterns> {
+        let compile = |pattern: &String| Some((pattern.clone(), self.with_lookahead(pattern, false)?));
+        settings.patterns().into_iter().map(compile).collect()
     }
 
     /// Anchored at both ends, for header and query values.
@@ -140,7 +173,8 @@ fn sizes() -> impl Iterator<Item = usize> {
 
 /// The compiled size in bytes, within a factor of two. A short pattern can compile to a large program.
 pub fn size_of_pattern(pattern: &str) -> usize {
-    sizes().find(|size| build(pattern, true, *size).is_ok()).unwrap_or(MAX_REGEX_BYTES)
+    let size = |part: &String| sizes().find(|size| build(part, true, *size).is_ok()).unwrap_or(MAX_REGEX_BYTES);
+    lookahead::patterns_without_lookahead(pattern).map_or(MAX_REGEX_BYTES, |parts| parts.iter().map(size).sum())
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ mod rules;
 mod service_account;
 mod tls_secrets;
 mod trust_bundles;
-mod unsupported_warnings;
+pub(crate) mod unsupported_warnings;
 pub(crate) mod webhooks;
 
 use std::{
@@ -76,6 +76,7 @@ pub(crate) struct Api {
     pub(crate) policies: Policies,
     /// The default PriorityClasses, for pods that name none.
     pub(crate) default_priorities: CompiledCache<PriorityClass>,
+    pub(crate) annotation_warnings: OnceLock<unsupported_warnings::AnnotationWarnings>,
 }
 
 impl Api {
@@ -87,6 +88,7 @@ impl Api {
             webhooks: Webhooks::default(),
             policies: Policies::default(),
             default_priorities: CompiledCache::new("scheduling.k8s.io/priorityclasses"),
+            annotation_warnings: OnceLock::new(),
             state,
         }
     }

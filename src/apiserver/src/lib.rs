@@ -34,6 +34,7 @@ pub use access::authn::{
 pub use access::config::{Config, ServiceAccountConfig, StaticToken, TolerationSeconds};
 pub use access::external_auth;
 pub use admission::external_addresses::API_VIP_RECORD;
+pub use admission::unsupported_warnings::AnnotationWarnings;
 pub use compat::*;
 pub use handler::aggregation::FRONT_PROXY;
 pub use handler::filter_chain::ExtraRoute;

@@ -197,6 +197,11 @@ impl ApiServer {
         });
     }
 
+    /// Sets the function that warns about the annotations of Ingress controllers. Only the first call has an effect.
+    pub fn set_annotation_warnings(&self, warnings: crate::AnnotationWarnings) {
+        self.port.annotation_warnings.get_or_init(|| warnings);
+    }
+
     /// Redirects browsers that request `/` to this path, which ends with a slash. Other clients are unaffected.
     pub fn front_page(&self, path: &str) {
         self.port.front_page.store(Some(Arc::new(path.to_owned())));

@@ -6,12 +6,14 @@
 mod aliases;
 mod custom_responses;
 mod external_auth;
+mod flavor;
 mod rate_limit;
-mod snippet;
+pub(super) mod snippet;
 
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use proxy::extension::has_defined_variables;
 use proxy::{
     Affinity, BasicAuthConfig, Canary, ClientAuthMode, Cors, NO_CLIENTS, Options, Protocol, Redirect,
     has_known_variables,
@@ -20,11 +22,13 @@ use proxy::{
 pub(super) use self::aliases::{additional_hosts, aliases, counterpart};
 use self::custom_responses::CustomResponses;
 pub(super) use self::custom_responses::ErrorPages;
-pub(super) use self::external_auth::ExternalAuthService;
+pub(super) use self::external_auth::{ExternalAuthService, short_service_name};
+pub(super) use self::flavor::{for_flavor, foreign_annotations};
+use self::snippet::{SnippetKind, SnippetParser};
 use super::namespace_budgets::Budget;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
-const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
+pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 /// Lists Traefik Middlewares.
 pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// Names a Traefik TLSOption.
@@ -32,7 +36,8 @@ pub(super) const TLS_OPTIONS: &str = "traefik.ingress.kubernetes.io/router.tls.o
 const ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 const ROUTER_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
 /// Annotations for access control or authentication. If one cannot be honored, all requests are denied.
-const ACCESS_CONTROL: [&str; 8] = [
+const ACCESS_CONTROL: [&str; 9] = [
+    "auth-snippet",
     "configuration-snippet",
     "server-snippet",
     "auth-url",
@@ -42,10 +47,9 @@ const ACCESS_CONTROL: [&str; 8] = [
     "whitelist-source-range",
     "allowlist-source-range",
 ];
-/// Annotations that are ignored silently. They tune nginx without an effect on clients, or request the default
-/// behavior, such as keeping a trailing slash in redirects.
+/// Annotations that tune nginx without an effect on clients. They cause a warning, but no event.
 const IGNORED: [&str; 9] = [
-    "preserve-trailing-slash",
+    "affinity-mode",
     "proxy-buffering",
     "proxy-buffer-size",
     "proxy-buffers-number",
@@ -70,6 +74,8 @@ pub(super) struct ParsedAnnotations {
     pub(super) canary: Option<Canary>,
     /// The Secret with the basic authentication credentials.
     pub(super) auth_secret: Option<String>,
+    /// Whether that Secret has a key for each user, in place of an `htpasswd` file.
+    pub(super) is_auth_map: bool,
     /// The namespace of that Secret, if it differs from the Ingress's.
     pub(super) auth_secret_namespace: Option<String>,
     pub(super) client_cert_auth: Option<ClientCertAuth>,
@@ -82,6 +88,9 @@ pub(super) struct ParsedAnnotations {
     pub(super) passthrough: bool,
     /// The names of unsupported annotations.
     pub(super) unknown: Vec<String>,
+    /// The names of annotations that only tune nginx.
+    pub(super) without_effect: Vec<String>,
+    pub(super) has_server_snippet: bool,
     /// Errors for annotations with invalid values.
     pub(super) invalid: Vec<String>,
 }
@@ -162,6 +171,7 @@ impl Default for PendingSettings {
 
 enum Outcome {
     Accepted,
+    WithoutEffect,
     Invalid,
     Unknown,
 }
@@ -188,6 +198,7 @@ impl ParsedAnnotations {
             protocol: None,
             canary: None,
             auth_secret: None,
+            is_auth_map: false,
             auth_secret_namespace: None,
             client_cert_auth: None,
             external_auth: None,
@@ -195,6 +206,8 @@ impl ParsedAnnotations {
             fallback: None,
             passthrough: false,
             unknown: Vec::new(),
+            without_effect: Vec::new(),
+            has_server_snippet: false,
             invalid: Vec::new(),
         };
         let (mut parts, mut is_shut) = (PendingSettings::default(), false);
@@ -203,7 +216,7 @@ impl ParsedAnnotations {
                 parsed.parse_traefik(key, value.trim());
                 continue;
             };
-            let outcome = match parsed.take(&mut parts, name, value.trim(), budget) {
+            let outcome = match parsed.take(&mut parts, name, value.trim()) {
                 Outcome::Unknown => parts.take(name, value.trim(), budget),
                 known => known,
             };
@@ -211,20 +224,58 @@ impl ParsedAnnotations {
                 Outcome::Accepted => {}
                 Outcome::Invalid | Outcome::Unknown if ACCESS_CONTROL.contains(&name) => {
                     is_shut = true;
-                    parsed
-                        .invalid
-                        .push(format!("{key}: {value:.99} is invalid or not supported; all requests are denied"));
+                    parsed.invalid.push(denial(key, value));
                 }
+                Outcome::WithoutEffect => parsed.without_effect.push(key.clone()),
                 Outcome::Invalid => parsed.invalid.push(format!("{key}: invalid value {value:?}")),
                 Outcome::Unknown => parsed.unknown.push(key.clone()),
             }
         }
         parsed.join(parts);
-        if is_shut {
+        let has_valid_snippets = annotations.is_none_or(|all| parsed.read_snippets(all, budget));
+        if is_shut || !has_valid_snippets {
             // Do this last, so that an allowlist cannot reopen access.
             parsed.deny_all();
         }
         parsed
+    }
+
+    /// Returns false if a snippet restricts access in a way that rk cannot enforce.
+    fn read_snippets(&mut self, annotations: &BTreeMap<String, String>, budget: Budget<'_>) -> bool {
+        let (mut parser, mut is_valid) = (SnippetParser::new(budget), true);
+        for (name, kind) in
+            [("server-snippet", SnippetKind::Server), ("configuration-snippet", SnippetKind::Configuration)]
+        {
+            let key = format!("{PREFIX}{name}");
+            let Some(text) = annotations.get(&key).filter(|text| !text.trim().is_empty()) else { continue };
+            self.has_server_snippet |= kind == SnippetKind::Server;
+            if kind == SnippetKind::Configuration && self.external_auth.is_some() {
+                parser.enable_external_auth();
+            }
+            let Some(snippet) = parser.parse(text) else {
+                self.invalid.push(denial(&key, text));
+                is_valid = false;
+                continue;
+            };
+            snippet.apply_to(&mut self.options, kind);
+            self.report_directives(name, &snippet.ignored);
+            self.invalid.extend(snippet.unsupported_locations.iter().map(|path| {
+                format!("{key}: location {path:.99} has an unsupported restriction; all requests to it are denied")
+            }));
+            if let Some(auth) = &mut self.external_auth {
+                let names = &mut auth.external_auth.told;
+                for name in snippet.auth_response_headers {
+                    if !names.iter().any(|other| other.eq_ignore_ascii_case(&name)) {
+                        names.push(name);
+                    }
+                }
+            }
+        }
+        is_valid
+    }
+
+    fn report_directives(&mut self, name: &str, ignored: &[String]) {
+        self.unknown.extend(ignored.iter().map(|directive| format!("{directive:.99} in {PREFIX}{name}")));
     }
 
     /// Whether any setting restricts access.
@@ -251,10 +302,13 @@ impl ParsedAnnotations {
         }
     }
 
-    fn take(&mut self, parts: &mut PendingSettings, name: &str, value: &str, budget: Budget<'_>) -> Outcome {
+    fn take(&mut self, parts: &mut PendingSettings, name: &str, value: &str) -> Outcome {
         let options = &mut self.options;
         match name {
-            "rewrite-target" => put(&mut options.rewrite, Some(Some(value.to_owned()))),
+            "rewrite-target" => {
+                let is_valid = has_defined_variables(value, snippet::is_group_number);
+                put(&mut options.rewrite, is_valid.then(|| Some(value.to_owned()).filter(|to| !to.is_empty())))
+            }
             "use-regex" => put(&mut self.use_regex, parse_bool(value)),
             "ssl-redirect" => put(&mut self.redirect, parse_bool(value)),
             "force-ssl-redirect" => put(&mut self.force_redirect, parse_bool(value)),
@@ -272,6 +326,9 @@ impl ParsedAnnotations {
             "proxy-send-timeout" => put(&mut 0, seconds(value)),
             "backend-protocol" => put(&mut self.protocol, protocol(value).map(Some)),
             "auth-secret" => put(&mut self.auth_secret, Some(Some(value.to_owned()))),
+            "auth-secret-type" => {
+                put(&mut self.is_auth_map, matches!(value, "auth-file" | "auth-map").then_some(value == "auth-map"))
+            }
             "whitelist-source-range" | "allowlist-source-range" => put(&mut options.allow, ranges(value)),
             "denylist-source-range" => put(&mut options.deny, ranges(value)),
             "upstream-vhost" => put(&mut options.host, is_host(value).then(|| Some(value.to_owned()))),
@@ -280,18 +337,23 @@ impl ParsedAnnotations {
                 Outcome::Accepted
             }
             "ssl-passthrough" => put(&mut self.passthrough, parse_bool(value)),
-            "configuration-snippet" | "server-snippet" => {
-                let left = snippet::apply(options, value, budget);
-                let named = left.iter().flatten().map(|directive| format!("{directive:.99} in {PREFIX}{name}"));
-                self.unknown.extend(named);
-                put(&mut (), left.is_some().then_some(()))
+            // `read_snippets` reads these, when the other settings are known.
+            "configuration-snippet" | "server-snippet" => Outcome::Accepted,
+            "auth-snippet" => {
+                let Some((headers, ignored)) = snippet::auth_headers(value) else { return Outcome::Invalid };
+                parts.auth.request_headers.extend(headers);
+                self.report_directives(name, &ignored);
+                Outcome::Accepted
             }
             // The `aliases` module reads these.
             "server-alias" => put(&mut (), aliases::are_served(value).then_some(())),
             "from-to-www-redirect" => put(&mut false, parse_bool(value)),
             // The class-wide settings read this one.
             "enable-global-auth" => put(&mut false, parse_bool(value)),
-            _ if IGNORED.contains(&name) => Outcome::Accepted,
+            // These request what rk always does.
+            "preserve-trailing-slash" => Outcome::Accepted,
+            "satisfy" if value == "all" => Outcome::Accepted,
+            _ if IGNORED.contains(&name) => Outcome::WithoutEffect,
             _ => Outcome::Unknown,
         }
     }
@@ -306,7 +368,7 @@ impl ParsedAnnotations {
             options.request_headers.remove.push("Authorization".to_owned());
         }
         let moved = parts.moved.map(|to| Redirect { to, status: parts.permanent });
-        options.redirect = moved.or(options.redirect.take().map(|one| Redirect { status: parts.temporal, ..one }));
+        options.redirect = options.redirect.take().map(|one| Redirect { status: parts.temporal, ..one }).or(moved);
         if let Some(Redirect { to, .. }) = options.redirect.as_ref().filter(|one| !has_known_variables(&one.to)) {
             let message = "has an unknown variable or too many variables; the URL is used without substitution";
             self.invalid.push(format!("the redirect to {to:.99} {message}"));
@@ -317,7 +379,7 @@ impl ParsedAnnotations {
         }
         self.canary = parts.is_canary.then_some(parts.canary);
         parts.limits.join(options);
-        (self.external_auth, self.pages) = (parts.auth.join(), parts.pages);
+        (self.external_auth, self.pages) = (parts.auth.join(options), parts.pages);
         let (depth, passed, subject) = (parts.depth, parts.passed, parts.subject);
         match (parts.ca_secret, parts.demand) {
             (Some(secret), Some(demand)) => {
@@ -346,7 +408,6 @@ impl PendingSettings {
             "cors-allow-credentials" => put(&mut self.cors.credentials, parse_bool(value)),
             "cors-max-age" => put(&mut self.cors.max_age, value.parse().ok()),
             "affinity" => put(&mut self.with_affinity, (value == "cookie").then_some(true)),
-            "affinity-mode" => Outcome::Accepted,
             "session-cookie-name" => put(&mut self.affinity.cookie, text().filter(|name| is_token(name))),
             "session-cookie-path" => put(&mut self.affinity.path, text().filter(|path| !path.contains(';'))),
             "session-cookie-max-age" | "session-cookie-expires" => {
@@ -363,7 +424,6 @@ impl PendingSettings {
                 self.with_basic_auth = true;
                 put(&mut (), (value == "basic").then_some(()))
             }
-            "auth-secret-type" => put(&mut (), (value == "auth-file").then_some(())),
             "auth-realm" => put(&mut self.basic_auth.realm, text()),
             "auth-tls-secret" => put(&mut self.ca_secret, Some(text())),
             "auth-tls-verify-client" => {
@@ -389,7 +449,11 @@ impl PendingSettings {
     }
 }
 
-fn parse_bool(value: &str) -> Option<bool> {
+fn denial(key: &str, value: &str) -> String {
+    format!("{key}: {value:.99} is invalid or not supported; all requests are denied")
+}
+
+pub(super) fn parse_bool(value: &str) -> Option<bool> {
     value.to_ascii_lowercase().parse().ok()
 }
 
@@ -527,9 +591,9 @@ mod tests {
         );
         let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "200")]);
         assert_eq!((wishes.options.redirect.unwrap().status, wishes.invalid.len()), (302, 1));
-        let wishes = read(&[("permanent-redirect", "https://new.example/$cookie_a")]);
+        let wishes = read(&[("permanent-redirect", "https://new.example/$geoip_a")]);
         assert!(
-            wishes.options.redirect.is_some() && wishes.invalid[0].contains("$cookie_a has an unknown variable"),
+            wishes.options.redirect.is_some() && wishes.invalid[0].contains("$geoip_a has an unknown variable"),
             "{wishes:?}"
         );
     }
@@ -537,14 +601,15 @@ mod tests {
     #[test]
     fn reports_unknown_annotations_and_fails_closed() {
         let wishes = read(&[("server-snippet", "x"), ("stream-snippet", "x"), ("proxy-body-size", "many")]);
-        assert_eq!(wishes.unknown, [format!("x in {PREFIX}server-snippet"), format!("{PREFIX}stream-snippet")]);
+        assert_eq!(wishes.unknown, [format!("{PREFIX}stream-snippet"), format!("x in {PREFIX}server-snippet")]);
         assert_eq!((wishes.invalid.len(), wishes.options.allow.len()), (1, 0));
         for (name, value) in [
             ("auth-url", "oauth"),
             ("auth-response-headers", "X User"),
             ("whitelist-source-range", "10.0.0.0/33"),
             ("denylist-source-range", "all"),
-            ("configuration-snippet", "deny all;"),
+            ("configuration-snippet", "auth_request /check;"),
+            ("auth-snippet", "deny all;"),
         ] {
             let wishes = read(&[(name, value)]);
             assert_eq!((&wishes.options.allow[..], wishes.invalid.len()), (&[NO_CLIENTS][..], 1), "{name}");
@@ -556,6 +621,22 @@ mod tests {
         assert_eq!(wishes.external_auth.unwrap().external_auth.told, ["X-User", "X-Email"]);
         let wishes = read(&[("auth-type", "digest")]);
         assert!(wishes.options.sign_in.unwrap().users.is_empty());
+    }
+
+    #[test]
+    fn snippets_set_and_read_the_headers_of_external_authentication() {
+        let snippet = "proxy_set_header X-User $user; auth_request_set $user $upstream_http_x_auth_user;";
+        let parsed = read(&[
+            ("auth-url", "http://auth/check"),
+            ("auth-snippet", "proxy_set_header X-Method $request_method;"),
+            ("auth-request-redirect", "/back"),
+            ("configuration-snippet", snippet),
+        ]);
+        assert!(parsed.unknown.is_empty() && parsed.invalid.is_empty() && !parsed.restricts_access(), "{parsed:?}");
+        assert_eq!(parsed.options.extension().nginx.auth_headers.len(), 2);
+        assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["x-auth-user"]);
+        let parsed = read(&[("configuration-snippet", snippet)]);
+        assert_eq!(parsed.options.request_headers.remove, ["X-User"]);
     }
 
     #[test]

@@ -17,6 +17,27 @@ const ADOPTED: [&str; 3] = ["rk", "traefik", "nginx"];
 const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
+/// The controller whose behavior an object gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flavor {
+    /// Supports the annotations of both other controllers.
+    Rk,
+    Nginx,
+    Traefik,
+}
+
+impl Flavor {
+    /// The flavor of an Ingress that rk serves.
+    pub(crate) fn of(ingress: &Ingress) -> Self {
+        let name = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
+        match name.or_else(|| ingress.metadata.annotations.as_ref()?.get(LEGACY_CLASS_ANNOTATION)).map(String::as_str) {
+            Some("nginx") => Self::Nginx,
+            Some("traefik") => Self::Traefik,
+            _ => Self::Rk,
+        }
+    }
+}
+
 /// Whether rk is the class's controller.
 pub(super) fn is_own(class: &IngressClass) -> bool {
     class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)

@@ -6,6 +6,7 @@ mod custom_responses;
 mod ingress_routes;
 mod ingress_rules;
 mod l4_routes;
+mod nginx;
 mod passthrough;
 mod priorities;
 mod settings;
@@ -23,16 +24,15 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::ReferenceGrant;
-use proxy::{
-    Conditions, ELEMENT_END, Options, PathRule, Protocol, Proxies, Route, UrlRedirect, is_acme_challenge_path,
-};
+use proxy::{Conditions, Options, PathRule, Protocol, Proxies, Route, UrlRedirect, is_acme_challenge_path};
 use serde::Serialize;
 
 use self::conflicts::PathOwners;
+use self::nginx::SharedHostSettings;
 use self::priorities::Priorities;
 use self::settings::Settings;
-use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS};
-use super::classes;
+use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor, foreign_annotations};
+use super::classes::{self, Flavor};
 use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
 use super::table_delta::{TableEntries, TableEntry};
@@ -126,7 +126,9 @@ pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compil
     }
     let (path_owners, passthrough_owners, client_auth, priorities) =
         (PathOwners::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
-    let mut compiler = Compiler { inputs, settings, output, path_owners, passthrough_owners, client_auth, priorities };
+    let nginx_hosts = SharedHostSettings::new(ingresses, &inputs.budgets);
+    let mut compiler =
+        Compiler { inputs, settings, nginx_hosts, output, path_owners, passthrough_owners, client_auth, priorities };
     compiler.add_ingresses(ingresses);
     for route in &inputs.traefik.routes {
         compiler.add_route(route);
@@ -152,6 +154,7 @@ pub(super) fn age(meta: &ObjectMeta) -> String {
 struct Compiler<'a> {
     inputs: &'a CompileInputs<'a>,
     settings: Settings,
+    nginx_hosts: SharedHostSettings,
     output: Compiled,
     path_owners: PathOwners,
     /// The objects with passthrough routes, by the keys of their table entries.
@@ -164,6 +167,7 @@ struct Compiler<'a> {
 /// The Ingress or IngressRoute being compiled.
 struct SourceObject<'a> {
     kind: &'static str,
+    flavor: Flavor,
     namespace: &'a str,
     name: &'a str,
     age: &'a str,
@@ -187,23 +191,33 @@ impl Compiler<'_> {
         spec: &IngressSpec,
     ) -> (SourceObject<'i>, Option<String>) {
         let meta = &ingress.metadata;
-        let annotations = self.settings.with_defaults(meta.annotations.as_ref());
+        let flavor = Flavor::of(ingress);
+        let annotations = for_flavor(self.settings.with_defaults(meta.annotations.as_ref()), flavor);
         let budget = self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default());
         let mut parsed = ParsedAnnotations::read(Some(&annotations), budget);
-        self.settings.add_global_headers(&mut parsed.options);
+        if flavor != Flavor::Traefik {
+            self.settings.add_global_headers(&mut parsed.options);
+        }
         settings::adjust_global_auth(&mut parsed, ingress);
         if let Some(list) = meta.annotations.as_ref().and_then(|all| all.get(MIDDLEWARES)) {
             let home = meta.namespace.as_deref().unwrap_or_default();
-            self.inputs.traefik.apply_listed(&mut parsed, home, list, self.inputs.grants, budget);
+            if flavor != Flavor::Nginx || self.middlewares_restrict_access(home, list, budget) {
+                self.inputs.traefik.apply_listed(&mut parsed, home, list, self.inputs.grants, budget);
+            }
         }
         let mut subject = SourceObject {
             kind: "Ingress",
+            flavor,
             namespace: meta.namespace.as_deref().unwrap_or_default(),
             name: meta.name.as_deref().unwrap_or_default(),
             age,
             parsed,
             by_acme: meta.annotations.as_ref().and_then(|all| all.get(TLS_ACME)).is_some_and(|value| value == "true"),
         };
+        let foreign = meta.annotations.as_ref().map(|own| foreign_annotations(own, flavor)).unwrap_or_default();
+        if !foreign.is_empty() {
+            self.report(&subject, "AnnotationUnknown", foreign.join("; "));
+        }
         self.resolve_annotations(&mut subject);
         let clients = self.read_client_auth(&mut subject);
         subject.parsed.passthrough = self.uses_passthrough(&subject, spec);
@@ -212,6 +226,13 @@ impl Compiler<'_> {
         let clients = clients.or_else(|| self.ingress_tls_options(&mut subject, option, ends_tls));
         self.read_certificates(&subject, spec);
         (subject, clients)
+    }
+
+    /// Whether the listed Middlewares restrict access, as a missing or unsupported one does.
+    fn middlewares_restrict_access(&self, namespace: &str, list: &str, budget: Budget<'_>) -> bool {
+        let mut parsed = ParsedAnnotations::read(None, budget);
+        self.inputs.traefik.apply_listed(&mut parsed, namespace, list, self.inputs.grants, budget);
+        parsed.restricts_access() || parsed.external_auth.is_some()
     }
 
     /// The routes of a rule for one host.
@@ -229,9 +250,13 @@ impl Compiler<'_> {
         self.set_client_auth(subject, host.as_ref(), clients);
         let mut routes = Vec::new();
         for (path, place) in paths {
-            let found = self.route(subject, spec, host.clone(), place.clone(), &path.backend);
+            let found =
+                self.path_route(subject, spec, host.clone(), (place.clone(), nginx::path_text(path)), &path.backend);
             let is_wide = path.path_type == "ImplementationSpecific";
-            let wider = found.as_ref().filter(|_| is_wide).and_then(|route| self.widened(subject, route));
+            let wider = found.as_ref().filter(|_| is_wide).and_then(|route| match subject.flavor {
+                Flavor::Nginx => self.string_prefix_route(subject, route),
+                Flavor::Rk | Flavor::Traefik => self.widened(subject, route),
+            });
             routes.extend(found.into_iter().chain(wider));
         }
         routes
@@ -241,7 +266,8 @@ impl Compiler<'_> {
     fn paths<'r>(&mut self, subject: &SourceObject<'_>, rule: &'r IngressRule) -> Vec<(&'r HTTPIngressPath, PathRule)> {
         let mut found = Vec::new();
         for path in rule.http.iter().flat_map(|http| &http.paths) {
-            match path_rule(path, &subject.parsed, self.inputs.budgets.for_namespace(subject.namespace)) {
+            let budget = self.inputs.budgets.for_namespace(subject.namespace);
+            match self.nginx_hosts.path_rule(subject, rule.host.as_deref(), path, budget) {
                 Ok(place) => found.push((path, place)),
                 Err(message) => self.report(subject, "PathInvalid", message),
             }
@@ -305,6 +331,18 @@ impl Compiler<'_> {
         path: PathRule,
         backend: &IngressBackend,
     ) -> Option<Route> {
+        self.path_route(subject, spec, host, (path, "/"), backend)
+    }
+
+    /// `text` is the path as the Ingress has it.
+    fn path_route(
+        &mut self,
+        subject: &SourceObject<'_>,
+        spec: &IngressSpec,
+        host: Option<String>,
+        (path, text): (PathRule, &str),
+        backend: &IngressBackend,
+    ) -> Option<Route> {
         if !self.charge_read(subject, backend) {
             return None;
         }
@@ -325,7 +363,10 @@ impl Compiler<'_> {
             // cert-manager may add its challenge path to the Ingress that needs the certificate.
             (options.sign_in, options.inquiry, options.secure) = (None, None, false);
         }
-        let route = with_legacy_rewrite(Route {
+        if options.steps.is_empty() {
+            nginx::apply_rewrite_target(&mut options, &path, text);
+        }
+        let mut route = with_legacy_rewrite(Route {
             owner,
             host,
             path,
@@ -336,6 +377,7 @@ impl Compiler<'_> {
             conditions: Conditions { secure: wishes.secure, ..Conditions::default() },
             part: None,
         });
+        self.nginx_hosts.share_server_snippet(subject, &mut route);
         self.reserve_route(subject, &route).then_some(route)
     }
 
@@ -427,21 +469,6 @@ fn has_tls(spec: &IngressSpec, host: Option<&str>) -> bool {
         let hosts = tls.hosts.as_deref().unwrap_or_default();
         hosts.is_empty() || hosts.iter().any(is_for)
     })
-}
-
-fn path_rule(path: &HTTPIngressPath, wishes: &ParsedAnnotations, budget: Budget<'_>) -> Result<PathRule, String> {
-    let text = path.path.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| "/".to_owned());
-    let is_exact = path.path_type == "Exact";
-    if is_exact || !(wishes.use_regex || wishes.options.rewrite.is_some()) {
-        return Ok(if is_exact { PathRule::Exact(text) } else { PathRule::Prefix(text) });
-    }
-    if wishes.options.rewrite.is_some() && !wishes.options.steps.is_empty() {
-        return Err("rewrite-target cannot be combined with Middlewares that change the path".to_owned());
-    }
-    let plain = path.path_type == "Prefix" && !text.contains('(');
-    let pattern = if plain { format!("{}{ELEMENT_END}", text.trim_end_matches('/')) } else { text };
-    budget.check(&pattern)?;
-    Ok(PathRule::Pattern(pattern))
 }
 
 pub(super) fn app_protocol(name: Option<&str>) -> Protocol {
@@ -662,21 +689,6 @@ mod tests {
     }
 
     #[test]
-    fn rewrite_target_turns_paths_into_patterns() {
-        let path = |kind: &str, text: &str, rewrite: bool| {
-            let (budgets, path) = (Budgets::default(), json!({"path": text, "pathType": kind, "backend": {}}));
-            let mut wishes = ParsedAnnotations::read(None, budgets.for_namespace("shop"));
-            wishes.options.rewrite = rewrite.then(|| "/".to_owned());
-            path_rule(&serde_json::from_value(path).unwrap(), &wishes, budgets.for_namespace("shop")).ok()
-        };
-        assert_eq!(path("Prefix", "/a", false), Some(PathRule::Prefix("/a".to_owned())));
-        assert_eq!(path("Prefix", "/a/", true), Some(PathRule::Pattern("/a(?:/|$)".to_owned())));
-        assert_eq!(path("ImplementationSpecific", "/a(.*)", true), Some(PathRule::Pattern("/a(.*)".to_owned())));
-        assert_eq!(path("Exact", "/a", true), Some(PathRule::Exact("/a".to_owned())));
-        assert_eq!(path("ImplementationSpecific", "/a(", true), None);
-    }
-
-    #[test]
     fn requests_acme_certificates_from_configured_issuer() {
         let spec = json!({"tls": [{"hosts": ["shop.example"], "secretName": "cert"}]});
         let all = [ingress("web", 1, json!({TLS_ACME: "true"}), spec)];
@@ -763,6 +775,8 @@ mod tests {
         for (url, wanted) in [
             ("http://web.shop.svc.cluster.local/auth", Ok(Some("backend/shop/web/80"))),
             ("https://$host/auth", Ok(None)),
+            ("http://web/auth", Ok(Some("backend/shop/web/80"))),
+            ("http://web.shop:80/auth", Ok(Some("backend/shop/web/80"))),
             ("https://A/auth", Ok(None)),
             ("http://gone.shop.svc/auth", Err("ServiceNotFound")),
             ("http://web.shop.svc:81/auth", Err("ServicePortNotFound")),

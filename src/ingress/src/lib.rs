@@ -22,3 +22,4 @@ pub mod namespace_budgets;
 mod reference_grants;
 pub mod table_delta;
 pub mod traefik;
+pub mod warnings;

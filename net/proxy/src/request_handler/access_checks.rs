@@ -11,7 +11,7 @@ use crate::active_config::ActiveConfig;
 use crate::body::Body;
 use crate::client_certificates;
 use crate::concurrency_limit::ConcurrencyPermit;
-use crate::early_response::{self, LocalResponse, RequestInfo, too_long};
+use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo, too_long};
 use crate::headers::{is_framing, value};
 use crate::htpasswd;
 use crate::in_flight::InFlight;
@@ -81,7 +81,8 @@ impl ProxyState {
         }
         match &options.inquiry {
             Some(inquiry) => {
-                let grant = self.check_external_auth(live, options, inquiry, request, in_flight).await?;
+                let headers = &entry.extension.nginx.auth_headers;
+                let grant = self.check_external_auth(live, options, inquiry, headers, request, in_flight).await?;
                 in_flight.release(MAX_BODY_BYTES);
                 Ok(Some(grant))
             }
@@ -105,14 +106,22 @@ pub(super) fn set_user_header(headers: &mut HeaderMap, options: &Options) {
 /// The denial or redirect for this request, if any.
 pub(super) fn refuse(live: &ActiveConfig, entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<LocalResponse> {
     let refusal = check_blocked_paths(entry, request).or_else(|| regex_redirect(entry, request));
-    refusal.or_else(|| early_response::refuse(&entry.route.options, request)).or_else(|| {
-        let clients = entry.route.conditions.clients.as_ref()?;
-        if !request.visitor.secure && is_acme_challenge_path(&entry.route.path) {
-            return None;
-        }
-        let guard = live.client_cert_policies.get(clients);
-        guard.map_or_else(|| Some(client_certificates::deny_all()), |guard| guard.refuse(request.visitor))
-    })
+    let refusal = refusal.or_else(|| early_response::refuse(&entry.route.options, request));
+    refusal.or_else(|| check_client_certificate(live, entry, request.visitor))
+}
+
+/// The denial for a client without the certificate that the route requires.
+pub(super) fn check_client_certificate(
+    live: &ActiveConfig,
+    entry: &CompiledRoute,
+    visitor: &ClientConnection,
+) -> Option<LocalResponse> {
+    let clients = entry.route.conditions.clients.as_ref()?;
+    if !visitor.secure && is_acme_challenge_path(&entry.route.path) {
+        return None;
+    }
+    let guard = live.client_cert_policies.get(clients);
+    guard.map_or_else(|| Some(client_certificates::deny_all()), |guard| guard.refuse(visitor))
 }
 
 /// Denies the route's blocked paths.

@@ -7,6 +7,10 @@ use serde_json::Value;
 
 use super::AdmissionContext;
 
+/// Returns the warnings for the Ingress controller annotations of an object. It gets the resource (`ingresses` or
+/// `services`), the object and all IngressClasses, and must not block.
+pub type AnnotationWarnings = fn(&str, &Value, &[Value]) -> Vec<String>;
+
 struct UnsupportedFeature {
     group: &'static str,
     /// Rows for `pods` also apply to pod templates.
@@ -80,6 +84,20 @@ pub(super) fn warn(review: &mut AdmissionContext<'_>, object: &Value) -> Result<
             review.warnings.push(row.text.to_owned());
         }
     }
+    warn_about_annotations(review, object)
+}
+
+fn warn_about_annotations(review: &mut AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    let mut resources = [("networking.k8s.io", "ingresses"), ("", "services")].into_iter();
+    let Some((_, resource)) = resources.find(|(group, resource)| review.scope.resource.is(group, resource)) else {
+        return Ok(());
+    };
+    let mut annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
+    let has_any = annotations.any(|(key, _)| key.contains(".ingress.kubernetes.io/"));
+    let Some(warnings) = review.api.annotation_warnings.get().copied().filter(|_| has_any) else { return Ok(()) };
+    let classes = review.api.watch_cache.kind("networking.k8s.io/ingressclasses")?.list("", |_| true);
+    let classes: Vec<Value> = classes.entries.iter().filter_map(|class| class.decode().ok()).collect();
+    review.warnings.extend(warnings(resource, object, &classes));
     Ok(())
 }
 

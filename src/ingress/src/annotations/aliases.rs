@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
 use super::{PREFIX, list, parse_bool};
+use crate::classes::Flavor;
 use crate::hosts::MAX_HOST_LENGTH;
 
 /// The limit on aliases per Ingress, because each copies all paths of the first host.
@@ -39,7 +40,7 @@ pub(crate) fn counterpart(annotations: Option<&BTreeMap<String, String>>, host: 
 
 /// All additional hosts of an Ingress.
 pub(crate) fn additional_hosts(ingress: &Ingress) -> Vec<String> {
-    let annotations = ingress.metadata.annotations.as_ref();
+    let annotations = ingress.metadata.annotations.as_ref().filter(|_| Flavor::of(ingress) != Flavor::Traefik);
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let hosts = rules.filter_map(|rule| rule.host.as_ref()).map(|host| host.to_ascii_lowercase());
     hosts.filter_map(|host| counterpart(annotations, &host)).chain(aliases(annotations)).collect()

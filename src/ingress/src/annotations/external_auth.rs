@@ -1,19 +1,29 @@
 //! `auth-url` and related annotations: an external service authorizes each request.
 
-use proxy::{ExternalAuthConfig, Protocol, has_known_variables};
+use proxy::{ExternalAuthConfig, Options, Protocol, has_known_variables};
 
 use super::{Outcome, is_token, list, put};
 use crate::hosts::MAX_HOST_LENGTH;
 
 /// Ignored annotations. Results are never cached, and connections are pooled like those to backends.
-const IGNORED: [&str; 7] = [
+const IGNORED: [&str; 6] = [
     "auth-cache-key",
     "auth-cache-duration",
     "auth-keepalive",
     "auth-keepalive-requests",
     "auth-keepalive-share-vars",
     "auth-keepalive-timeout",
-    "auth-always-set-cookie",
+];
+/// The variables that nodes of all releases expand. Only these are allowed in the host of the URL.
+const BASIC_VARIABLES: [&str; 8] = [
+    "scheme",
+    "pass_access_scheme",
+    "host",
+    "http_host",
+    "best_http_host",
+    "request_uri",
+    "escaped_request_uri",
+    "request_method",
 ];
 const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
@@ -21,6 +31,8 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 pub(super) struct AuthAnnotations {
     service: Option<ExternalAuthService>,
     method: String,
+    /// Further headers for the service.
+    pub(super) request_headers: Vec<(String, String)>,
     response_headers: Vec<String>,
     sign_in: Option<String>,
     /// The query parameter of the sign-in URL that holds the return address.
@@ -45,6 +57,7 @@ impl Default for AuthAnnotations {
         Self {
             service: None,
             method: "GET".to_owned(),
+            request_headers: Vec::new(),
             response_headers: Vec::new(),
             sign_in: None,
             redirect_param: "rd".to_owned(),
@@ -65,13 +78,25 @@ impl AuthAnnotations {
             }
             "auth-signin" => put(&mut self.sign_in, has_known_variables(value).then(|| Some(value.to_owned()))),
             "auth-signin-redirect-param" => put(&mut self.redirect_param, is_token(value).then(|| value.to_owned())),
-            _ if IGNORED.contains(&name) => Outcome::Accepted,
+            "auth-request-redirect" if has_known_variables(value) => {
+                self.request_headers.push(("X-Auth-Request-Redirect".to_owned(), value.to_owned()));
+                Outcome::Accepted
+            }
+            "auth-request-redirect" => Outcome::Invalid,
+            // rk always passes on the service's cookies.
+            "auth-always-set-cookie" => Outcome::Accepted,
+            _ if IGNORED.contains(&name) => Outcome::WithoutEffect,
             _ => Outcome::Unknown,
         }
     }
 
-    pub(super) fn join(self) -> Option<ExternalAuthService> {
+    pub(super) fn join(self, options: &mut Options) -> Option<ExternalAuthService> {
         let mut auth = self.service?;
+        if !has_basic_variables(&auth.external_auth.target) {
+            // Older nodes would request the service's root path, which may allow everybody.
+            options.require_extension();
+        }
+        options.update_extension(|extension| extension.nginx.auth_headers = self.request_headers);
         let (method, told) = (self.method, self.response_headers);
         let sign_in = self.sign_in.map(|sign_in_url| with_return_url(sign_in_url, &self.redirect_param));
         auth.external_auth = ExternalAuthConfig { method, told, sign_in, ..auth.external_auth };
@@ -93,7 +118,12 @@ impl ExternalAuthService {
             Some((host, port)) => (host, port.parse().ok()?),
             None => (authority, port),
         };
-        if host.is_empty() || host.len() > MAX_HOST_LENGTH || host.contains(['@', ':', '#']) {
+        let host = if host == "$server_name" { "$host" } else { host };
+        if host.is_empty()
+            || host.len() > MAX_HOST_LENGTH
+            || host.contains(['@', ':', '#'])
+            || !has_basic_variables(host)
+        {
             return None;
         }
         let mut labels = host.split('.');
@@ -115,6 +145,20 @@ impl ExternalAuthService {
         };
         Some(Self { external_auth, service, port, referrer_namespace: None })
     }
+}
+
+/// The namespace and name of the Service that `NAME` or `NAME.NAMESPACE` stands for in the namespace `own`.
+pub(crate) fn short_service_name(host: &str, own: &str) -> Option<(String, String)> {
+    let (name, namespace) = host.split_once('.').unwrap_or((host, own));
+    (!namespace.contains('.')).then(|| (namespace.to_ascii_lowercase(), name.to_ascii_lowercase()))
+}
+
+fn has_basic_variables(text: &str) -> bool {
+    text.split('$').skip(1).all(|after| {
+        let name =
+            after.trim_start_matches('{').split(|char: char| !char.is_ascii_alphanumeric() && char != '_').next();
+        name.is_some_and(|name| BASIC_VARIABLES.contains(&name))
+    })
 }
 
 /// Adds the return address to the sign-in URL, unless it already has one.

@@ -12,7 +12,7 @@ use proxy::{Certificate, ClientAuthConfig, SubjectFilter, has_ca_certificate, is
 use serde::Serialize;
 
 use super::{ACME_DIRECTORY, AcmeCertificate, Compiler, ISSUED, SourceObject, TLS_ACME, endpoints, find, text};
-use crate::annotations::{ExternalAuthService, PREFIX};
+use crate::annotations::{ExternalAuthService, PREFIX, short_service_name};
 use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
 use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
@@ -54,6 +54,21 @@ fn passwords(secret: &Secret) -> String {
         None if !name.is_empty() && !password.is_empty() => format!("{name}:{{PLAIN}}{password}"),
         None => lines,
     }
+}
+
+/// The user names and password hashes of a Secret.
+fn users(secret: &Secret, is_auth_map: bool) -> Vec<(String, String)> {
+    let user = |name: &str, hash: &str| {
+        // A comment may follow the hash.
+        let end = hash.find(':').filter(|_| !hash.starts_with("{PLAIN}")).unwrap_or(hash.len());
+        (name.to_owned(), hash[..end].to_owned())
+    };
+    if is_auth_map {
+        return secret.data.iter().flatten().map(|(name, _)| user(name, text(secret, name).trim())).collect();
+    }
+    let file = passwords(secret);
+    let lines = file.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_once(':')).map(|(name, hash)| user(name, hash)).collect()
 }
 
 impl Compiler<'_> {
@@ -220,6 +235,7 @@ impl Compiler<'_> {
             Some(referrer_namespace) => (TRAEFIK, "Middleware", referrer_namespace.as_str()),
             None => (INGRESSES, "Ingress", subject.namespace),
         };
+        let service = service.or_else(|| self.service_by_short_name(&external_auth.host, from));
         let found = match service {
             Some(service) => self.referenced_backend(from, service, port).map(|key| external_auth.backend = Some(key)),
             None if external_auth.host.contains('$')
@@ -249,6 +265,15 @@ impl Compiler<'_> {
                 subject.parsed.deny_all();
             }
         }
+    }
+
+    /// The Service that a short name in a URL stands for. As in a pod's DNS search path, it takes precedence over a host
+    /// of that name, unless the reference to it is not permitted.
+    fn service_by_short_name(&self, host: &str, from: Referrer<'_>) -> Option<(String, String)> {
+        let (namespace, name) = short_service_name(host, from.2)?;
+        (self.inputs.service)(&namespace, &name)?;
+        let is_permitted = permit(self.inputs.grants, from, ("", "Service", &namespace, &name));
+        (is_permitted || !self.inputs.hosts.has(&host.to_ascii_lowercase())).then_some((namespace, name))
     }
 
     /// Adds a referenced Service as a backend and returns its table key.
@@ -282,11 +307,7 @@ impl Compiler<'_> {
         let is_read = secret.as_ref().is_none_or(|secret| self.charge_read(subject, &secret.data));
         let secret = secret.filter(|_| is_read);
         match &secret {
-            Some(secret) => {
-                let lines = passwords(secret);
-                let users = lines.lines().filter_map(|line| line.trim().split_once(':'));
-                sign_in.users = users.map(|(user, hash)| (user.to_owned(), hash.to_owned())).collect();
-            }
+            Some(secret) => sign_in.users = users(secret, subject.parsed.is_auth_map),
             None if !is_read => {}
             None => {
                 let message = format!(
@@ -299,11 +320,28 @@ impl Compiler<'_> {
         let strange = sign_in.users.iter().filter(|(_, hash)| !is_supported_password_hash(hash)).count();
         if strange > 0 || (secret.is_some() && sign_in.users.is_empty()) {
             let message = format!(
-                "key auth of Secret {name:?} must contain `htpasswd` lines: {strange} use an unsupported \
+                "Secret {name:?} must contain `htpasswd` passwords: {strange} use an unsupported \
                  format or a hash that is too expensive to verify"
             );
             self.report(subject, "PasswordsInvalid", message);
         }
         subject.parsed.options.sign_in = Some(sign_in);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+
+    #[test]
+    fn reads_password_files_and_maps() {
+        let read = |key: &str, value: &str, is_auth_map: bool| {
+            let data = Some([(key.to_owned(), ByteString(value.as_bytes().to_vec()))].into());
+            users(&Secret { data, ..Secret::default() }, is_auth_map)
+        };
+        let wanted = [("kim".to_owned(), "$1$a$b".to_owned())];
+        assert_eq!(read("auth", "# users: one\r\nkim:$1$a$b:a comment\r\n", false), wanted);
+        assert_eq!(read("kim", "$1$a$b\n", true), wanted);
     }
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use proxy::{Options, Proxies};
 
 use super::{CompileInputs, Problem};
-use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges};
+use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges, short_service_name};
 use crate::classes;
 
 /// The upstream proxies whose `X-Forwarded-…` headers are trusted, and those that send the PROXY protocol.
@@ -120,7 +120,8 @@ pub(super) fn adjust_global_auth(wishes: &mut ParsedAnnotations, ingress: &Ingre
         wishes.external_auth = None;
     }
     if let Some(asked) = &mut wishes.external_auth {
-        asked.referrer_namespace = asked.service.as_ref().map(|(namespace, _)| namespace.clone());
+        let service = asked.service.clone().or_else(|| short_service_name(&asked.external_auth.host, ""));
+        asked.referrer_namespace = service.map(|(namespace, _)| namespace);
     }
 }
 

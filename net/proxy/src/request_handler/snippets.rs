@@ -1,0 +1,360 @@
+//! Applies a route's nginx snippets to a request, before the route's access checks, as nginx does.
+//!
+//! A rewritten request is routed again and gets the checks of its new route, so it reaches nothing that the client
+//! could not request directly.
+
+mod interpreter;
+
+use std::sync::Arc;
+
+use http::header::{self, HeaderMap, HeaderName};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{Request, Response, StatusCode};
+use percent_encoding::percent_decode_str;
+
+use self::interpreter::{HeaderChanges, Interpreter, PathSource, Reply, RequestState, Step};
+use super::access_checks::check_client_certificate;
+use super::external_auth::remove_headers;
+use super::target::RequestTarget;
+use super::{MAX_REQUEST_HEADERS, MAX_RESPONSE_HEADERS, ProxyFailure, RouteMatch, find, text_response};
+use crate::active_config::ActiveConfig;
+use crate::body::{self, Body};
+use crate::early_response::{ClientConnection, RequestInfo};
+use crate::headers::{self, value};
+use crate::match_budget::MatchBudget;
+use crate::router::CompiledRoute;
+use crate::table::HeaderEdits;
+use crate::{path, variables};
+
+/// The same limit as in nginx, which also responds with 500.
+const MAX_REROUTES: usize = 10;
+
+/// The changes to a forwarded request and its response.
+#[derive(Clone, Default)]
+pub(super) struct Changes(Option<Arc<Forward>>);
+
+struct Forward {
+    headers: HeaderChanges,
+    /// The new path and query, if any.
+    target: Option<(String, Option<String>)>,
+    source: PathSource,
+}
+
+enum Outcome {
+    Respond(Reply),
+    /// With the new route, if it has changed.
+    Forward(Box<Forward>, Option<NewRoute>),
+}
+
+/// A route, and the rewritten target that matched it.
+type NewRoute = (RouteMatch, RequestTarget);
+
+struct Evaluation<'a, B> {
+    live: &'a ActiveConfig,
+    target: &'a RequestTarget,
+    request: &'a Request<B>,
+    info: RequestInfo<'a>,
+    work: MatchBudget,
+}
+
+/// Runs the snippets, which may change the route. The error is the response for the client.
+pub(super) fn run<B>(
+    live: &ActiveConfig,
+    route_match: &mut RouteMatch,
+    target: &mut RequestTarget,
+    request: &mut Request<B>,
+    visitor: &ClientConnection,
+) -> Result<Changes, Box<Response<Body>>> {
+    let entry = Arc::clone(&route_match.entry);
+    // The access checks refuse a client without a required certificate.
+    if !entry.extension.nginx.has_snippets() || check_client_certificate(live, &entry, visitor).is_some() {
+        return Ok(Changes::default());
+    }
+    let whole = target.with_query(&target.path);
+    let mut evaluation = Evaluation::new(live, target, request, visitor, &whole);
+    match evaluation.all_readings(&entry) {
+        Ok(Outcome::Forward(forward, new_route)) => {
+            if let Some((new_route, new_target)) = new_route {
+                let route = &new_route.entry.route;
+                if route.owner != entry.route.owner && route.options.inquiry.is_some() {
+                    // The authentication service may decide by the path.
+                    *target = new_target;
+                }
+                *route_match = new_route;
+            }
+            let changes = Changes(Some(Arc::from(forward)));
+            request.extensions_mut().insert(changes.clone());
+            Ok(changes)
+        }
+        Ok(Outcome::Respond(reply)) => Err(Box::new(response(reply, &entry, &evaluation.info))),
+        Err(failure) => Err(Box::new(text_response(failure.into()))),
+    }
+}
+
+/// Whether the snippets let a request reach the backend of this route.
+pub(super) fn allow<B>(
+    live: &ActiveConfig,
+    entry: &Arc<CompiledRoute>,
+    target: &RequestTarget,
+    request: &Request<B>,
+    visitor: &ClientConnection,
+) -> bool {
+    if !entry.extension.nginx.has_snippets() {
+        return true;
+    }
+    let whole = target.with_query(&target.path);
+    let outcome = Evaluation::new(live, target, request, visitor, &whole).all_readings(entry);
+    matches!(outcome, Ok(Outcome::Forward(_, None)))
+}
+
+impl<'a, B> Evaluation<'a, B> {
+    fn new(
+        live: &'a ActiveConfig,
+        target: &'a RequestTarget,
+        request: &'a Request<B>,
+        visitor: &'a ClientConnection,
+        whole: &'a str,
+    ) -> Self {
+        let info = RequestInfo {
+            method: request.method(),
+            headers: request.headers(),
+            host: target.host.to_str().unwrap_or_default(),
+            path: &target.path,
+            target: whole,
+            rewritten: whole,
+            visitor,
+        };
+        Self { live, target, request, info, work: MatchBudget::default() }
+    }
+
+    /// A request is forwarded only if every path that the backend may take it for would be forwarded too.
+    fn all_readings(&mut self, entry: &Arc<CompiledRoute>) -> Result<Outcome, ProxyFailure> {
+        let usual = path::for_matching(&self.target.path).into_owned();
+        let decoded = Some(percent_decode_str(&usual).decode_utf8_lossy().into_owned()).filter(|path| *path != usual);
+        let outcome = self.evaluate(entry, usual)?;
+        if matches!(outcome, Outcome::Forward(..)) {
+            for reading in path::other_readings(&self.target.path).into_iter().chain(decoded) {
+                if let reply @ Outcome::Respond(_) = self.evaluate(entry, reading)? {
+                    return Ok(reply);
+                }
+            }
+        }
+        Ok(outcome)
+    }
+
+    fn evaluate(&mut self, first: &Arc<CompiledRoute>, path: String) -> Result<Outcome, ProxyFailure> {
+        let mut state = RequestState::new(path, self.target.query.clone());
+        let mut new_route: Option<NewRoute> = None;
+        // The route whose server snippet has run. Routes that share a server snippet run it once.
+        let mut server: Option<Arc<CompiledRoute>> = None;
+        for _ in 0..=MAX_REROUTES {
+            let entry = Arc::clone(new_route.as_ref().map_or(first, |(route, _)| &route.entry));
+            let mut step = None;
+            if server.as_ref().is_none_or(|done| done.extension.nginx.server != entry.extension.nginx.server) {
+                server = Some(Arc::clone(&entry));
+                step = Interpreter::new(&entry, &self.info, &mut state, &mut self.work).run_server()?;
+            }
+            let step = match step {
+                Some(step) => step,
+                None => Interpreter::new(&entry, &self.info, &mut state, &mut self.work).run_location()?,
+            };
+            match step {
+                Step::Respond(reply) => return Ok(Outcome::Respond(reply)),
+                Step::Forward(headers, source)
+                    if source != PathSource::Break || !self.bypasses(&entry, &mut state)? =>
+                {
+                    if state.is_rewritten && source != PathSource::RewriteTarget && is_closed(&entry, &state.path)? {
+                        return Ok(Outcome::Respond(Reply::status(403)));
+                    }
+                    let target = state.is_rewritten.then_some((state.path, state.query));
+                    return Ok(Outcome::Forward(Box::new(Forward { headers, target, source }), new_route));
+                }
+                Step::Forward(..) | Step::Reroute => {}
+            }
+            new_route = self.route(&mut state)?;
+            if new_route.is_none() {
+                return Ok(Outcome::Respond(Reply::status(404)));
+            }
+        }
+        Ok(Outcome::Respond(Reply::status(500)))
+    }
+
+    /// Normalizes a rewritten path, and finds its route.
+    fn route(&self, state: &mut RequestState) -> Result<Option<NewRoute>, ProxyFailure> {
+        state.path = path::normalize(&state.path).ok_or(ProxyFailure::Malformed)?.into_owned();
+        let (host, name) = (self.target.host.clone(), self.target.name.clone());
+        let target = RequestTarget { host, name, path: state.path.clone(), query: state.query.clone() };
+        Ok(find(self.live, &target, self.request, self.info.visitor)?.map(|route| (route, target)))
+    }
+
+    /// Whether another object restricts access to the rewritten path on the same backend.
+    fn bypasses(&self, entry: &CompiledRoute, state: &mut RequestState) -> Result<bool, ProxyFailure> {
+        Ok(self.route(state)?.is_some_and(|(RouteMatch { entry: other, .. }, _)| {
+            let is_same_backend = other.route.backend == entry.route.backend;
+            is_same_backend && other.route.owner != entry.route.owner && other.is_stricter_than(entry)
+        }))
+    }
+}
+
+fn is_closed(entry: &CompiledRoute, path: &str) -> Result<bool, ProxyFailure> {
+    for reading in std::iter::once(path::for_matching(path).into_owned()).chain(path::other_readings(path)) {
+        if entry.is_closed(&reading)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn response(reply: Reply, entry: &CompiledRoute, request: &RequestInfo<'_>) -> Response<Body> {
+    let Reply { status, text, content_type, headers: edits } = reply;
+    let mut fields = HeaderMap::new();
+    let text = match status {
+        301..=303 | 307 | 308 => {
+            let origin =
+                if text.starts_with('/') { format!("{}://{}", request.scheme(), request.host) } else { String::new() };
+            fields.insert(header::LOCATION, value(&format!("{origin}{text}")));
+            String::new()
+        }
+        204 | 304 => String::new(),
+        _ => text,
+    };
+    for edits in [&entry.route.options.response_headers, &edits] {
+        if headers::edit(&mut fields, edits, MAX_RESPONSE_HEADERS).is_err() {
+            return text_response(ProxyFailure::ResponseHeadersTooLarge.into());
+        }
+    }
+    if request.scheme() == "http" {
+        fields.remove(header::STRICT_TRANSPORT_SECURITY);
+    }
+    if !text.is_empty() && !fields.contains_key(header::CONTENT_TYPE) {
+        fields.insert(header::CONTENT_TYPE, value(content_type.as_deref().unwrap_or("text/html")));
+    }
+    let mut response = Response::new(body::text(text));
+    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.headers_mut() = fields;
+    response
+}
+
+impl Changes {
+    /// The bytes that the changes hold until the response.
+    pub(super) fn size(&self) -> usize {
+        let Some(forward) = &self.0 else { return 0 };
+        let HeaderChanges { request, copies, response } = &forward.headers;
+        let pairs = request.set.iter().chain(copies).chain(&response.set).chain(&response.add);
+        let target =
+            forward.target.as_ref().map_or(0, |(path, query)| path.len() + query.as_ref().map_or(0, String::len));
+        target + pairs.map(|(name, text)| name.len() + text.len()).sum::<usize>()
+    }
+
+    pub(super) fn apply_to_response(&self, response: &mut Response<Body>) {
+        let Some(forward) = &self.0 else { return };
+        if headers::edit(response.headers_mut(), &forward.headers.response, MAX_RESPONSE_HEADERS).is_err() {
+            *response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
+        }
+    }
+}
+
+/// Applies the changes that [`run`] left in the request. Returns the path and query for the backend, unless the route's
+/// own rewrite settings still apply to `target`.
+pub(super) fn apply_to_request(
+    head: &mut Parts,
+    target: &mut RequestTarget,
+) -> Result<Option<PathAndQuery>, ProxyFailure> {
+    let Some(Changes(Some(forward))) = head.extensions.remove::<Changes>() else { return Ok(None) };
+    for (name, source) in &forward.headers.copies {
+        let Some(name) = name.parse::<HeaderName>().ok().filter(|name| !headers::is_framing(name)) else { continue };
+        let copy = head.headers.get(source.as_str()).cloned();
+        remove_headers(&mut head.headers, std::iter::once(name.as_str()));
+        if let Some(copy) = copy {
+            head.headers.try_insert(name, copy).ok();
+        }
+    }
+    let edits = &forward.headers.request;
+    headers::edit(&mut head.headers, edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
+    if let Some((_, host)) = edits.set.iter().rfind(|(name, _)| name.eq_ignore_ascii_case("host")) {
+        target.host = value(host);
+    }
+    if let Some((path, query)) = &forward.target {
+        target.path = path::normalize(path).ok_or(ProxyFailure::Malformed)?.into_owned();
+        target.query.clone_from(query);
+    }
+    if forward.source == PathSource::Route {
+        return Ok(None);
+    }
+    PathAndQuery::try_from(target.with_query(&target.path)).map(Some).map_err(|_| ProxyFailure::Malformed)
+}
+
+/// Sets the headers that a route configures for the request to its external authentication service.
+pub(super) fn set_auth_headers(
+    fields: &mut HeaderMap,
+    configured: &[(String, String)],
+    original: &RequestInfo<'_>,
+) -> Result<(), ProxyFailure> {
+    let (mut edits, mut size) = (HeaderEdits::default(), 0);
+    for (name, template) in configured {
+        let text = variables::fill(template, original)?;
+        size += text.len();
+        match text.is_empty() {
+            _ if size > MAX_REQUEST_HEADERS => return Err(ProxyFailure::RequestHeadersTooLarge),
+            true => edits.remove.push(name.clone()),
+            false => edits.set.push((name.clone(), text)),
+        }
+    }
+    headers::edit(fields, &edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::extension::{
+        LocationPath, RewriteFlag, SnippetBlock, SnippetLocation, SnippetRewrite, SnippetStatement,
+    };
+    use crate::tests::*;
+
+    fn rewriting(pattern: &str, to: &str, flag: RewriteFlag) -> Options {
+        let rewrite = SnippetRewrite { pattern: pattern.to_owned(), to: to.to_owned(), flag };
+        let block = SnippetBlock { access: vec![("0.0.0.0/0".parse().unwrap(), false)], ..SnippetBlock::default() };
+        let private =
+            SnippetLocation { path: LocationPath::Prefix("/private".to_owned()), block, restricts_access: true };
+        let mut options = Options { closed: vec!["^/data".to_owned()], ..Options::default() };
+        options.update_extension(|extension| {
+            extension.nginx.location.block.statements.push(SnippetStatement::Rewrite(rewrite));
+            extension.nginx.server.locations.push(private);
+        });
+        options
+    }
+
+    #[tokio::test]
+    async fn rewrite_does_not_bypass_restrictions() {
+        let backend = reflecting().await;
+        for flag in [RewriteFlag::Continue, RewriteFlag::Last, RewriteFlag::Break] {
+            let mut table = table(&[backend], Protocol::Http, rewriting("^/files(.*)", "/$1", flag));
+            let sign_in = Some(BasicAuthConfig { realm: "admin".to_owned(), users: Vec::new(), told: None });
+            let options = Arc::new(Options { sign_in, ..Options::default() });
+            let (owner, path) = ("shop/admin".to_owned(), PathRule::Prefix("/admin".to_owned()));
+            table.routes.push(Route { owner, path, options, ..table.routes[0].clone() });
+            let (_proxy, door) = proxy(table).await;
+            for (path, wanted) in [
+                ("/files/a", 200),
+                ("/files/admin", 401),
+                ("/files/private", 403),
+                ("/files/data", 403),
+                ("/;a/private", 403),
+                ("/files../admin", 400),
+            ] {
+                let answer = exchange(&door, &get(path)).await;
+                assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{flag:?} {path}: {answer}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn limits_rewrite_loops_and_growth() {
+        for (to, wanted) in [("/a$1", 500), ("/$1$1$1$1$1$1$1$1", 414)] {
+            let options = rewriting("(.*)", to, RewriteFlag::Last);
+            let (_proxy, door) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
+            let answer = exchange(&door, &get("/a")).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{to}: {answer}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The warnings that clients get when they write an object with annotations that rk ignores or finds invalid.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::traefik::IngressRouteSpec;
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use crate::annotations::{ParsedAnnotations, TRAEFIK, for_flavor, foreign_annotations};
+use crate::classes::{self, Flavor};
+use crate::namespace_budgets::Budgets;
+use crate::traefik::ignored_annotations;
+
+/// The warnings for an object of the resource `ingresses` or `services`, given all IngressClasses. An Ingress that rk
+/// does not serve has none.
+pub fn annotation_warnings(resource: &str, object: &Value, classes: &[Value]) -> Vec<String> {
+    let classes: Vec<_> =
+        classes.iter().filter_map(|class| IngressClass::deserialize(class).ok()).map(Arc::new).collect();
+    let warnings = match resource {
+        "ingresses" => Ingress::deserialize(object).ok().and_then(|ingress| ingress_warnings(&ingress, &classes)),
+        _ => ObjectMeta::deserialize(&object["metadata"]).ok().and_then(|meta| service_warnings(&meta, &classes)),
+    };
+    warnings.unwrap_or_default()
+}
+
+fn unsupported(name: &str) -> String {
+    format!("{name} is not supported and is ignored")
+}
+
+fn ingress_warnings(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> Option<Vec<String>> {
+    let own = ingress.metadata.annotations.as_ref().filter(|_| classes::is_served(ingress, classes))?;
+    let (flavor, budgets) = (Flavor::of(ingress), Budgets::default());
+    let annotations = for_flavor(Cow::Borrowed(own), flavor);
+    let parsed = ParsedAnnotations::read(Some(&annotations), budgets.for_namespace(""));
+    // The most important come first, because long lists are truncated.
+    let mut warnings = parsed.invalid;
+    warnings.extend(foreign_annotations(own, flavor));
+    let unknown = parsed.unknown.into_iter().filter(|name| !name.starts_with(TRAEFIK));
+    warnings.extend(unknown.chain(ignored_annotations(&annotations)).map(|name| unsupported(&name)));
+    warnings.extend(parsed.without_effect.iter().map(|name| format!("{name} has no effect in rk")));
+    Some(warnings)
+}
+
+/// If Traefik is installed, the annotations of a Service may be meant for it.
+fn service_warnings(meta: &ObjectMeta, classes: &[Arc<IngressClass>]) -> Option<Vec<String>> {
+    let is_served = classes::is_route_served(&IngressRouteSpec::default(), &ObjectMeta::default(), classes);
+    let annotations = meta.annotations.as_ref().filter(|_| is_served)?;
+    Some(ignored_annotations(annotations).iter().map(|name| unsupported(name)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::annotations::PREFIX;
+    use serde_json::json;
+
+    #[test]
+    fn warns_only_about_ingresses_that_rk_serves() {
+        let warnings = |class: &str, name: &str, value: &str| {
+            let key = if name.starts_with("router") { format!("{TRAEFIK}{name}") } else { format!("{PREFIX}{name}") };
+            let ingress = json!({"metadata": {"annotations": {key: value}}, "spec": {"ingressClassName": class}});
+            annotation_warnings("ingresses", &ingress, &[]).join("\n")
+        };
+        for (class, name, value, wanted) in [
+            ("nginx", "enable-modsecurity", "true", "enable-modsecurity is not supported"),
+            ("nginx", "proxy-body-size", "many", "invalid value"),
+            ("nginx", "proxy-buffering", "off", "has no effect"),
+            ("nginx", "server-snippet", "gzip on;", "gzip on in"),
+            ("nginx", "router.entrypoints", "web", "is ignored, because the Ingress has class nginx"),
+            ("traefik", "rewrite-target", "/", "is ignored, because the Ingress has class traefik"),
+            ("traefik", "whitelist-source-range", "10.0.0.0/8", "rk enforces"),
+            ("rk", "router.unknown", "a", "router.unknown is not supported"),
+        ] {
+            let found = warnings(class, name, value);
+            assert!(found.contains(wanted) && found.lines().count() == 1, "{class} {name}: {found}");
+            assert_eq!(warnings("haproxy", name, value), "");
+        }
+        assert_eq!(warnings("nginx", "rewrite-target", "/"), "");
+    }
+}
