@@ -54,6 +54,7 @@ spec:
                           scheme: {type: string}
                           weight: {type: integer, minimum: 0, maximum: 2147483647}
                           passHostHeader: {type: boolean}
+                          serversTransport: {type: string}
                     middlewares:
                       type: array
                       items:
@@ -220,6 +221,75 @@ spec:
     schema:
       openAPIV3Schema:
         description: The default certificate, for hosts that have none of their own.
+        type: object
+        required: [metadata, spec]
+        properties:
+          apiVersion: {type: string}
+          kind: {type: string}
+          metadata: {type: object}
+          spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: serverstransports.traefik.io
+spec:
+  group: traefik.io
+  scope: Namespaced
+  names: {kind: ServersTransport, listKind: ServersTransportList, plural: serverstransports, singular: serverstransport}
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        description: TLS settings and timeouts for connections to backends.
+        type: object
+        required: [metadata, spec]
+        properties:
+          apiVersion: {type: string}
+          kind: {type: string}
+          metadata: {type: object}
+          spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: serverstransporttcps.traefik.io
+spec:
+  group: traefik.io
+  scope: Namespaced
+  names: {kind: ServersTransportTCP, listKind: ServersTransportTCPList, plural: serverstransporttcps, singular: serverstransporttcp}
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        description: Settings for TCP connections to backends. rk stores these objects and does not apply them.
+        type: object
+        required: [metadata, spec]
+        properties:
+          apiVersion: {type: string}
+          kind: {type: string}
+          metadata: {type: object}
+          spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: traefikservices.traefik.io
+spec:
+  group: traefik.io
+  scope: Namespaced
+  names: {kind: TraefikService, listKind: TraefikServiceList, plural: traefikservices, singular: traefikservice}
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        description: A weighted, mirrored or failover combination of Services.
         type: object
         required: [metadata, spec]
         properties:

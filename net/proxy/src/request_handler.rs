@@ -8,6 +8,8 @@ mod error_pages;
 mod external_auth;
 mod session_affinity;
 mod target;
+mod traefik_checks;
+mod traefik_headers;
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -26,7 +28,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
-use self::error_pages::ErrorPageRequest;
+use self::error_pages::{Denial, ErrorPageRequest};
 use self::external_auth::AuthGrant;
 use self::session_affinity::Session;
 use self::target::RequestTarget;
@@ -136,6 +138,8 @@ struct RouteMatch {
     entry: Arc<CompiledRoute>,
     /// The route whose backend is used: the same route, or its canary.
     target_entry: Arc<CompiledRoute>,
+    /// The `Set-Cookie` value that keeps a new client on the selected weighted backend.
+    weighted_cookie: Option<HeaderValue>,
 }
 
 fn find<B>(
@@ -160,16 +164,17 @@ fn find<B>(
     // The backend gets the path unchanged, and must not take it for one that a stricter route protects.
     for path in path::other_readings(&target.path) {
         let other = live.router.find(&MatchRequest { path: &path, ..question })?;
-        if other.is_some_and(|other| other.is_stricter_than(entry)) {
+        if other.map_or(entry.has_exclusions(), |other| other.is_stricter_than(entry)) {
             return Err(ProxyFailure::Malformed);
         }
     }
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let target_entry = entry.choose(header, |name| headers::cookie(headers, name), rand::random());
+    let (chance, weighted_cookie) = session_affinity::weighted_choice(entry, headers);
+    let target_entry = entry.choose(header, |name| headers::cookie(headers, name), chance);
     // Weighted backends of one object have their own filters. A canary from another object supplies only pods and
     // session affinity, and must not bypass the main route's checks.
     let entry = if target_entry.route.part.is_some() { &target_entry } else { entry };
-    Ok(Some(RouteMatch { entry: Arc::clone(entry), target_entry }))
+    Ok(Some(RouteMatch { entry: Arc::clone(entry), target_entry, weighted_cookie }))
 }
 
 /// The size of a request's URL and headers.
@@ -178,7 +183,7 @@ fn head_size<B>(request: &Request<B>) -> usize {
 }
 
 /// What a request on this route costs above [`cost::REQUEST`], without its headers and bodies.
-fn route_cost(live: &ActiveConfig, RouteMatch { entry, target_entry }: &RouteMatch) -> usize {
+fn route_cost(live: &ActiveConfig, RouteMatch { entry, target_entry, .. }: &RouteMatch) -> usize {
     let backend = match target_entry.route.protocol {
         Protocol::Http => live.backends.get(&target_entry.route.backend).map_or(0, Backend::cost),
         Protocol::Https => cost::TLS,
@@ -286,34 +291,39 @@ impl ProxyState {
             rewritten: moved.as_deref().unwrap_or(&whole),
             visitor: &visitor,
         };
-        let ticket = match self.admit(live, entry, &request_info) {
+        let admitted = traefik_checks::after(self.admit(live, entry, &request_info), entry, &request_info);
+        let ticket = match admitted {
             Ok(ticket) => ticket,
-            Err(refusal) => return text_response(refusal),
+            Err(refusal) => {
+let (response, by) = (text_response(refusal), Denial::Admission);
+return Box::pin(self.denial_page(response, by, (live, entry), &request_info, &in_flight)).await;
+}
         };
         let mut told =
             options.cors.as_ref().map(|cors| early_response::cors_headers(cors, request.headers())).unwrap_or_default();
         if exceed_response_limit(&told) {
             return text_response(ProxyFailure::ResponseHeadersTooLarge.into());
         }
-        let order = options.pages.as_ref().map(|pages| ErrorPageRequest::new(pages, &request_info));
+        let order = ErrorPageRequest::new(entry, &request_info);
         in_flight.hold(fields_size(&told) + order.as_ref().map_or(0, ErrorPageRequest::size));
         if options.sign_in.is_some() || options.inquiry.is_some() {
             match Box::pin(self.authenticate(live, entry, &request_info, &in_flight)).await {
                 Ok(None) => {}
                 Ok(Some(consent)) => {
-                    told.extend(consent.cookies());
+                    let Ok(consent) = consent.with_matching_headers(entry, request.headers()) else {
+                        return text_response(ProxyFailure::RequestHeadersTooLarge.into());
+                    };
+                    told.extend(consent.cookies(&entry.extension.traefik.auth_cookies));
                     request.extensions_mut().insert(consent);
                 }
-                Err(answer) => return *answer,
+                Err(answer) => {
+let by = Denial::Authentication;
+return Box::pin(self.denial_page(*answer, by, (live, entry), &request_info, &in_flight)).await;
+}
             }
         }
-        let session = route_match
-            .target_entry
-            .route
-            .options
-            .affinity
-            .as_ref()
-            .map(|affinity| Session::from_request(affinity, &request));
+        let session = Session::from_request(&route_match.target_entry, &request);
+        told.extend(route_match.weighted_cookie.clone().map(|cookie| (header::SET_COOKIE, cookie)));
         told.extend(session.as_ref().and_then(|session| Some((header::SET_COOKIE, session.cookie.clone()?))));
         if exceed_response_limit(&told) {
             return text_response(ProxyFailure::ResponseHeadersTooLarge.into());
@@ -351,7 +361,7 @@ impl ProxyState {
     async fn forward(
         &self,
         live: &ActiveConfig,
-        RouteMatch { entry, target_entry }: &RouteMatch,
+        RouteMatch { entry, target_entry, .. }: &RouteMatch,
         mut target: RequestTarget,
         mut request: Request<CountedBody>,
         session: Option<&str>,
@@ -369,6 +379,9 @@ impl ProxyState {
         let client_ip = early_response::client_address(&visitor, &head.headers).ip();
         let client_size = headers::size(&head.headers);
         headers::forward(&mut head.headers, &visitor, &target.host);
+        if entry.extension.traefik.forwarded_headers {
+            traefik_headers::forward(&mut head.headers, &visitor);
+        }
         if entry.route.conditions.clients.is_some() {
             client_certificates::set_backend_headers(&mut head.headers, visitor.client_address.as_deref());
         }
@@ -383,6 +396,9 @@ impl ProxyState {
         headers::edit(&mut head.headers, &options.request_headers, MAX_REQUEST_HEADERS)
             .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
         head.extensions.clear();
+        if target_entry.extension.traefik.endpoint_as_host {
+            head.extensions.insert(traefik_headers::EndpointAsHost);
+        }
         let is_bare = incoming.is_end_stream();
         if !is_bare && !head.headers.contains_key(header::CONTENT_LENGTH) {
             // Otherwise a GET would lose its body.
@@ -482,6 +498,7 @@ impl ProxyState {
         let (mut request, mut closed) = (Box::new(request), 0);
         while closed < MAX_CLOSED_CONNECTIONS {
             let mut link = self.connect(&backend.endpoints, session, &checkout).await?;
+            traefik_headers::set_endpoint_host(&mut *request, link.target.endpoint.address);
             let answered =
                 with_progress_timeout(link.send(*request), &attempt.sent, seconds(attempt.options.read_timeout)).await;
             let unanswered = match answered.ok_or(ProxyFailure::Timeout)? {

@@ -3,6 +3,10 @@
 //! The host is matched first: the exact name, then wildcards, then routes for any host. Within a host, the longest
 //! matching path wins, and an exact path wins over others of the same length. If no path matches, less specific hosts
 //! are tried, provided that the route's namespace may use the host. Among equal routes, the first wins.
+//!
+//! If that route has a Traefik rule, the matching rule of the same namespace with the highest priority wins instead.
+
+mod exclusions;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -10,6 +14,7 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
+use self::exclusions::Exclusions;
 use super::expansion::Expansion;
 use super::extension::Extension;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
@@ -36,6 +41,9 @@ pub(crate) struct CompiledRoute {
     /// The pattern's compiled size.
     weight: usize,
     checks: Checks,
+    exclusions: Exclusions,
+    /// The compiled pattern for the names of the headers that are copied from the auth response, with its weight.
+    pub(crate) auth_headers: Option<(Regex, usize)>,
     /// The compiled patterns of the route's options, with their weights.
     moves: Vec<(Regex, usize)>,
     closed: Vec<(Regex, usize)>,
@@ -70,19 +78,37 @@ impl CompiledRoute {
         let closed = route.options.blocked_paths().map(compiled).collect::<Option<Vec<_>>>()?;
         let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
         let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
-        Some(Self { extension: route.options.extension(), route, pattern, weight, checks, moves, closed, steps, canaries })
+        let extension = route.options.extension();
+        let unless = extension.traefik.rule.as_ref().map(|rule| rule.unless.as_slice());
+        let exclusions = Exclusions::new(unless.unwrap_or_default(), compiler)?;
+        let auth_headers = match &extension.traefik.auth_headers_pattern {
+            Some(pattern) => Some(compiled(pattern)?),
+            None => None,
+        };
+        Some(Self { extension, route, pattern, weight, checks, exclusions, auth_headers, moves, closed, steps, canaries })
+    }
+
+    fn priority(&self) -> Option<i64> {
+        self.extension.traefik.rule.as_ref().map(|rule| rule.priority)
+    }
+
+    /// Whether the route's rule has a negation.
+    pub(crate) fn has_exclusions(&self) -> bool {
+        !self.exclusions.is_empty()
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
         let path = request.path;
         work.charge(path.len(), self.weight)?;
-        let fits = match &self.route.path {
-            PathRule::Exact(exact) => exact == path,
-            PathRule::Prefix(prefix) => path::is_below(path, prefix),
-            PathRule::Pattern(_) => self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(path)),
-            PathRule::Rest => true,
+        let prefix = self.extension.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_deref());
+        let fits = match (prefix, &self.route.path) {
+            (Some(prefix), _) => path.starts_with(prefix),
+            (None, PathRule::Exact(exact)) => exact == path,
+            (None, PathRule::Prefix(prefix)) => path::is_below(path, prefix),
+            (None, PathRule::Pattern(_)) => self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(path)),
+            (None, PathRule::Rest) => true,
         };
-        Ok(fits && self.checks.match_all(request, work)?)
+        Ok(fits && self.checks.match_all(request, work)? && !self.exclusions.match_any(request, work)?)
     }
 
     /// Route precedence: longer paths, then exact paths, then more conditions, with the default route last. Routes that
@@ -229,7 +255,7 @@ impl Router {
         for route in mains {
             let place =
                 (route.namespace().to_owned(), route.host.clone(), route.path.clone(), route.conditions.clone());
-            if taken.insert(place) {
+            if taken.insert((place, route.options.extension().traefik.rule)) {
                 let own = CanaryKey::narrow(&route).into_iter().chain([CanaryKey::wide(&route)]);
                 let own = own.filter_map(|family| families.get(&family).cloned()).collect();
                 let place = router.routes_for_host(route.host.as_deref());
@@ -274,12 +300,19 @@ impl Router {
         let own = entries().filter(|entry| allow(holders, entry.route.namespaces()));
         let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
         let mut work = MatchBudget::default();
+        let mut best: Option<&Arc<CompiledRoute>> = None;
         for entry in own.chain(last) {
-            if entry.matches(request, &mut work)? {
-                return Ok(Some(entry));
+            let may_win = best.is_none_or(|best| {
+                entry.priority() > best.priority() && entry.route.namespace() == best.route.namespace()
+            });
+            if may_win && entry.matches(request, &mut work)? {
+                best = Some(entry);
+                if entry.priority().is_none() {
+                    break;
+                }
             }
         }
-        Ok(None)
+        Ok(best)
     }
 }
 
@@ -319,6 +352,7 @@ impl CanaryKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::extension::{Exclusion, RouterRule};
     use crate::match_conditions::ListenAddress;
     use crate::patterns::check_pattern;
     use crate::table::{Options, Protocol, Value};
@@ -678,5 +712,36 @@ mod tests {
             let router = Router::new(vec![route("a", one, "older"), route("a", other, "younger")]);
             assert_eq!(found(&router, "a", "/a"), "older");
         }
+    }
+
+    fn traefik_route(host: &str, path: &str, priority: i64, unless: Vec<Exclusion>, backend: &str) -> Route {
+        let mut options = Options::default();
+        let rule = RouterRule { priority, prefix: Some(path.to_owned()), unless };
+        options.update_extension(|extension| extension.traefik.rule = Some(rule));
+        Route { options: Arc::new(options), ..route(host, prefix(path), backend) }
+    }
+
+    #[test]
+    fn highest_priority_of_one_namespace_wins() {
+        let router = Router::new(vec![
+            traefik_route("a", "/", 1, Vec::new(), "low"),
+            traefik_route("a", "/", 5, Vec::new(), "root"),
+            traefik_route("a", "/feed", 6, Vec::new(), "feed"),
+            traefik_route("a", "/shadowed", 2, Vec::new(), "shadowed"),
+            traefik_route("", "/any", 9, Vec::new(), "any"),
+            route("a", prefix("/plain"), "plain"),
+            Route { owner: "thief/web".to_owned(), ..traefik_route("a", "/", 99, Vec::new(), "thief") },
+        ]);
+        let all = ["/", "/feed.xml", "/shadowed", "/any", "/plain"].map(|path| found(&router, "a", path));
+        assert_eq!(all, ["root", "feed", "root", "any", "plain"]);
+    }
+
+    #[test]
+    fn exclusions_can_be_nested() {
+        let except = |path: &str, unless| vec![Exclusion { path: Some(prefix(path)), unless, ..Exclusion::default() }];
+        let unless = except("/setup", except("/setup/help", Vec::new()));
+        let router = Router::new(vec![traefik_route("a", "/", 1, unless, "app")]);
+        let all = ["/", "/setup.php", "/setup/help"].map(|path| found(&router, "a", path));
+        assert_eq!(all, ["app", "none", "app"]);
     }
 }

@@ -356,8 +356,8 @@ pub struct Limit {
 pub struct ErrorPagesConfig {
     pub codes: Vec<u16>,
     pub backend: String,
-    /// The path to request, in which `{status}` is replaced by the status code. If set, the client gets the original
-    /// status; otherwise it gets the error backend's.
+    /// The path to request, with the placeholders `{status}`, `{originalStatus}` and `{url}`. If set,
+    /// the client gets the original status; otherwise it gets the error backend's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// Headers that describe the route to the error backend.

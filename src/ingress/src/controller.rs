@@ -260,7 +260,8 @@ async fn run(
         } else {
             let sources = sources.get_or_insert_with(|| Sources::open(&informers, &wake));
             let secrets = secrets(&served).into_iter().chain(traefik.secrets()).chain(gateways.secrets()).collect();
-            let maps = config_maps(&served).into_iter().chain(named).chain(gateways.config_maps()).collect();
+            let maps = config_maps(&served).into_iter().chain(named).chain(gateways.config_maps());
+            let maps = maps.chain(traefik.config_maps()).collect();
             sources.set_references(secrets, maps).await;
             let (namespaces, own_ports) = (sources.namespaces(), own_ports.clone());
             let gateways = Gateways { namespaces, own_ports, pool, ..gateways };

@@ -2,14 +2,20 @@
 //!
 //! As in Traefik, a route denies all requests while one of its Middlewares is missing or cannot be applied.
 
+mod access;
+mod annotations;
 mod error_pages;
+mod forward_auth;
 mod headers;
 mod matches;
 mod middlewares;
 mod paths;
 mod rate_limit;
+mod resources;
+mod services;
 mod tcp_middlewares;
 mod tls_options;
+mod transports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,13 +27,23 @@ use objects::traefik::{
 };
 use proxy::Conditions;
 
-pub(super) use self::matches::{Match, parse};
+pub(super) use self::access::has_ip_strategy;
+pub(super) use self::annotations::Annotations;
+pub use self::annotations::ignored_annotations;
+pub(super) use self::matches::{Match, parse, path_matcher};
+pub(super) use self::middlewares::PendingReferences;
+pub(super) use self::rate_limit::millis;
+pub(super) use self::resources::{RawIngressRoute, ServersTransport, TraefikService};
+pub(super) use self::services::{RuleServices, ServiceRef, WeightedService, sticky_cookie};
+pub(super) use self::transports::Transport;
 use self::matches::{is_catch_all, named_hosts};
 pub(super) use self::paths::with_legacy_rewrite;
 pub(super) use self::tls_options::read as handshake;
 use super::classes::is_route_served;
 use super::namespace_budgets::Budget;
 
+/// The k3s entry point for port 80.
+pub(super) const PLAIN_ENTRY_POINT: &str = "web";
 /// The k3s entry point for port 443.
 pub(super) const SECURE_ENTRY_POINT: &str = "websecure";
 
@@ -57,9 +73,13 @@ fn resolve_reference<'a, T>(
     wanted: &str,
     permits: impl Fn(&str, &str) -> bool,
 ) -> Option<&'a Arc<T>> {
-    let wanted = wanted.strip_suffix(PROVIDER).filter(|wanted| wanted.len() <= MAX_REFERENCE_LENGTH)?;
-    let mut places = wanted.match_indices('-').map(|(at, _)| (&wanted[..at], &wanted[at + 1..]));
-    places.find_map(|(home, name)| all.get(&format!("{home}/{name}")).filter(|_| permits(home, name)))
+    readings(wanted).find_map(|(home, name)| all.get(&format!("{home}/{name}")).filter(|_| permits(home, name)))
+}
+
+/// Each namespace and name that a reference can stand for.
+fn readings(reference: &str) -> impl Iterator<Item = (&str, &str)> {
+    let text = reference.strip_suffix(PROVIDER).filter(|text| text.len() <= MAX_REFERENCE_LENGTH).unwrap_or_default();
+    text.match_indices('-').map(move |(at, _)| (&text[..at], &text[at + 1..]))
 }
 
 #[derive(Clone, Default)]
@@ -72,6 +92,9 @@ pub struct Traefik {
     tls_stores: Vec<Arc<TLSStore>>,
     middlewares: ByName<Middleware>,
     tcp_middlewares: ByName<MiddlewareTCP>,
+    raw_routes: ByName<RawIngressRoute>,
+    traefik_services: ByName<TraefikService>,
+    transports: ByName<ServersTransport>,
 }
 
 impl Traefik {
@@ -100,6 +123,21 @@ impl Traefik {
 
     pub fn with_tcp_middlewares(self, all: Vec<Arc<MiddlewareTCP>>) -> Self {
         Self { tcp_middlewares: all.into_iter().map(|one| (key(&one.metadata), one)).collect(), ..self }
+    }
+
+    /// Adds the objects that describe backends.
+    pub(super) fn with_services(
+        self,
+        routes: Vec<Arc<RawIngressRoute>>,
+        services: Vec<Arc<TraefikService>>,
+        transports: Vec<Arc<ServersTransport>>,
+    ) -> Self {
+        Self {
+            raw_routes: routes.into_iter().map(|one| (key(&one.metadata), one)).collect(),
+            traefik_services: services.into_iter().map(|one| (key(&one.metadata), one)).collect(),
+            transports: transports.into_iter().map(|one| (key(&one.metadata), one)).collect(),
+            ..self
+        }
     }
 
     /// Adds the TLSOptions and TLSStores.
@@ -152,19 +190,22 @@ impl Traefik {
             names.filter_map(move |name| Some((option.metadata.namespace.clone()?, name.as_str()?.to_owned())))
         });
         let stores = self.default_certificates().map(|(home, name)| (home.to_owned(), name.to_owned()));
-        let passwords = self.middlewares.values().filter_map(|one| {
-            let name = one.spec.get("basicAuth")?["secret"].as_str()?;
-            Some((one.metadata.namespace.clone()?, name.to_owned()))
+        let fields = [("basicAuth", "/secret"), ("forwardAuth", "/tls/caSecret"), ("forwardAuth", "/tls/certSecret")];
+        let credentials = self.middlewares.values().flat_map(|one| {
+            fields.into_iter().filter_map(move |(kind, field)| {
+                let name = one.spec.get(kind)?.pointer(field)?.as_str()?;
+                Some((one.metadata.namespace.clone()?, name.to_owned()))
+            })
         });
-        certificates.chain(authorities).chain(stores).chain(passwords).collect()
+        certificates.chain(authorities).chain(stores).chain(credentials).chain(self.transport_secrets()).collect()
     }
 }
 
 /// The hosts that a TCP rule matches. `None` matches any host.
 pub(super) fn sni_hosts(rule: &str, budget: Budget<'_>) -> Result<Vec<Option<String>>, String> {
     let found = parse(&rule.replace("HostSNI(", "Host("), budget)?;
-    if found.iter().any(|one| one.path.is_some() || one.conditions != Conditions::default()) {
-        return Err(format!("{rule}: TCP routes can match only on HostSNI"));
+    if found.iter().any(|one| one.path.is_some() || !one.unless.is_empty() || one.conditions != Conditions::default()) {
+        return Err(format!("{rule}: TCP routes can match only on HostSNI, without !"));
     }
     Ok(found.into_iter().map(|one| one.host).collect())
 }

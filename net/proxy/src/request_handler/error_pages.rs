@@ -1,45 +1,114 @@
-//! Custom error pages fetched from another backend, like nginx's `error_page`.
+//! Custom error pages fetched from another backend, like nginx's `error_page` and Traefik's `errors` Middleware.
 
 use std::sync::Arc;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Request, Response, StatusCode};
 
-use super::{AttemptContext, client_response};
+use super::{AttemptContext, client_response, traefik_headers};
 use crate::active_config::ActiveConfig;
 use crate::body::{self, Body};
 use crate::budget::cost;
 use crate::early_response::RequestInfo;
 use crate::expansion::Expansion;
+use crate::extension::ErrorPageSettings;
 use crate::headers::{self, value};
 use crate::in_flight::InFlight;
+use crate::match_budget::TooLong;
+use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
 use crate::table::{ErrorPagesConfig, Options, Protocol};
+
+/// The check that denied a request.
+#[derive(Clone, Copy)]
+pub(super) enum Denial {
+    Admission,
+    Authentication,
+}
 
 /// The error page configuration and the headers that describe the original request.
 pub(super) struct ErrorPageRequest<'o> {
     pages: &'o ErrorPagesConfig,
+    settings: Option<&'o ErrorPageSettings>,
     head: HeaderMap,
+    /// The URL of the original request.
+    url: String,
 }
 
 impl<'o> ErrorPageRequest<'o> {
-    pub(super) fn new(pages: &'o ErrorPagesConfig, original: &RequestInfo<'_>) -> Self {
+    /// `None` if the route has no error pages.
+    pub(super) fn new(entry: &'o CompiledRoute, original: &RequestInfo<'_>) -> Option<Self> {
+        let (pages, settings) = (entry.route.options.pages.as_ref()?, entry.extension.traefik.error_pages.as_ref());
         let told = pages.told.iter().filter_map(|(name, text)| Some((name.parse::<HeaderName>().ok()?, value(text))));
         let mut head: HeaderMap = told.collect();
+        if settings.is_some() {
+            // Traefik passes the client's headers, which sign-in pages need.
+            head = original.headers.clone();
+            headers::forward(&mut head, original.visitor, &value(original.host));
+            traefik_headers::forward(&mut head, original.visitor);
+            head.remove(header::CONTENT_LENGTH);
+        }
         head.insert(header::HOST, value(original.host));
         head.insert("x-original-uri", value(original.target));
         if let Some(format) = original.headers.get(header::ACCEPT) {
             head.insert("x-format", format.clone());
         }
-        Self { pages, head }
+        let url = format!("{}://{}{}", original.scheme(), original.host, original.target);
+        Some(Self { pages, settings, head, url })
     }
 
     pub(super) fn size(&self) -> usize {
-        headers::size(&self.head)
+        headers::size(&self.head) + self.url.len()
+    }
+
+    /// The status code that the client gets instead of `original`.
+    fn rewritten_status(&self, original: StatusCode) -> StatusCode {
+        let mut rewrites = self.settings.iter().flat_map(|settings| &settings.status_rewrites);
+        let found = rewrites.find(|(first, last, _)| (*first..=*last).contains(&original.as_u16()));
+        found.and_then(|(_, _, status)| StatusCode::from_u16(*status).ok()).unwrap_or(original)
+    }
+
+    /// Replaces the placeholders in the page's path.
+    fn expand(&self, target: &str, status: StatusCode, original: StatusCode) -> Result<String, TooLong> {
+        let target = target.replace("{status}", status.as_str()).replace("{originalStatus}", original.as_str());
+        let url = query_escape(&self.url);
+        Expansion::path().finish(target.split("{url}").flat_map(|part| [url.as_str(), part]).skip(1))
     }
 }
 
+fn query_escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
+}
+
 impl ProxyState {
+    /// Replaces a denial with an error page, if the `errors` Middleware precedes the check that denied the request.
+    pub(super) async fn denial_page(
+        &self,
+        response: Response<Body>,
+        denial: Denial,
+        (live, entry): (&ActiveConfig, &CompiledRoute),
+        original: &RequestInfo<'_>,
+        in_flight: &InFlight,
+    ) -> Response<Body> {
+        let is_covered = entry.extension.traefik.error_pages.as_ref().is_some_and(|settings| match denial {
+            Denial::Admission => settings.covers_admission,
+            Denial::Authentication => settings.covers_authentication,
+        });
+        let page_request = if is_covered { ErrorPageRequest::new(entry, original) } else { None };
+        let Some(page_request) = page_request else { return response };
+        in_flight.hold(page_request.size());
+        let options: &Options = &entry.route.options;
+        Box::pin(self.apply_error_page(response, page_request, (live, options), in_flight)).await
+    }
+
     /// Replaces the response with an error page if one is configured for its status and can be fetched.
     pub(super) async fn apply_error_page(
         &self,
@@ -63,9 +132,8 @@ impl ProxyState {
         (live, options): (&ActiveConfig, &Options),
     ) -> Option<Response<Body>> {
         let backend = live.backends.get(&page_request.pages.backend)?;
-        let target = page_request.pages.target.as_ref().map(|target| {
-            Expansion::path().finish(target.split("{status}").flat_map(|part| [code.as_str(), part]).skip(1))
-        });
+        let status = page_request.rewritten_status(code);
+        let target = page_request.pages.target.as_ref().map(|target| page_request.expand(target, status, code));
         let target = target.transpose().ok()?;
         let mut request = Request::builder().uri(target.as_deref().unwrap_or("/")).body(body::empty()).ok()?;
         *request.headers_mut() = page_request.head;
@@ -75,7 +143,7 @@ impl ProxyState {
         let (response, link) = self.send_to_backend(backend, None, request, &attempt).await.ok()?;
         let mut response = client_response(response, options, Arc::clone(&self.pool), link, None).ok()?;
         if target.is_some() {
-            *response.status_mut() = code;
+            *response.status_mut() = status;
         }
         Some(response)
     }

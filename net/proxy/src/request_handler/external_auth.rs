@@ -15,11 +15,15 @@ use tokio::time::timeout;
 use super::access_checks::refuse;
 use super::target::RequestTarget;
 use super::{AttemptContext, MAX_REQUEST_HEADERS, ProxyFailure, RouteMatch, find, head_size, text_response};
+use super::{traefik_checks, traefik_headers};
 use crate::active_config::ActiveConfig;
 use crate::body::{self, Body};
 use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
+use crate::extension::ORIGINAL_METHOD;
 use crate::headers::{self, value};
 use crate::in_flight::InFlight;
+use crate::match_budget::{MatchBudget, TooLong};
+use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
 use crate::table::{ExternalAuthConfig, Options, Protocol};
 use crate::variables;
@@ -38,6 +42,9 @@ const ORIGINAL_REQUEST_HEADERS: [&str; 7] = [
     "x-auth-request-redirect",
     "x-scheme",
 ];
+/// The canonical names of the headers that identify the client to the backend.
+const FORWARDING_HEADERS: [&str; 5] =
+    ["X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Port", "X-Forwarded-Proto", "X-Real-Ip"];
 
 /// The auth service's response to an allowed request.
 #[derive(Clone, Debug)]
@@ -45,16 +52,31 @@ pub(super) struct AuthGrant {
     /// The names of the headers to copy to the backend request.
     names: Vec<HeaderName>,
     response_headers: HeaderMap,
+    /// Whether the client gets all cookies of the response, or only those that the route lists.
+    passes_all_cookies: bool,
 }
 
 impl AuthGrant {
-    fn new(auth: &ExternalAuthConfig, mut response_headers: HeaderMap) -> Self {
-        if auth.speaks {
-            // Its cookies are only passed on with its own responses.
-            response_headers.remove(header::SET_COOKIE);
-        }
+    fn new(auth: &ExternalAuthConfig, response_headers: HeaderMap) -> Self {
         let names = auth.told.iter().filter_map(|name| name.parse::<HeaderName>().ok());
-        Self { names: names.filter(|name| !headers::is_framing(name)).collect(), response_headers }
+        let names = names.filter(|name| !headers::is_framing(name)).collect();
+        Self { names, response_headers, passes_all_cookies: !auth.speaks }
+    }
+
+    /// Adds the headers whose names match the route's pattern. Clients cannot set those either.
+    pub(super) fn with_matching_headers(mut self, entry: &CompiledRoute, request: &HeaderMap) -> Result<Self, TooLong> {
+        let Some((pattern, weight)) = &entry.auth_headers else { return Ok(self) };
+        let mut work = MatchBudget::default();
+        // A client must not be able to remove the headers that the proxy sets.
+        let from_client = request.keys().filter(|name| !FORWARDING_HEADERS.contains(&canonical(name).as_str()));
+        for name in self.response_headers.keys().chain(from_client) {
+            work.charge(name.as_str().len(), *weight)?;
+            let is_settable = !headers::is_framing(name) && *name != header::HOST;
+            if is_settable && !self.names.contains(name) && pattern.is_match(&canonical(name)) {
+                self.names.push(name.clone());
+            }
+        }
+        Ok(self)
     }
 
     /// Sets the backend's headers, and removes the client's headers of the same names, in any spelling.
@@ -68,9 +90,27 @@ impl AuthGrant {
     }
 
     /// The `Set-Cookie` headers for the client.
-    pub(super) fn cookies(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
-        cookies(&self.response_headers)
+    pub(super) fn cookies(&self, listed: &[String]) -> Vec<(HeaderName, HeaderValue)> {
+        let is_listed = |cookie: &HeaderValue| {
+            let name = cookie.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default();
+            listed.iter().any(|one| one.as_bytes() == name)
+        };
+        cookies(&self.response_headers).filter(|(_, cookie)| self.passes_all_cookies || is_listed(cookie)).collect()
     }
+}
+
+/// A header name as Go writes it, such as `X-Auth-User`, with `_` and `.` read as `-`.
+fn canonical(name: &HeaderName) -> String {
+    let mut text = String::with_capacity(name.as_str().len());
+    for char in name.as_str().chars() {
+        let starts_word = text.is_empty() || text.ends_with('-');
+        text.push(match char {
+            '_' | '.' => '-',
+            _ if starts_word => char.to_ascii_uppercase(),
+            _ => char,
+        });
+    }
+    text
 }
 
 /// Removes these headers in any spelling: many servers treat `_` and `.` as `-`.
@@ -165,7 +205,8 @@ fn build_auth_request(
 ) -> Result<AuthRequest, ProxyFailure> {
     let place =
         format!("http://{}{}", variables::fill(&auth.host, original)?, variables::fill(&auth.target, original)?);
-    let request = Request::builder().method(auth.method.as_str()).uri(place).body(body::empty());
+    let method = if auth.method == ORIGINAL_METHOD { original.method.as_str() } else { auth.method.as_str() };
+    let request = Request::builder().method(method).uri(place).body(body::empty());
     let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
     let mut target = RequestTarget::from_request(&request)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
@@ -176,7 +217,7 @@ fn build_auth_request(
             PathAndQuery::try_from(target.with_query(&target.path)).map_err(|_| ProxyFailure::Malformed)?,
         ),
         None => {
-            let RouteMatch { entry, target_entry } =
+            let RouteMatch { entry, target_entry, .. } =
                 route_to_service(live, auth, &target, &request, original.visitor).ok_or(ProxyFailure::Missing)?;
             let options = &entry.route.options;
             if let Some(host) = &options.host {
@@ -198,6 +239,9 @@ fn build_auth_request(
 fn auth_request_headers(auth: &ExternalAuthConfig, original: &RequestInfo<'_>, target: &RequestTarget) -> HeaderMap {
     let mut all = original.headers.clone();
     headers::forward(&mut all, original.visitor, &value(original.host));
+    if auth.speaks {
+        traefik_headers::forward(&mut all, original.visitor);
+    }
     remove_headers(&mut all, ORIGINAL_REQUEST_HEADERS.into_iter());
     if !auth.heard.is_empty() {
         headers::keep(&mut all, &auth.heard);
@@ -243,7 +287,7 @@ fn route_to_service(
     let options = &way.entry.route.options;
     let is_open =
         options.inquiry.is_none() && options.sign_in.is_none() && refuse(live, &way.entry, &original).is_none();
-    is_open.then_some(way)
+    (is_open && traefik_checks::refuse(&way.entry.extension.traefik, &original).is_none()).then_some(way)
 }
 
 /// Whether the client is redirected to the sign-in URL.
@@ -391,5 +435,43 @@ mod tests {
         proxy.set(table);
         assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 200"));
         assert!(exchange(&door, &from("dora")).await.starts_with("HTTP/1.1 401"));
+    }
+
+    #[tokio::test]
+    async fn copies_matching_headers_and_listed_cookies() {
+        let auth = ExternalAuthConfig { speaks: true, told: Vec::new(), ..inquiry(Some("door"), "auth") };
+        let mut table = table_with_auth(auth).await;
+        let (proxy, listener) = proxy(table.clone()).await;
+        assert!(!exchange(&listener, &from("anna")).await.contains("set-cookie"));
+        Arc::make_mut(&mut table.routes[0].options).update_extension(|extension| {
+            extension.traefik.auth_headers_pattern = Some("^X-Use".to_owned());
+            extension.traefik.auth_cookies = vec!["session".to_owned()];
+        });
+        proxy.set(table);
+        let response = exchange(&listener, &from("anna").replace("X-User: root", "X-Use-Role: root")).await;
+        assert!(response.contains("x-user: anna") && !response.contains("root"), "{response}");
+        assert!(response.contains("set-cookie: session=anna2") && !response.contains("x-place"), "{response}");
+    }
+
+    #[tokio::test]
+    async fn error_page_replaces_a_denial_only_if_it_covers_authentication() {
+        let mut table = table_with_auth(ExternalAuthConfig { speaks: true, ..inquiry(Some("door"), "auth") }).await;
+        table.backends.insert("pages".to_owned(), vec![reflecting().await]);
+        let (proxy, listener) = proxy(table.clone()).await;
+        for (covers_authentication, status) in [(false, "HTTP/1.1 401"), (true, "HTTP/1.1 302")] {
+            let options = Arc::make_mut(&mut table.routes[0].options);
+            let target = Some("/{status}/{originalStatus}?back={url}".to_owned());
+            let backend = "pages".to_owned();
+            options.pages = Some(ErrorPagesConfig { codes: vec![401], backend, target, told: Vec::new() });
+            options.update_extension(|extension| {
+                let settings = extension.traefik.error_pages.get_or_insert_default();
+                settings.covers_authentication = covers_authentication;
+                settings.status_rewrites = vec![(400, 499, 302)];
+            });
+            proxy.set(table.clone());
+            let response = exchange(&listener, &from("dora")).await;
+            let has_page = response.contains("GET /302/401?back=http%3A%2F%2Fshop.example%2Fa%3Fb%3D1 ");
+            assert!(response.starts_with(status) && has_page == covers_authentication, "{response}");
+        }
     }
 }

@@ -1,10 +1,10 @@
 //! Cookie-based session affinity.
 
-use http::Request;
 use http::header::HeaderValue;
+use http::{HeaderMap, Request};
 
 use crate::headers::{self, value};
-use crate::table::Affinity;
+use crate::router::CompiledRoute;
 
 pub(super) struct Session {
     pub(super) id: String,
@@ -13,13 +13,29 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn from_request<B>(affinity: &Affinity, request: &Request<B>) -> Self {
+    /// `None` if the route has no session affinity.
+    pub(super) fn from_request<B>(entry: &CompiledRoute, request: &Request<B>) -> Option<Self> {
+        let affinity = entry.route.options.affinity.as_ref()?;
         if let Some(id) = headers::cookie(request.headers(), &affinity.cookie) {
-            return Self { id: id.to_owned(), cookie: None };
+            return Some(Self { id: id.to_owned(), cookie: None });
         }
         let id = format!("{:032x}", rand::random::<u128>());
-        let age = affinity.max_age.map(|age| format!("; Max-Age={age}")).unwrap_or_default();
-        let cookie = value(&format!("{}={id}; Path={}{age}; HttpOnly", affinity.cookie, affinity.path));
-        Self { id, cookie: Some(cookie) }
+        let attributes = entry.extension.traefik.cookie_attributes.clone().unwrap_or_else(|| {
+            let age = affinity.max_age.map(|age| format!("; Max-Age={age}")).unwrap_or_default();
+            format!("; Path={}{age}; HttpOnly", affinity.path)
+        });
+        let cookie = value(&format!("{}={id}{attributes}", affinity.cookie));
+        Some(Self { id, cookie: Some(cookie) })
     }
+}
+
+/// The random number that selects one of the route's weighted backends. If the route keeps clients on one backend, a
+/// cookie stores the number, and a new client also gets the `Set-Cookie` value.
+pub(super) fn weighted_choice(entry: &CompiledRoute, request: &HeaderMap) -> (u32, Option<HeaderValue>) {
+    let Some(cookie) = &entry.extension.traefik.weighted_cookie else { return (rand::random(), None) };
+    if let Some(chance) = headers::cookie(request, &cookie.name).and_then(|text| text.parse().ok()) {
+        return (chance, None);
+    }
+    let chance: u32 = rand::random();
+    (chance, Some(value(&format!("{}={chance}{}", cookie.name, cookie.attributes))))
 }

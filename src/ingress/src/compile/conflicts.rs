@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use proxy::{ELEMENT_END, PathRule};
 
 use super::{Compiler, SourceObject};
+use crate::classes::Flavor;
 use crate::hosts::SHARED;
+
+/// The suffix of the key of a path that is claimed only for plain HTTP.
+const WITHOUT_TLS: &str = " without TLS";
 
 /// The owners of each host and path, oldest first.
 pub(super) type PathOwners = BTreeMap<(Option<String>, String), Vec<String>>;
@@ -37,8 +41,10 @@ impl Compiler<'_> {
     /// Whether another, older Ingress owns the host's root path.
     pub(super) fn has_other_owner(&self, subject: &SourceObject<'_>, host: &str) -> bool {
         let (owner, root) = (format!("{}/{}", subject.namespace, subject.name), PathRule::Prefix("/".to_owned()));
-        let holders = self.path_owners.get(&(Some(host.to_owned()), path_key(&root)));
-        holders.is_some_and(|holders| holders.iter().any(|holder| *holder != owner))
+        let key = |path: String| (Some(host.to_owned()), path);
+        // The keys of restricted claims continue with a space, which sorts just before `!`.
+        let claims = self.path_owners.range(key(path_key(&root))..key(format!("{}!", path_key(&root))));
+        claims.filter(|((_, path), _)| !path.contains(WITHOUT_TLS)).flat_map(|(_, all)| all).any(|one| *one != owner)
     }
 
     /// Claims a path for the Ingress, and reports an event if an older Ingress owns it. Each namespace has its own
@@ -51,9 +57,19 @@ impl Compiler<'_> {
         path: &PathRule,
     ) -> bool {
         let mut place = (host.map(str::to_owned), path_key(path));
-        if subject.parsed.secure.is_some() && !self.path_owners.contains_key(&place) {
-            // Another Ingress may serve the path over TLS.
-            place.1.push_str(" without TLS");
+        let priority = subject.parsed.options.extension().traefik.rule.map(|rule| rule.priority);
+        let is_traefik = subject.flavor == Flavor::Traefik;
+        if is_traefik && matches!(path, PathRule::Prefix(text) if text.len() > 1 && text.ends_with('/')) {
+            // In Traefik, `/a/` and `/a` match different requests.
+            place.1.push('/');
+        }
+        if let Some(secure) = subject.parsed.secure.filter(|_| priority.is_some() || !self.path_owners.contains_key(&place)) {
+            // Another Ingress may serve the path on the other port.
+            place.1.push_str(if secure { " with TLS" } else { WITHOUT_TLS });
+        }
+        if let Some(priority) = priority {
+            // The proxy selects by priority, and only within the namespace of the oldest Ingress.
+            place.1.push_str(&format!(" with priority {priority}"));
         }
         let holders = self.path_owners.entry(place).or_default();
         let is_own = |holder: &&String| holder.split('/').next() == Some(subject.namespace);
@@ -155,7 +171,7 @@ mod tests {
         let middlewares = [Arc::new(serde_json::from_value(near).unwrap())];
         let served = |named: Value| {
             let services = json!([{"name": "web", "port": 80}]);
-            let strange = "Host(`a`) && PathPrefix(`/admin`) && !Method(`GET`)";
+            let strange = "Host(`a`) && PathPrefix(`/admin`) && Magic(`GET`)";
             let rules = json!([
                 {"match": "Host(`a`)", "services": services},
                 {"match": strange, "services": services, "middlewares": named},
@@ -284,7 +300,7 @@ mod tests {
         assert_eq!(served(&[(all, 0), (api, 1)]), (vec![0], 0));
         assert_eq!(served(&[(all, 1), (api, 0)]), (vec![0, 1], 0));
         assert_eq!(served(&[(api, 2), (api, 3)]), (vec![1], 0), "the first has it otherwise");
-        assert_eq!(served(&[(some, 100), (api, 0)]), (vec![0, 1], 1), "its owner is told");
+        assert_eq!(served(&[(some, 100), (api, 0)]), (vec![0, 1], 0), "the proxy decides for each request");
     }
 
     #[test]

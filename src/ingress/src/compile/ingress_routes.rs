@@ -7,26 +7,25 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::{IngressRoute, IngressRouteSpec, Rule, Target};
-use proxy::{Affinity, Conditions, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, literal};
+use proxy::extension::RouterRule;
+use proxy::{Conditions, Mirror, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, literal};
 use serde_json::Value;
 
-use super::priorities::{Priority, has_unsupported_priority};
-use super::{Compiler, SourceObject, age};
-use crate::annotations::{ParsedAnnotations, is_token};
+use super::priorities::Priority;
+use super::traefik_backends::{apply_defaults, port_protocol, scheme_protocol};
+use super::{Compiler, SourceObject, age, endpoints, find};
+use crate::annotations::ParsedAnnotations;
+use crate::classes::Flavor;
 use crate::gateways::{Share, split};
 use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
-use crate::traefik::{Match, SECURE_ENTRY_POINT, hosts, parse, with_legacy_rewrite};
-
-/// The k3s entry point for port 80.
-const PLAIN: &str = "web";
+use crate::traefik::{Match, PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT, RuleServices, ServiceRef, WeightedService, hosts, parse, with_legacy_rewrite};
 
 /// A weighted backend of a rule.
 pub(super) struct WeightedBackend {
     pub(super) backend: String,
     protocol: Protocol,
-    affinity: Option<Affinity>,
     pub(super) weight: u32,
 }
 
@@ -42,6 +41,7 @@ impl Compiler<'_> {
             age: &age,
             parsed,
             by_acme: false,
+            flavor: Flavor::Traefik,
         };
         let (mut routes, mut is_open) = (Vec::new(), false);
         let budget = self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default());
@@ -55,10 +55,12 @@ impl Compiler<'_> {
                     let mut parsed = ParsedAnnotations::read(None, budget);
                     let from = (TRAEFIK, "IngressRoute", whole.namespace);
                     self.inputs.traefik.apply(&mut parsed, from, &rule.middlewares, self.inputs.grants, budget);
-                    parsed.unknown.extend(ignored_settings(spec, rule));
+                    let has_resolver = spec.tls.as_ref().is_some_and(|tls| tls.cert_resolver.is_some());
+                    parsed.unknown.extend(has_resolver.then(|| "tls.certResolver".to_owned()));
+                    apply_defaults(&mut parsed.options);
                     let mut subject = subject(parsed);
                     self.resolve_annotations(&mut subject);
-                    match self.rule_routes(&subject, rule, (at, secure), guard.as_ref()) {
+                    match self.rule_routes(&subject, (route, rule), (at, secure), guard.as_ref()) {
                         Some(led) => routes.extend(led),
                         None => is_open |= subject.parsed.restricts_access(),
                     }
@@ -72,6 +74,8 @@ impl Compiler<'_> {
             let message = "no rule is served, because a rule that restricts access cannot be applied";
             self.report(&whole, "NotServed", message.to_owned());
         }
+        // Of two rules that differ only in a negation, older nodes use the first. That must be the one that they deny.
+        routes.sort_by_key(|route: &Route| route.options.closed.is_empty());
         self.read_route_certificate(&whole, spec, hosts.into_iter().collect());
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());
@@ -111,7 +115,7 @@ impl Compiler<'_> {
     fn rule_routes(
         &mut self,
         subject: &SourceObject<'_>,
-        rule: &Rule,
+        (route, rule): (&IngressRoute, &Rule),
         (at, secure): (usize, Option<bool>),
         guard: Option<&String>,
     ) -> Option<Vec<Route>> {
@@ -122,24 +126,19 @@ impl Compiler<'_> {
                 return None;
             }
         };
-        // The rule and each of its Services copy the options, including any passwords.
-        if !(0..=rule.services.len()).all(|_| self.charge_read(subject, &subject.parsed.options)) {
-            return None;
-        }
-        let places: Vec<WeightedBackend> =
-            rule.services.iter().map(|target| self.weighted_backend(subject, target)).collect();
         let options = Options { secure: subject.parsed.force_redirect, ..subject.parsed.options.clone() }.guarded();
-        let share = |place: &WeightedBackend| {
-            let options = Arc::new(Options { affinity: place.affinity.clone(), ..options.clone() });
-            Share { backend: place.backend.clone(), protocol: place.protocol, options, weight: place.weight }
-        };
-        let shares: Vec<Share> = places.iter().map(share).collect();
+        let shares = self.rule_shares(subject, self.inputs.traefik.rule_services(route, at), &options)?;
         let (options, mut routes) = (Arc::new(options), Vec::new());
-        for Match { host, path, conditions } in alternatives {
+        for Match { host, path, conditions, unless } in alternatives {
             if host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
                 continue;
             }
             self.set_client_auth(subject, host.as_ref(), guard);
+            let prefix = match &path {
+                Some(PathRule::Prefix(prefix)) if prefix != "/" => Some(prefix.clone()),
+                _ => None,
+            };
+            let router_rule = RouterRule { priority: Priority::from_rule(rule).value, prefix, unless };
             let all = if host.is_some() { PathRule::Prefix("/".to_owned()) } else { PathRule::Rest };
             let made = Route {
                 owner: format!("{}/{}", subject.namespace, subject.name),
@@ -152,7 +151,12 @@ impl Compiler<'_> {
                 conditions: Conditions { secure, ..conditions },
                 part: u32::try_from(at).ok(),
             };
-            for one in split(&made, &shares).into_iter().map(with_legacy_rewrite) {
+            for mut one in split(&made, &shares).into_iter().map(with_legacy_rewrite) {
+                let options = Arc::make_mut(&mut one.options);
+                options.update_extension(|extension| extension.traefik.rule = Some(router_rule.clone()));
+                if !router_rule.unless.is_empty() {
+                    options.require_extension();
+                }
                 let beyond = partial_segment_route(&one).filter(|_| subject.parsed.restricts_access());
                 for one in std::iter::once(one).chain(beyond) {
                     if !self.reserve_route(subject, &one) {
@@ -165,6 +169,54 @@ impl Compiler<'_> {
         Some(routes)
     }
 
+    /// The backends of a rule, or `None` if the namespace's budget is exhausted.
+    fn rule_shares(
+        &mut self,
+        subject: &SourceObject<'_>,
+        services: Result<Vec<ServiceRef>, String>,
+        options: &Options,
+    ) -> Option<Vec<Share>> {
+        // The rule and each of its Services copy the options, including any passwords.
+        if !(0..=services.as_ref().map_or(0, Vec::len)).all(|_| self.charge_read(subject, options)) {
+            return None;
+        }
+        let (inputs, namespace) = (self.inputs, subject.namespace);
+        let has_endpoints = |target: &Target| {
+            let found = find(inputs, namespace, &ingress_backend(namespace, target));
+            found.is_ok_and(|(_, port, service)| !endpoints(&inputs.slices, &service, &port).is_empty())
+        };
+        let expanded = services.and_then(|services| {
+            let (expanded, bytes) = inputs.traefik.expand_services(namespace, &services, &has_endpoints);
+            inputs.budgets.for_namespace(namespace).spend(bytes);
+            expanded
+        });
+        let expanded = expanded.unwrap_or_else(|message| {
+            self.report(subject, "BackendUnsupported", message);
+            RuleServices::default()
+        });
+        self.report_ignored(subject, &expanded.ignored);
+        let mut options = options.clone();
+        options.update_extension(|extension| extension.traefik.weighted_cookie = expanded.cookie);
+        let mut shares = Vec::new();
+        for WeightedService { service, weight, mirrors } in expanded.services {
+            if !self.charge_read(subject, &options) {
+                return None;
+            }
+            let mut options = options.clone();
+            for mirror in mirrors {
+                let WeightedBackend { backend, protocol, .. } = self.weighted_backend(subject, &mirror.target);
+                let mut own = Options::default();
+                let backend = self.apply_service(subject, &mirror, (backend, protocol), &mut own);
+                let part = if own.is_guarding() { 0 } else { mirror.percent };
+                options.mirrors.push(Mirror { backend, protocol, part, total: 100 });
+            }
+            let WeightedBackend { backend, protocol, .. } = self.weighted_backend(subject, &service.target);
+            let backend = self.apply_service(subject, &service, (backend, protocol), &mut options);
+            shares.push(Share { backend, protocol, options: Arc::new(options), weight });
+        }
+        Some(shares)
+    }
+
     /// Extends a restricted prefix to longer path segments, as nginx does unless `pathType` is `Prefix`.
     pub(super) fn widened(&mut self, subject: &SourceObject<'_>, route: &Route) -> Option<Route> {
         let within = partial_segment_route(route).filter(|_| subject.parsed.restricts_access())?;
@@ -172,24 +224,21 @@ impl Compiler<'_> {
     }
 
     pub(super) fn weighted_backend(&mut self, subject: &SourceObject<'_>, target: &Target) -> WeightedBackend {
-        let is_service = target.kind.as_deref().is_none_or(|kind| kind == "Service");
-        let is_near = target.namespace.as_deref().is_none_or(|namespace| namespace == subject.namespace);
-        let (name, number) = port(&target.port);
-        let is_secure = number == Some(443) || name.as_ref().is_some_and(|name| name.starts_with("https"));
-        let service =
-            IngressServiceBackend { name: target.name.clone(), port: Some(ServiceBackendPort { name, number }) };
-        // Anything but a Service in this namespace is reported as an unsupported backend.
-        let service = (is_service && is_near).then_some(service);
-        let (backend, own) = self.backend(subject, &IngressBackend { service, resource: None });
-        let protocol = match target.scheme.as_deref() {
-            Some("https") => Protocol::Https,
-            Some("h2c") => Protocol::H2c,
-            Some("http") => Protocol::Http,
-            None if is_secure && own == Protocol::Http => Protocol::Https,
-            _ => own,
-        };
-        WeightedBackend { backend, protocol, affinity: affinity(&target.sticky), weight: target.weight.unwrap_or(1) }
+        let wanted = ingress_backend(subject.namespace, target);
+        let (backend, _) = self.backend(subject, &wanted);
+        let by_port = || find(self.inputs, subject.namespace, &wanted).ok().map(|(_, port, _)| port_protocol(&port));
+        let protocol = scheme_protocol(target.scheme.as_deref()).or_else(by_port).unwrap_or_default();
+        WeightedBackend { backend, protocol, weight: target.weight.unwrap_or(1) }
     }
+}
+
+/// Anything but a Service in `namespace` becomes a backend that is reported as unsupported.
+fn ingress_backend(namespace: &str, target: &Target) -> IngressBackend {
+    let is_service = target.kind.as_deref().is_none_or(|kind| kind == "Service");
+    let is_local = target.namespace.as_deref().is_none_or(|given| given == namespace);
+    let (name, number) = port(&target.port);
+    let service = IngressServiceBackend { name: target.name.clone(), port: Some(ServiceBackendPort { name, number }) };
+    IngressBackend { service: (is_service && is_local).then_some(service), resource: None }
 }
 
 /// An Ingress may have the same name and age, so this key includes the kind.
@@ -203,7 +252,7 @@ fn tls_requirement(spec: &IngressRouteSpec) -> Result<Option<bool>, &'static str
     if !spec.parent_refs.is_null() {
         return Err("parentRefs is not supported");
     }
-    match (has(PLAIN), has(SECURE_ENTRY_POINT)) {
+    match (has(PLAIN_ENTRY_POINT), has(SECURE_ENTRY_POINT)) {
         (false, false) => Err("entryPoints must include web (port 80) or websecure (port 443)"),
         _ if spec.tls.is_some() => Ok(Some(true)),
         (true, true) => Ok(None),
@@ -211,19 +260,11 @@ fn tls_requirement(spec: &IngressRouteSpec) -> Result<Option<bool>, &'static str
     }
 }
 
-/// Traefik's prefixes also match inside a segment, so restricting `/admin` must restrict `/admin.php` too.
+/// Restricting `/admin` must restrict `/admin.php` too, also on nodes that match only whole segments.
 fn partial_segment_route(route: &Route) -> Option<Route> {
     let PathRule::Prefix(path) = &route.path else { return None };
     let pattern = format!("{}{WITHIN_ELEMENT}", literal(path));
     (!path.ends_with('/')).then(|| Route { path: PathRule::Pattern(pattern), ..route.clone() })
-}
-
-/// The settings that have no effect.
-fn ignored_settings(spec: &IngressRouteSpec, rule: &Rule) -> Vec<String> {
-    let resolver = spec.tls.as_ref().is_some_and(|tls| tls.cert_resolver.is_some());
-    let host = rule.services.iter().any(|target| target.pass_host_header == Some(false));
-    let all = [(resolver, "tls.certResolver"), (host, "passHostHeader"), (has_unsupported_priority(rule), "priority")];
-    all.into_iter().filter(|(is_there, _)| *is_there).map(|(_, name)| name.to_owned()).collect()
 }
 
 /// Parses a port name or number. A number may be written as a string.
@@ -232,15 +273,6 @@ fn port(port: &Value) -> (Option<String>, Option<i32>) {
     let number = port.as_i64().and_then(|number| i32::try_from(number).ok());
     let number = number.or_else(|| text?.parse().ok());
     (text.filter(|_| number.is_none()).map(str::to_owned), number)
-}
-
-fn affinity(sticky: &Value) -> Option<Affinity> {
-    let cookie = sticky.get("cookie").filter(|cookie| cookie.is_object())?;
-    let text = |key: &str, usual: &str| cookie[key].as_str().unwrap_or(usual).to_owned();
-    let (name, path) = (text("name", "INGRESSCOOKIE"), text("path", "/"));
-    let is_usable = is_token(&name) && !path.contains(';');
-    let max_age = cookie["maxAge"].as_u64().filter(|age| *age > 0);
-    is_usable.then_some(Affinity { cookie: name, path, max_age })
 }
 
 #[cfg(test)]
@@ -274,13 +306,13 @@ mod tests {
             assert_eq!(route.options.steps.len(), 1);
         }
         let other = json!([{"name": "api@internal", "kind": "TraefikService"}]);
-        let wrong = json!([{"match": "!Host(`a`)"}, {"match": "Host(`a`)", "services": other, "priority": 9}]);
+        let wrong = json!([{"match": "Magic(`a`)"}, {"match": "Host(`a`)", "services": other, "priority": 9}]);
         let made = compiled_beside(&[], &[], &traefik(wrong));
         let wanted = [("web", "BackendUnsupported"), ("web", "RuleInvalid")];
         assert_eq!(reasons(&made), wanted);
         assert!(made.problems.iter().all(|problem| problem.kind == "IngressRoute"));
         assert!(
-            made.problems.iter().any(|problem| problem.message.ends_with("must be a Service in the same namespace"))
+            made.problems.iter().any(|problem| problem.message.ends_with("does not exist in this namespace"))
         );
 
         let long = object("long", json!({"basicAuth": {"secret": "crowd"}}));
@@ -301,5 +333,35 @@ mod tests {
             panic!("{made:?}")
         };
         assert_eq!((routes.len(), routes[0].options.steps.len()), (1, 1));
+    }
+
+    #[test]
+    fn servers_transport_sets_timeouts_and_verification() {
+        fn object<T: serde::de::DeserializeOwned>(spec: Value) -> Vec<Arc<T>> {
+            let object = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec});
+            vec![Arc::new(serde_json::from_value(object).unwrap())]
+        }
+        let served = |transport: Value| {
+            let service = json!({"name": "web", "port": 80, "scheme": "https", "serversTransport": "web"});
+            let spec = json!({"routes": [{"match": "Host(`a`)", "services": [service]}]});
+            let traefik = Traefik::new(object(spec.clone()), &[], &[]);
+            let made = compiled_beside(&[], &[], &traefik.with_services(object(spec), Vec::new(), object(transport)));
+            let Some(TableEntry::Routes(routes)) = made.pieces.get("route//shop/web/IngressRoute") else {
+                panic!("{made:?}")
+            };
+            let backend = match made.pieces.get(&routes[0].backend) {
+                Some(TableEntry::Secured(config)) => format!("verified as {}", config.host),
+                Some(_) => "unverified".to_owned(),
+                None => reasons(&made)[0].1.to_owned(),
+            };
+            format!("{backend}, {}", routes[0].options.read_timeout.min(99))
+        };
+        let timeouts = json!({"responseHeaderTimeout": "5s"});
+        assert_eq!(served(json!({"insecureSkipVerify": true, "forwardingTimeouts": timeouts})), "unverified, 5");
+        assert_eq!(served(json!({"serverName": "nas", "rootCAs": [{"secret": "ca"}]})), "verified as nas, 99");
+        assert_eq!(served(json!({"rootCAsSecrets": ["ca"]})), "verified as 10.42.0.5, 99");
+        for unusable in [json!({"rootCAsSecrets": ["gone"]}), json!({"spiffe": {"ids": ["a"]}})] {
+            assert_eq!(served(unusable), "BackendUnsupported, 99");
+        }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressRule, IngressSpec};
 use proxy::PathRule;
 
+use super::traefik_ingresses::{PrioritizedHosts, RouterAnnotations, prioritized_hosts};
 use super::{Compiler, SourceObject, age};
 use crate::annotations::{aliases, counterpart};
 use crate::hosts::precedence::by_precedence;
@@ -32,6 +33,7 @@ struct ParsedIngress<'i> {
     spec: &'i IngressSpec,
     /// The table key of the client certificate settings.
     clients: Option<String>,
+    router: RouterAnnotations,
 }
 
 impl Compiler<'_> {
@@ -40,25 +42,27 @@ impl Compiler<'_> {
             ingresses.iter().map(|ingress| (age(&ingress.metadata), &**ingress)).collect();
         oldest_first.sort_by(|(one, _), (other, _)| one.cmp(other));
         let (hosts, no_spec) = (self.inputs.hosts, IngressSpec::default());
+        let prioritized = prioritized_hosts(ingresses);
         // A precedence is never earlier than the age of its Ingress.
         let mut pending: BTreeMap<String, (Rc<ParsedIngress<'_>>, HostRules<'_>)> = BTreeMap::new();
         for (age, ingress) in &oldest_first {
             while let Some(due) = pending.first_entry().filter(|first| first.key() <= age) {
                 let (precedence, (parsed, rules)) = due.remove_entry();
-                self.add_rules(&precedence, &parsed, rules);
+                self.add_rules(&precedence, &parsed, rules, &prioritized);
             }
             let spec = ingress.spec.as_ref().unwrap_or(&no_spec);
-            let (subject, clients) = self.read_ingress(age, ingress, spec);
-            let rules = self.host_rules(&subject, ingress, spec);
+            let (mut subject, clients) = self.read_ingress(age, ingress, spec);
+            let router = self.read_router_annotations(&mut subject, ingress);
+            let rules = self.host_rules(&subject, ingress, spec, &router);
             let mut groups =
                 by_precedence(rules, |(host, _)| hosts.precedence(age, subject.namespace, host.as_deref()));
             // An Ingress without rules also makes the proxy open its ports.
             groups.entry(age.clone()).or_default();
-            let parsed = Rc::new(ParsedIngress { subject, spec, clients });
+            let parsed = Rc::new(ParsedIngress { subject, spec, clients, router });
             pending.extend(groups.into_iter().map(|(precedence, rules)| (precedence, (Rc::clone(&parsed), rules))));
         }
         for (precedence, (parsed, rules)) in pending {
-            self.add_rules(&precedence, &parsed, rules);
+            self.add_rules(&precedence, &parsed, rules, &prioritized);
         }
     }
 
@@ -67,6 +71,7 @@ impl Compiler<'_> {
         subject: &SourceObject<'_>,
         ingress: &Ingress,
         spec: &'i IngressSpec,
+        router: &RouterAnnotations,
     ) -> HostRules<'i> {
         let annotations = ingress.metadata.annotations.as_ref();
         let (mut rules, mut redirected) = (Vec::new(), BTreeSet::new());
@@ -77,7 +82,9 @@ impl Compiler<'_> {
             }
             let mut aliases = if at == 0 { aliases(annotations) } else { Vec::new() };
             aliases.retain(|alias| self.inputs.hosts.is_alias(alias));
-            let paths = Rc::new(self.paths(subject, rule));
+            let mut paths = self.paths(subject, rule);
+            self.apply_path_matcher(subject, router, &mut paths);
+            let paths = Rc::new(paths);
             let hosts = std::iter::once(host.clone()).chain(aliases.into_iter().map(Some));
             rules.extend(hosts.map(|host| (host, HostRule::Paths(Rc::clone(&paths)))));
             let other = host.as_deref().and_then(|host| counterpart(annotations, host));
@@ -92,8 +99,9 @@ impl Compiler<'_> {
         rules
     }
 
-    fn add_rules(&mut self, precedence: &str, ingress: &ParsedIngress<'_>, rules: HostRules<'_>) {
-        let ParsedIngress { subject, spec, clients } = ingress;
+    fn add_rules(&mut self, precedence: &str, ingress: &ParsedIngress<'_>, rules: HostRules<'_>, prioritized: &PrioritizedHosts) {
+        let ParsedIngress { subject, spec, clients, router } = ingress;
+        let settings = (router, prioritized);
         if subject.parsed.passthrough {
             let passed = rules.iter().filter_map(|(_, rule)| match rule {
                 HostRule::Passthrough(rule) => Some(*rule),
@@ -105,14 +113,24 @@ impl Compiler<'_> {
         for (host, rule) in rules {
             match rule {
                 HostRule::Paths(paths) => {
-                    routes.extend(self.host_routes(subject, spec, &paths, host, clients.as_ref()))
+                    if paths.is_empty() {
+                        // A rule without paths still sets the host's client certificate settings.
+                        self.host_routes(subject, spec, &[], host.clone(), clients.as_ref());
+                    }
+                    for entry in paths.iter() {
+                        let (one, path) = (std::slice::from_ref(entry), entry.0);
+                        for route in self.host_routes(subject, spec, one, host.clone(), clients.as_ref()) {
+                            routes.extend(self.finish_ingress_route(subject, settings, (Some(path), &path.backend), route));
+                        }
+                    }
                 }
                 HostRule::Passthrough(_) => {}
                 HostRule::Redirect(to) => routes.extend(host.and_then(|host| self.redirect_route(subject, host, to))),
                 HostRule::DefaultBackend => {
                     self.set_client_auth(subject, None, clients.as_ref());
-                    let backend = spec.default_backend.as_ref();
-                    routes.extend(backend.and_then(|backend| self.route(subject, spec, None, PathRule::Rest, backend)));
+                    let Some(backend) = &spec.default_backend else { continue };
+                    let Some(route) = self.route(subject, spec, None, PathRule::Rest, backend) else { continue };
+                    routes.extend(self.finish_ingress_route(subject, settings, (None, backend), route));
                 }
             }
         }

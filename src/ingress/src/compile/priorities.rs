@@ -1,8 +1,7 @@
 //! Priorities of Traefik rules.
 //!
-//! The proxy's table prefers the longest path. Traefik prefers the highest priority, which defaults to the rule's
-//! length. A rule under a broader rule with a higher priority never gets a request in Traefik, so it gets no routes
-//! here.
+//! Traefik prefers the highest priority, which defaults to the rule's length. Nodes of older releases prefer the longest
+//! path. So a rule that a broader rule with a higher priority shadows gets no routes.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,15 +13,13 @@ use crate::table_delta::TableEntry;
 
 /// The maximum number of path segments examined.
 const MAX_SEGMENTS: usize = 16;
-/// Matchers that limit a rule to some of a path's requests.
-const NARROWING: [&str; 6] = ["Regexp(", "Method(", "Header(", "Headers(", "Query(", "ClientIP("];
 
 /// The priorities of IngressRoute rules, by the keys of their table entries.
 pub(super) type Priorities = BTreeMap<String, Vec<Priority>>;
 
 #[derive(Clone, Copy)]
 pub(super) struct Priority {
-    value: i64,
+    pub(super) value: i64,
     is_given: bool,
 }
 
@@ -35,13 +32,6 @@ impl Priority {
 
 fn length(rule: &Rule) -> i64 {
     i64::try_from(rule.matches.len()).unwrap_or(i64::MAX)
-}
-
-/// Whether the rule's priority cannot be honored: it should precede longer paths, but matches only some of their
-/// requests.
-pub(super) fn has_unsupported_priority(rule: &Rule) -> bool {
-    let is_raised = rule.priority.as_i64().is_some_and(|value| value > length(rule));
-    is_raised && NARROWING.iter().any(|matcher| rule.matches.contains(matcher))
 }
 
 /// A set of requests that one route can match completely.
@@ -69,6 +59,11 @@ fn full_scope(route: &Route) -> Option<RequestScope<'_>> {
         PathRule::Rest => ("", false),
         PathRule::Pattern(_) => return None,
     };
+    let rule = route.options.extension().traefik.rule.unwrap_or_default();
+    // The prefix `/a/` does not match `/a`.
+    if !rule.unless.is_empty() || rule.prefix.is_some_and(|prefix| prefix.ends_with('/')) {
+        return None;
+    }
     let secure = route.conditions.secure;
     let has_all = route.canary.is_none() && route.conditions == Conditions { secure, ..Conditions::default() };
     has_all.then(|| RequestScope { namespace: namespace(route), host: route.host.as_deref(), secure, path, is_exact })

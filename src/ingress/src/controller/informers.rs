@@ -8,7 +8,7 @@ use crate::hosts::Hosts;
 use crate::hosts::records::HostRecords;
 use crate::namespace_budgets::{Budgets, Patterns};
 use crate::table_delta::TableEntry;
-use crate::traefik::Traefik;
+use crate::traefik::{RawIngressRoute, ServersTransport, Traefik, TraefikService};
 use client::{Informer, Informers, Observed, Scope};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -20,7 +20,7 @@ use objects::gateway::{
 };
 use objects::load_balancers::is_gateway_service;
 use objects::traefik::{
-    IngressRoute, IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
+    IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -237,14 +237,16 @@ pub(super) struct GatewayApi {
     listener_sets: Informer<ListenerSet>,
     policies: Informer<BackendTLSPolicy>,
     grants: Informer<ReferenceGrant>,
-    ingress_routes: Informer<IngressRoute>,
+    ingress_routes: Informer<RawIngressRoute>,
     ingress_tcp_routes: Informer<IngressRouteTCP>,
     ingress_udp_routes: Informer<IngressRouteUDP>,
     tls_options: Informer<TLSOption>,
     tls_stores: Informer<TLSStore>,
     middlewares: Informer<Middleware>,
     tcp_middlewares: Informer<MiddlewareTCP>,
-    _followed: [AbortOnDropHandle<()>; 17],
+    traefik_services: Informer<TraefikService>,
+    transports: Informer<ServersTransport>,
+    _followed: [AbortOnDropHandle<()>; 19],
 }
 
 impl GatewayApi {
@@ -257,12 +259,13 @@ impl GatewayApi {
         let (tcp_routes, udp_routes): (Informer<TCPRoute>, Informer<UDPRoute>) = (informers.of(), informers.of());
         let (policies, listener_sets): (Informer<BackendTLSPolicy>, Informer<ListenerSet>) =
             (informers.of(), informers.of());
-        let (ingress_routes, middlewares): (Informer<IngressRoute>, Informer<Middleware>) =
+        let (ingress_routes, middlewares): (Informer<RawIngressRoute>, Informer<Middleware>) =
             (informers.of(), informers.of());
         let (ingress_tcp_routes, ingress_udp_routes): (Informer<IngressRouteTCP>, Informer<IngressRouteUDP>) =
             (informers.of(), informers.of());
         let (tls_options, tls_stores): (Informer<TLSOption>, Informer<TLSStore>) = (informers.of(), informers.of());
         let tcp_middlewares: Informer<MiddlewareTCP> = informers.of();
+        let (traefik_services, transports): (Informer<TraefikService>, Informer<ServersTransport>) = (informers.of(), informers.of());
         let followed = [
             classes.notify_on_change(wake),
             gateways.notify_on_change(wake),
@@ -281,6 +284,8 @@ impl GatewayApi {
             tls_stores.notify_on_change(wake),
             middlewares.notify_on_change(wake),
             tcp_middlewares.notify_on_change(wake),
+            traefik_services.notify_on_change(wake),
+            transports.notify_on_change(wake),
         ];
         let read = async {
             tokio::join!(classes.synced(), gateways.synced(), routes.synced(), grants.synced());
@@ -288,6 +293,7 @@ impl GatewayApi {
             tokio::join!(tcp_routes.synced(), udp_routes.synced(), listener_sets.synced());
             tokio::join!(ingress_routes.synced(), ingress_tcp_routes.synced(), ingress_udp_routes.synced());
             tokio::join!(middlewares.synced(), tcp_middlewares.synced(), tls_options.synced(), tls_stores.synced());
+            tokio::join!(traefik_services.synced(), transports.synced());
         };
         tokio::time::timeout(SYNC_TIMEOUT, read).await.ok();
         Self {
@@ -308,6 +314,8 @@ impl GatewayApi {
             tls_stores,
             middlewares,
             tcp_middlewares,
+            traefik_services,
+            transports,
             _followed: followed,
         }
     }
@@ -322,7 +330,10 @@ impl GatewayApi {
     }
 
     pub(super) fn traefik(&self, classes: &[Arc<IngressClass>]) -> Traefik {
-        let traefik = Traefik::new(self.ingress_routes.list(), &self.middlewares.list(), classes);
+        let raw = self.ingress_routes.list();
+        let routes = raw.iter().filter_map(|route| route.parsed().map(Arc::new)).collect();
+        let traefik = Traefik::new(routes, &self.middlewares.list(), classes);
+        let traefik = traefik.with_services(raw, self.traefik_services.list(), self.transports.list());
         let (tcp, udp) = (self.ingress_tcp_routes.list(), self.ingress_udp_routes.list());
         let traefik = traefik.with_streams(tcp, udp, classes).with_tcp_middlewares(self.tcp_middlewares.list());
         traefik.with_tls(self.tls_options.list(), self.tls_stores.list())

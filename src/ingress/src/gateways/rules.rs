@@ -116,11 +116,8 @@ impl RuleCompiler<'_> {
 
     /// A rule's options and backends. A rule with an unsupported feature gets no backends.
     fn shares(&mut self, rule: &HTTPRouteRule, at: usize) -> (Arc<Options>, Vec<Share>) {
-        let mut options = Options::default();
-        if self.kind == "GRPCRoute" {
-            // Many gRPC servers send headers only with their first message, and clients set their own deadlines.
-            options.read_timeout = options.idle_timeout;
-        }
+        // Without `timeouts`, a response may take any time to start, as in other implementations.
+        let options = Options { read_timeout: u32::MAX, ..Options::default() };
         let wanted = self.filter(options, &rule.filters).and_then(|mut options| {
             apply_timeouts(rule, &mut options)?;
             options.retry = retry(rule)?;

@@ -9,9 +9,12 @@ use serde_json::Value;
 
 use super::middlewares::read;
 
+pub(super) const ORIGIN_PATTERNS: &str = "accessControlAllowOriginListRegex";
 /// Common fields that are ignored. Traefik or browsers have deprecated them, or they name the headers by which an
 /// upstream proxy indicates TLS.
-const IGNORED: [&str; 9] = [
+const IGNORED: [&str; 10] = [
+    // The Middleware reports this one. Without it, browsers deny the origins that it would allow.
+    ORIGIN_PATTERNS,
     "featurePolicy",
     "hostsProxyHeaders",
     "isDevelopment",
@@ -34,6 +37,7 @@ struct Headers {
     access_control_allow_origin_list: Vec<String>,
     access_control_expose_headers: Vec<String>,
     access_control_max_age: Option<u64>,
+    allowed_hosts: Vec<String>,
     sts_seconds: u64,
     sts_include_subdomains: bool,
     sts_preload: bool,
@@ -62,6 +66,15 @@ pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
         fields.retain(|name, _| !IGNORED.contains(&name.as_str()));
     }
     let settings: Headers = read(&spec)?;
+    if !settings.allowed_hosts.is_empty() {
+        super::paths::bounded(&settings.allowed_hosts)?;
+        if !options.extension().traefik.allowed_hosts.is_empty() {
+            return Err("the route already has allowedHosts".to_owned());
+        }
+        let hosts = settings.allowed_hosts;
+        options.require_extension();
+        options.update_extension(|extension| extension.traefik.allowed_hosts = hosts);
+    }
     for (name, value) in settings.custom_request_headers {
         if name.eq_ignore_ascii_case("host") {
             options.host = Some(value);

@@ -1,6 +1,7 @@
 //! Parses Traefik rules, such as ``Host(`a`) && (Path(`/b`) || PathPrefix(`/c`))``, into a list of alternative request
 //! matches.
 
+use proxy::extension::Exclusion;
 use proxy::{CLIENT, Conditions, HOST, PathRule, Value, literal};
 
 use crate::annotations::ranges;
@@ -9,11 +10,13 @@ use crate::namespace_budgets::Budget;
 
 /// The limit on a rule's alternatives, because each becomes a route.
 const MAX_ALTERNATIVES: usize = 64;
-/// The limit on nested parentheses.
+/// The limit on nested parentheses and negations.
 const MAX_DEPTH: usize = 8;
 const MAX_RULE_BYTES: usize = 64 << 10;
 /// The limit on combining alternatives. `&&` can combine them many times, even if few remain.
 const MAX_JOINS: usize = 16 * MAX_ALTERNATIVES;
+/// The limit on the encoded size of an alternative's negations, because combining and nesting copy them.
+const MAX_EXCLUSION_BYTES: usize = 16 << 10;
 
 /// The conditions that a request must meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +27,24 @@ pub(crate) struct Match {
     pub(crate) path: Option<PathRule>,
     /// The method, header and query conditions.
     pub(crate) conditions: Conditions,
+    /// The negated parts.
+    pub(crate) unless: Vec<Exclusion>,
+}
+
+impl From<Match> for Exclusion {
+    fn from(Match { host, path, mut conditions, unless }: Match) -> Self {
+        let host = host.map(|host| match host.strip_prefix('*') {
+            Some(domain) => Value::Pattern(format!("[^.]+{}", literal(domain))),
+            None => Value::Exact(host.clone()),
+        });
+        conditions.headers.extend(host.map(|value| (HOST.to_owned(), value)));
+        Self { path, conditions, unless }
+    }
+}
+
+/// Excludes the requests that do not meet a match. A route itself has only one path and one list of client CIDRs.
+fn required(one: Match) -> Exclusion {
+    Exclusion { unless: vec![one.into()], ..Exclusion::default() }
 }
 
 /// Returns the alternatives of a rule, or an error for its unsupported part.
@@ -40,47 +61,53 @@ pub(crate) fn parse(rule: &str, budget: Budget<'_>) -> Result<Vec<Match>, String
     if rest.is_empty() { Ok(alternatives) } else { Err(format!("unexpected {:?}", start(rest))) }
 }
 
-/// The hosts that a rule names, without combining or compiling anything. A rule with `!` may name hosts that it
-/// excludes.
+/// The hosts that a rule names outside negations, without combining or compiling anything.
 pub(super) fn named_hosts(rule: &str) -> Vec<String> {
-    let (mut reader, mut hosts) = (Reader { rest: rule.trim_start() }, Vec::new());
-    while !reader.rest.is_empty() && rule.len() <= MAX_RULE_BYTES {
-        if ["(", ")", "&&", "||"].iter().any(|token| reader.eat(token)) {
-            continue;
-        }
-        match reader.matcher() {
-            Ok(("Host" | "HostSNI", values)) => {
-                hosts.extend(values.into_iter().filter_map(|value| host(value).ok().flatten()));
-            }
-            Ok(_) => {}
-            Err(_) => return Vec::new(),
-        }
-    }
-    hosts
+    scan(rule).map(|(hosts, _)| hosts).unwrap_or_default()
 }
 
 /// Whether an alternative of the rule names no host. Like [`named_hosts`], it combines and compiles nothing.
 pub(super) fn is_catch_all(rule: &str) -> bool {
-    rule.len() <= MAX_RULE_BYTES && read_catch_all(&mut Reader { rest: rule.trim_start() }, 0) == Some(true)
+    scan(rule).is_some_and(|(_, is_catch_all)| is_catch_all)
 }
 
-/// Reads alternatives up to the closing parenthesis or the end. Returns `None` if the rule is invalid.
-fn read_catch_all(reader: &mut Reader<'_>, depth: usize) -> Option<bool> {
+/// The named hosts, and whether an alternative names none. Returns `None` if the rule is invalid.
+fn scan(rule: &str) -> Option<(Vec<String>, bool)> {
+    if rule.len() > MAX_RULE_BYTES {
+        return None;
+    }
+    let mut hosts = Vec::new();
+    let is_catch_all = scan_alternatives(&mut Reader { rest: rule.trim_start() }, &mut hosts, 0)?;
+    Some((hosts, is_catch_all))
+}
+
+/// Reads alternatives up to the closing parenthesis or the end.
+fn scan_alternatives(reader: &mut Reader<'_>, hosts: &mut Vec<String>, depth: usize) -> Option<bool> {
     let (mut earlier, mut current) = (false, true);
     loop {
-        if depth < MAX_DEPTH && reader.eat("(") {
-            current &= read_catch_all(reader, depth + 1)?;
-            reader.expect(")").ok()?;
-        } else {
-            let (name, values) = reader.matcher().ok()?;
-            current &= !matches!(name, "Host" | "HostSNI") || values.into_iter().any(|value| host(value) == Ok(None));
-        }
+        current &= scan_operand(reader, hosts, depth)?;
         if reader.eat("||") {
             (earlier, current) = (earlier || current, true);
         } else if !reader.eat("&&") {
             return Some(earlier || current);
         }
     }
+}
+
+fn scan_operand(reader: &mut Reader<'_>, hosts: &mut Vec<String>, depth: usize) -> Option<bool> {
+    if depth < MAX_DEPTH && reader.eat("!") {
+        return scan_operand(reader, &mut Vec::new(), depth + 1).map(|_| true);
+    }
+    if depth < MAX_DEPTH && reader.eat("(") {
+        let is_catch_all = scan_alternatives(reader, hosts, depth + 1)?;
+        return reader.eat(")").then_some(is_catch_all);
+    }
+    let (name, values) = reader.matcher().ok()?;
+    if !matches!(name, "Host" | "HostSNI") {
+        return Some(true);
+    }
+    hosts.extend(values.iter().filter_map(|value| host(value).ok().flatten()));
+    Some(values.into_iter().any(|value| host(value) == Ok(None)))
 }
 
 /// The start of a text, for error messages.
@@ -159,7 +186,7 @@ impl Parser<'_> {
             }
             let mut both = Vec::new();
             for (one, other) in alternatives.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
-                both.extend(joined(one, other)?);
+                both.extend(joined(one, other)?.map(|one| self.charge(one)).transpose()?);
                 bounded(&both)?;
             }
             alternatives = both;
@@ -168,13 +195,14 @@ impl Parser<'_> {
     }
 
     fn one(&mut self, depth: usize) -> Result<Vec<Match>, String> {
+        if depth == MAX_DEPTH && self.reader.rest.starts_with(['!', '(']) {
+            return Err("parentheses or negations are nested too deeply".to_owned());
+        }
         if self.reader.eat("!") {
-            return Err("the \"!\" operator is not supported".to_owned());
+            let unless = self.one(depth + 1)?.into_iter().map(Exclusion::from).collect();
+            return Ok(vec![self.charge(Match { unless, ..Match::default() })?]);
         }
         if self.reader.eat("(") {
-            if depth == MAX_DEPTH {
-                return Err("parentheses are nested too deeply".to_owned());
-            }
             let alternatives = self.any(depth + 1)?;
             self.reader.expect(")")?;
             return Ok(alternatives);
@@ -183,6 +211,17 @@ impl Parser<'_> {
         let found = translate_matcher(name, &values, self.budget)?;
         bounded(&found)?;
         Ok(found)
+    }
+
+    /// Charges the namespace for an alternative's negations, and checks their size.
+    fn charge(&self, one: Match) -> Result<Match, String> {
+        if one.unless.is_empty() {
+            return Ok(one);
+        }
+        self.budget.check_remaining()?;
+        let size = serde_json::to_vec(&one.unless).map_err(|error| error.to_string())?.len();
+        self.budget.spend(size);
+        if size <= MAX_EXCLUSION_BYTES { Ok(one) } else { Err("the rule's negations are too large".to_owned()) }
     }
 }
 
@@ -200,28 +239,29 @@ fn joined(one: &Match, other: &Match) -> Result<Option<Match>, String> {
         (Some(one), Some(other)) if one != other => return Ok(None),
         (one, other) => one.clone().or_else(|| other.clone()),
     };
-    let path = match (&one.path, &other.path) {
-        (Some(one), Some(other)) if one != other => {
-            return Err("different path matchers cannot be combined with &&".to_owned());
-        }
-        (one, other) => one.clone().or_else(|| other.clone()),
-    };
+    let mut unless = [one.unless.as_slice(), other.unless.as_slice()].concat();
+    if one.path.is_some() && other.path.is_some() && one.path != other.path {
+        unless.push(required(Match { path: other.path.clone(), ..Match::default() }));
+    }
+    let path = one.path.clone().or_else(|| other.path.clone());
     let (known, more) = (&one.conditions, &other.conditions);
     if known.method.is_some() && more.method.is_some() && known.method != more.method {
         return Ok(None);
     }
-    if !known.from.is_empty() && !more.from.is_empty() {
-        return Err("several ClientIP matchers cannot be combined with &&".to_owned());
-    }
     let (mut conditions, more) = (known.clone(), more.clone());
-    conditions.from.extend(more.from);
+    if conditions.from.is_empty() {
+        conditions.from = more.from;
+    } else if !more.from.is_empty() {
+        let conditions = Conditions { from: more.from, ..Conditions::default() };
+        unless.push(required(Match { conditions, ..Match::default() }));
+    }
     conditions.method = conditions.method.or(more.method);
     conditions.headers.extend(more.headers);
     conditions.query.extend(more.query);
     if conditions.headers.len() + conditions.query.len() > MAX_ALTERNATIVES {
         return Err(format!("the rule has more than {MAX_ALTERNATIVES} conditions"));
     }
-    Ok(Some(Match { host, path, conditions }))
+    Ok(Some(Match { host, path, conditions, unless }))
 }
 
 /// Translates a matcher. Older Traefik versions allow several values and use some other names.
@@ -245,12 +285,9 @@ fn translate_matcher(name: &str, values: &[&str], budget: Budget<'_>) -> Result<
             let headers = vec![(HOST.to_owned(), unanchored(&host_regex(host)?, budget)?)];
             Ok(Match { conditions: Conditions { headers, ..Conditions::default() }, ..Match::default() })
         }),
-        "Path" => each(&|path| path_match(PathRule::Exact(absolute(path)?))),
-        "PathPrefix" => each(&|path| path_match(PathRule::Prefix(absolute(path)?))),
-        "PathRegexp" => each(&|path| {
-            let pattern = path.strip_prefix('^').map_or_else(|| format!(".*(?:{path})"), str::to_owned);
-            path_match(PathRule::Pattern(checked(format!("(?-i:{pattern})"), budget)?))
-        }),
+        "Path" | "PathPrefix" | "PathRegexp" => {
+            each(&|path| Ok(Match { path: Some(path_matcher(name, path, budget)?), ..Match::default() }))
+        }
         "Method" => each(&|method| {
             let conditions = Conditions { method: Some(method.to_ascii_uppercase()), ..Conditions::default() };
             Ok(Match { conditions, ..Match::default() })
@@ -318,8 +355,19 @@ fn host_regex(text: &str) -> Result<String, String> {
     Ok(format!("{made}{}$", literal(rest)))
 }
 
-fn path_match(path: PathRule) -> Result<Match, String> {
-    Ok(Match { path: Some(path), ..Match::default() })
+/// Translates `Path`, `PathPrefix` or `PathRegexp`.
+pub(crate) fn path_matcher(name: &str, path: &str, budget: Budget<'_>) -> Result<PathRule, String> {
+    match name {
+        "Path" => absolute(path).map(PathRule::Exact),
+        "PathPrefix" => absolute(path).map(PathRule::Prefix),
+        "PathRegexp" => {
+            // In `^/a|/b`, only the first alternative is anchored.
+            let anchored = path.strip_prefix('^').filter(|rest| !rest.contains('|'));
+            let pattern = anchored.map_or_else(|| format!(".*(?:{path})"), str::to_owned);
+            checked(format!("(?-i:{pattern})"), budget).map(PathRule::Pattern)
+        }
+        _ => Err(format!("the path matcher {:?} is not supported", start(name))),
+    }
 }
 
 fn absolute(path: &str) -> Result<String, String> {
@@ -379,6 +427,7 @@ mod tests {
         let rule = "(Host(`A.`, `b`) || HostSNI(`c`)) && Method(`GET`) && PathRegexp(`(`) && Host(`*`)";
         assert_eq!(named_hosts(rule), ["a", "b", "c"]);
         assert!(named_hosts("PathPrefix(`/`) && !Host(`a`)").is_empty());
+        assert_eq!(named_hosts("!(Host(`a`) || Path(`/`)) && Host(`b`)"), ["b"]);
         assert!(named_hosts("Host(`a`) && Host(b)").is_empty() && named_hosts("").is_empty());
     }
 
@@ -401,6 +450,7 @@ mod tests {
         let methods = format!("Method({})", vec!["`a`"; 64].join(","));
         let costly = [methods.as_str(); 9].join(" && ");
         let endless = "Host(`a`) && ".repeat(10_000);
+        let negations = format!("!({methods} && Path(`/{}`))", "a".repeat(300));
         let dots = format!("Host(`{}`)", "a.".repeat(10_000));
         for (rule, wanted) in [
             ("", "\"(\" is missing"),
@@ -408,9 +458,9 @@ mod tests {
             ("Host(`.`)", "host name is empty"),
             ("Host(`a`", "\")\" is missing"),
             ("Host(`a`) Path(`/`)", "unexpected"),
-            ("!Host(`a`)", "\"!\" operator is not supported"),
+            ("!!!!!!!!!Host(`a`)", "nested too deeply"),
+            (negations.as_str(), "negations are too large"),
             ("ClientIP(`home`)", "is not a valid IP address"),
-            ("ClientIP(`::1`) && ClientIP(`::2`)", "several ClientIP matchers"),
             ("Magic(`a`)", "Magic"),
             ("PathPrefix(`api`)", "begin with /"),
             ("PathRegexp(`(`)", "not a valid regular expression"),
@@ -437,8 +487,20 @@ mod tests {
             ("Host(`a`) || Host(`b`) && Path(`/b`)", false),
             ("Host(`a`) && (Path(`/a`) || Path(`/b`))", false),
             ("(Path(`/a`)", false),
+            ("!Host(`a`)", true),
+            ("Host(`a`) && !Path(`/b`)", false),
         ] {
             assert_eq!(super::is_catch_all(rule), expected, "{rule}");
         }
+    }
+
+    #[test]
+    fn negations_and_second_paths_become_exclusions() {
+        let prefix = |path: &str| Exclusion { path: Some(PathRule::Prefix(path.to_owned())), ..Exclusion::default() };
+        let unless = |rule: &str| parse(rule).unwrap().remove(0).unless;
+        assert_eq!(unless("Host(`a`) && !(PathPrefix(`/b`) || PathPrefix(`/c`))"), [prefix("/b"), prefix("/c")]);
+        let required = Exclusion { unless: vec![prefix("/b")], ..Exclusion::default() };
+        assert_eq!(unless("PathRegexp(`x$`) && PathPrefix(`/b`)"), [required]);
+        assert_eq!(unless("!Host(`A`)")[0].conditions.headers, [(HOST.to_owned(), Value::Exact("a".to_owned()))]);
     }
 }

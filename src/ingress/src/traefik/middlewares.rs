@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use objects::gateway::ReferenceGrant;
 use objects::traefik::{Middleware, Named};
-use proxy::{BasicAuthConfig, RegexRedirect, has_known_variables};
+use proxy::{BasicAuthConfig, RegexRedirect};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use super::{PROVIDER, Traefik, error_pages, headers, paths, rate_limit, resolve_reference};
-use crate::annotations::{ExternalAuthService, ParsedAnnotations, is_token, ranges};
+use super::{PROVIDER, Traefik, Transport, access, error_pages, forward_auth, headers, paths, rate_limit, readings, resolve_reference};
+use crate::annotations::{ParsedAnnotations, is_token};
 use crate::namespace_budgets::Budget;
 use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
 
@@ -21,12 +20,27 @@ const MAX_MIDDLEWARES: usize = 64;
 const MAX_CHAIN_DEPTH: usize = 8;
 /// Middlewares that are ignored, because they do not affect access or routing.
 const IGNORED: [&str; 4] = ["circuitBreaker", "compress", "contentType", "grpcWeb"];
+/// Fields of supported Middlewares that are ignored for the same reason.
+const IGNORED_FIELDS: [(&str, &str); 3] =
+    [("buffering", "maxResponseBodyBytes"), ("buffering", "retryExpression"), ("headers", headers::ORIGIN_PATTERNS)];
+/// Splits a URL into its host and the part after its port.
+const URL_PATTERN: &str = r"^https?://(\[[^\]/]+\]|[^:/]+)(?::\d+)?(.*)$";
+
+/// The settings of Middlewares that need other objects.
+#[derive(Debug, Default)]
+pub(crate) struct PendingReferences {
+    /// The port of the `errors` Service, if it is a name.
+    pub(crate) error_port_name: Option<String>,
+    /// The TLS settings of `forwardAuth`. `None` if the route has no such Middleware.
+    pub(crate) auth_transport: Option<Transport>,
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RedirectScheme {
     scheme: String,
-    port: Option<String>,
+    #[serde(default)]
+    port: Value,
     #[serde(default)]
     permanent: bool,
 }
@@ -42,50 +56,12 @@ struct RedirectRegex {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct IpAllowList {
-    source_range: Vec<String>,
-    #[serde(default)]
-    ip_strategy: IpStrategy,
-    /// Rejected clients always get status 403.
-    #[serde(rename = "rejectStatusCode")]
-    _status: Option<IgnoredAny>,
-}
-
-/// Selects the client's address among those that proxies report.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct IpStrategy {
-    depth: u32,
-    #[serde(rename = "excludedIPs")]
-    excluded: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct BasicAuth {
     secret: String,
     realm: Option<String>,
     #[serde(default)]
     remove_header: bool,
     header_field: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ForwardAuth {
-    address: String,
-    #[serde(default)]
-    auth_request_headers: Vec<String>,
-    #[serde(default)]
-    auth_response_headers: Vec<String>,
-    #[serde(rename = "authSigninURL")]
-    sign_in: Option<String>,
-    #[serde(rename = "trustForwardHeader")]
-    _trust: Option<IgnoredAny>,
-    #[serde(rename = "preserveLocationHeader")]
-    _location: Option<IgnoredAny>,
-    #[serde(rename = "maxResponseBodySize")]
-    _size: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -97,10 +73,29 @@ struct Buffering {
     _request: Option<IgnoredAny>,
     #[serde(rename = "memResponseBodyBytes")]
     _response: Option<IgnoredAny>,
+    #[serde(rename = "maxResponseBodyBytes")]
+    _response_limit: Option<IgnoredAny>,
+    #[serde(rename = "retryExpression")]
+    _retry: Option<IgnoredAny>,
 }
 
+/// Parses settings. A field that is null counts as absent, as it does with Traefik's CRDs.
 pub(super) fn read<T: DeserializeOwned>(spec: &Value) -> Result<T, String> {
-    serde_json::from_value(spec.clone()).map_err(|error| error.to_string())
+    let mut spec = spec.clone();
+    if let Some(fields) = spec.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    serde_json::from_value(spec).map_err(|error| error.to_string())
+}
+
+/// Whether a Middleware can neither contain a secret nor reach a Service: it only redirects to another scheme, or sets
+/// standard headers by flags and numbers. Every client of its owner's routes can see these settings.
+fn is_public(middleware: &Middleware) -> bool {
+    middleware.spec.iter().all(|(kind, spec)| match kind.as_str() {
+        "redirectScheme" | "compress" => true,
+        "headers" => spec.as_object().is_some_and(|all| all.values().all(|value| value.is_boolean() || value.is_number())),
+        _ => false,
+    })
 }
 
 impl Traefik {
@@ -118,7 +113,7 @@ impl Traefik {
         self.apply(parsed, (INGRESSES, "Ingress", home), &names, grants, budget);
     }
 
-    /// Applies Middlewares in order. One in another namespace needs a ReferenceGrant, because it may contain passwords.
+    /// Applies Middlewares in order. One in another namespace needs a ReferenceGrant if it may contain secrets.
     pub(crate) fn apply(
         &self,
         parsed: &mut ParsedAnnotations,
@@ -139,7 +134,9 @@ impl Traefik {
             }
             let (namespace, name) = (&middleware.metadata.namespace, &middleware.metadata.name);
             let (namespace, name) = (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
-            for (kind, spec) in &middleware.spec {
+            for (kind, spec) in middleware.spec.iter().filter(|(_, spec)| !spec.is_null()) {
+                let ignored = IGNORED_FIELDS.into_iter().filter(|one| one.0 == kind.as_str() && !spec[one.1].is_null());
+                parsed.unknown.extend(ignored.map(|(_, field)| format!("{field} of Middleware {namespace}/{name}")));
                 if IGNORED.contains(&kind.as_str()) {
                     parsed.unknown.push(format!("{kind} of Middleware {namespace}/{name}"));
                 } else if let Err(flaw) = apply_middleware(parsed, namespace, kind, spec, budget) {
@@ -150,6 +147,29 @@ impl Traefik {
         if !flaws.is_empty() {
             parsed.invalid.extend(flaws.into_iter().map(|flaw| format!("{flaw}; all requests are denied")));
             parsed.deny_all();
+        }
+    }
+
+    /// The Middleware that an Ingress may use without a ReferenceGrant. The reference must have no other meaning, so
+    /// that another namespace cannot replace a Middleware that restricts access.
+    fn public_middleware(&self, (_, kind, own): Referrer<'_>, reference: &str) -> Option<&Arc<Middleware>> {
+        if kind != "Ingress" || readings(reference).any(|(home, _)| home == own) {
+            return None;
+        }
+        let mut found = readings(reference).filter_map(|(home, name)| self.middlewares.get(&format!("{home}/{name}")));
+        found.next().filter(|middleware| is_public(middleware) && found.next().is_none())
+    }
+
+    /// Names the ReferenceGrant to create, if the Middleware exists.
+    fn explain_missing(&self, (group, kind, own): Referrer<'_>, namespace: &str, reference: &str) -> String {
+        let mut all = readings(reference).chain([(namespace, reference)]);
+        match all.find(|(home, name)| self.middlewares.contains_key(&format!("{home}/{name}"))) {
+            Some((home, name)) => format!(
+                "no ReferenceGrant permits the reference to Middleware {home}/{name}: create one in namespace {home} \
+                 with from: [{{group: {group}, kind: {kind}, namespace: {own}}}] and to: [{{group: {TRAEFIK}, kind: \
+                 Middleware, name: {name}}}]"
+            ),
+            None => format!("Middleware {reference} does not exist"),
         }
     }
 
@@ -167,12 +187,11 @@ impl Traefik {
             let permits = |home: &str, name: &str| permit(grants, from, (TRAEFIK, "Middleware", home, name));
             let name = &named.name;
             let found = if name.ends_with(PROVIDER) {
-                resolve_reference(&self.middlewares, name, permits)
+                resolve_reference(&self.middlewares, name, permits).or_else(|| self.public_middleware(from, name))
             } else {
                 self.middlewares.get(&format!("{namespace}/{name}")).filter(|_| permits(namespace, name))
             };
-            let missing = || format!("Middleware {name} does not exist, or no ReferenceGrant permits the reference");
-            let found = found.ok_or_else(missing)?;
+            let found = found.ok_or_else(|| self.explain_missing(from, namespace, name))?;
             all.push(found);
             if all.len() > MAX_MIDDLEWARES || depth > MAX_CHAIN_DEPTH {
                 return Err(format!("Middleware {name} exceeds the limit on the number or nesting of Middlewares"));
@@ -205,10 +224,15 @@ fn apply_middleware(
         "chain" => {}
         "redirectScheme" => {
             let RedirectScheme { scheme, port, permanent } = read(spec)?;
-            if scheme != "https" || port.is_some_and(|port| !matches!(port.as_str(), "" | "443")) {
-                return Err("only redirects to https on port 443 are supported".to_owned());
+            let port = match &port {
+                Value::Null => String::new(),
+                Value::String(text) => text.clone(),
+                other => other.to_string(),
+            };
+            match (scheme.as_str(), port.as_str()) {
+                ("https", "" | "443") => (parsed.force_redirect, options.lasting) = (true, Some(permanent)),
+                _ => options.moves.push(scheme_redirect(&scheme, &port, permanent)?),
             }
-            (parsed.force_redirect, options.lasting) = (true, Some(permanent));
         }
         "redirectRegex" => {
             let RedirectRegex { regex: pattern, replacement: to, permanent } = read(spec)?;
@@ -216,12 +240,14 @@ fn apply_middleware(
             paths::check_replacement(&to)?;
             options.moves.push(RegexRedirect { pattern, to, permanent });
         }
-        "ipAllowList" | "ipWhiteList" => {
-            let allowed = listed_addresses(spec)?;
-            if !options.allow.is_empty() {
-                return Err("the route already has an IP allowlist".to_owned());
-            }
-            options.allow = allowed;
+        "ipAllowList" | "ipWhiteList" => access::apply_allow_list(options, spec)?,
+        "encodedCharacters" => access::apply_encoded_characters(options, spec)?,
+        "passTLSClientCert" => {
+            // The backend gets no certificate, and clients must not be able to forge one.
+            let names = ["X-Forwarded-Tls-Client-Cert", "X-Forwarded-Tls-Client-Cert-Info"];
+            options.request_headers.remove.extend(names.map(str::to_owned));
+            options.update_extension(|extension| extension.traefik.forwarded_headers = true);
+            parsed.unknown.push(format!("{kind} of a Middleware in namespace {home}"));
         }
         "basicAuth" => {
             let BasicAuth { secret, realm, remove_header, header_field: told } = read(spec)?;
@@ -237,31 +263,17 @@ fn apply_middleware(
             options.request_headers.remove.extend(remove_header.then(|| "Authorization".to_owned()));
             (parsed.auth_secret, parsed.auth_secret_namespace) = (Some(secret), Some(home.to_owned()));
         }
-        "forwardAuth" => {
-            let auth: ForwardAuth = read(spec)?;
-            let mut asked =
-                ExternalAuthService::from_url(&auth.address).ok_or("address is not a valid HTTP or HTTPS URL")?;
-            if parsed.external_auth.is_some() || !auth.sign_in.as_deref().is_none_or(has_known_variables) {
-                return Err(
-                    "the route already has external authentication, or authSigninURL contains variables".to_owned()
-                );
-            }
-            paths::bounded(&auth.auth_request_headers)?;
-            (asked.external_auth.heard, asked.external_auth.told) =
-                (auth.auth_request_headers, auth.auth_response_headers);
-            (asked.external_auth.sign_in, asked.external_auth.speaks) = (auth.sign_in, true);
-            asked.referrer_namespace = Some(home.to_owned());
-            parsed.external_auth = Some(asked);
-        }
+        "forwardAuth" => forward_auth::apply(parsed, home, spec, budget)?,
         "rateLimit" | "inFlightReq" | "retry" => {
             if rate_limit::apply(options, kind, spec).is_none() {
                 parsed.unknown.push(format!("this {kind} configuration of a Middleware in namespace {home}"));
             }
         }
-        "errors" => match error_pages::read(home, spec) {
-            Some(pages) => parsed.pages.errors = Some(pages),
-            None => parsed.unknown.push(format!("this errors configuration of a Middleware in namespace {home}")),
-        },
+        "errors" => {
+            if error_pages::apply(parsed, home, spec).is_none() {
+                parsed.unknown.push(format!("this errors configuration of a Middleware in namespace {home}"));
+            }
+        }
         "buffering" => {
             let most = read::<Buffering>(spec)?.max_request_body_bytes;
             options.max_body = (most > 0).then_some(most);
@@ -272,15 +284,14 @@ fn apply_middleware(
     Ok(())
 }
 
-pub(super) fn listed_addresses(spec: &Value) -> Result<Vec<IpNet>, String> {
-    let IpAllowList { source_range, ip_strategy: IpStrategy { depth, excluded }, .. } = read(spec)?;
-    if depth > 0 || !excluded.is_empty() {
-        return Err("ipStrategy is not supported; list the upstream proxies in the IngressClass annotation \
-             rk.io/trusted-proxies instead"
-            .to_owned());
-    }
-    ranges(&source_range.join(","))
-        .ok_or_else(|| "sourceRange must be a non-empty list of IP addresses or CIDRs".to_owned())
+/// A redirect to a scheme and port other than HTTPS on port 443.
+fn scheme_redirect(scheme: &str, port: &str, permanent: bool) -> Result<RegexRedirect, String> {
+    let port = match (scheme, port) {
+        ("http", "" | "80") => String::new(),
+        ("http" | "https", _) if port.parse::<u16>().is_ok() => format!(":{port}"),
+        _ => return Err("scheme must be http or https, and port must be a number".to_owned()),
+    };
+    Ok(RegexRedirect { pattern: URL_PATTERN.to_owned(), to: format!("{scheme}://${{1}}{port}${{2}}"), permanent })
 }
 
 #[cfg(test)]
@@ -368,11 +379,11 @@ mod tests {
     fn unsupported_middleware_denies_all_requests() {
         for spec in [
             json!({"digestAuth": {"secret": "users"}}),
-            json!({"headers": {"allowedHosts": ["a"]}}),
+            json!({"headers": {"deniedHosts": ["a"]}}),
             json!({"basicAuth": {"secret": "users", "headerField": "a b"}}),
             json!({"plugin": {"geoblock": {}}}),
-            json!({"ipAllowList": {"sourceRange": ["10.0.0.0/8"], "ipStrategy": {"depth": 1}}}),
-            json!({"redirectScheme": {"scheme": "https", "port": "8443"}}),
+            json!({"forwardAuth": {"address": "http://auth", "forwardBody": true}}),
+            json!({"redirectScheme": {"scheme": "https", "port": "many"}}),
             json!({"stripPrefix": {"prefixes": ["api"]}}),
             json!({"chain": {"middlewares": [{"name": "x"}]}}),
             json!({"chain": {"middlewares": [{"name": "gone"}]}}),
@@ -384,5 +395,37 @@ mod tests {
         let secret = json!({"headers": {"customRequestHeaders": {"Authorization": "Bearer x"}}});
         let thief = parse_in_namespace("thief", &[("x", secret)], "shop-x@kubernetescrd");
         assert!(thief.invalid[0].contains("no ReferenceGrant") && thief.options.request_headers.set.is_empty());
+    }
+
+    #[test]
+    fn harmless_and_supported_fields_do_not_deny_requests() {
+        let auth = json!({"address": "http://auth", "authResponseHeadersRegex": "^X-", "headerField": "X-User",
+            "addAuthCookiesToResponse": ["id"], "maxBodySize": 1, "maxResponseBodySize": 1, "forwardBody": false,
+            "preserveRequestMethod": true, "tls": {"insecureSkipVerify": true}, "authRequestHeaders": null});
+        for spec in [
+            json!({"forwardAuth": auth}),
+            json!({"buffering": {"maxResponseBodyBytes": 1, "retryExpression": "IsNetworkError()"}}),
+            json!({"headers": {"allowedHosts": ["a"], "accessControlAllowOriginListRegex": ["a"]}}),
+            json!({"ipAllowList": {"sourceRange": ["::/0"], "ipStrategy": {"depth": 1, "ipv6Subnet": 64}}}),
+            json!({"redirectScheme": {"scheme": "https", "port": "8443"}}),
+            json!({"encodedCharacters": {"allowEncodedSlash": true}}),
+            json!({"passTLSClientCert": {"pem": true}}),
+        ] {
+            let parsed = parse(&[("x", spec.clone())], "shop-x@kubernetescrd");
+            assert!(parsed.invalid.is_empty() && parsed.options.allow.is_empty(), "{spec}: {parsed:?}");
+        }
+    }
+
+    #[test]
+    fn only_middlewares_without_secrets_are_shared_without_a_grant() {
+        let shared = |spec: Value| parse_in_namespace("other", &[("x", spec)], "shop-x@kubernetescrd");
+        assert!(shared(json!({"redirectScheme": {"scheme": "https"}})).force_redirect);
+        assert!(shared(json!({"headers": {"stsSeconds": 9, "frameDeny": true}})).invalid.is_empty());
+        let denied = shared(json!({"redirectRegex": {"regex": "a", "replacement": "https://b/?token=c"}}));
+        let grant = "in namespace shop with from: [{group: networking.k8s.io, kind: Ingress, namespace: other}]";
+        assert!(denied.invalid[0].contains(grant), "{denied:?}");
+        let redirect = [("eu-login", json!({"redirectScheme": {"scheme": "https"}}))];
+        let own = parse_in_namespace("shop-eu", &redirect, "shop-eu-login@kubernetescrd");
+        assert_eq!(own.options.allow.len(), 1, "it must not stand in for a missing Middleware of shop-eu");
     }
 }

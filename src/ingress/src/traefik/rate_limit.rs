@@ -87,7 +87,7 @@ pub(super) fn apply(options: &mut Options, kind: &str, spec: &Value) -> Option<(
 }
 
 /// Parses a duration. A bare number means seconds.
-fn millis(given: &Value) -> Option<u32> {
+pub(crate) fn millis(given: &Value) -> Option<u32> {
     let text = given.as_str().map_or_else(|| given.to_string(), str::to_owned);
     let seconds = text.parse::<u32>().ok().map(|seconds| seconds.saturating_mul(1000));
     seconds.or_else(|| u32::try_from(objects::duration::parse(&text).ok()?.as_millis()).ok())

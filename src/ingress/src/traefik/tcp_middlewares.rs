@@ -7,7 +7,7 @@ use objects::gateway::ReferenceGrant;
 use objects::traefik::Named;
 
 use super::Traefik;
-use super::middlewares::listed_addresses;
+use super::access::listed_addresses;
 use crate::reference_grants::{Referrer, TRAEFIK, permit};
 
 impl Traefik {

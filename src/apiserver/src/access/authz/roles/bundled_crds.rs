@@ -3,7 +3,7 @@
 
 pub(super) const VIEW: &[&str] = &[
     "get,list,watch gateway.networking.k8s.io backendtlspolicies,backendtlspolicies/status,gateways,gateways/status,grpcroutes,grpcroutes/status,httproutes,httproutes/status,listenersets,listenersets/status,referencegrants,tcproutes,tcproutes/status,tlsroutes,tlsroutes/status,udproutes,udproutes/status",
-    "get,list,watch traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,middlewaretcps,tlsoptions,tlsstores",
+    "get,list,watch traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,middlewaretcps,serverstransports,serverstransporttcps,tlsoptions,tlsstores,traefikservices",
     "get,list,watch snapshot.storage.k8s.io volumesnapshots,volumesnapshots/status",
     "get,list,watch k8s.cni.cncf.io network-attachment-definitions",
 ];
@@ -11,7 +11,7 @@ pub(super) const VIEW: &[&str] = &[
 /// Editors manage routes, as they manage Ingresses.
 pub(super) const EDIT: &[&str] = &[
     "create,delete,deletecollection,patch,update gateway.networking.k8s.io backendtlspolicies,grpcroutes,httproutes,tcproutes,tlsroutes,udproutes",
-    "create,delete,deletecollection,patch,update traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,middlewaretcps,tlsoptions,tlsstores",
+    "create,delete,deletecollection,patch,update traefik.io ingressroutes,ingressroutetcps,ingressrouteudps,middlewares,middlewaretcps,serverstransports,serverstransporttcps,tlsoptions,tlsstores,traefikservices",
     "create,delete,deletecollection,patch,update snapshot.storage.k8s.io volumesnapshots",
 ];
 
