@@ -295,9 +295,9 @@ impl ProxyState {
         let ticket = match admitted {
             Ok(ticket) => ticket,
             Err(refusal) => {
-let (response, by) = (text_response(refusal), Denial::Admission);
-return Box::pin(self.denial_page(response, by, (live, entry), &request_info, &in_flight)).await;
-}
+                let (response, by) = (text_response(refusal), Denial::Admission);
+                return Box::pin(self.denial_page(response, by, (live, entry), &request_info, &in_flight)).await;
+            }
         };
         let mut told =
             options.cors.as_ref().map(|cors| early_response::cors_headers(cors, request.headers())).unwrap_or_default();
@@ -317,9 +317,9 @@ return Box::pin(self.denial_page(response, by, (live, entry), &request_info, &in
                     request.extensions_mut().insert(consent);
                 }
                 Err(answer) => {
-let by = Denial::Authentication;
-return Box::pin(self.denial_page(*answer, by, (live, entry), &request_info, &in_flight)).await;
-}
+                    let by = Denial::Authentication;
+                    return Box::pin(self.denial_page(*answer, by, (live, entry), &request_info, &in_flight)).await;
+                }
             }
         }
         let session = Session::from_request(&route_match.target_entry, &request);

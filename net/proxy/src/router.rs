@@ -85,7 +85,19 @@ impl CompiledRoute {
             Some(pattern) => Some(compiled(pattern)?),
             None => None,
         };
-        Some(Self { extension, route, pattern, weight, checks, exclusions, auth_headers, moves, closed, steps, canaries })
+        Some(Self {
+            extension,
+            route,
+            pattern,
+            weight,
+            checks,
+            exclusions,
+            auth_headers,
+            moves,
+            closed,
+            steps,
+            canaries,
+        })
     }
 
     fn priority(&self) -> Option<i64> {

@@ -31,14 +31,14 @@ pub(super) use self::access::has_ip_strategy;
 pub(super) use self::annotations::Annotations;
 pub use self::annotations::ignored_annotations;
 pub(super) use self::matches::{Match, parse, path_matcher};
+use self::matches::{is_catch_all, named_hosts};
 pub(super) use self::middlewares::PendingReferences;
+pub(super) use self::paths::with_legacy_rewrite;
 pub(super) use self::rate_limit::millis;
 pub(super) use self::resources::{RawIngressRoute, ServersTransport, TraefikService};
 pub(super) use self::services::{RuleServices, ServiceRef, WeightedService, sticky_cookie};
-pub(super) use self::transports::Transport;
-use self::matches::{is_catch_all, named_hosts};
-pub(super) use self::paths::with_legacy_rewrite;
 pub(super) use self::tls_options::read as handshake;
+pub(super) use self::transports::Transport;
 use super::classes::is_route_served;
 use super::namespace_budgets::Budget;
 

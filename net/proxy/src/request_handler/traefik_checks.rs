@@ -31,7 +31,8 @@ pub(super) fn refuse(settings: &TraefikSettings, request: &RequestInfo<'_>) -> O
     if !hosts.is_empty() && !hosts.iter().any(|host| host.eq_ignore_ascii_case(request.host)) {
         return Some(LocalResponse::new(StatusCode::INTERNAL_SERVER_ERROR, "this host is not allowed\n"));
     }
-    let contains = |code: &String| request.path.as_bytes().windows(3).any(|at| at.eq_ignore_ascii_case(code.as_bytes()));
+    let contains =
+        |code: &String| request.path.as_bytes().windows(3).any(|at| at.eq_ignore_ascii_case(code.as_bytes()));
     let is_rejected = settings.rejected_encodings.iter().any(contains);
     is_rejected.then(|| LocalResponse::new(StatusCode::BAD_REQUEST, "the path has a forbidden encoded character\n"))
 }

@@ -63,7 +63,9 @@ impl Compiler<'_> {
             // In Traefik, `/a/` and `/a` match different requests.
             place.1.push('/');
         }
-        if let Some(secure) = subject.parsed.secure.filter(|_| priority.is_some() || !self.path_owners.contains_key(&place)) {
+        if let Some(secure) =
+            subject.parsed.secure.filter(|_| priority.is_some() || !self.path_owners.contains_key(&place))
+        {
             // Another Ingress may serve the path on the other port.
             place.1.push_str(if secure { " with TLS" } else { WITHOUT_TLS });
         }

@@ -20,7 +20,10 @@ use crate::gateways::{Share, split};
 use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
-use crate::traefik::{Match, PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT, RuleServices, ServiceRef, WeightedService, hosts, parse, with_legacy_rewrite};
+use crate::traefik::{
+    Match, PLAIN_ENTRY_POINT, RuleServices, SECURE_ENTRY_POINT, ServiceRef, WeightedService, hosts, parse,
+    with_legacy_rewrite,
+};
 
 /// A weighted backend of a rule.
 pub(super) struct WeightedBackend {
@@ -311,9 +314,7 @@ mod tests {
         let wanted = [("web", "BackendUnsupported"), ("web", "RuleInvalid")];
         assert_eq!(reasons(&made), wanted);
         assert!(made.problems.iter().all(|problem| problem.kind == "IngressRoute"));
-        assert!(
-            made.problems.iter().any(|problem| problem.message.ends_with("does not exist in this namespace"))
-        );
+        assert!(made.problems.iter().any(|problem| problem.message.ends_with("does not exist in this namespace")));
 
         let long = object("long", json!({"basicAuth": {"secret": "crowd"}}));
         let services = vec![json!({"name": "web", "port": 80, "weight": 0}); 100];

@@ -1,7 +1,7 @@
 //! Compiles the rules of Ingresses in the order of their precedence. An Ingress can be first on one host and last on
 //! another, so its settings are parsed once, and its rules are compiled in groups of equal precedence.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -99,7 +99,13 @@ impl Compiler<'_> {
         rules
     }
 
-    fn add_rules(&mut self, precedence: &str, ingress: &ParsedIngress<'_>, rules: HostRules<'_>, prioritized: &PrioritizedHosts) {
+    fn add_rules(
+        &mut self,
+        precedence: &str,
+        ingress: &ParsedIngress<'_>,
+        rules: HostRules<'_>,
+        prioritized: &PrioritizedHosts,
+    ) {
         let ParsedIngress { subject, spec, clients, router } = ingress;
         let settings = (router, prioritized);
         if subject.parsed.passthrough {
@@ -113,15 +119,19 @@ impl Compiler<'_> {
         for (host, rule) in rules {
             match rule {
                 HostRule::Paths(paths) => {
-                    if paths.is_empty() {
-                        // A rule without paths still sets the host's client certificate settings.
-                        self.host_routes(subject, spec, &[], host.clone(), clients.as_ref());
-                    }
-                    for entry in paths.iter() {
-                        let (one, path) = (std::slice::from_ref(entry), entry.0);
-                        for route in self.host_routes(subject, spec, one, host.clone(), clients.as_ref()) {
-                            routes.extend(self.finish_ingress_route(subject, settings, (Some(path), &path.backend), route));
-                        }
+                    let found = self.host_routes(subject, spec, &paths, host, clients.as_ref());
+                    // Of equal paths, the first one gets the requests.
+                    let sources: HashMap<_, _> = paths.iter().rev().map(|(path, rule)| (rule, *path)).collect();
+                    let mut source: Option<&HTTPIngressPath> = None;
+                    for route in found {
+                        // A route that widens a prefix follows the route of that prefix.
+                        source = sources.get(&route.path).copied().or(source).filter(|_| route.path != PathRule::Rest);
+                        routes.extend(match source {
+                            Some(path) => {
+                                self.finish_ingress_route(subject, settings, (Some(path), &path.backend), route)
+                            }
+                            None => Some(route),
+                        });
                     }
                 }
                 HostRule::Passthrough(_) => {}

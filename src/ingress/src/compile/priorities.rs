@@ -1,7 +1,7 @@
 //! Priorities of Traefik rules.
 //!
-//! Traefik prefers the highest priority, which defaults to the rule's length. Nodes of older releases prefer the longest
-//! path. So a rule that a broader rule with a higher priority shadows gets no routes.
+//! Traefik prefers the highest priority, which defaults to the rule's length. Nodes of older releases prefer the
+//! longest path. So a rule that a broader rule with a higher priority shadows gets no routes.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -38,7 +38,11 @@ pub(super) fn apply_defaults(options: &mut Options) {
 impl Compiler<'_> {
     pub(super) fn report_ignored(&mut self, subject: &SourceObject<'_>, settings: &[String]) {
         if !settings.is_empty() {
-            self.report(subject, "AnnotationUnknown", format!("ignoring unsupported settings: {}", settings.join(", ")));
+            self.report(
+                subject,
+                "AnnotationUnknown",
+                format!("ignoring unsupported settings: {}", settings.join(", ")),
+            );
         }
     }
 
@@ -103,7 +107,8 @@ impl Compiler<'_> {
         };
         options.connect_timeout = seconds("dialTimeout").unwrap_or(options.connect_timeout);
         options.read_timeout = seconds("responseHeaderTimeout").unwrap_or(options.read_timeout);
-        let ignored: Vec<_> = transport.ignored.iter().map(|field| format!("{field} of ServersTransport {name}")).collect();
+        let ignored: Vec<_> =
+            transport.ignored.iter().map(|field| format!("{field} of ServersTransport {name}")).collect();
         self.report_ignored(subject, &ignored);
         if !matches!(protocol, Protocol::Https | Protocol::H2) {
             return Ok(backend);
@@ -121,7 +126,10 @@ impl Compiler<'_> {
     ) -> Result<String, String> {
         if !transport.verifies() {
             if !transport.server_name.is_empty() || !transport.certificates_secrets.is_empty() {
-                self.report_ignored(subject, &["serverName and client certificates with insecureSkipVerify".to_owned()]);
+                self.report_ignored(
+                    subject,
+                    &["serverName and client certificates with insecureSkipVerify".to_owned()],
+                );
             }
             return Ok(backend);
         }
@@ -157,7 +165,8 @@ impl Compiler<'_> {
             _ => return Err("set serverName, because the Service does not have exactly one endpoint".to_owned()),
         };
         let uri = Some(transport.peer_cert_uri.clone()).filter(|uri| !uri.is_empty());
-        let (names, authorities) = (uri.map(AltName::Uri).into_iter().collect(), (!bundles.is_empty()).then(|| bundles.join("\n")));
+        let (names, authorities) =
+            (uri.map(AltName::Uri).into_iter().collect(), (!bundles.is_empty()).then(|| bundles.join("\n")));
         // Equal settings share an entry.
         let digest = ring::digest::digest(&ring::digest::SHA256, format!("{home} {transport:?}").as_bytes());
         let key = format!("{backend}/{digest:?}");
@@ -189,14 +198,9 @@ impl Compiler<'_> {
     }
 
     fn resolve_forward_auth(&mut self, subject: &mut SourceObject<'_>, mut transport: Transport) {
-        let Some(auth) = &mut subject.parsed.external_auth else { return };
+        let Some(auth) = &subject.parsed.external_auth else { return };
         let home = auth.referrer_namespace.clone().unwrap_or_default();
         let host = auth.external_auth.host.to_ascii_lowercase();
-        // As in DNS, a Service precedes a host name, which any namespace could claim.
-        let (name, namespace) = host.split_once('.').unwrap_or((host.as_str(), home.as_str()));
-        if auth.service.is_none() && ((self.inputs.service)(namespace, name).is_some() || namespace == home) {
-            auth.service = Some((namespace.to_owned(), name.to_owned()));
-        }
         self.read_external_auth(subject);
         let config = subject.parsed.options.inquiry.as_ref().filter(|config| config.protocol == Protocol::Https);
         let Some(backend) = config.and_then(|config| config.backend.clone()) else { return };

@@ -20,10 +20,14 @@ pub(super) type PrioritizedHosts = BTreeSet<(String, String)>;
 
 pub(super) fn prioritized_hosts(ingresses: &[Arc<Ingress>]) -> PrioritizedHosts {
     let mut hosts = BTreeSet::new();
-    for ingress in ingresses.iter().filter(|one| Annotations::new(one.metadata.annotations.as_ref()).priority().is_some()) {
+    for ingress in
+        ingresses.iter().filter(|one| Annotations::new(one.metadata.annotations.as_ref()).priority().is_some())
+    {
         let namespace = ingress.metadata.namespace.clone().unwrap_or_default();
         let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-        hosts.extend(rules.map(|rule| (namespace.clone(), rule.host.as_deref().unwrap_or_default().to_ascii_lowercase())));
+        hosts.extend(
+            rules.map(|rule| (namespace.clone(), rule.host.as_deref().unwrap_or_default().to_ascii_lowercase())),
+        );
     }
     hosts
 }
@@ -54,7 +58,14 @@ fn rule_length(host: Option<&str>, matcher: &str, path: &str) -> i64 {
 }
 
 impl Compiler<'_> {
-    pub(super) fn read_router_annotations(&mut self, subject: &mut SourceObject<'_>, ingress: &Ingress) -> RouterAnnotations {
+    pub(super) fn read_router_annotations(
+        &mut self,
+        subject: &mut SourceObject<'_>,
+        ingress: &Ingress,
+    ) -> RouterAnnotations {
+        if subject.flavor == Flavor::Nginx {
+            return RouterAnnotations::default();
+        }
         let all = ingress.metadata.annotations.as_ref();
         let annotations = Annotations::new(all);
         let mut ignored = all.map(ignored_annotations).unwrap_or_default();
@@ -80,7 +91,8 @@ impl Compiler<'_> {
     fn read_entry_points(&mut self, subject: &mut SourceObject<'_>, annotations: &Annotations<'_>) {
         let listed = annotations.get("router.entrypoints");
         let has = |name: &str| listed.is_none_or(|list| list.split(',').any(|one| one.trim() == name));
-        let (plain, secure, is_traefik) = (has(PLAIN_ENTRY_POINT), has(SECURE_ENTRY_POINT), subject.flavor == Flavor::Traefik);
+        let (plain, secure, is_traefik) =
+            (has(PLAIN_ENTRY_POINT), has(SECURE_ENTRY_POINT), subject.flavor == Flavor::Traefik);
         if !plain && !secure {
             // Another entry point may be a private one.
             let effect = if is_traefik { "all requests are denied" } else { "it is ignored" };
@@ -153,6 +165,10 @@ impl Compiler<'_> {
             let prefix = (is_traefik && matcher == "PathPrefix" && text.len() > 1).then(|| text.to_owned());
             RouterRule { priority: router.priority.unwrap_or(length), prefix, unless: Vec::new() }
         });
+        if is_acme_challenge_path(&route.path) {
+            // cert-manager may add its challenge path to an Ingress that is served only over TLS.
+            route.conditions.secure = route.conditions.secure.filter(|secure| !*secure);
+        }
         let before = Arc::clone(&route.options);
         if has_priority {
             Arc::make_mut(&mut route.options).update_extension(|extension| extension.traefik.rule = rule);
@@ -165,7 +181,12 @@ impl Compiler<'_> {
     }
 
     /// `None` if the namespace's budget is exhausted.
-    fn apply_service_annotations(&mut self, subject: &SourceObject<'_>, backend: &IngressBackend, route: &mut Route) -> Option<()> {
+    fn apply_service_annotations(
+        &mut self,
+        subject: &SourceObject<'_>,
+        backend: &IngressBackend,
+        route: &mut Route,
+    ) -> Option<()> {
         let found = find(self.inputs, subject.namespace, backend).ok().filter(|(key, ..)| *key == route.backend);
         let Some((key, port, service)) = found else { return Some(()) };
         let all = service.metadata.annotations.as_ref();
@@ -191,7 +212,8 @@ mod tests {
     use crate::compile::tests::*;
 
     fn route(class: &str, annotations: &[(&str, &str)]) -> Route {
-        let annotations = annotations.iter().map(|(name, value)| (format!("traefik.ingress.kubernetes.io/{name}"), json!(value)));
+        let annotations =
+            annotations.iter().map(|(name, value)| (format!("traefik.ingress.kubernetes.io/{name}"), json!(value)));
         let rules = json!([rule("a", "/feed", "web", json!({"number": 80}))]);
         let spec = json!({"ingressClassName": class, "rules": rules, "tls": [{"hosts": ["a"]}]});
         let made = compiled(&[ingress("web", 1, Value::Object(annotations.collect()), spec)]);

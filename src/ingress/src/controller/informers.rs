@@ -19,9 +19,7 @@ use objects::gateway::{
     TCPRoute, TLSRoute, UDPRoute,
 };
 use objects::load_balancers::is_gateway_service;
-use objects::traefik::{
-    IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
-};
+use objects::traefik::{IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -265,7 +263,8 @@ impl GatewayApi {
             (informers.of(), informers.of());
         let (tls_options, tls_stores): (Informer<TLSOption>, Informer<TLSStore>) = (informers.of(), informers.of());
         let tcp_middlewares: Informer<MiddlewareTCP> = informers.of();
-        let (traefik_services, transports): (Informer<TraefikService>, Informer<ServersTransport>) = (informers.of(), informers.of());
+        let (traefik_services, transports): (Informer<TraefikService>, Informer<ServersTransport>) =
+            (informers.of(), informers.of());
         let followed = [
             classes.notify_on_change(wake),
             gateways.notify_on_change(wake),

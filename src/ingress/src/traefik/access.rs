@@ -51,7 +51,8 @@ fn read_allow_list(spec: &Value) -> Result<IpAllowList, String> {
     let cidrs = |field: &str, list: &[String]| {
         ranges(&list.join(",")).ok_or_else(|| format!("{field} must be a non-empty list of IP addresses or CIDRs"))
     };
-    let excluded = if ip_strategy.excluded.is_empty() { Vec::new() } else { cidrs("excludedIPs", &ip_strategy.excluded)? };
+    let excluded =
+        if ip_strategy.excluded.is_empty() { Vec::new() } else { cidrs("excludedIPs", &ip_strategy.excluded)? };
     let status = if (200..600).contains(&status) { status } else { FORBIDDEN };
     Ok(IpAllowList { ranges: cidrs("sourceRange", &source_range)?, depth: ip_strategy.depth, excluded, status })
 }

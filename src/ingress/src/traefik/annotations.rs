@@ -30,7 +30,8 @@ const SUPPORTED: [&str; 16] = [
 
 /// The names of the Traefik annotations on an Ingress or Service that rk ignores.
 pub fn ignored_annotations(annotations: &BTreeMap<String, String>) -> Vec<String> {
-    let is_ignored = |name: &str| !REFERENCES.contains(&name) && !SUPPORTED.contains(&name.to_ascii_lowercase().as_str());
+    let is_ignored =
+        |name: &str| !REFERENCES.contains(&name) && !SUPPORTED.contains(&name.to_ascii_lowercase().as_str());
     annotations.keys().filter(|key| key.strip_prefix(PREFIX).is_some_and(is_ignored)).cloned().collect()
 }
 
@@ -40,7 +41,11 @@ pub(crate) struct Annotations<'a>(pub(crate) BTreeMap<String, &'a str>);
 impl<'a> Annotations<'a> {
     pub(crate) fn new(all: Option<&'a BTreeMap<String, String>>) -> Self {
         let from_prefix = all.into_iter().flat_map(|all| all.range(PREFIX.to_owned()..));
-        Self(from_prefix.map_while(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_ascii_lowercase(), value.trim()))).collect())
+        Self(
+            from_prefix
+                .map_while(|(key, value)| Some((key.strip_prefix(PREFIX)?.to_ascii_lowercase(), value.trim())))
+                .collect(),
+        )
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&'a str> {
@@ -111,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_setting_enables_its_section_unless_it_is_disabled() {
-        let is_sticky = |pairs: &[(&str, &str)]| Annotations::new(Some(&map(pairs))).service().target.sticky.is_object();
+        let is_sticky =
+            |pairs: &[(&str, &str)]| Annotations::new(Some(&map(pairs))).service().target.sticky.is_object();
         let name = ("service.sticky.cookie.name", "id");
         assert!(is_sticky(&[("service.sticky.cookie", "true")]) && is_sticky(&[name]));
         assert!(!is_sticky(&[]) && !is_sticky(&[name, ("service.sticky.cookie", "false")]));

@@ -50,7 +50,12 @@ struct ClientTls {
 }
 
 /// Applies a Middleware in namespace `home`.
-pub(super) fn apply(parsed: &mut ParsedAnnotations, home: &str, spec: &Value, budget: Budget<'_>) -> Result<(), String> {
+pub(super) fn apply(
+    parsed: &mut ParsedAnnotations,
+    home: &str,
+    spec: &Value,
+    budget: Budget<'_>,
+) -> Result<(), String> {
     let auth: ForwardAuth = read(spec)?;
     let mut service = ExternalAuthService::from_url(&auth.address).ok_or("address is not a valid HTTP or HTTPS URL")?;
     if parsed.external_auth.is_some() {

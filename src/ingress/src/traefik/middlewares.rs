@@ -9,7 +9,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use super::{PROVIDER, Traefik, Transport, access, error_pages, forward_auth, headers, paths, rate_limit, readings, resolve_reference};
+use super::{
+    PROVIDER, Traefik, Transport, access, error_pages, forward_auth, headers, paths, rate_limit, readings,
+    resolve_reference,
+};
 use crate::annotations::{ParsedAnnotations, is_token};
 use crate::namespace_budgets::Budget;
 use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
@@ -93,7 +96,9 @@ pub(super) fn read<T: DeserializeOwned>(spec: &Value) -> Result<T, String> {
 fn is_public(middleware: &Middleware) -> bool {
     middleware.spec.iter().all(|(kind, spec)| match kind.as_str() {
         "redirectScheme" | "compress" => true,
-        "headers" => spec.as_object().is_some_and(|all| all.values().all(|value| value.is_boolean() || value.is_number())),
+        "headers" => {
+            spec.as_object().is_some_and(|all| all.values().all(|value| value.is_boolean() || value.is_number()))
+        }
         _ => false,
     })
 }

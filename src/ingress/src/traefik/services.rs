@@ -3,7 +3,7 @@
 use objects::traefik::{IngressRoute, Target};
 use proxy::Affinity;
 use proxy::extension::StickyCookie;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::middlewares::read;
@@ -22,7 +22,7 @@ const MAX_EXPANDED_BYTES: usize = 1 << 20;
 const MAX_COOKIE_FIELD_BYTES: usize = 255;
 
 /// An entry of `services`, or the equivalent annotations of a Service.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ServiceRef {
     #[serde(flatten)]
@@ -106,7 +106,13 @@ fn list(services: &Value) -> Result<Vec<ServiceRef>, String> {
 
 impl Expander<'_> {
     /// Divides `share` among the services by their weights.
-    fn divide(&mut self, services: &[ServiceRef], share: u64, mirrors: &[ServiceRef], depth: usize) -> Result<(), String> {
+    fn divide(
+        &mut self,
+        services: &[ServiceRef],
+        share: u64,
+        mirrors: &[ServiceRef],
+        depth: usize,
+    ) -> Result<(), String> {
         let total: u64 = services.iter().map(ServiceRef::weight).sum();
         for service in services.iter().filter(|service| service.weight() > 0) {
             let own = u128::from(share) * u128::from(service.weight()) / u128::from(total);
@@ -120,7 +126,8 @@ impl Expander<'_> {
         self.references += usize::from(depth > 0);
         if depth > MAX_DEPTH || self.references > MAX_REFERENCES || mirrors.len() > MAX_MIRRORS {
             return Err(format!(
-                "TraefikServices are limited to {MAX_DEPTH} levels, {MAX_REFERENCES} references and {MAX_MIRRORS} mirrors"
+                "TraefikServices are limited to {MAX_DEPTH} levels, {MAX_REFERENCES} references and \
+                 {MAX_MIRRORS} mirrors"
             ));
         }
         if !service.is_traefik_service() {
@@ -129,7 +136,9 @@ impl Expander<'_> {
             return Ok(());
         }
         if !service.middlewares.is_empty() {
-            return Err(format!("the middlewares of TraefikService {name:.99} are not supported; move them to the route"));
+            return Err(format!(
+                "the middlewares of TraefikService {name:.99} are not supported; move them to the route"
+            ));
         }
         let traefik = self.traefik;
         let is_local = service.target.namespace.as_deref().is_none_or(|given| given == namespace);
@@ -143,7 +152,14 @@ impl Expander<'_> {
         self.add_spec(name, spec, share, mirrors, depth + 1)
     }
 
-    fn add_spec(&mut self, name: &str, spec: &Value, share: u64, mirrors: &[ServiceRef], depth: usize) -> Result<(), String> {
+    fn add_spec(
+        &mut self,
+        name: &str,
+        spec: &Value,
+        share: u64,
+        mirrors: &[ServiceRef],
+        depth: usize,
+    ) -> Result<(), String> {
         let mut ignore = |field: &str| self.output.ignored.push(format!("{field} of TraefikService {name}"));
         let (mirroring, failover) = (&spec["mirroring"], &spec["failover"]);
         if mirroring.is_object() {
@@ -172,7 +188,8 @@ impl Expander<'_> {
         }
         if self.output.cookie.is_none() {
             let cookie = sticky_cookie(&weighted["sticky"], &format!("{}/{name}", self.namespace));
-            self.output.cookie = cookie.map(|(affinity, attributes)| StickyCookie { name: affinity.cookie, attributes });
+            self.output.cookie =
+                cookie.map(|(affinity, attributes)| StickyCookie { name: affinity.cookie, attributes });
         }
         self.divide(&services, share, mirrors, depth)
     }
@@ -183,7 +200,8 @@ impl Expander<'_> {
 pub(crate) fn sticky_cookie(sticky: &Value, owner: &str) -> Option<(Affinity, String)> {
     let cookie = sticky.get("cookie").filter(|cookie| cookie.is_object())?;
     let is_valid = |text: &&str| {
-        (1..=MAX_COOKIE_FIELD_BYTES).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';')
+        (1..=MAX_COOKIE_FIELD_BYTES).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';')
     };
     let text = |key: &str| cookie[key].as_str().filter(is_valid);
     let name = match text("name") {
@@ -195,9 +213,9 @@ pub(crate) fn sticky_cookie(sticky: &Value, owner: &str) -> Option<(Affinity, St
         }
     };
     let (path, max_age) = (text("path").unwrap_or("/"), cookie["maxAge"].as_i64().filter(|age| *age != 0));
-    let same_site = ["None", "Lax", "Strict"].into_iter().find(|mode| {
-        text("sameSite").is_some_and(|given| given.eq_ignore_ascii_case(mode))
-    });
+    let same_site = ["None", "Lax", "Strict"]
+        .into_iter()
+        .find(|mode| text("sameSite").is_some_and(|given| given.eq_ignore_ascii_case(mode)));
     let attributes = [
         Some(format!("; Path={path}")),
         text("domain").map(|domain| format!("; Domain={}", domain.trim_start_matches('.'))),
@@ -224,18 +242,25 @@ mod tests {
 
     /// The name, weight and number of mirrors of each Service of the first TraefikService.
     fn expand(specs: &[(&str, Value)]) -> Result<Vec<String>, String> {
-        let object = |(name, spec): &(&str, Value)| json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec});
+        let object =
+            |(name, spec): &(&str, Value)| json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec});
         let all = specs.iter().map(|one| Arc::new(serde_json::from_value(object(one)).unwrap())).collect();
         let traefik = Traefik::default().with_services(Vec::new(), all, Vec::new());
         let root = list(&json!([nested(specs[0].0, 1)])).unwrap();
         let services = traefik.expand_services("shop", &root, &|target| target.name != "down").0?.services;
-        Ok(services.iter().map(|one| format!("{} {} {}", one.service.target.name, one.weight, one.mirrors.len())).collect())
+        Ok(services
+            .iter()
+            .map(|one| format!("{} {} {}", one.service.target.name, one.weight, one.mirrors.len()))
+            .collect())
     }
 
     #[test]
     fn nested_weights_are_multiplied() {
         let found = expand(&[
-            ("top", json!({"weighted": {"services": [{"name": "a", "weight": 3}, nested("copied", 1), nested("gone", 0)]}})),
+            (
+                "top",
+                json!({"weighted": {"services": [{"name": "a", "weight": 3}, nested("copied", 1), nested("gone", 0)]}}),
+            ),
             ("copied", json!({"mirroring": {"name": "pair", "kind": "TraefikService", "mirrors": [{"name": "m"}]}})),
             ("pair", json!({"weighted": {"services": [{"name": "b"}, nested("spare", 1)]}})),
             ("spare", json!({"failover": {"service": {"name": "down"}, "fallback": {"name": "c"}}})),
@@ -259,6 +284,9 @@ mod tests {
         assert_eq!(first.1, "; Path=/");
         let all = json!({"name": "a=b", "path": "/;x", "domain": "a", "maxAge": -1, "secure": true, "sameSite": "lax"});
         let (affinity, attributes) = cookie(all, "a");
-        assert_eq!(format!("{}{attributes}", affinity.cookie), "a_b; Path=/; Domain=a; Max-Age=0; Secure; SameSite=Lax");
+        assert_eq!(
+            format!("{}{attributes}", affinity.cookie),
+            "a_b; Path=/; Domain=a; Max-Age=0; Secure; SameSite=Lax"
+        );
     }
 }
