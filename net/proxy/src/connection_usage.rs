@@ -13,6 +13,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::budget::{Charge, cost};
 use super::in_flight::InFlight;
+use super::interim_responses::InterimQueue;
 
 /// The most that a TLS handshake or a request's headers can buffer. Such a buffer does not shrink.
 pub(crate) const READ_BUFFER: usize = 64 << 10;
@@ -27,6 +28,7 @@ pub(crate) struct ConnectionUsage {
     pub(crate) disconnect: CancellationToken,
     /// Notified on each request.
     pub(crate) requested: Notify,
+    pub(crate) interim: InterimQueue,
     requests: Mutex<Vec<Weak<InFlight>>>,
     input: Mutex<Input>,
     /// Makes a drain wait for this connection.
@@ -44,8 +46,8 @@ struct Input {
 impl ConnectionUsage {
     pub(crate) fn new(charge: Charge, disconnect: CancellationToken, open: TaskTrackerToken) -> Self {
         let input = Mutex::new(Input { limit: READ_BUFFER, received: 0, charged: 0, unread_bodies: 0 });
-        let charge = Arc::new(charge);
-        Self { charge, disconnect, requested: Notify::new(), requests: Mutex::default(), input, _open: open }
+        let (charge, interim) = (Arc::new(charge), InterimQueue::default());
+        Self { charge, disconnect, requested: Notify::new(), interim, requests: Mutex::default(), input, _open: open }
     }
 
     /// Call with the size of each read from the socket.

@@ -33,6 +33,13 @@ fn connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
+/// Whether a message has a transfer coding other than `chunked`. hyper decodes only that one, and [`strip`] removes the
+/// header, so the recipient would take the coded bytes for the content (RFC 9112 section 6.1).
+pub(crate) fn has_unsupported_coding(headers: &HeaderMap) -> bool {
+    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
+    codings.next().is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked")) || codings.next().is_some()
+}
+
 /// Removes hop-by-hop headers.
 pub(crate) fn strip(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = connection(headers).filter_map(|name| name.parse().ok()).collect();

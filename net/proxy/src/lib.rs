@@ -33,6 +33,7 @@ mod headers;
 mod host_ownership;
 mod htpasswd;
 mod in_flight;
+mod interim_responses;
 mod l4_routes;
 mod listener;
 mod listener_match;
@@ -51,6 +52,7 @@ mod request_handler;
 mod router;
 mod serve;
 mod table;
+mod target_encoding;
 mod udp;
 mod variables;
 

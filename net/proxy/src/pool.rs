@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use egress::http1;
-use http::{Request, Response};
+use http::{Request, Response, header};
+use http_body::Body as _;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -20,10 +21,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::active_config::ActiveConfig;
 use super::backend_tls::BackendTlsClient;
-use super::body::Body;
+use super::body::{Body, BoxError};
 use super::budget::{Budget, Charge, cost};
 use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::endpoint::Endpoint;
+use super::headers;
 use super::table::Protocol;
 
 /// If this is lower than the number of busy clients, connections are constantly closed and reopened.
@@ -38,6 +40,8 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// An HTTP/2 connection whose buffered frames cost more gets no new requests. Only closing it frees all that memory.
 const MAX_FRAME_CHARGE: usize = 4 << 20;
+/// The most headers in a response from an HTTP/1.1 backend.
+const MAX_RESPONSE_HEADER_COUNT: usize = 1000;
 /// Each request is charged for its stream's window. The free slots keep an ordinary connection from being evicted.
 const CLIENT: Role = Role { preface: 0, free_slots: 64 << 10, prepaid: |bodies| bodies * cost::BACKEND_BUFFER };
 
@@ -100,9 +104,9 @@ pub(crate) struct PooledConnection {
     pub(crate) reused: bool,
 }
 
-/// A request that got no response.
+/// A request that got no response that can be forwarded.
 pub(crate) struct SendError {
-    pub(crate) error: hyper::Error,
+    pub(crate) error: BoxError,
     /// The request, if none of it was sent.
     pub(crate) request: Option<Box<Request<Body>>>,
 }
@@ -119,11 +123,23 @@ impl PooledConnection {
                 sent.map(|response| response.map(|body| CountedBody::new(body, Some(frames))))
             }
         };
-        sent.map_err(|mut error| {
+        let response = sent.map_err(|mut error| {
             let request = error.take_message().map(Box::new);
-            SendError { error: error.into_error(), request }
-        })
+            SendError { error: error.into_error().into(), request }
+        })?;
+        if !is_decoded(&response) {
+            return Err(SendError { error: "the response has an unsupported transfer coding".into(), request: None });
+        }
+        Ok(response)
     }
+}
+
+/// Whether hyper removes all transfer codings of the response's body. The obsolete `identity` changes nothing.
+fn is_decoded(response: &Response<CountedBody>) -> bool {
+    let mut codings = response.headers().get_all(header::TRANSFER_ENCODING).iter();
+    !headers::has_unsupported_coding(response.headers())
+        || codings.all(|coding| coding.as_bytes().eq_ignore_ascii_case(b"identity"))
+        || response.body().is_end_stream()
 }
 
 struct IdleConnection {
@@ -297,9 +313,12 @@ impl Pool {
             tokio::spawn(evicted.run_until_cancelled_owned(connection));
             return Ok(Sender::Shared(Http2Connection { sender, frames }));
         }
+        let mut builder = http1::Builder::new();
         // The buffer's size is also the size limit of a response head.
-        let (sender, connection) =
-            http1::handshake(stream, Some(cost::BACKEND_BUFFER)).await.map_err(io::Error::other)?;
+        builder.max_buf_size(cost::BACKEND_BUFFER).max_headers(MAX_RESPONSE_HEADER_COUNT);
+        // The client gets these headers in their standard form (RFC 9112 sections 5.1 and 5.2).
+        builder.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
+        let (sender, connection) = http1::handshake_with(builder, stream).await.map_err(io::Error::other)?;
         let close = CancellationToken::new();
         tokio::spawn(close.clone().run_until_cancelled_owned(connection));
         Ok(Sender::Single(Http1Connection { sender, close: close.drop_guard() }))
@@ -309,6 +328,44 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use crate::tests::*;
+
+    /// What a client gets if the backend responds with these headers and body.
+    async fn forwarded(rest: &str) -> String {
+        let response = format!("HTTP/1.1 200 OK\r\n{rest}");
+        let backend = raw(move |mut stream| {
+            let response = response.clone();
+            async move {
+                read_head(&mut stream).await;
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        let (_proxy, listener) = proxy(table(&[backend.await], Protocol::Http, Options::default())).await;
+        exchange(&listener, &get("/")).await
+    }
+
+    #[tokio::test]
+    async fn forwards_many_and_obsolete_response_headers() {
+        let many = "set-cookie: a=b\r\n".repeat(997);
+        let response = forwarded(&format!("A : 1\r\nB: 2\r\n 3\r\n{many}Content-Length: 2\r\n\r\nok")).await;
+        assert!(response.contains("\r\na: 1\r\n") && response.contains("\r\nb: 2 3\r\n"), "{response}");
+        assert!(response.contains(&many) && response.ends_with("\r\n\r\nok"), "{response}");
+        assert!(forwarded(&format!("{many}{many}\r\n")).await.starts_with("HTTP/1.1 502"));
+    }
+
+    #[tokio::test]
+    async fn responses_with_other_transfer_codings_become_502() {
+        for (coding, status) in [
+            ("Chunked", 200),
+            ("identity", 200),
+            ("gzip", 502),
+            ("gzip, chunked", 502),
+            ("chunked, identity", 502),
+            ("gzip\r\nTransfer-Encoding: chunked", 502),
+        ] {
+            let response = forwarded(&format!("Transfer-Encoding: {coding}\r\n\r\n2\r\nok\r\n0\r\n\r\n")).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{coding}: {response}");
+        }
+    }
 
     #[tokio::test]
     async fn idle_connections_are_charged_reused_and_closed() {

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{Service, service_fn};
@@ -26,7 +27,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::active_config::ActiveConfig;
 use super::basic_auth::BasicAuthenticator;
-use super::body::{Body, BoxError};
+use super::body::{self, Body, BoxError};
 use super::budget::{Budget, cost};
 use super::client_certificates::ClientIdentity;
 use super::client_hello::PeekedHello;
@@ -36,6 +37,7 @@ use super::connection_usage::{ConnectionUsage, READ_BUFFER};
 use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::early_response::{self, ClientConnection};
 use super::in_flight::InFlight;
+use super::interim_responses::InterimStream;
 use super::l4_routes::{self, TlsDestination};
 use super::listener::{ListenerConfig, StopSignals};
 use super::match_conditions::ListenAddress;
@@ -44,7 +46,9 @@ use super::pool::Pool;
 use super::rate_limit::RateLimiter;
 use super::refusals::Refusal;
 use super::table::L4Protocol;
-use super::{acme_tls_alpn, client_hello, proxy_protocol};
+use super::target_encoding::http1::FramingSlot;
+use super::target_encoding::{self, EncodingStream};
+use super::{acme_tls_alpn, client_hello, headers, proxy_protocol};
 
 /// For the TLS handshake and the PROXY protocol header.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -268,7 +272,10 @@ impl ConnectionHandler {
             .max_buf_size(usize::from(MAX_HEADER_BYTES))
             .max_header_size(usize::from(MAX_HEADER_BYTES))
             .half_close(true);
-        let service = self.service(visitor, None);
+        let framing = FramingSlot::default();
+        let stream = EncodingStream::new(stream, target_encoding::http1::Scanner::new(framing.clone()), &self.usage);
+        let stream = InterimStream::new(stream, &self.usage);
+        let service = self.service(visitor, None, Some(framing));
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
         let ended = tokio::select! {
             ended = self.stop.closed.run_until_cancelled(connection.as_mut()) => ended,
@@ -308,7 +315,8 @@ impl ConnectionHandler {
             .max_header_list_size(2 * u32::from(MAX_HEADER_BYTES));
         self.usage.limit_input(HTTP2_INPUT);
         builder.keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
-        let service = self.service(visitor, Some(Arc::clone(frames)));
+        let service = self.service(visitor, Some(Arc::clone(frames)), None);
+        let stream = EncodingStream::new(stream, target_encoding::http2::Scanner::new(), &self.usage);
         let stream = CountedStream::new(stream, frames);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let draining = async {
@@ -347,21 +355,39 @@ impl ConnectionHandler {
         }
     }
 
+    /// `frames` is for HTTP/2, and `framing` for HTTP/1.
     fn service(
         &self,
         visitor: ClientConnection,
         frames: Option<Arc<DataFrames>>,
+        framing: Option<FramingSlot>,
     ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
     {
         let (shared, usage, draining) = (Arc::clone(&self.shared), Arc::clone(&self.usage), self.stop.draining.clone());
-        service_fn(move |request: Request<Incoming>| -> ResponseFuture {
+        service_fn(move |mut request: Request<Incoming>| -> ResponseFuture {
+            match &framing {
+                Some(framing) => framing.set_body_length(request.body().size_hint().exact()),
+                None => target_encoding::http2::restore_target(&mut request),
+            }
             let (in_flight, version) = (InFlight::start(&usage, &request), request.version());
             let request = request.map(|body| CountedBody::new(body, frames.as_ref()));
-            let (response, draining) = (shared.answer(request, visitor.clone(), &in_flight), draining.clone());
+            let response = match unrouted_response(&request) {
+                Some(response) => std::future::ready(response).boxed(),
+                None => shared.answer(request, visitor.clone(), &in_flight),
+            };
+            let (draining, framing) = (draining.clone(), framing.clone());
             Box::pin(async move {
-                let mut response = response.await;
-                let keeps_alive = version != Version::HTTP_2 && response.status() != StatusCode::SWITCHING_PROTOCOLS;
-                if keeps_alive && draining.is_cancelled() {
+                let mut response = match version {
+                    Version::HTTP_11 => in_flight.connection.interim.accept_during(response).await,
+                    _ => response.await,
+                };
+                let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                if let Some(framing) = framing.filter(|_| is_upgrade) {
+                    framing.set_upgraded();
+                }
+                // hyper keeps the response's header map for as long as the connection is open.
+                let is_last = draining.is_cancelled() || response.headers().len() > cost::USUAL_HEADER_COUNT;
+                if version != Version::HTTP_2 && !is_upgrade && is_last {
                     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
                 Ok(in_flight.track(response))
@@ -370,7 +396,44 @@ impl ConnectionHandler {
     }
 }
 
+/// The response to a request that is not for any route.
+fn unrouted_response<B>(request: &Request<B>) -> Option<Response<Body>> {
+    if headers::has_unsupported_coding(request.headers()) {
+        let mut response = Response::new(body::text("the request's Transfer-Encoding is not supported; use chunked\n"));
+        *response.status_mut() = StatusCode::NOT_IMPLEMENTED;
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        // Another proxy may have seen a different end of this request.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        return Some(response);
+    }
+    // `OPTIONS *` is about the server itself (RFC 9110 section 9.3.7).
+    (request.method() == Method::OPTIONS && request.uri().path() == "*").then(|| Response::new(body::empty()))
+}
+
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    #[tokio::test]
+    async fn responds_to_options_for_the_whole_server() {
+        let (_proxy, listener) = proxy(Table::default()).await;
+        assert!(exchange(&listener, &get("*").replace("GET", "OPTIONS")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &get("*")).await.starts_with("HTTP/1.1 400"));
+    }
+
+    #[tokio::test]
+    async fn requests_with_other_transfer_codings_get_501_and_close_the_connection() {
+        let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, Options::default())).await;
+        for coding in ["gzip, chunked", "chunked, chunked", "gzip\r\nTransfer-Encoding: chunked"] {
+            let request =
+                format!("POST / HTTP/1.1\r\nHost: shop.example\r\nTransfer-Encoding: {coding}\r\n\r\n0\r\n\r\n");
+            let response = exchange(&listener, &(request + &get("/"))).await;
+            assert!(response.starts_with("HTTP/1.1 501") && !response.contains("200 OK"), "{response}");
+        }
+    }
+}

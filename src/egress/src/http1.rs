@@ -2,11 +2,10 @@
 
 use http::{Request, Response};
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::Builder;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use hyper::client::conn::http1::SendRequest;
+pub use hyper::client::conn::http1::{Builder, SendRequest};
 
 /// A connected stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
@@ -48,6 +47,14 @@ pub async fn handshake<S: Stream, B: RequestBody>(
     if let Some(size) = max_buffer {
         builder.max_buf_size(size);
     }
+    handshake_with(builder, stream).await
+}
+
+/// Like [`handshake`], with the caller's parser settings and limits.
+pub async fn handshake_with<S: Stream, B: RequestBody>(
+    builder: Builder,
+    stream: S,
+) -> hyper::Result<(SendRequest<B>, impl Future<Output = ()> + Send + 'static)> {
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     // A request in progress gets the error too, so a debug message is enough.
     let logged = |result: hyper::Result<()>| {

@@ -13,6 +13,9 @@ pub(crate) const REQUEST: usize = 32 << 10;
 pub(crate) const INCLUDED: usize = 16 << 10;
 /// Headers are parsed into maps, and copied for retries and authentication.
 pub(crate) const HEADER_FACTOR: usize = 3;
+/// The slot of a response header beyond the first [`USUAL_HEADER_COUNT`].
+pub(crate) const HEADER_SLOT: usize = 192;
+pub(crate) const USUAL_HEADER_COUNT: usize = 100;
 /// The buffer of a connection to a backend, in each direction. Over HTTP/2, it is the flow-control window of a stream,
 /// which the backend can fill at any time.
 pub(crate) const BACKEND_BUFFER: usize = 64 << 10;
