@@ -2,47 +2,42 @@
 //! node.
 //!
 //! Challenge responses are not secret and are published in a ConfigMap that all servers read. The account key is in a
-//! Secret. A certificate is stored in the Secret that the Ingress names and is renewed at two thirds of its lifetime.
-//! Certificates that rk did not issue are left alone.
+//! Secret. A certificate is stored in the Secret that the Ingress names and is renewed when the CA suggests,
+//! or else at two thirds of its lifetime. Certificates that rk did not issue are left alone.
 //!
 //! A few orders run concurrently, at most one per namespace and in round-robin order, so unreachable hosts in one
 //! namespace do not block the others.
 
+mod context;
 mod order;
+mod renewal_info;
+mod signing;
 mod transport;
 
-use self::order::{Account, AccountKey, CHALLENGE_TYPES, ChallengeKind, catch_panic};
-use crate::compile::{AcmeCertificate, AcmeIssuer, ISSUED};
-use anyhow::{Context, ensure};
-use client::{Api, Dialer, EventRecorder, EventType, tls};
+use self::context::OrderContext;
+use self::order::catch_panic;
+use self::renewal_info::{Check, RenewalSchedule};
+use self::transport::Rejected;
+use crate::compile::{AcmeCertificate, AcmeIssuer};
+use client::{Dialer, EventRecorder, EventType, tls};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use jiff::Timestamp;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Client;
-use kube::api::{Patch, PatchParams, PostParams};
-use serde_json::json;
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 /// The ConfigMap that maps challenge tokens to responses.
 pub(crate) const CHALLENGES: &str = "rk-acme-challenges";
-const ACCOUNT: &str = "rk-acme-account";
-const KEY: &str = "key";
-/// Time for challenge responses to reach all nodes.
-const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_ORDERS: usize = 4;
 /// The per-namespace rate limit: the sustained interval between orders, and the burst. CAs allow a few hundred orders
 /// in a few hours for the whole account.
 const ORDER_INTERVAL: Duration = Duration::from_secs(2 * 60);
 const ORDER_BURST: u32 = 100;
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Back-off after a failed order. CAs rate-limit failures.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10 * 60);
 const MAX_BACKOFF: Duration = Duration::from_secs(24 * 3600);
@@ -88,13 +83,24 @@ pub(crate) struct CertificateRenewer {
     /// The latest order of each namespace.
     turns: HashMap<String, NamespaceTurn>,
     orders: FuturesUnordered<BoxFuture<'static, OrderResult>>,
+    schedule: RenewalSchedule,
+    /// The running batch of requests for renewal information, if any.
+    checks: FuturesUnordered<BoxFuture<'static, Vec<Check>>>,
 }
 
 impl CertificateRenewer {
     pub(crate) fn new(client: Client) -> Self {
         let events = EventRecorder::new(client.clone(), "ingress", "");
-        let context = Arc::new(OrderContext { client, answers: Mutex::default() });
-        Self { context, events, backoffs: HashMap::new(), turns: HashMap::new(), orders: FuturesUnordered::new() }
+        let context = Arc::new(OrderContext::new(client));
+        Self {
+            context,
+            events,
+            backoffs: HashMap::new(),
+            turns: HashMap::new(),
+            orders: FuturesUnordered::new(),
+            schedule: RenewalSchedule::default(),
+            checks: FuturesUnordered::new(),
+        }
     }
 
     /// Starts orders for missing or expiring certificates, within the limits. `ingresses` are used for events.
@@ -107,10 +113,20 @@ impl CertificateRenewer {
         let (now, clock) = (Instant::now(), Timestamp::now());
         prune(&mut self.backoffs, &mut self.turns, wanted, now);
         let mut due = merged(wanted);
+        let is_ordering = |namespace: &str| self.turns.get(namespace).is_some_and(|turn| turn.in_flight);
+        self.context.unsaved().retain(|key, _| self.backoffs.contains_key(key) || is_ordering(&key.0));
+        if self.checks.is_empty() {
+            let chains: HashSet<&str> =
+                due.iter().filter_map(|one| one.chain.as_deref()).filter(|chain| !chain.is_empty()).collect();
+            let chains = self.schedule.select(&chains, now);
+            if !chains.is_empty() {
+                self.checks.push(Box::pin(renewal_info::check(dialer(), authority.directory.clone(), chains)));
+            }
+        }
         due.retain(|one| {
             let key = (one.namespace.clone(), one.secret.clone());
             let waits = self.backoffs.get(&key).is_some_and(|backoff| backoff.until > now);
-            !waits && one.chain.as_ref().is_none_or(|chain| is_due(chain, clock))
+            !waits && one.chain.as_ref().is_none_or(|chain| is_due(chain, self.schedule.renew_at(chain), clock))
         });
         while self.orders.len() < MAX_CONCURRENT_ORDERS
             && let Some(one) = next_in_turn(&due, &self.turns, now)
@@ -125,16 +141,17 @@ impl CertificateRenewer {
             let (office, authority) = (Arc::clone(&self.context), authority.clone());
             let (wanted, ingress) = (one.clone(), ingress.cloned());
             self.orders.push(Box::pin(async move {
-                let outcome = catch_panic(Box::pin(office.get(&wanted, &authority))).await;
+                let outcome = office.issue(&wanted, catch_panic(Box::pin(office.order(&wanted, &authority)))).await;
                 OrderResult { wanted, ingress, outcome }
             }));
         }
     }
 
-    /// Drives the running orders until one finishes or the resync interval passes.
+    /// Drives the running orders and checks until one finishes or the resync interval passes.
     pub(crate) async fn wait(&mut self) {
         tokio::select! {
             Some(done) = self.orders.next() => self.finish_order(done),
+            Some(checks) = self.checks.next() => self.schedule.record(checks),
             () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
     }
@@ -154,7 +171,7 @@ impl CertificateRenewer {
             }
             Err(error) => {
                 let count = self.backoffs.get(&key).map_or(0, |backoff| backoff.count);
-                let pause = backoff_delay(count);
+                let pause = retry_delay(count, &error);
                 self.backoffs.insert(key, OrderBackoff { count: count + 1, until: Instant::now() + pause });
                 let minutes = pause.as_secs() / 60;
                 (
@@ -198,120 +215,15 @@ fn next_in_turn<'w>(
     free.min_by_key(|one| turns.get(&one.namespace).map_or(0, |turn| turn.number))
 }
 
-/// The cluster access that orders share.
-struct OrderContext {
-    client: Client,
-    /// Challenge responses, by the namespace of the order.
-    answers: Mutex<HashMap<String, BTreeMap<String, String>>>,
+fn dialer() -> anyhow::Result<Dialer> {
+    Ok(Dialer::new(tls::public(None)?).by_proxy())
 }
 
-impl OrderContext {
-    fn answers(&self) -> MutexGuard<'_, HashMap<String, BTreeMap<String, String>>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn get(&self, wanted: &AcmeCertificate, authority: &AcmeIssuer) -> anyhow::Result<()> {
-        ensure!(!wanted.hosts.is_empty(), "spec.tls of the Ingress lists no hosts");
-        let is_wild = wanted.hosts.iter().any(|host| host.starts_with("*."));
-        ensure!(!is_wild, "wildcard hosts need a dns-01 challenge, which is not supported; list each host by name");
-        let key = self.account_key().await.context("load the ACME account key")?;
-        let dialer = Dialer::new(tls::public(None)?).by_proxy();
-        let email = authority.email.as_deref();
-        let mut account = Account::open(dialer, &authority.directory, key, email, POLL_INTERVAL).await?;
-        let namespace = wanted.namespace.as_str();
-        let publish = move |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            Box::pin(async move {
-                self.answers().insert(namespace.to_owned(), answers.into_iter().collect());
-                self.publish().await?;
-                tokio::time::sleep(PROPAGATION_DELAY).await;
-                Ok(())
-            })
-        };
-        let ways = CHALLENGE_TYPES
-            .into_iter()
-            .filter(|way| authority.challenge.as_ref().is_none_or(|only| only == way.name()));
-        let ways: Vec<ChallengeKind> = ways.collect();
-        ensure!(!ways.is_empty(), "unsupported ACME challenge type; use http-01 or tls-alpn-01");
-        let obtained = account.obtain(&wanted.hosts, &ways, &publish).await;
-        let told = self.answers().remove(namespace).is_some();
-        if told && let Err(error) = self.publish().await {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "cannot remove the ACME challenge responses from the ConfigMap"
-            );
-        }
-        let (chain, key) = obtained?;
-        self.store(wanted, chain, key).await.with_context(|| format!("write Secret {}", wanted.secret))
-    }
-
-    async fn account_key(&self) -> anyhow::Result<AccountKey> {
-        let secrets: Api<Secret> = Api::namespaced(self.client.clone(), NAMESPACE);
-        loop {
-            if let Some(kept) = secrets.get_opt(ACCOUNT).await? {
-                let bytes = kept
-                    .data
-                    .as_ref()
-                    .and_then(|data| data.get(KEY))
-                    .context("Secret kube-system/rk-acme-account has no \"key\" entry")?;
-                return AccountKey::read(&bytes.0);
-            }
-            let bytes = AccountKey::generate()?;
-            let metadata = ObjectMeta { name: Some(ACCOUNT.to_owned()), ..ObjectMeta::default() };
-            let data = BTreeMap::from([(KEY.to_owned(), ByteString(bytes.clone()))]);
-            let secret = Secret { metadata, data: Some(data), ..Secret::default() };
-            match secrets.create(&PostParams::default(), &secret).await {
-                // Another order created it first.
-                Err(error) if client::retry::is_already_exists(&error) => {}
-                created => return created.map_err(Into::into).and_then(|_| AccountKey::read(&bytes)),
-            }
-        }
-    }
-
-    /// Publishes the challenge responses of all orders. The responses are collected after the ConfigMap is read, so
-    /// concurrent orders cannot overwrite each other's.
-    async fn publish(&self) -> anyhow::Result<()> {
-        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
-        loop {
-            let kept = maps.get_opt(CHALLENGES).await?;
-            let data = Some(
-                self.answers().values().flatten().map(|(token, answer)| (token.clone(), answer.clone())).collect(),
-            );
-            let written = match kept {
-                Some(kept) => maps.replace(CHALLENGES, &PostParams::default(), &ConfigMap { data, ..kept }).await,
-                None => {
-                    let metadata = ObjectMeta { name: Some(CHALLENGES.to_owned()), ..ObjectMeta::default() };
-                    maps.create(&PostParams::default(), &ConfigMap { metadata, data, ..ConfigMap::default() }).await
-                }
-            };
-            match written {
-                Err(error) if client::retry::is_conflict(&error) || client::retry::is_already_exists(&error) => {}
-                written => return written.map(drop).map_err(Into::into),
-            }
-        }
-    }
-
-    async fn store(&self, wanted: &AcmeCertificate, chain: String, key: String) -> anyhow::Result<()> {
-        let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &wanted.namespace);
-        let text = |text: String| ByteString(text.into_bytes());
-        let data = BTreeMap::from([("tls.crt".to_owned(), text(chain)), ("tls.key".to_owned(), text(key))]);
-        let annotations = Some(BTreeMap::from([(ISSUED.to_owned(), "true".to_owned())]));
-        let metadata = ObjectMeta { name: Some(wanted.secret.clone()), annotations, ..ObjectMeta::default() };
-        let type_ = Some("kubernetes.io/tls".to_owned());
-        let secret = Secret { metadata, data: Some(data), type_, ..Secret::default() };
-        if wanted.chain.is_none() {
-            secrets.create(&PostParams::default(), &secret).await?;
-        } else {
-            secrets.patch(&wanted.secret, &PatchParams::default(), &Patch::Merge(json!({"data": secret.data}))).await?;
-        }
-        Ok(())
-    }
-}
-
-/// Whether the certificate needs renewal. If it is not yet valid, the local clock is behind and cannot be used to
-/// decide.
-fn is_due(chain: &str, now: Timestamp) -> bool {
+/// Whether the certificate needs renewal. `suggested` is the CA's time for it. If the certificate is not yet valid, the
+/// local clock is behind and cannot be used to decide.
+fn is_due(chain: &str, suggested: Option<Timestamp>, now: Timestamp) -> bool {
     let has_begun = pki::leaf::validity(chain).is_none_or(|(start, _)| start <= now);
-    has_begun && pki::leaf::due_for_renewal(chain, now)
+    has_begun && suggested.map_or_else(|| pki::leaf::due_for_renewal(chain, now), |time| now >= time)
 }
 
 /// Merges the requests for each Secret into one with all their hosts. Separate certificates would overwrite each other.
@@ -339,6 +251,13 @@ fn merged(wanted: &[AcmeCertificate]) -> Vec<AcmeCertificate> {
 /// The back-off after `count` earlier failures.
 fn backoff_delay(count: u32) -> Duration {
     INITIAL_BACKOFF.saturating_mul(1 << count.min(8)).min(MAX_BACKOFF)
+}
+
+/// The back-off, or the `Retry-After` of the response that caused `error` if that is longer.
+fn retry_delay(count: u32, error: &anyhow::Error) -> Duration {
+    let rejected = error.downcast_ref::<instant_acme::Error>().and_then(Rejected::find);
+    let requested = rejected.and_then(|rejected| rejected.retry_after).unwrap_or_default();
+    backoff_delay(count).max(requested.min(MAX_BACKOFF))
 }
 
 #[cfg(test)]
@@ -410,8 +329,8 @@ mod tests {
         let ca = pki::Ca::from_pem(&pki::Ca::generate("authority", now).unwrap()).unwrap();
         let chain = ca.issue(&pki::Leaf::Client(pki::Identity::new("web", &[])), now).unwrap().cert_pem;
         let (_, end) = pki::leaf::validity(&chain).unwrap();
-        assert_eq!([Timestamp::UNIX_EPOCH, now, end].map(|clock| is_due(&chain, clock)), [false, false, true]);
-        assert!(is_due("", Timestamp::UNIX_EPOCH), "the certificate is for other hosts");
+        assert_eq!([Timestamp::UNIX_EPOCH, now, end].map(|clock| is_due(&chain, None, clock)), [false, false, true]);
+        assert!(is_due("", None, Timestamp::UNIX_EPOCH), "the certificate is for other hosts");
     }
 
     #[test]

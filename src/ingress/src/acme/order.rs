@@ -1,6 +1,7 @@
 //! An ACME client (RFC 8555) with the `http-01` and `tls-alpn-01` (RFC 8737) challenges.
 
-use super::transport::{Transport, WithContact, describe};
+use super::signing::{Registration, RequestSigner};
+use super::transport::{Rejected, Transport, describe, is_temporary};
 use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -9,12 +10,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Uri;
 use instant_acme::{
-    AuthorizationHandle, AuthorizationStatus, ChallengeType, Error, HttpClient, Identifier, Key, NewOrder, Order,
-    OrderStatus,
+    AuthorizationHandle, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, Identifier, Key, NewOrder,
+    Order, OrderStatus,
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::time::Duration;
 use url::Url;
 
@@ -79,6 +79,7 @@ impl AccountKey {
 /// An ACME account.
 pub(crate) struct Account {
     inner: instant_acme::Account,
+    transport: Transport,
     /// The polling interval.
     pause: Duration,
 }
@@ -89,7 +90,7 @@ impl Account {
         dialer: Dialer,
         directory: &str,
         key: AccountKey,
-        email: Option<&str>,
+        registration: Registration,
         pause: Duration,
     ) -> anyhow::Result<Self> {
         // The library panics on a URL that is not a valid `Uri`. Parsing as a `Url` also removes surrounding
@@ -97,26 +98,24 @@ impl Account {
         let invalid = || format!("invalid ACME directory URL {directory:?}");
         let url = String::from(Url::parse(directory).with_context(invalid)?);
         url.parse::<Uri>().with_context(invalid)?;
-        let transport = Transport(Arc::new(dialer));
-        let http: Box<dyn HttpClient> = match email {
-            Some(email) => Box::new(WithContact::new(transport, key.1.secret_pkcs8_der(), email)?),
-            None => Box::new(transport),
-        };
-        let builder = instant_acme::Account::builder_with_http(http);
+        let transport = Transport::new(dialer, RequestSigner::new(key.1.secret_pkcs8_der(), registration)?, pause);
+        let builder = instant_acme::Account::builder_with_http(Box::new(transport.clone()));
         let (inner, _) = builder.create_from_key((key.0, key.1.into()), url).await?;
-        Ok(Self { inner, pause })
+        Ok(Self { inner, transport, pause })
     }
 
-    /// Returns a certificate chain for `hosts` and its key, both PEM. Tries the challenge types in order.
+    /// Returns a certificate chain for `hosts` and its key, both PEM. Tries the challenge types in order. `replaces` is
+    /// the certificate that is renewed.
     pub(crate) async fn obtain(
         &mut self,
         hosts: &[String],
+        replaces: Option<&CertificateIdentifier<'static>>,
         ways: &[ChallengeKind],
         publish: Publish<'_>,
     ) -> anyhow::Result<(String, String)> {
         let mut unmet = Vec::new();
         for way in ways {
-            match self.order(hosts, *way, publish).await {
+            match self.order(hosts, replaces, *way, publish).await {
                 Err(error) if error.is::<ChallengeError>() => unmet.push(error.to_string()),
                 outcome => return outcome,
             }
@@ -124,18 +123,37 @@ impl Account {
         bail!("{}", unmet.join("; "))
     }
 
+    async fn new_order(
+        &self,
+        hosts: &[String],
+        replaces: Option<&CertificateIdentifier<'static>>,
+    ) -> Result<Order, Error> {
+        let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+        if let Some(replaces) = replaces {
+            match self.inner.new_order(&NewOrder::new(&identifiers).replaces(replaces.clone())).await {
+                // The CA has no renewal information, did not issue that certificate, or has already replaced it.
+                Err(error) if Rejected::find(&error).is_none_or(|rejected| !is_temporary(rejected.status)) => {
+                    tracing::debug!(%error, "cannot order the certificate as a replacement; ordering it as a new one");
+                }
+                result => return result,
+            }
+        }
+        self.inner.new_order(&NewOrder::new(&identifiers)).await
+    }
+
     async fn order(
         &mut self,
         hosts: &[String],
+        replaces: Option<&CertificateIdentifier<'static>>,
         way: ChallengeKind,
         publish: Publish<'_>,
     ) -> anyhow::Result<(String, String)> {
-        let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
-        let mut order = self.inner.new_order(&NewOrder::new(&identifiers)).await?;
+        let mut order = self.new_order(hosts, replaces).await?;
         self.authorize(&mut order, way, publish).await?;
         let (key, request) = pki::authority::host_request(hosts)?;
         order.finalize_csr(&request).await?;
         for _ in 0..MAX_POLLS {
+            self.transport.wait_to_poll().await;
             let status = order.refresh().await?.status;
             ensure!(status != OrderStatus::Invalid, "the ACME server marked the order as invalid");
             if status == OrderStatus::Valid
@@ -193,6 +211,7 @@ impl Account {
 
     async fn wait_for(&self, mut authorization: AuthorizationHandle<'_>, way: ChallengeKind) -> anyhow::Result<()> {
         for _ in 0..MAX_POLLS {
+            self.transport.wait_to_poll().await;
             let state = authorization.refresh().await?;
             match state.status {
                 AuthorizationStatus::Valid => return Ok(()),
@@ -217,6 +236,8 @@ pub(crate) async fn catch_panic<T>(order: BoxFuture<'_, anyhow::Result<T>>) -> a
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::acme::renewal_info::{self, RenewalSchedule, certificate_id};
+    use crate::acme::signing::ExternalAccount;
     use bytes::Bytes;
     use http::Request;
     use http_body_util::{BodyExt, Full};
@@ -230,7 +251,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::convert::Infallible;
     use std::net::SocketAddr;
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsConnector;
 
@@ -254,6 +275,15 @@ mod tests {
         nonce_path: Option<&'static str>,
         /// The public key and the contacts of the last registered account.
         registered: Arc<Mutex<(Vec<u8>, Value)>>,
+        /// Statuses that replace the next responses for a path, after the nonce is used.
+        failures: Vec<(&'static str, u16)>,
+        /// A path, and the `Retry-After` of its responses.
+        retry_after: Option<(&'static str, &'static str)>,
+        /// The HMAC key of the external account `customer-1`, if a binding is required.
+        external_key: Option<&'static [u8]>,
+        has_renewal_info: bool,
+        /// The `replaces` field of each `newOrder` request.
+        orders: Arc<Mutex<Vec<Value>>>,
     }
 
     fn decode(text: &Value) -> Vec<u8> {
@@ -272,8 +302,13 @@ mod tests {
         fn answer(&mut self, path: &str, body: &[u8]) -> (u16, &'static str, Value) {
             if path == "/directory" {
                 let at = |path: &str| format!("{}{path}", self.base);
-                let all = json!({"newNonce": at(self.nonce_path.unwrap_or("/nonce")), "newAccount": at("/account"), "newOrder": at("/order")});
+                let all = json!({"newNonce": at(self.nonce_path.unwrap_or("/nonce")), "newAccount": at("/account"),
+                    "newOrder": at("/order"), "renewalInfo": self.has_renewal_info.then(|| at("/renewal"))});
                 return (200, "", all);
+            }
+            if path.strip_prefix("/renewal/") == Some(renewal_info::tests::ID) {
+                let window = json!({"start": "2026-01-10T00:00:00Z", "end": "2026-01-11T00:00:00Z"});
+                return (200, "", json!({"suggestedWindow": window}));
             }
             if path == "/nonce" {
                 return (200, "", Value::Null);
@@ -293,6 +328,14 @@ mod tests {
             let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.account.clone().unwrap());
             key.verify(text.as_bytes(), &decode(&signed["signature"])).unwrap();
             let payload: Value = serde_json::from_slice(&decode(&signed["payload"])).unwrap_or_default();
+            if let Some(index) = self.failures.iter().position(|failure| failure.0 == path) {
+                return (self.failures.remove(index).1, "", json!("not a problem document"));
+            }
+            if let Some(key) = self.external_key.filter(|_| path == "/account")
+                && !is_bound(&payload["externalAccountBinding"], &protected, key)
+            {
+                return (403, "", json!({"type": "urn:ietf:params:acme:error:externalAccountRequired"}));
+            }
             self.known(path, &payload)
         }
 
@@ -312,7 +355,14 @@ mod tests {
                 }
                 "/order" => {
                     self.asked = None;
-                    (201, "/orders/1", order("pending"))
+                    let (mut orders, mut order) = (self.orders.lock().unwrap(), order("pending"));
+                    order["replaces"] = payload["replaces"].clone();
+                    let is_replaced = order["replaces"].is_string() && orders.contains(&order["replaces"]);
+                    orders.push(order["replaces"].clone());
+                    match is_replaced {
+                        true => (409, "", json!({"type": "urn:ietf:params:acme:error:alreadyReplaced"})),
+                        false => (201, "/orders/1", order),
+                    }
                 }
                 "/authorization" => {
                     let told = self.host.lock().unwrap().get("t0ken").cloned().unwrap_or_default();
@@ -343,6 +393,18 @@ mod tests {
                 _ => (404, "", json!({"detail": "no such path"})),
             }
         }
+    }
+
+    /// Verifies an external account binding against the protected header of its `newAccount` request.
+    fn is_bound(binding: &Value, outer: &Value, key: &[u8]) -> bool {
+        let Some((protected, payload)) = binding["protected"].as_str().zip(binding["payload"].as_str()) else {
+            return false;
+        };
+        let parse = |name: &str| serde_json::from_slice::<Value>(&decode(&binding[name])).unwrap();
+        assert_eq!(parse("protected"), json!({"alg": "HS256", "kid": "customer-1", "url": outer["url"]}));
+        assert_eq!(parse("payload"), outer["jwk"]);
+        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key);
+        ring::hmac::verify(&key, format!("{protected}.{payload}").as_bytes(), &decode(&binding["signature"])).is_ok()
     }
 
     /// Fetches the host's challenge certificate.
@@ -387,7 +449,10 @@ mod tests {
                         let (status, location, body) = authority.answer(&path, &body);
                         let response =
                             http::Response::builder().status(status).header("replay-nonce", authority.nonce());
-                        let response = response.header("location", format!("{}{location}", authority.base));
+                        let mut response = response.header("location", format!("{}{location}", authority.base));
+                        if let Some((_, seconds)) = authority.retry_after.filter(|(only, _)| *only == path) {
+                            response = response.header("retry-after", seconds);
+                        }
                         Ok::<_, Infallible>(response.body(Full::new(Bytes::from(body.to_string()))).unwrap())
                     }
                 });
@@ -397,11 +462,103 @@ mod tests {
         base
     }
 
+    fn registration() -> Registration {
+        Registration { email: Some("a@shop.example".to_owned()), external_account: None }
+    }
+
+    /// Starts the server. Then gets a certificate with `http-01` from it, `count` times.
+    async fn issue(server: FakeAcmeServer, replaces: Option<&str>, count: usize) -> anyhow::Result<()> {
+        let host = Arc::clone(&server.host);
+        let mut account = account(&start(server).await).await;
+        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            host.lock().unwrap().extend(answers);
+            Box::pin(async { Ok(()) })
+        };
+        let (hosts, replaces) = (["shop.example".to_owned()], replaces.and_then(certificate_id));
+        for _ in 0..count {
+            let (chain, _) = account.obtain(&hosts, replaces.as_ref(), &[ChallengeKind::Http], &publish).await?;
+            assert!(chain.contains("CHAIN"));
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn an_order_survives_429_and_5xx() {
+        let paths = ["/order", "/authorization", "/finalize", "/orders/1", "/certificate"];
+        let failures = paths.into_iter().flat_map(|path| [429, 500, 502, 503].map(|status| (path, status))).collect();
+        let orders: Arc<Mutex<Vec<Value>>> = Arc::default();
+        issue(FakeAcmeServer { failures, orders: Arc::clone(&orders), ..FakeAcmeServer::default() }, None, 1)
+            .await
+            .unwrap();
+        assert_eq!(orders.lock().unwrap().len(), 1);
+        let server = FakeAcmeServer { failures: vec![("/orders/1", 503); 6], ..FakeAcmeServer::default() };
+        assert!(issue(server, None, 1).await.unwrap_err().to_string().contains("503"));
+    }
+
+    #[tokio::test]
+    async fn waits_for_retry_after() {
+        for (path, failures) in [("/finalize", Vec::new()), ("/orders/1", vec![("/orders/1", 429)])] {
+            let began = std::time::Instant::now();
+            let server = FakeAcmeServer { failures, retry_after: Some((path, "1")), ..FakeAcmeServer::default() };
+            issue(server, None, 1).await.unwrap();
+            assert!(began.elapsed() >= Duration::from_secs(1), "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_retry_after_becomes_the_backoff() {
+        for (seconds, hours) in [("10800", 3), ("18446744073709551615", 24)] {
+            let (failures, retry_after) = (vec![("/order", 429)], Some(("/order", seconds)));
+            let server = FakeAcmeServer { failures, retry_after, ..FakeAcmeServer::default() };
+            let error = issue(server, None, 1).await.unwrap_err();
+            assert_eq!(crate::acme::retry_delay(0, &error), Duration::from_secs(hours * 3600));
+        }
+    }
+
+    #[tokio::test]
+    async fn registers_with_an_external_account_binding() {
+        let server = FakeAcmeServer { external_key: Some(b"\xfb\xff".as_slice()), ..FakeAcmeServer::default() };
+        let directory = start(server).await + "/directory";
+        for (hmac_key, is_accepted) in [("-_8", true), ("+/8=\n", true), ("AAAA", false)] {
+            let encode = |text: &str| base64::prelude::BASE64_STANDARD.encode(text);
+            let secret = json!({"data": {"key-id": encode("customer-1"), "hmac-key": encode(hmac_key)}});
+            let external = ExternalAccount::from_secret(&serde_json::from_value(secret).unwrap()).unwrap();
+            let registration = Registration { email: None, external_account: Some(external) };
+            let dialer = Dialer::new(client::tls::unverified().unwrap());
+            let key = AccountKey::read(&AccountKey::generate().unwrap()).unwrap();
+            let account = Account::open(dialer, &directory, key, registration, Duration::ZERO).await;
+            assert_eq!(account.is_ok(), is_accepted, "{hmac_key}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_renewal_names_the_old_certificate_if_the_ca_accepts_that() {
+        let (chain, id) = (renewal_info::tests::certificate(), renewal_info::tests::ID);
+        for (has_renewal_info, wanted) in [(true, json!([id, id, null])), (false, json!([null, null]))] {
+            let orders: Arc<Mutex<Vec<Value>>> = Arc::default();
+            let server = FakeAcmeServer { has_renewal_info, orders: Arc::clone(&orders), ..FakeAcmeServer::default() };
+            issue(server, Some(&chain), 2).await.unwrap();
+            assert_eq!(Value::Array(orders.lock().unwrap().clone()), wanted);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_ca_can_request_an_early_renewal() {
+        let (chain, now) = (renewal_info::tests::certificate(), "2026-01-12T00:00:00Z".parse().unwrap());
+        for has_renewal_info in [true, false] {
+            let base = start(FakeAcmeServer { has_renewal_info, ..FakeAcmeServer::default() }).await;
+            let mut schedule = RenewalSchedule::default();
+            let dialer = Ok(Dialer::new(client::tls::unverified().unwrap()));
+            schedule.record(renewal_info::check(dialer, base + "/directory", vec![chain.clone()]).await);
+            assert_eq!(crate::acme::is_due(&chain, schedule.renew_at(&chain), now), has_renewal_info);
+        }
+    }
+
     async fn account(base: &str) -> Account {
         let dialer = Dialer::new(client::tls::unverified().unwrap());
         let key = AccountKey::read(&AccountKey::generate().unwrap()).unwrap();
         let directory = format!("{base}/directory");
-        Account::open(dialer, &directory, key, Some("a@shop.example"), Duration::ZERO).await.unwrap()
+        Account::open(dialer, &directory, key, registration(), Duration::ZERO).await.unwrap()
     }
 
     #[tokio::test]
@@ -413,7 +570,7 @@ mod tests {
             Box::pin(async { Ok(()) })
         };
         let (chain, key) =
-            account(&base).await.obtain(&["shop.example".to_owned()], &CHALLENGE_TYPES, &publish).await.unwrap();
+            account(&base).await.obtain(&["shop.example".to_owned()], None, &CHALLENGE_TYPES, &publish).await.unwrap();
         assert!(chain.contains("CHAIN") && key.contains("PRIVATE KEY"));
     }
 
@@ -423,7 +580,7 @@ mod tests {
         let publish = |_: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> { Box::pin(async { Ok(()) }) };
         let error = account(&base)
             .await
-            .obtain(&["shop.example".to_owned()], &[ChallengeKind::Http], &publish)
+            .obtain(&["shop.example".to_owned()], None, &[ChallengeKind::Http], &publish)
             .await
             .unwrap_err();
         assert!(format!("{error:#}").contains("nothing there"), "{error:#}");
@@ -446,9 +603,9 @@ mod tests {
             Box::pin(async { Ok(()) })
         };
         let hosts = ["shop.example".to_owned()];
-        let error = account(&base).await.obtain(&hosts, &[ChallengeKind::Http], &publish).await.unwrap_err();
+        let error = account(&base).await.obtain(&hosts, None, &[ChallengeKind::Http], &publish).await.unwrap_err();
         assert!(error.to_string().contains("http-01"), "{error:#}");
-        let (chain, _) = account(&base).await.obtain(&hosts, &CHALLENGE_TYPES, &publish).await.unwrap();
+        let (chain, _) = account(&base).await.obtain(&hosts, None, &CHALLENGE_TYPES, &publish).await.unwrap();
         assert!(chain.contains("CHAIN"));
     }
 
@@ -465,7 +622,7 @@ mod tests {
             + "/directory";
         let (dialer, key) =
             (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored.as_ref()).unwrap());
-        Account::open(dialer, &directory, key, Some("a@shop.example"), Duration::ZERO).await.unwrap();
+        Account::open(dialer, &directory, key, registration(), Duration::ZERO).await.unwrap();
         assert_eq!(*registered.lock().unwrap(), (public, json!(["mailto:a@shop.example"])));
     }
 
@@ -480,7 +637,7 @@ mod tests {
 
     async fn open(directory: &str, stored_key: &[u8]) -> anyhow::Result<Account> {
         let (dialer, key) = (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored_key).unwrap());
-        Account::open(dialer, directory, key, Some("a@shop.example"), Duration::ZERO).await
+        Account::open(dialer, directory, key, registration(), Duration::ZERO).await
     }
 
     #[tokio::test]
