@@ -78,7 +78,7 @@ impl fmt::Display for AssignmentProblem {
             ),
             Self::RequestIgnored(address, true) => write!(
                 f,
-                "requested address {address} is ignored: a Service gets one address of each IP family, from \
+                "requested address {address} is ignored: a Service gets one free address of each IP family, from \
                  --load-balancer-pool"
             ),
             Self::RequestIgnored(address, false) => write!(

@@ -9,18 +9,47 @@ use objects::load_balancers::{REQUESTED_IP_ANNOTATIONS, is_gateway_service};
 /// The limit on requested node addresses, so that their notes fit in a condition. Further addresses are ignored.
 const MAX_NODE_ADDRESSES: usize = 64;
 
+/// The annotations with which other load balancers request addresses.
+const OTHER_ANNOTATIONS: [&str; 6] = [
+    "kube-vip.io/loadbalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+    "projectcalico.org/loadBalancerIPs",
+    "purelb.io/addresses",
+    "eip.openelb.kubesphere.io/v1alpha1",
+];
+
 /// The parts of a note. They are read back from stored conditions, so do not reword them.
 const NOTE_SEPARATOR: &str = "; ";
 const NOTE_PREFIX: &str = "the requested address ";
 const NODE_PREFIX: &str = "belongs to node ";
 const NO_NODE: &str = "was not the address of a node";
 
+fn annotation<'a>(service: &'a Service, names: &[&str]) -> Option<&'a String> {
+    let annotations = service.metadata.annotations.as_ref()?;
+    names.iter().find_map(|name| annotations.get(*name))
+}
+
+/// The request in MetalLB's annotation or in `spec.loadBalancerIP`.
+fn own_request(service: &Service) -> Option<&String> {
+    annotation(service, &REQUESTED_IP_ANNOTATIONS).or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref())
+}
+
+/// Whether the Service gets no pool address rather than another one than it requests. This is not so for the
+/// annotations of other load balancers: earlier releases ignored them, and an upgrade must not take an address away.
+pub(super) fn is_request_binding(service: &Service) -> bool {
+    own_request(service).is_some_and(|text| !text.is_empty())
+}
+
 /// As they are written.
 fn texts(service: &Service) -> impl Iterator<Item = &str> {
-    let annotations = service.metadata.annotations.as_ref();
-    let annotated = REQUESTED_IP_ANNOTATIONS.iter().find_map(|name| annotations?.get(*name));
-    let text = annotated.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
-    text.into_iter().flat_map(|text| text.split(',')).map(str::trim).filter(|text| !text.is_empty())
+    // A Gateway's annotations are copied to its Service, but only its `spec.addresses` may request an address.
+    let other = annotation(service, &OTHER_ANNOTATIONS).filter(|_| !is_gateway_service(service));
+    let text = own_request(service).filter(|text| !text.is_empty()).or(other);
+    // Calico's value is a JSON array.
+    let is_padding = |c: char| c.is_whitespace() || "[]\"".contains(c);
+    let items = text.into_iter().flat_map(|text| text.split(','));
+    items.map(move |item| item.trim_matches(is_padding)).filter(|item| !item.is_empty())
 }
 
 pub(super) fn requested_addresses(service: &Service) -> Vec<IpAddr> {
@@ -82,4 +111,25 @@ pub(super) fn ignored_request(service: &Service, given: &[IpAddr]) -> Option<Str
     let found = texts(service).find(|text| !is_given(text)).filter(|_| !is_gateway_service(service));
     // Event messages are limited to 1 kB.
     found.map(|text| text.chars().take(99).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn reads_the_annotations_of_other_load_balancers() {
+        let requested = |annotations| {
+            let service = json!({"metadata": {"annotations": annotations}});
+            let service: Service = serde_json::from_value(service).unwrap();
+            texts(&service).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(requested(json!({"kube-vip.io/loadbalancerIPs": "192.0.2.1"})), "192.0.2.1");
+        assert_eq!(requested(json!({"lbipam.cilium.io/ips": "192.0.2.1, 2001:db8::1"})), "192.0.2.1 2001:db8::1");
+        let calico = json!({"projectcalico.org/loadBalancerIPs": r#"["192.0.2.1", "2001:db8::1"]"#});
+        assert_eq!(requested(calico), "192.0.2.1 2001:db8::1");
+        let both = json!({"kube-vip.io/loadbalancerIPs": "192.0.2.1", "metallb.io/loadBalancerIPs": "192.0.2.2"});
+        assert_eq!(requested(both), "192.0.2.2");
+    }
 }

@@ -8,7 +8,7 @@ use objects::load_balancers::{self as shared, REASON_POOL_ADDRESS};
 
 use super::{AddressAllocator, Assignment, FAMILIES, conflict};
 use crate::load_balancer::problem::AssignmentProblem;
-use crate::load_balancer::requested_ips::requested_addresses;
+use crate::load_balancer::requested_ips::{is_request_binding, requested_addresses};
 use crate::load_balancer::sharing::{may_share, sharing_group};
 
 impl<'a> AddressAllocator<'_, 'a> {
@@ -68,6 +68,8 @@ impl<'a> AddressAllocator<'_, 'a> {
             return None;
         }
         let requested = requested_addresses(service).into_iter().find(|ip| ip.is_ipv4() == is_ipv4);
+        let is_available = |ip: &IpAddr| pool.contains(*ip) && self.pool_conflict(service, *ip).is_none();
+        let requested = requested.filter(|ip| is_request_binding(service) || is_available(ip));
         Some(match requested {
             Some(ip) if !pool.contains(ip) => Err(AssignmentProblem::OutsidePool(ip)),
             Some(ip) => self.pool_conflict(service, ip).map_or(Ok(ip), Err),
@@ -131,6 +133,18 @@ mod tests {
         assert_eq!(of("e"), "port 80/TCP of 192.0.2.11 is already used by Service n/b");
         assert_eq!(of("f"), "192.0.2.99 is not in --load-balancer-pool");
         assert_eq!(of("g"), "no free addresses are left in --load-balancer-pool");
+    }
+
+    #[test]
+    fn request_for_another_load_balancer_is_followed_if_possible() {
+        let asks = |ip: &str| json!({"metadata": {"annotations": {"kube-vip.io/loadbalancerIPs": ip}}});
+        let services = [
+            service("a", 80, asks("192.0.2.99")),
+            service("b", 80, asks("198.51.100.1")),
+            service("c", 80, asks("198.51.100.1")),
+        ];
+        let shares = assignments(&services, &two_nodes(), "198.51.100.1-198.51.100.3");
+        assert_eq!(["a", "b", "c"].map(|name| shares[name].as_str()), ["198.51.100.2", "198.51.100.1", "198.51.100.3"]);
     }
 
     #[test]
