@@ -246,6 +246,12 @@ impl ApiServer {
         self.port.metrics.extend(register);
     }
 
+    /// Registers no APIService for `metrics.k8s.io`, so that metrics-server's chart can create its own. Until then, the
+    /// built-in API is still served. Call it before [`ApiServer::bootstrap`].
+    pub fn omit_metrics_api_services(&self) {
+        self.port.api.registry.omits_metrics_api_services.store(true, Ordering::Relaxed);
+    }
+
     /// Whether `/readyz` returns ok.
     pub fn is_ready(&self) -> bool {
         self.port.ready.load(Ordering::Acquire) && !self.port.stop.is_cancelled()

@@ -2,6 +2,7 @@
 //! or the virtual resource.
 
 pub(crate) mod managed_fields;
+pub(crate) mod placeholders;
 pub(crate) mod proxy;
 pub(crate) mod request_context;
 pub(crate) mod respond;

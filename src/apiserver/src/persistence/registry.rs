@@ -5,7 +5,7 @@ pub(crate) mod resource_metrics;
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
 };
 
 use arc_swap::{ArcSwap, Guard};
@@ -149,6 +149,8 @@ impl RegistrySnapshot {
 pub(crate) struct Registry {
     built_in: Vec<Arc<Resource>>,
     resource_metrics: Vec<Arc<Resource>>,
+    /// Whether `metrics.k8s.io` gets no local APIServices.
+    pub(crate) omits_metrics_api_services: AtomicBool,
     table: ArcSwap<RegistrySnapshot>,
     update_lock: Mutex<()>,
 }
@@ -159,7 +161,13 @@ impl Registry {
         let built_in: Vec<_> = KINDS.iter().filter_map(Resource::built_in).map(Arc::new).collect();
         let table = ArcSwap::from_pointee(RegistrySnapshot::new(built_in.clone()));
         let resource_metrics = resource_metrics::rows().into_iter().map(Arc::new).collect();
-        Registry { built_in, resource_metrics, table, update_lock: Mutex::default() }
+        Registry {
+            built_in,
+            resource_metrics,
+            omits_metrics_api_services: AtomicBool::new(false),
+            table,
+            update_lock: Mutex::default(),
+        }
     }
 
     /// The rows of `metrics.k8s.io`. They are served with the custom rows, unless an extension API server serves the

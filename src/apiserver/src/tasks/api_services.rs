@@ -1,7 +1,7 @@
 //! Registers an APIService for every group version that this server serves itself, including CRDs. They are all local
 //! and always available, and exist for clients that list them.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use futures::{StreamExt, TryStreamExt};
 use objects::{
@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::Api,
-    persistence::{cache::CacheEntry, registry::group_priority},
+    persistence::{
+        cache::CacheEntry,
+        registry::{group_priority, resource_metrics},
+    },
     state::request_scope::{RequestScope, WriteOptions},
     support::encoded::child_mut,
     tasks::writer::LoopbackWriter,
@@ -34,6 +37,9 @@ pub(crate) async fn sync(api: &Arc<Api>) -> Result<(), Status> {
         table.rows().iter().map(|row| (row.kind.group.to_string(), row.kind.version.to_string())).collect();
     served.sort();
     served.dedup();
+    if api.registry.omits_metrics_api_services.load(Ordering::Relaxed) {
+        served.retain(|(group, _)| group != resource_metrics::GROUP);
+    }
     let cache = api.watch_cache.kind("apiregistration.k8s.io/apiservices")?;
     api.watch_cache.linearize().await?;
     let missing: Vec<_> =

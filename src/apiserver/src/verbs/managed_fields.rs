@@ -11,6 +11,7 @@ use crate::{
     persistence::{convert, crd::converter, registry::Resource},
     state::{ServerState, conversion, request_scope::WriteOptions},
     support::encoded::{meta_str, metadata_mut},
+    verbs::placeholders,
 };
 
 /// The fields that an endpoint resets to their stored values, and which therefore cannot be owned through it.
@@ -95,7 +96,8 @@ pub(crate) fn apply_to(
 ) -> Result<Value, Status> {
     let live = convert::from_stored(resource, old.clone())?;
     let writer = writer(resource, &options.field_manager, subresource);
-    let object = apply(Some(&live), applied.clone(), &resource.schema, &writer, options.force)?;
+    let force = options.force || placeholders::is_placeholder(resource, &live);
+    let object = apply(Some(&live), applied.clone(), &resource.schema, &writer, force)?;
     convert::to_stored(resource, object)
 }
 
