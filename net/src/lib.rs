@@ -34,6 +34,7 @@ mod peer_probes;
 mod pod_network;
 mod pods;
 mod policies;
+mod proxy_source;
 mod remove;
 mod resync;
 mod route_monitor;
@@ -59,9 +60,10 @@ pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
 pub use policies::{
     AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
 };
+pub use proxy_source::{PROXY_USER, proxy_source_address};
 pub use route_monitor::Changes;
 pub use secondary_interfaces::ExtraError;
-pub use service::{Endpoint, ServicePort, ServiceTable, TrafficPolicy};
+pub use service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServicePort, ServiceTable, TrafficPolicy};
 pub use wireguard::OwnTunnel;
 pub use wireguard::key::{NoKey, PublicKey};
 

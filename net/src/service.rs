@@ -59,3 +59,6 @@ pub struct Endpoint<A: Address = Ipv4Addr> {
     /// Whether the endpoint is on this node.
     pub local: bool,
 }
+
+/// The name prefix of entries that serve cluster DNS. While a table has such an entry, the DNS redirect is not applied.
+pub const DNS_REPLACEMENT_PREFIX: &str = "dns-replacement:";

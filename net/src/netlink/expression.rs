@@ -29,6 +29,7 @@ pub(crate) mod meta {
     pub(crate) const OIF: u32 = 5;
     pub(crate) const IIFNAME: u32 = 6;
     pub(crate) const OIFNAME: u32 = 7;
+    pub(crate) const SKUID: u32 = 10;
     pub(crate) const NFPROTO: u32 = 15;
     pub(crate) const L4PROTO: u32 = 16;
     pub(crate) const PKTTYPE: u32 = 19;
@@ -211,6 +212,12 @@ impl Expression {
         // The address and the port are each given as a min and max register.
         let values = [DESTINATION, family, address.0, address.0, port.0, port.0, ADDRESS_AND_PORT];
         Self::new("nat", (1..).zip(values).fold(Attributes::new(), |all, (kind, value)| all.number(kind, value)))
+    }
+
+    /// SNAT to the address in a register. `family` is the netfilter protocol family.
+    pub(crate) fn translate_source(family: u32, address: Register) -> Self {
+        const SOURCE: u32 = 0;
+        Self::new("nat", Attributes::new().number(1, SOURCE).number(2, family).number(3, address.0))
     }
 
     /// Rejects with this ICMP destination unreachable code.

@@ -207,6 +207,7 @@ fn encode_match(rule: &mut Vec<Expression>, layout: &Layout, condition: &Match) 
             rule.extend([Expression::meta(meta::MARK, FIRST), Expression::bitwise(FIRST, &bit, &[0; 4])]);
             rule.push(Expression::compare(FIRST, Op::Equal, &bit));
         }
+        Match::SocketUser(user) => compare(rule, Expression::meta(meta::SKUID, FIRST), Op::Equal, &user.to_ne_bytes()),
         Match::InSet(fields, set) => {
             load(rule, layout, *fields);
             rule.push(Expression::lookup(set.as_str(), KEY[0], None));
@@ -281,6 +282,10 @@ fn encode_action(rule: &mut Vec<Expression>, layout: &Layout, action: &Action) {
             // Clear the mark first: an encapsulated packet keeps it and would be masqueraded again.
             mark(rule, 0);
             rule.push(Expression::masquerade());
+        }
+        Action::TranslateSource(ip) => {
+            rule.push(Expression::immediate(&key::address(*ip), FIRST));
+            rule.push(Expression::translate_source(layout.protocol, FIRST));
         }
         Action::Dispatch(fields, map) => {
             load(rule, layout, *fields);

@@ -75,6 +75,8 @@ pub(crate) enum Match {
     InvalidConnection,
     DestinationTranslated,
     Marked,
+    /// A local process of this user sent the packet.
+    SocketUser(u32),
     InSet(Fields, SetName),
     /// The client has session affinity to this endpoint.
     HasAffinity(u32),
@@ -106,6 +108,8 @@ pub(crate) enum Action {
     /// Mark the packet for masquerading in postrouting.
     Mark,
     Masquerade,
+    /// SNAT to this address.
+    TranslateSource(IpAddr),
     /// Look the packet up in a verdict map.
     Dispatch(Fields, SetName),
     /// DNAT to the result of a map lookup.

@@ -16,7 +16,8 @@ use super::port_conflicts::{self, PortArbiter};
 use crate::config::{DnsRedirect, HostPort, Protocol};
 use crate::family::Address;
 use crate::listening_ports::Listeners;
-use crate::service::{Endpoint, ServicePort, ServiceTable, TrafficPolicy};
+use crate::proxy_source;
+use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServicePort, ServiceTable, TrafficPolicy};
 
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 /// The only loopback address on which node ports and host ports are served.
@@ -149,10 +150,11 @@ pub(crate) fn render<A: Address>(inputs: &Inputs<A>, numbers: &mut StableIds<A>)
 }
 
 /// The Service ports after conflict resolution, with the cluster DNS IP pointing to the node's own DNS server, plus the
-/// fallback IP for other nodes' DNS servers.
+/// fallback IP for other nodes' DNS servers. A table with a replacement for that server keeps both IPs.
 pub(crate) fn effective_ports<A: Address>(inputs: &Inputs<A>, guard: &PortArbiter<'_, A>) -> Vec<ServicePort<A>> {
     let services = inputs.services.ports.iter();
-    let dns = inputs.dns.and_then(|dns| Some((dns, dns.server_endpoint()?)));
+    let is_replaced = services.clone().any(|port| port.name.starts_with(DNS_REPLACEMENT_PREFIX));
+    let dns = inputs.dns.filter(|_| !is_replaced).and_then(|dns| Some((dns, dns.server_endpoint()?)));
     let Some((dns, (ip, port))) = dns else { return services.map(|port| guard.service(port)).collect() };
     let taken = |port: &&ServicePort<A>| port.cluster_ip == Some(dns.vip) && port.port == DNS_PORT;
     let mut ports: Vec<_> = services.filter(|port| !taken(port)).map(|port| guard.service(port)).collect();
@@ -251,6 +253,7 @@ fn base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset) {
     postrouting.extend((!A::IS_IPV6).then(|| Rule::new([Match::Source(LOOPBACK)], Masquerade)));
     postrouting.push(Rule::new(hairpin, Masquerade));
     if let Some(pods) = pods {
+        postrouting.push(proxy_source::rule(cluster, pods));
         let leaving =
             [Match::Source(pods), Match::NotDestination(cluster), Match::InterfaceOutNot(inputs.bridge.clone())];
         postrouting.push(Rule::new(leaving, Masquerade));
@@ -650,6 +653,17 @@ mod tests {
         let values: BTreeSet<String> = out.sets[&SetName::Endpoints].values().map(|data| format!("{data:?}")).collect();
         assert_eq!(values, BTreeSet::from(["Endpoint(10.42.0.1, 1053)".to_owned()]));
         assert_eq!(out.sets[&SetName::Services].len(), 2, "udp and tcp");
+    }
+
+    #[test]
+    fn dns_replacement_takes_precedence_over_node_dns_server() {
+        let mut dns = web(&[B]);
+        (dns.name, dns.port) = (format!("{DNS_REPLACEMENT_PREFIX}dns"), 53);
+        let mut inputs = inputs(vec![dns]);
+        inputs.dns = Some(DnsRedirect { vip: VIP, server: "10.42.0.1:53".parse().unwrap(), elsewhere: None });
+        let out = render(&inputs, &mut StableIds::default());
+        let servers: Vec<&Data> = out.sets[&SetName::Endpoints].values().collect();
+        assert_eq!(servers, [&Data::Endpoint(B.ip.into(), B.port)]);
     }
 
     #[test]

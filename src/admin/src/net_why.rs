@@ -12,7 +12,7 @@ use membership::kubeconfig;
 use net::Protocol;
 use node::network::policies::admin_policies::ClusterPolicy;
 use node::network::policies::model::{ConnectionPeer, Direction, PolicyDecision, PolicyModel};
-use node::network::policies::peer_info::{NodePeerInfo, PodPeerInfo, name_server};
+use node::network::policies::peer_info::{NodePeerInfo, PodPeerInfo, name_server, proxy_addresses};
 use objects::network_policies::{AdminNetworkPolicy, BaselineAdminNetworkPolicy, ClusterNetworkPolicy, ClusterWide};
 use serde::de::DeserializeOwned;
 use std::net::{IpAddr, Ipv6Addr};
@@ -115,9 +115,25 @@ impl ClusterObjects {
             let meta = &namespace.metadata;
             (meta.name.clone().unwrap_or_default(), meta.labels.clone().unwrap_or_default())
         });
-        let pods = self.pods.iter().filter_map(PodPeerInfo::from_pod).chain(self.name_servers()).map(Arc::new);
+        let pods = self.pods.iter().filter_map(PodPeerInfo::from_pod).chain(self.stand_ins()).map(Arc::new);
         let nodes: Vec<NodePeerInfo> = self.nodes.iter().map(NodePeerInfo::from_node).collect();
         PolicyModel::new(namespaces, pods, &self.policies).with_admin_policies(&self.admin_policies, &nodes)
+    }
+
+    /// The nodes' DNS servers and Ingress proxies. The model finds a peer by its address, so two that have the same
+    /// address are merged.
+    fn stand_ins(&self) -> Vec<PodPeerInfo> {
+        let mut all: Vec<PodPeerInfo> = self.name_servers().collect();
+        for proxy in self.nodes.iter().flat_map(proxy_addresses).map(PodPeerInfo::ingress_proxy) {
+            match all.iter_mut().find(|server| server.ips().eq(proxy.ips())) {
+                Some(server) => {
+                    server.labels.extend(proxy.labels);
+                    server.ports.extend(proxy.ports);
+                }
+                None => all.push(proxy),
+            }
+        }
+        all
     }
 
     /// The nodes' DNS servers, which policies treat as pods.

@@ -13,6 +13,7 @@ pub(crate) mod load_balancers;
 pub(crate) mod peer_liveness;
 mod pod_cidrs;
 pub mod policies;
+pub mod proxy_service;
 pub(crate) mod rebuild_throttle;
 pub(crate) mod self_test;
 pub(crate) mod server_stream;

@@ -5,6 +5,7 @@
 mod coredns_custom;
 mod corefile;
 mod extra_records;
+pub mod replacement;
 pub mod zone;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ pub(crate) use self::extra_records::collection;
 pub use crate::compat::dns::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::ip_family::Family;
+use crate::network::proxy_service;
 use crate::network::services::ServiceInformers;
 use crate::node_status::health::NodeHealth;
 
@@ -156,7 +158,9 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     let mut extras = ExtraRecords::open(context, own.into_iter().flatten().collect()).await;
     let mut logged = BTreeSet::new();
     let mut zone = |extras: &ExtraRecords<'_>| {
-        let (services, slices) = (sources.services.list(), sources.slices.list());
+        let (mut services, slices) = (sources.services.list(), sources.slices.list());
+        let aliases = [proxy_service::dns_alias(&services), replacement::dns_alias(&services)];
+        services.extend(aliases.into_iter().flatten());
         let (mut zone, full) = zone::build_within_bounds(&settings.domain, &services, &slices);
         for namespace in full.difference(&logged) {
             tracing::warn!(

@@ -205,6 +205,7 @@ struct PolicyInputs {
     local_pod_changes: Subscription<Pod>,
     node_changes: Subscription<NodeObject>,
     gateways: Vec<IpAddr>,
+    proxies: Vec<IpAddr>,
     /// `None` if no rule selects nodes.
     nodes: Option<Vec<NodePeerInfo>>,
     pod_index: PodIndex,
@@ -228,6 +229,7 @@ impl PolicyInputs {
             local_pod_changes: context.pods.subscribe(),
             node_changes: context.node.subscribe(),
             gateways: Vec::new(),
+            proxies: Vec::new(),
             nodes: None,
             pod_index,
             too_large: BTreeSet::new(),
@@ -246,6 +248,7 @@ impl PolicyInputs {
         drain(&mut self.local_pod_changes);
         drain(&mut self.node_changes);
         self.gateways = gateways(context);
+        self.proxies = proxies(context);
         self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(context));
         let Some(mut pods) = self.pod_index.snapshot() else {
             return (PolicyTables::unrestricted(context), CoveredPods::All);
@@ -271,7 +274,8 @@ impl PolicyInputs {
         };
         let here: Vec<Arc<NetworkPolicy>> = policies.iter().filter(is_here).cloned().collect();
         let dns = self.gateways.iter().map(|gateway| Arc::new(PodPeerInfo::dns(*gateway)));
-        let model = PolicyModel::new(namespaces, pods.into_iter().chain(dns), &here);
+        let proxies = self.proxies.iter().map(|address| Arc::new(PodPeerInfo::ingress_proxy(*address)));
+        let model = PolicyModel::new(namespaces, pods.into_iter().chain(dns).chain(proxies), &here);
         let model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
         let (tables, too_large) = PolicyTables::build(context, &model, &own);
         self.report_too_large(context, policies, admin_policies, too_large);
@@ -312,6 +316,14 @@ fn gateways(context: &PolicyContext) -> Vec<IpAddr> {
     all
 }
 
+/// The addresses of the nodes' Ingress proxies. A CNI plugin may assign these addresses to pods, so there are none then.
+fn proxies(context: &PolicyContext) -> Vec<IpAddr> {
+    if context.net.config().stand.is_some() {
+        return Vec::new();
+    }
+    context.node.list().iter().flat_map(|node| peer_info::proxy_addresses(node)).collect()
+}
+
 fn nodes(context: &PolicyContext) -> Vec<NodePeerInfo> {
     context.node.list().iter().map(|node| NodePeerInfo::from_node(node)).collect()
 }
@@ -339,7 +351,7 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
             alive = next(&mut inputs.node_changes) => {
                 // Nodes change often, but their CIDRs and labels rarely do.
                 let others = inputs.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
-                if !alive || others || gateways(context) != inputs.gateways {
+                if !alive || others || gateways(context) != inputs.gateways || proxies(context) != inputs.proxies {
                     return alive;
                 }
             }

@@ -29,11 +29,12 @@ use self::programming_latency::LatencyTracker;
 use self::table::{NodeTopology, SkippedServices};
 pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
+use crate::network::dns::replacement;
 use crate::network::ingress::{Ingresses, ProxyRedirects};
 use crate::network::ip_family::Family;
 use crate::network::peer_liveness::PeerLiveness;
 use crate::network::rebuild_throttle::RebuildThrottle;
-use crate::network::{dual_stack, sleep};
+use crate::network::{dual_stack, proxy_service, sleep};
 
 const TOO_LARGE_MESSAGE: &str = "some or all ports of this Service are not served: the Services of this namespace exceed the limit on \
      ports times endpoints";
@@ -141,6 +142,8 @@ struct FamilyInputs<A: Family> {
     nat_addresses: kubelet_port::NatAddresses<A>,
     /// The address, protocol and port of each Gateway listener, and the port of the node's proxy that serves it.
     gateway_listeners: Vec<(A, Protocol, u16, u16)>,
+    /// The ports on which the node's proxy serves Ingresses.
+    proxy_ports: BTreeSet<u16>,
 }
 
 impl NodeInputs {
@@ -177,6 +180,7 @@ impl<A: Family> FamilyInputs<A> {
             cluster_cidrs: kubelet_port::cluster_cidrs(nodes, pods, node_ip),
             nat_addresses,
             gateway_listeners: Vec::new(),
+            proxy_ports: BTreeSet::new(),
         }
     }
 
@@ -185,12 +189,19 @@ impl<A: Family> FamilyInputs<A> {
         let connections = all.flat_map(|(ip, ports)| ports.iter().map(move |port| (ip, Protocol::Tcp, *port, *port)));
         let datagrams = led.datagrams.iter();
         let datagrams = datagrams.filter_map(|(at, own)| Some((A::from_ip(at.ip())?, Protocol::Udp, at.port(), *own)));
-        Self { gateway_listeners: connections.chain(datagrams).collect(), ..self }
+        Self {
+            gateway_listeners: connections.chain(datagrams).collect(),
+            proxy_ports: led.shared_ports.clone(),
+            ..self
+        }
     }
 
     /// Adds the node's own entries. `port` is the kubelet port, or 0.
     fn add_node_entries(&self, mut table: ServiceTable<A>, port: u16) -> ServiceTable<A> {
         self.nat_addresses.add_internal_ips(&mut table);
+        if let Some(proxy) = self.gateway.or(self.node_ip) {
+            proxy_service::add_endpoints(&mut table, proxy, &self.proxy_ports);
+        }
         if let Some(own) = self.node_ip {
             // They must precede the Services that own these addresses, which have no endpoints.
             table.ports.splice(0..0, self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)));
@@ -241,7 +252,6 @@ async fn run(context: &ServiceContext) {
     let mut dead_peers = context.peer_liveness.subscribe();
     tokio::join!(sources.synced(), context.node.synced());
     let mut place = NodeTopology { node: config.name.clone(), zone: None };
-    let skip = SkippedServices { dns: config.cluster_dns.clone() };
     let (mut set, mut latency) = (AppliedTables::default(), LatencyTracker::new(Timestamp::now()));
     let (mut checks, mut reported) =
         (health_check_node_port::HealthCheckServers::new(Arc::clone(&context.proxy_status)), BTreeSet::new());
@@ -256,18 +266,25 @@ async fn run(context: &ServiceContext) {
         let dead = dead_peers.borrow_and_update().clone();
         place.zone.clone_from(&inputs.zone);
         let (mut services, slices) = (sources.services.list(), sources.slices.list());
+        // The address that pods query is served even if another program proxies all other Services.
+        let own_dns = replacement::find(&services).filter(|(address, _)| config.cluster_dns.contains(address));
+        let (dns_address, dns_service) = own_dns.unzip();
         if !context.net.config().services {
-            services.clear();
+            services = dns_service.into_iter().collect();
         }
+        let built_in = config.cluster_dns.iter().copied().filter(|address| dns_address != Some(*address));
+        let skip = SkippedServices { dns: built_in.collect() };
         own_addresses::retain(&mut services, context.own_node().as_deref(), &context.ips());
         checks.set(
             health_check_node_port::health_by_port(&services, &slices, &place.node),
             dual_stack::wildcard_address(&context.net),
         );
-        let (first, mut omitted) = table::build_reachable(&services, &slices, &place, &skip, &dead);
+        let (mut first, mut omitted) = table::build_reachable(&services, &slices, &place, &skip, &dead);
+        replacement::redirect_queries(&mut first, dns_address, config.dns_elsewhere);
         let first = inputs.ipv4.add_node_entries(first, config.kubelet_port);
         let second = inputs.ipv6.as_ref().map(|side| {
-            let (second, more) = table::build_reachable(&services, &slices, &place, &skip, &dead);
+            let (mut second, more) = table::build_reachable(&services, &slices, &place, &skip, &dead);
+            replacement::redirect_queries(&mut second, dns_address, config.dns_elsewhere);
             omitted.extend(more);
             side.add_node_entries(second, config.kubelet_port)
         });

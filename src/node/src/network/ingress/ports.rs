@@ -68,7 +68,8 @@ impl ProxyPorts {
         let datagrams = self.udp.iter().filter_map(|((_, destination), socket)| {
             Some(((*destination)?, socket.as_ref().ok()?.local_address()?.port()))
         });
-        ProxyRedirects { addresses, datagrams: datagrams.collect() }
+        let shared_ports = self.tcp.keys().copied().filter(|port| is_shared(*port) && is_open(port)).collect();
+        ProxyRedirects { addresses, datagrams: datagrams.collect(), shared_ports }
     }
 
     /// In the format of the Node annotation.

@@ -1,7 +1,7 @@
 //! The traffic to Gateway addresses that the Service rules redirect to the proxy. It is saved in a file, so that a
 //! restarted rk keeps the redirects until it has received the Ingress table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +21,9 @@ pub(crate) struct ProxyRedirects {
     pub(crate) addresses: Addresses,
     /// The UDP addresses, each with the node port that receives its datagrams.
     pub(crate) datagrams: BTreeMap<SocketAddr, u16>,
+    /// Those of ports 80 and 443 that the proxy listens on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) shared_ports: BTreeSet<u16>,
 }
 
 /// The part of the Ingress state that the Service proxy and the load balancer use.
@@ -109,6 +112,7 @@ mod tests {
         let some = ProxyRedirects {
             addresses: Addresses::from([([192, 0, 2, 1].into(), [443].into())]),
             datagrams: BTreeMap::from([(([192, 0, 2, 1], 53).into(), 40_000)]),
+            shared_ports: BTreeSet::from([80]),
         };
         for redirects in [some, ProxyRedirects::default()] {
             running.set_redirects(directory.path(), redirects.clone());

@@ -11,12 +11,16 @@ use objects::pods::{is_selectable, is_terminal};
 use serde::{Deserialize, Serialize};
 
 use crate::network::ip_family::Family;
+use crate::network::proxy_service;
 use crate::network::services::endpoints::protocol;
 
 /// The namespace and name under which policies select the DNS pods. rk serves DNS on every node itself, and stands in
 /// for those pods.
 const DNS: (&str, &str) = ("kube-system", "kube-dns");
 const DNS_PORT: u16 = 53;
+/// The labels of Traefik's pods in k3s. The Ingress proxy of every node stands in for those pods.
+const PROXY_LABELS: [(&str, &str); 2] =
+    [("app.kubernetes.io/name", "traefik"), ("app.kubernetes.io/instance", "traefik-kube-system")];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodPeerInfo {
@@ -71,6 +75,12 @@ pub fn name_server(node: &Node) -> Option<IpAddr> {
     })
 }
 
+/// The addresses from which a node's Ingress proxy connects to pods on other nodes, one for each IP family.
+pub fn proxy_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
+    cidrs.filter_map(|cidr| cidr.parse().ok()).map(net::proxy_source_address)
+}
+
 impl PodPeerInfo {
     /// Returns `None` for a pod without an address of its own: a finished pod, or a host-network pod, which counts as
     /// its node.
@@ -106,6 +116,20 @@ impl PodPeerInfo {
             ip: Ipv4Addr::from_ip(gateway),
             ip6: Ipv6Addr::from_ip(gateway),
             ports: vec![port("dns", Protocol::Udp), port("dns-tcp", Protocol::Tcp)],
+            stranger: false,
+        }
+    }
+
+    /// The Ingress proxy at one of its addresses, represented as k3s's Traefik pod.
+    pub fn ingress_proxy(address: IpAddr) -> Self {
+        let port = |name: &str, number| NamedPort { name: name.to_owned(), protocol: Protocol::Tcp, number };
+        Self {
+            namespace: proxy_service::NAMESPACE.to_owned(),
+            name: proxy_service::NAME.to_owned(),
+            labels: PROXY_LABELS.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            ip: Ipv4Addr::from_ip(address),
+            ip6: Ipv6Addr::from_ip(address),
+            ports: vec![port("web", 80), port("websecure", 443)],
             stranger: false,
         }
     }
@@ -162,6 +186,17 @@ mod tests {
             (PodPeerInfo::from_pod(&pod(true, "Running")), PodPeerInfo::from_pod(&pod(false, "Failed"))),
             (None, None)
         );
+    }
+
+    #[test]
+    fn proxy_has_an_address_in_each_pod_cidr() {
+        let addresses = |spec| {
+            let node: Node = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+            proxy_addresses(&node).map(|ip| ip.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(addresses(json!({"podCIDR": "10.42.7.0/24"})), ["10.42.7.1"]);
+        assert_eq!(addresses(json!({"podCIDRs": ["10.42.7.0/24", "fd42:0:0:7::/64"]})), ["10.42.7.1", "fd42:0:0:7::"]);
+        assert_eq!(net::PROXY_USER, *runtime::sandbox::USERS.start(), "the rule must match the proxy's sandbox");
     }
 
     #[test]
