@@ -8,6 +8,7 @@ mod events;
 mod manifests;
 mod memory;
 mod pods;
+mod replacements;
 mod report;
 mod volumes;
 mod webhooks;
@@ -106,6 +107,7 @@ async fn gather(client: &Client) -> anyhow::Result<ClusterStatus> {
     let ((nodes, pods), (members, certificates, metrics), (webhooks, refused, manifests)) =
         join3(objects, cluster, held).await;
     let ((nodes, memory), pods) = (nodes?, pods.context("list the pods")?);
+    let replacements = Box::pin(replacements::findings(client, &pods)).await;
     let store = metrics.as_deref().and_then(report::store_size);
     Ok(ClusterStatus {
         nodes,
@@ -114,7 +116,7 @@ async fn gather(client: &Client) -> anyhow::Result<ClusterStatus> {
         certificates,
         store,
         webhooks,
-        refused: [manifests, refused].concat(),
+        refused: [replacements, manifests, refused].concat(),
         memory,
         own_memory: None,
     })

@@ -23,7 +23,7 @@ use dependencies::DependencyWatch;
 use dir_watcher::{DirWatcher, FoundFile};
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use kube::Client;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta};
 use object::{encoding_error, objects};
 use pending::{ApplyFailure, ApplyQueue};
 use server_side_apply::FieldOwner;
@@ -52,6 +52,12 @@ pub(crate) async fn apply(client: &Client, text: &str) -> anyhow::Result<()> {
             .with_context(|| format!("apply {:?}", object.name))?;
     }
     Ok(())
+}
+
+/// Whether [`apply`] or a file in the manifests directory has written the object.
+pub(crate) fn is_from_manifest(metadata: &ObjectMeta) -> bool {
+    let mut managers = metadata.managed_fields.iter().flatten().filter_map(|fields| fields.manager.as_deref());
+    managers.any(|manager| manager == FieldOwner::Manifest.manager())
 }
 
 /// Creates the objects in `text` that do not exist yet.
@@ -224,7 +230,7 @@ fn load_files(root: &Path, files: Vec<FoundFile>, queue: &mut ApplyQueue, report
         // As in kubectl, which reads whole lines, the last line always ends in a newline.
         let text = objects::yaml::lossy_text(&bytes).into_owned() + "\n";
         if k3s_packaged::is_k3s_packaged(&file, &text) {
-            tracing::warn!(file = %file.display(), "skipping a k3s packaged manifest because rk has this component built in; remove the file");
+            tracing::warn!(file = %file.display(), "skipping a k3s packaged manifest because rk has this component built in; remove the file, or rename it and turn off the component with --disable");
             queue.replace(&file, Vec::new(), None);
             continue;
         }

@@ -111,7 +111,7 @@ fn net_uses_the_proxy_only_for_deprecated_aliases() {
 
 #[test]
 fn the_ingress_controller_uses_only_the_client_and_the_proxy() {
-    assert_eq!(users_of("ingress"), ["rk", "node"]);
+    assert_eq!(users_of("ingress"), ["rk", "node", "admin"]);
     assert_eq!(users_of("proxy"), ["net", "ingress", "dataplane"]);
     let known = dependencies("src/ingress");
     let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();

@@ -1,14 +1,17 @@
-//! Creates the IngressClass and GatewayClass `rk` of the built-in proxy, and the Gateway API and Traefik CRDs. Existing
-//! objects are not modified, so an administrator can remove the default-class annotation.
+//! Creates the IngressClass, GatewayClass and Service of the built-in proxy, and the Gateway API and Traefik CRDs.
+//! Existing objects are not modified, so an administrator can remove the default-class annotation or replace a CRD.
 
 use crate::manifests;
 use client::Api;
 use client::backoff::Backoff;
 use ingress::controller::IngressServer;
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube::Client;
 use kube::api::DeleteParams;
+use node::network::proxy_service;
 use objects::gateway::GatewayClass;
+use serde_json::json;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +40,8 @@ pub(crate) async fn ensure(client: Client, wanted: bool, ingresses: IngressServe
             tokio::time::sleep(backoff.next_delay()).await;
         }
         if wanted {
-            ensure_crds(&client, || ingresses.gateways_are_defined()).await;
+            let crds = ensure_crds(&client, || ingresses.gateways_are_defined());
+            tokio::join!(Box::pin(crds), Box::pin(ensure_service(&client)));
         }
     };
     stop.run_until_cancelled(trying).await;
@@ -55,6 +59,22 @@ async fn ensure_crds(client: &Client, defined: impl FnOnce()) {
     }
 }
 
+/// Creates the proxy's Service if it is missing. A quota or an admission policy may reject it permanently.
+async fn ensure_service(client: &Client) {
+    let ports = json!([{"name": "web", "port": 80}, {"name": "websecure", "port": 443}]);
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": proxy_service::NAMESPACE, "name": proxy_service::NAME},
+        "spec": {"ipFamilyPolicy": "PreferDualStack", "ports": ports},
+    });
+    let (manifest, mut backoff) = (service.to_string(), Backoff::new(BACKOFF_RANGE.1, MAX_CRD_BACKOFF));
+    while let Err(error) = manifests::create_missing(client, &manifest).await {
+        tracing::warn!(error = format!("{error:#}"), "cannot create the Service of the Ingress proxy; retrying");
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
 async fn define(client: &Client) -> anyhow::Result<()> {
     let gateways = manifests::create_missing(client, embedded::GATEWAY_DEFINITIONS).await;
     gateways.and(manifests::create_missing(client, embedded::TRAEFIK_DEFINITIONS).await)
@@ -67,6 +87,8 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
         manifests::create_missing(client, embedded::GATEWAY_DEFINITIONS).await.ok();
         return manifests::create_missing(client, embedded::GATEWAY_CLASS).await;
     }
+    let services: Api<Service> = Api::namespaced(client.clone(), proxy_service::NAMESPACE);
+    client::retry::optional(services.delete(proxy_service::NAME, &DeleteParams::default()).await)?;
     let classes: Api<IngressClass> = Api::all(client.clone());
     client::retry::optional(classes.delete(CLASS, &DeleteParams::default()).await)?;
     // The CRD may be missing or may belong to another controller.

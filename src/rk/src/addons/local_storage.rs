@@ -1,9 +1,10 @@
 //! Creates the built-in provisioner's objects: the `local-path` StorageClasses, its ConfigMap and the snapshot CRDs.
 //!
 //! Existing objects are not modified. The ConfigMap is created last and marks the setup as done, so a StorageClass that
-//! an administrator deleted is not recreated.
+//! an administrator deleted is not recreated. Rancher's local-path-provisioner uses the same names, so
+//! `--disable local-storage` deletes only objects that it has not taken over.
 
-use crate::addons::{helm_charts, load_balancers};
+use crate::addons::{METRICS_SERVER, RUNTIMES, cluster_dns, helm_charts, load_balancers};
 use crate::manifests;
 use crate::web::dashboard;
 use anyhow::{Context, ensure};
@@ -12,20 +13,21 @@ use client::backoff::Backoff;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Client;
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, ObjectMeta, Preconditions};
+use objects::snapshots::VolumeSnapshotClass;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const PART: &str = "local-storage";
-/// The other names that `--disable` accepts, including k3s components that rk does not run.
+/// The other names that `--disable` accepts.
 const OTHER_COMPONENTS: [&str; 8] = [
-    "coredns",
+    cluster_dns::PART,
     dashboard::PART,
     helm_charts::PART,
     "ingress",
-    "metrics-server",
-    "runtimes",
+    METRICS_SERVER,
+    RUNTIMES,
     load_balancers::PART,
     "traefik",
 ];
@@ -70,21 +72,44 @@ fn classes_and_config() -> (&'static str, &'static str) {
 async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
     manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
-    let is_settled = configs.get_opt(CONFIG.1).await?.is_some();
-    match (wanted, is_settled) {
-        (true, false) => {
+    match (wanted, configs.get_opt(CONFIG.1).await?) {
+        (true, None) => {
             let (classes, config) = classes_and_config();
             manifests::create_missing(client, classes).await?;
             manifests::create_missing(client, config).await
         }
-        (false, true) => {
-            let classes: Api<StorageClass> = Api::all(client.clone());
-            client::retry::optional(classes.delete(CLASS, &DeleteParams::default()).await)?;
-            client::retry::optional(configs.delete(CONFIG.1, &DeleteParams::default()).await)?;
-            Ok(())
-        }
-        _ => Ok(()),
+        (true, Some(_)) => Ok(()),
+        (false, config) => Box::pin(remove(client, &configs, config)).await,
     }
+}
+
+async fn remove(client: &Client, configs: &Api<ConfigMap>, config: Option<ConfigMap>) -> anyhow::Result<()> {
+    // Only the built-in provisioner takes snapshots. `rk status` reads from this class that the provisioner is enabled.
+    let snapshot_classes: Api<VolumeSnapshotClass> = Api::all(client.clone());
+    client::retry::optional(snapshot_classes.delete(CLASS, &DeleteParams::default()).await)?;
+    let Some(config) = config.filter(|config| !is_external_config(config)) else { return Ok(()) };
+    let classes: Api<StorageClass> = Api::all(client.clone());
+    if let Some(class) = classes.get_opt(CLASS).await?.filter(|class| !is_reapplied(&class.metadata)) {
+        client::retry::optional(classes.delete(CLASS, &if_unchanged(class.metadata)).await)?;
+    }
+    client::retry::optional(configs.delete(CONFIG.1, &if_unchanged(config.metadata)).await)?;
+    Ok(())
+}
+
+/// Rancher's provisioner needs this key, which rk does not write.
+fn is_external_config(config: &ConfigMap) -> bool {
+    config.data.as_ref().is_some_and(|data| data.contains_key("helperPod.yaml"))
+}
+
+/// Whether a manifest, `kubectl apply` or Helm has written the object.
+fn is_reapplied(metadata: &ObjectMeta) -> bool {
+    const ANNOTATIONS: [&str; 2] = ["kubectl.kubernetes.io/last-applied-configuration", "meta.helm.sh/release-name"];
+    let mut annotations = metadata.annotations.iter().flat_map(|annotations| annotations.keys());
+    manifests::is_from_manifest(metadata) || annotations.any(|name| ANNOTATIONS.contains(&name.as_str()))
+}
+
+fn if_unchanged(metadata: ObjectMeta) -> DeleteParams {
+    DeleteParams::default().preconditions(Preconditions { uid: None, resource_version: metadata.resource_version })
 }
 
 #[cfg(test)]

@@ -168,7 +168,8 @@ pub(crate) struct ServerArgs {
     #[command(flatten)]
     pub(crate) waits: TimeoutArgs,
     /// Component to disable; repeatable; must be the same on all servers: local-storage (the local-path StorageClass),
-    /// servicelb (LoadBalancer Services), ingress (the proxy on ports 80 and 443), helm-controller (HelmCharts) or
+    /// servicelb (LoadBalancer Services), ingress (the proxy on ports 80 and 443), helm-controller (HelmCharts),
+    /// coredns (cluster DNS), metrics-server (the metrics APIService), runtimes (the nvidia RuntimeClass) or
     /// dashboard. Any other NAME skips NAME.yaml in the manifests directory and deletes its objects
     #[arg(long, env = "RK_DISABLE", value_delimiter = ',', help_heading = heading::COMPONENTS)]
     pub(crate) disable: Vec<String>,

@@ -13,12 +13,13 @@ pub(super) enum FieldOwner {
     /// rk, which reapplies the manifest when it changes.
     Manifest,
     /// kubectl's field manager, for objects that rk creates once. An administrator can then upgrade them, for example
-    /// the Gateway API CRDs, with `kubectl apply --server-side` and get no conflict.
+    /// the Gateway API CRDs, with `kubectl apply --server-side` and get no conflict. The API server lets other field
+    /// managers replace such a CRD too, and recognizes it by this name.
     User,
 }
 
 impl FieldOwner {
-    fn manager(self) -> &'static str {
+    pub(super) fn manager(self) -> &'static str {
         match self {
             Self::Manifest => "rk-manifests",
             Self::User => "kubectl",
@@ -131,8 +132,7 @@ pub(super) async fn delete(client: &Client, object: &ManifestObject) -> Result<(
         Err(Error::Api(status)) if status.code == 404 => return Ok(()),
         there => there?.metadata,
     };
-    let mut writers = there.managed_fields.iter().flatten().filter_map(|fields| fields.manager.as_deref());
-    if !writers.any(|writer| writer == FieldOwner::Manifest.manager()) {
+    if !super::is_from_manifest(&there) {
         return Ok(());
     }
     // The UID precondition protects an object that replaced it in the meantime.

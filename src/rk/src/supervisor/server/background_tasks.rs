@@ -1,7 +1,7 @@
 //! Starts a server's long-running tasks: controllers, scheduler, manifests and maintenance.
 
 use super::Server;
-use crate::addons::{helm_charts, ingress_class, local_storage};
+use crate::addons::{self, cluster_dns, helm_charts, ingress_class, local_storage};
 use crate::config::ServerConfig;
 use crate::manifests;
 use crate::supervisor::address_change::restart_on_change;
@@ -46,8 +46,8 @@ impl Server {
         let (informers, watched) = (self.informers.clone(), self.informers.clone());
         let admin = self.manifests_client();
         let folder = config.data_dir.join("server/manifests");
-        let dns = embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &config.network.dns.to_string());
-        let classes = [embedded::RUNTIME_CLASSES, embedded::DEVICE_CLASSES].join("---\n");
+        let has_dns = addons::is_enabled(&config.disable, cluster_dns::PART);
+        let classes = addons::gpu_classes(&config.disable);
         let own = admin.clone();
         let (ingresses, policies, reporter) = (self.ingresses.clone(), self.policies.clone(), admin.clone());
         let (authority, ca, api) = (self.authority.clone(), self.ca.clone(), self.api.clone());
@@ -95,7 +95,7 @@ impl Server {
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),
             tokio::spawn(heap_trim::trim_periodically(stop.clone())),
-            tokio::spawn(manifests::apply_with_retry(own.clone(), dns, "the DNS service", stop.clone())),
+            tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
             tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),
             tokio::spawn(manifests::create_missing_with_retry(

@@ -1,6 +1,7 @@
 //! Opens the datastore and starts serving the server-to-server endpoints.
 
 use super::{SLOW_START_THRESHOLD, Server};
+use crate::addons;
 use crate::config::ServerConfig;
 use crate::config::{api_vip, auth_config};
 use crate::process::threads::SecondaryRuntime;
@@ -98,6 +99,9 @@ impl Server {
         api.limits.crowd = Some(crowd.handle());
         let api = ApiServer::encrypting(api, encryption).context("start the API server")?;
         auth_config::start(&config.sign_in, &api)?;
+        if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
+            api.omit_metrics_api_services();
+        }
         let observer = User::new("system:rk:informers", &["system:masters".to_owned()]);
         let node_threads = SecondaryRuntime::start("rk-node").context("start the node's threads")?;
         let informers = Informers::on(node_threads.handle(), client::in_process(api.service_for(observer)));

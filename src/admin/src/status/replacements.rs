@@ -1,0 +1,158 @@
+//! Reports built-in components that are only half replaced: cluster DNS, the Ingress proxy and the volume provisioner.
+
+use super::report::Finding;
+use super::{document, text};
+use futures::future::join3;
+use ingress::controller::handover::{is_pending, load_balancers_of};
+use k8s_openapi::List;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::networking::v1::IngressClass;
+use kube::{Client, ResourceExt};
+use node::network::dns::replacement;
+use std::sync::Arc;
+
+/// The controllers whose IngressClass takes routes from rk, and a part of the name of their image.
+const CONTROLLERS: [(&str, &str); 2] =
+    [("traefik.io/ingress-controller", "traefik"), ("k8s.io/ingress-nginx", "nginx")];
+/// `--disable local-storage` deletes this class.
+const SNAPSHOT_CLASS_PATH: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotclasses/local-path";
+
+pub(super) async fn findings(client: &Client, pods: &[Pod]) -> Vec<Finding> {
+    let (services, classes, snapshot_class) = join3(
+        document::<List<Service>>(client, "/api/v1/services"),
+        document::<List<IngressClass>>(client, "/apis/networking.k8s.io/v1/ingressclasses"),
+        text(client, SNAPSHOT_CLASS_PATH),
+    )
+    .await;
+    let services: Vec<_> = services.into_iter().flat_map(|list| list.items).map(Arc::new).collect();
+    let classes = classes.map(|list| list.items).unwrap_or_default();
+    let ready: Vec<&Pod> = pods.iter().filter(|pod| is_ready(pod)).collect();
+    let mut findings = Vec::from_iter(dns(&services, &ready));
+    // `--disable ingress` deletes this class.
+    if classes.iter().any(|class| class.name_any() == "rk") {
+        findings.extend(classes.iter().filter_map(|class| ingress_controller(class, &services, &ready)));
+    }
+    findings.extend(snapshot_class.and_then(|_| second_provisioner(&ready)));
+    findings
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+fn has_image(pod: &Pod, part: &str) -> bool {
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    containers.any(|container| container.image.as_ref().is_some_and(|image| image.contains(part)))
+}
+
+fn dns(services: &[Arc<Service>], ready: &[&Pod]) -> Option<Finding> {
+    let address = replacement::expected_address(services)?;
+    let Some((_, service)) = replacement::find(services) else {
+        return Some(Finding::new(
+            "--disable coredns is set, but there is no replacement: the built-in DNS server still responds".to_owned(),
+            format!("create a DNS Service in kube-system with a selector and clusterIP {address}, or remove the flag"),
+        ));
+    };
+    let selector = service.spec.as_ref()?.selector.as_ref()?;
+    let is_selected = |pod: &&Pod| {
+        pod.metadata.namespace == service.metadata.namespace
+            && selector.iter().all(|(name, value)| pod.labels().get(name) == Some(value))
+    };
+    let name = service.metadata.name.as_deref()?;
+    (!ready.iter().any(is_selected)).then(|| {
+        Finding::new(
+            format!("cluster DNS is down: Service kube-system/{name} has no ready pods"),
+            format!("fix its pods; to use the built-in DNS server: rk kubectl -n kube-system delete service {name}"),
+        )
+    })
+}
+
+fn ingress_controller(class: &IngressClass, services: &[Arc<Service>], ready: &[&Pod]) -> Option<Finding> {
+    const NAME_LABEL: &str = "app.kubernetes.io/name";
+    let controller = class.spec.as_ref()?.controller.as_deref()?;
+    let (_, image) = CONTROLLERS.iter().find(|(name, _)| *name == controller)?;
+    let (name, load_balancers) = (class.name_any(), load_balancers_of(class, services));
+    if let Some(service) = load_balancers.first().filter(|_| load_balancers.iter().copied().all(is_pending)) {
+        let (namespace, service) = (service.namespace().unwrap_or_default(), service.name_any());
+        return Some(Finding::new(
+            format!(
+                "the controller of IngressClass {name} gets no traffic: Service {namespace}/{service} has no address"
+            ),
+            format!(
+                "to free ports 80 and 443, set --disable ingress on all servers; for details: rk kubectl -n \
+                 {namespace} describe service {service}"
+            ),
+        ));
+    }
+    let label = class.labels().get(NAME_LABEL);
+    let is_controller =
+        |pod: &&Pod| has_image(pod, image) || (label.is_some() && pod.labels().get(NAME_LABEL) == label);
+    (!ready.iter().any(is_controller)).then(|| {
+        Finding::new(
+            format!("the routes of IngressClass {name} are not served: its controller has no ready pod"),
+            format!("start the controller; to have rk serve the routes: rk kubectl delete ingressclass {name}"),
+        )
+    })
+}
+
+fn second_provisioner(ready: &[&Pod]) -> Option<Finding> {
+    let is_rival = |pod: &&&Pod| {
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let mut words = containers.flat_map(|one| one.command.iter().chain(&one.args).flatten());
+        // Rancher's chart gives the provisioner another name.
+        has_image(pod, "local-path-provisioner") && !words.any(|word| word.starts_with("--provisioner-name"))
+    };
+    let pod = ready.iter().find(is_rival)?;
+    let (namespace, name) = (pod.metadata.namespace.as_deref()?, pod.metadata.name.as_deref()?);
+    Some(Finding::new(
+        format!("pod {namespace}/{name} and the built-in provisioner both provision local-path volumes"),
+        "set --disable local-storage on all servers, or uninstall local-path-provisioner".to_owned(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    fn object<T: DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn pod(image: &str, arguments: &[&str]) -> Pod {
+        let metadata = json!({"namespace": "kube-system", "name": "p", "labels": {"app": image}});
+        object(
+            json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": image, "args": arguments}]}}),
+        )
+    }
+
+    #[test]
+    fn reports_a_missing_or_unready_dns_replacement() {
+        let annotations = json!({replacement::ADDRESS_ANNOTATION: "10.43.0.10"});
+        let marker = json!({"namespace": "kube-system", "name": replacement::MARKER, "annotations": annotations});
+        let spec = json!({"clusterIP": "10.43.0.10", "selector": {"app": "coredns"}, "ports": [{"port": 53}]});
+        let service = json!({"metadata": {"namespace": "kube-system", "name": "dns"}, "spec": spec});
+        let services: [Arc<Service>; 2] = [json!({"metadata": marker}), service].map(|one| Arc::new(object(one)));
+        assert!(dns(&services[1..], &[]).is_none());
+        assert!(dns(&services[..1], &[]).unwrap().next.contains("clusterIP 10.43.0.10"));
+        assert!(dns(&services, &[&pod("other", &[])]).unwrap().what.contains("no ready pods"));
+        assert!(dns(&services, &[&pod("coredns", &[])]).is_none());
+    }
+
+    #[test]
+    fn reports_a_class_without_a_controller() {
+        let class: IngressClass =
+            object(json!({"metadata": {"name": "traefik"}, "spec": {"controller": CONTROLLERS[0].0}}));
+        assert!(ingress_controller(&class, &[], &[]).unwrap().what.contains("are not served"));
+        assert!(ingress_controller(&class, &[], &[&pod("traefik:v3", &[])]).is_none());
+    }
+
+    #[test]
+    fn reports_a_provisioner_with_the_same_name() {
+        let image = "rancher/local-path-provisioner:v0.0.31";
+        assert!(second_provisioner(&[&pod(image, &["start"])]).is_some());
+        assert!(second_provisioner(&[&pod(image, &["--provisioner-name", "other"]), &pod("web", &[])]).is_none());
+    }
+}
