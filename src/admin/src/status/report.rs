@@ -29,7 +29,7 @@ pub(super) struct ClusterStatus {
     pub(super) store: Option<u64>,
     /// Unavailable webhooks that block requests.
     pub(super) webhooks: Vec<Finding>,
-    /// Incomplete replacements of built-in components, manifests that fail to apply, and workloads that cannot create pods.
+    /// Half-replaced components, manifests that fail to apply, and workloads that cannot create pods.
     pub(super) refused: Vec<Finding>,
     pub(super) memory: Vec<Summary>,
     /// The memory usage of the local rk process.

@@ -316,7 +316,7 @@ fn gateways(context: &PolicyContext) -> Vec<IpAddr> {
     all
 }
 
-/// The addresses of the nodes' Ingress proxies. A CNI plugin may assign these addresses to pods, so there are none then.
+/// The addresses of the nodes' Ingress proxies. There are none with a CNI plugin, which may assign them to pods.
 fn proxies(context: &PolicyContext) -> Vec<IpAddr> {
     if context.net.config().stand.is_some() {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! The Service that stands for the built-in Ingress proxy. It has no endpoints: each node forwards its cluster IP to its
-//! own proxy, so no object changes when nodes join or leave. Pure.
+//! The Service that stands for the built-in Ingress proxy. It has no endpoints: each node forwards its cluster IP to
+//! its own proxy, so no object changes when nodes join or leave. Pure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

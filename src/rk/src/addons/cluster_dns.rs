@@ -46,7 +46,7 @@ async fn sync(client: &Client, enabled: bool, address: IpAddr) -> anyhow::Result
         let unchanged = Preconditions { uid: None, resource_version: service.metadata.resource_version };
         optional(services.delete(SERVICE, &DeleteParams::default().preconditions(unchanged)).await)?;
     }
-    tracing::info!(%address, "the built-in DNS server responds only until a Service in kube-system has this cluster IP");
+    tracing::info!(%address, "the built-in DNS server responds until a Service in kube-system has this cluster IP");
     Ok(())
 }
 

@@ -138,7 +138,7 @@ fn restart(cluster: &mut Cluster) {
     cluster.api_answers();
 }
 
-/// A pod in `kube-system` that runs a program from the PATH with the host's loader. Its optional ConfigMap has its name.
+/// A pod in `kube-system` that runs a program from the PATH with the host's loader. Its ConfigMap is optional.
 fn program_pod(name: &str, arguments: &str, port: u16) -> String {
     let directories: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").expect("PATH is set")).collect();
     let path =
