@@ -9,6 +9,7 @@ mod filter;
 mod nodes;
 mod source;
 mod sqlite;
+mod stored_versions;
 mod traefik;
 mod volumes;
 

@@ -1,6 +1,6 @@
 //! Reads the objects of a k3s cluster from disk: kine's SQLite database, or an etcd database or snapshot.
 
-use super::{bolt, sqlite};
+use super::{bolt, sqlite, stored_versions};
 use anyhow::{Context, bail, ensure};
 use apiserver::EncryptionConfiguration;
 use objects::protobuf;
@@ -132,12 +132,13 @@ fn object(key: &[u8], value: &[u8], keys: &EncryptionConfiguration) -> anyhow::R
         None
     };
     let value = opened.as_deref().unwrap_or(value);
-    let object = if value.starts_with(protobuf::MAGIC) {
-        protobuf::decode(value)?.value
+    let mut object: Value = if value.starts_with(protobuf::MAGIC) {
+        protobuf::decode(stored_versions::convert_protobuf(value).as_deref().unwrap_or(value))?.value
     } else {
         serde_json::from_slice(value)?
     };
     ensure!(object["kind"].is_string() && object["metadata"]["name"].is_string(), "not a Kubernetes object");
+    stored_versions::convert_crd(&mut object);
     Ok(object)
 }
 
