@@ -296,6 +296,7 @@ pub(crate) fn bound(name: &str, args: &[Node]) -> Option<u64> {
         // The list cannot grow, but upstream uses this bound for later estimates.
         "sort" | "distinct" => Some(most(0).saturating_mul(most(0))),
         "string" => Some(most(0).max(40)),
+        "strings.quote" => Some(most(0).saturating_mul(2).saturating_add(2)),
         "bytes" => Some(most(0).saturating_mul(4)),
         "_+_" => Some(most(0).saturating_add(most(1))),
         "replace" => {

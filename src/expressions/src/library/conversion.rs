@@ -21,11 +21,12 @@ pub(super) const TABLE: &[Function] = &[
     row("bool", "(bool):bool | (string):bool", CostRule::Fixed(1), bool),
     row(
         "string",
-        "(string):string | (bool):string | (int):string | (uint):string | (double):string | (bytes):string | \
-         (timestamp):string | (duration):string | (IP):string | (CIDR):string",
-        CostRule::Read(1),
+        "(string):string | (bool):string | (int):string | (uint):string | (double):string | (timestamp):string | \
+         (duration):string | (IP):string | (CIDR):string",
+        CostRule::Fixed(1),
         string,
     ),
+    row("string", "(bytes):string", CostRule::Read(1), string),
     row("bytes", "(bytes):bytes | (string):bytes", CostRule::Read(1), bytes),
     row("type", "(A):type", CostRule::Fixed(1), |_, args| Ok(Value::Type(args[0].type_name()))),
     row("dyn", "(A):dyn", CostRule::Fixed(1), |_, args| Ok(args[0].clone())),

@@ -40,7 +40,7 @@ static FORMATS: [Format; 13] = [
     named("date", |text| {
         unless(text.len() == 10 && time::timestamp(&format!("{text}T00:00:00Z")).is_some(), "invalid date")
     }),
-    named("datetime", |text| unless(time::timestamp(text).is_some(), "invalid datetime")),
+    named("datetime", |text| unless(time::timestamp(&text.to_ascii_uppercase()).is_some(), "invalid datetime")),
 ];
 
 macro_rules! constants {

@@ -185,7 +185,8 @@ fn not<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
 }
 
 fn ordered<'a>(args: &[Value<'a>], holds: fn(Ordering) -> bool) -> Result<Value<'a>, Error> {
-    Ok(order(&args[0], &args[1])?.is_some_and(holds).into())
+    let ordering = order(&args[0], &args[1])?.ok_or_else(|| Error::new("NaN values cannot be ordered"))?;
+    Ok(holds(ordering).into())
 }
 
 /// Compares two values of the same type, or two numbers. Returns `None` if either is NaN.

@@ -1,6 +1,6 @@
 //! The string formats that CRD schemas may ask for; every other format is ignored, as upstream does.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -10,7 +10,7 @@ use regex_lite::Regex;
 pub(super) fn matches(name: &str, text: &str) -> Option<bool> {
     let name: String = name.chars().filter(|c| *c != '-').collect();
     Some(match name.as_str() {
-        "ipv4" => text.parse::<Ipv4Addr>().is_ok(),
+        "ipv4" => is_ipv4(text),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "cidr" => is_cidr(text),
         "byte" => crate::base64_text::LENIENT.decode(text).is_ok(),
@@ -36,7 +36,7 @@ fn pattern(name: &str, text: &str) -> Option<bool> {
 static PATTERNS: LazyLock<Vec<(&'static str, Regex)>> = LazyLock::new(|| {
     let sources = [
         ("bsonobjectid", "^[0-9a-fA-F]{24}$"),
-        ("uri", r"^(/|[a-zA-Z][a-zA-Z0-9+.-]*:)[^\s\x00-\x1f\x7f]*$"),
+        ("uri", r"^(/|[a-zA-Z][a-zA-Z0-9+.-]*:)[^\x00-\x1f\x7f]*$"),
         ("email", r"^([^<>]*<)?[^\s@<>]+@[^\s@<>]+>?$"),
         (
             "hostname",
@@ -68,6 +68,12 @@ fn is_date_time(text: &str) -> bool {
 /// The time in a `date-time`. As upstream, any character may start the fraction, and the offset has no range.
 static TIME: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r"^([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?([zZ]|[+-]\d\d:\d\d)$").ok());
+
+/// As upstream, a number may have leading zeros.
+fn is_ipv4(text: &str) -> bool {
+    let is_octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
+    text.split('.').count() == 4 && text.split('.').all(is_octet)
+}
 
 fn is_cidr(text: &str) -> bool {
     let Some((address, bits)) = text.split_once('/') else { return false };
@@ -138,6 +144,8 @@ mod tests {
             ("date-time", "2026-01-31T10:00:00,5Z", "2026-01-31T10:00Z"),
             ("date-time", "2026-01-31T23:59:59Z", "2026-01-31T10:00:60Z"),
             ("duration", "1h30m", "soon"),
+            ("ipv4", "192.0.2.01", "192.0.2.+1"),
+            ("uri", "https://example.com/a b", "a b"),
             ("k8s-short-name", "a-b", "a.b"),
             ("k8s-long-name", "a.b", "A.b"),
         ];

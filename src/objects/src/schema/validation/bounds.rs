@@ -47,7 +47,7 @@ fn number(errors: &mut Errors, value: &Value, limits: &Limits, path: &Path<'_>) 
     let Some(n) = value.as_f64() else { return };
     let mut refuse = |detail: String| errors.invalid(path, bad_value(value), &detail);
     if let Some(factor) = limits.multiple_of.filter(|f| *f > 0.0)
-        && (n / factor).fract() != 0.0
+        && !is_multiple(n, factor)
     {
         refuse(format!("{path} in body should be a multiple of {factor}"));
     }
@@ -115,5 +115,22 @@ fn object(errors: &mut Errors, count: usize, limits: &Limits, path: &Path<'_>) {
     }
     if let Some(max) = limits.max_properties.filter(|max| length > *max) {
         errors.too_many(path, count, usize::try_from(max).unwrap_or(usize::MAX));
+    }
+}
+
+/// Allows for rounding, as upstream does: 0.3 divided by 0.1 is not exactly 3.
+fn is_multiple(number: f64, factor: f64) -> bool {
+    let quotient = number / factor;
+    (quotient - quotient.round()).abs() <= quotient.abs() * 4.0 * f64::EPSILON
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn multiples_allow_for_rounding() {
+        assert!(is_multiple(0.3, 0.1) && is_multiple(19.99, 0.01) && is_multiple(0.0, 0.1) && is_multiple(-6.0, 3.0));
+        assert!(!is_multiple(0.35, 0.1) && !is_multiple(10_000_000_001.0, 2.0));
     }
 }
