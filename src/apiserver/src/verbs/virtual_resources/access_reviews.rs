@@ -174,6 +174,9 @@ pub(super) async fn subject_review(call: &RequestContext, mut review: Value, nam
         groups: spec.groups.clone().unwrap_or_default(),
         extra: spec.extra.clone().unwrap_or_default(),
     };
+    if !namespace.is_empty() {
+        review["metadata"] = json!({ "namespace": namespace });
+    }
     review["status"] = decide(call, &user, &spec, namespace).await;
     Ok(review)
 }

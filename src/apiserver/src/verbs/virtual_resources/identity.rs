@@ -20,6 +20,8 @@ fn user_info(user: &User) -> Value {
 
 /// Handles a SelfSubjectReview.
 pub(super) fn self_subject_review(call: &RequestContext, mut review: Value) -> Value {
+    let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    review["metadata"] = json!({ "creationTimestamp": now });
     review["status"] = json!({ "userInfo": user_info(&call.user) });
     review
 }
@@ -42,7 +44,7 @@ pub(super) async fn token_review(call: &RequestContext, mut review: Value) -> Re
         Some((user, audiences)) => {
             json!({"authenticated": true, "user": user_info(&user), "audiences": audiences})
         }
-        None => json!({"user": {}, "error": "[invalid bearer token]"}),
+        None => json!({"user": {}, "error": "invalid bearer token"}),
     };
     Ok(review)
 }

@@ -28,6 +28,7 @@ pub(super) fn self_review(call: &RequestContext, mut review: Value) -> Result<Va
             resources.push(entry);
         }
     }
+    review["spec"] = json!({});
     review["status"] = json!({"resourceRules": resources, "nonResourceRules": paths, "incomplete": false});
     if call.user.node_name().is_some() {
         // A node's permissions depend on its pods, not on rules.

@@ -51,6 +51,8 @@ impl Rules for JobRules {
         {
             generate_selector(spec, &name, &uid);
         }
+        // A Job without labels gets those of its template, including the generated ones.
+        <Self as Rules>::default(job);
         job.status = Some(JobStatus::default());
     }
 
@@ -146,6 +148,7 @@ mod tests {
         let job = create(json!({"template": template(json!("Never"))})).unwrap();
         assert_eq!(job["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u-1"}}));
         assert_eq!(job["spec"]["template"]["metadata"]["labels"]["job-name"], "j");
+        assert_eq!(job["metadata"]["labels"], job["spec"]["template"]["metadata"]["labels"]);
         assert_eq!(job["spec"]["backoffLimit"], 6);
         assert_eq!(job["spec"]["completions"], 1);
         assert_eq!(job["status"], json!({}));
