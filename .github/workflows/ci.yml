@@ -45,6 +45,11 @@ jobs:
         with:
           node-version: 24
           package-manager-cache: false
+      # tests/prepare installs kube-apiserver, Helm, Traefik and CoreDNS with micromamba.
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - uses: actions/cache@cdf6c1fa76f9f475f3d7449005a359c84ca0f306 # v5.0.3
         with:
           path: /var/cache/rk/tools

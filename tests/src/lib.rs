@@ -16,6 +16,7 @@ pub mod need;
 pub mod process;
 pub mod shared_cluster;
 pub mod traffic;
+pub mod upstream;
 pub mod wait;
 pub mod workload;
 pub mod writer;

@@ -3,6 +3,7 @@
 
 mod arch;
 mod cargo;
+mod compat;
 mod dist;
 mod gen_tables;
 mod vm;
@@ -28,6 +29,8 @@ enum Task {
     Sign(dist::sign::Args),
     /// Install a release in Debian virtual machines and test it there.
     Vm(vm::Args),
+    /// Compare rk with the programs that it replaces, with more inputs than CI uses.
+    Compat,
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
     /// Measure the release executable against the budgets of docs/reference/benchmarks.md.
@@ -59,6 +62,7 @@ fn main() -> anyhow::Result<()> {
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
+        Task::Compat => compat::run(),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),

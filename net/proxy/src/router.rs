@@ -70,7 +70,17 @@ impl CompiledRoute {
         let closed = route.options.blocked_paths().map(compiled).collect::<Option<Vec<_>>>()?;
         let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
         let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
-        Some(Self { extension: route.options.extension(), route, pattern, weight, checks, moves, closed, steps, canaries })
+        Some(Self {
+            extension: route.options.extension(),
+            route,
+            pattern,
+            weight,
+            checks,
+            moves,
+            closed,
+            steps,
+            canaries,
+        })
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {

@@ -6,6 +6,7 @@ mod api_shape;
 mod cel;
 mod dns;
 mod http;
+mod migration;
 mod nginx;
 mod replacements;
 mod traefik;

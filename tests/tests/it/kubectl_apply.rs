@@ -1,5 +1,6 @@
 //! Runs generated command sequences with `rk kubectl` and upstream kubectl, and compares the output and the objects.
 
+use crate::compat::{Random, is_full};
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
 use rk_tests::{Corner, beside_others};
@@ -8,53 +9,43 @@ use serde_json::{Value, json};
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
 const STEPS: usize = 10;
 
-/// A linear congruential generator, so that a seed always gives the same commands.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % limit
-    }
-
-    fn manifest(&mut self) -> Value {
-        let mut labels = json!({"app": "web"});
-        let mut containers = Vec::new();
-        for name in ["a", "b"] {
-            match self.below(3) {
-                0 => labels[name] = Value::Null,
-                1 => labels[name] = self.below(2).to_string().into(),
-                _ => {}
-            }
-            let mut env = Vec::new();
-            for variable in ["X", "Y", "Z"] {
-                if self.below(3) > 0 {
-                    env.push(json!({"name": variable, "value": format!("<{}>", self.below(2))}));
-                }
-            }
-            if self.below(2) == 0 {
-                env.reverse();
-            }
-            if name == "a" || self.below(2) == 0 {
-                containers.push(json!({"name": name, "image": "rk.local/none", "env": env}));
+fn random_manifest(random: &mut Random) -> Value {
+    let mut labels = json!({"app": "web"});
+    let mut containers = Vec::new();
+    for name in ["a", "b"] {
+        match random.below(3) {
+            0 => labels[name] = Value::Null,
+            1 => labels[name] = random.below(2).to_string().into(),
+            _ => {}
+        }
+        let mut env = Vec::new();
+        for variable in ["X", "Y", "Z"] {
+            if random.below(3) > 0 {
+                env.push(json!({"name": variable, "value": format!("<{}>", random.below(2))}));
             }
         }
-        let strategy = if self.below(2) == 0 { "Recreate" } else { "RollingUpdate" };
-        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "labels": labels}, "spec": {
-            "replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "strategy": {"type": strategy},
-            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": containers}},
-        }})
-    }
-
-    fn command(&mut self, step: usize) -> &'static str {
-        match (step, self.below(8)) {
-            (0, 0..=2) => "create -f -",
-            (0, 3..=5) => "create --save-config -f -",
-            (1.., 0) => r#"patch deployment web -p {"metadata":{"labels":{"a":"patched","c":"patched"}}}"#,
-            (1.., 1) => "set env deployment/web -c a X=set W=set",
-            (1.., 2) => "set image deployment/web a=rk.local/other",
-            _ => "apply -f -",
+        if random.below(2) == 0 {
+            env.reverse();
         }
+        if name == "a" || random.below(2) == 0 {
+            containers.push(json!({"name": name, "image": "rk.local/none", "env": env}));
+        }
+    }
+    let strategy = if random.below(2) == 0 { "Recreate" } else { "RollingUpdate" };
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "labels": labels}, "spec": {
+        "replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "strategy": {"type": strategy},
+        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": containers}},
+    }})
+}
+
+fn random_command(random: &mut Random, step: usize) -> &'static str {
+    match (step, random.below(8)) {
+        (0, 0..=2) => "create -f -",
+        (0, 3..=5) => "create --save-config -f -",
+        (1.., 0) => r#"patch deployment web -p {"metadata":{"labels":{"a":"patched","c":"patched"}}}"#,
+        (1.., 1) => "set env deployment/web -c a X=set W=set",
+        (1.., 2) => "set image deployment/web a=rk.local/other",
+        _ => "apply -f -",
     }
 }
 
@@ -88,14 +79,14 @@ fn generated_commands_match_upstream_kubectl() {
         let meta = &object["metadata"];
         json!([meta["labels"], meta["annotations"]["kubectl.kubernetes.io/last-applied-configuration"], object["spec"]])
     };
-    for seed in 1..=3 {
+    for seed in 1..=if is_full() { 100 } else { 3 } {
         let mut random = Random(seed);
-        let mut manifest = random.manifest();
+        let mut manifest = random_manifest(&mut random);
         for step in 0..STEPS {
             if random.below(3) > 0 {
-                manifest = random.manifest();
+                manifest = random_manifest(&mut random);
             }
-            let line = random.command(step);
+            let line = random_command(&mut random, step);
             // Upstream kubectl runs some commands on the second object too, so that the tools take turns.
             let built_in = random.below(4) > 0;
             let context = format!("seed {seed}, step {step}: {line} with {manifest}");
