@@ -7,6 +7,7 @@ mod access_checks;
 mod error_pages;
 mod external_auth;
 mod session_affinity;
+mod snippets;
 mod target;
 mod traefik_checks;
 mod traefik_headers;
@@ -197,7 +198,7 @@ impl ProxyState {
     /// Routes and charges a request before it returns, so that no request waits for a task without being charged.
     pub(crate) fn answer(
         self: &Arc<Self>,
-        request: Request<CountedBody>,
+        mut request: Request<CountedBody>,
         visitor: ClientConnection,
         in_flight: &Arc<InFlight>,
     ) -> BoxFuture<'static, Response<Body>> {
@@ -213,7 +214,7 @@ impl ProxyState {
         if request.version() == Version::HTTP_2 && size > usize::from(MAX_HEADER_BYTES) {
             return refuse("", ProxyFailure::RequestHeadersTooLarge.into());
         }
-        let target = match RequestTarget::from_request(&request) {
+        let mut target = match RequestTarget::from_request(&request) {
             Ok(target) => target,
             Err(failure) => return refuse("", failure.into()),
         };
@@ -226,7 +227,7 @@ impl ProxyState {
         if may_be_mistaken && live.listeners.is_misdirected(&visitor, &target.name) {
             return refuse("", LocalResponse::new(StatusCode::MISDIRECTED_REQUEST, client_certificates::MISDIRECTED));
         }
-        let route_match = match found {
+        let mut route_match = match found {
             Ok(Some(route_match)) => route_match,
             Ok(None) => {
                 return refuse("", LocalResponse::new(StatusCode::NOT_FOUND, "no route matches this host and path\n"));
@@ -237,8 +238,15 @@ impl ProxyState {
             }
             Err(failure) => return refuse("", failure.into()),
         };
+        let changes = match snippets::run(&live, &mut route_match, &mut target, &mut request, &visitor) {
+            Ok(changes) => changes,
+            Err(response) => {
+                self.count(&route_match.entry.route.owner, client, &response, began);
+                return std::future::ready(*response).boxed();
+            }
+        };
         let route = &route_match.target_entry.route;
-        let extra = route_cost(&live, &route_match) + cost::HEADER_FACTOR * size;
+        let extra = route_cost(&live, &route_match) + cost::HEADER_FACTOR * size + changes.size();
         if let Err(refusal) = in_flight.admit(route.namespace(), client, extra) {
             return refuse(&route.owner, overloaded(refusal));
         }
@@ -247,6 +255,7 @@ impl ProxyState {
             // The header need not be trusted here: a client that forges it affects only itself.
             let is_secure = visitor.secure || early_response::is_forwarded_https(request.headers());
             let mut response = this.on_route(&live, &route_match, target, request, visitor, in_flight).await;
+            changes.apply_to_response(&mut response);
             if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
                 response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
             }
@@ -395,6 +404,7 @@ impl ProxyState {
         access_checks::set_user_header(&mut head.headers, options);
         headers::edit(&mut head.headers, &options.request_headers, MAX_REQUEST_HEADERS)
             .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
+        let rewritten = snippets::apply_to_request(&mut head, &mut target)?;
         head.extensions.clear();
         if target_entry.extension.traefik.endpoint_as_host {
             head.extensions.insert(traefik_headers::EndpointAsHost);
@@ -404,7 +414,7 @@ impl ProxyState {
             // Otherwise a GET would lose its body.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        let beyond = target.backend_path(entry, &mut head.headers)?;
+        let beyond = rewritten.map_or_else(|| target.backend_path(entry, &mut head.headers), Ok)?;
         // Before mirrors copy the headers.
         let added = check_request_size(&head.headers)?.saturating_sub(client_size);
         // The backend connection has a second copy.
@@ -427,8 +437,8 @@ impl ProxyState {
             }
         };
         let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), sent, retry_head };
-        let (response, link) =
-            self.send_with_retries(backend, session, Request::from_parts(head, body), &attempt).await?;
+        let request = crate::interim_responses::forwarding(Request::from_parts(head, body), &held.0);
+        let (response, link) = self.send_with_retries(backend, session, request, &attempt).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
         }

@@ -21,7 +21,7 @@ use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
 use super::match_budget::{MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
 use super::path_rewrite::{CompiledStep, RewrittenPath};
-use super::patterns::{RegexCache, RegexCompiler};
+use super::patterns::{RegexCache, RegexCompiler, SnippetPatterns, lookahead::Pattern};
 use super::table::{Canary, Conditions, PathRule, Route};
 use super::{path, patterns};
 
@@ -37,7 +37,8 @@ const MAX_CANARIES: usize = 256;
 pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
     pub(crate) extension: Extension,
-    pattern: Option<Regex>,
+    pub(crate) snippet_patterns: SnippetPatterns,
+    pattern: Option<Pattern>,
     /// The pattern's compiled size.
     weight: usize,
     checks: Checks,
@@ -69,7 +70,7 @@ pub(crate) struct Router {
 impl CompiledRoute {
     fn new(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
         let (pattern, weight) = match &route.path {
-            PathRule::Pattern(pattern) => compiler.beginning(pattern).map(|(regex, size)| (Some(regex), size))?,
+            PathRule::Pattern(pattern) => compiler.route_path(pattern).map(|(regex, size)| (Some(regex), size))?,
             _ => (None, 0),
         };
         let checks = Checks::new(&route.conditions, compiler)?;
@@ -85,8 +86,10 @@ impl CompiledRoute {
             Some(pattern) => Some(compiled(pattern)?),
             None => None,
         };
+        let snippet_patterns = compiler.snippets(&extension.nginx)?;
         Some(Self {
             extension,
+            snippet_patterns,
             route,
             pattern,
             weight,

@@ -138,7 +138,6 @@ impl Shared {
         };
         reply.answers.extend(answer.answers);
         reply.metadata.response_code = answer.metadata.response_code;
-        reply.metadata.authoritative = false;
         reply
     }
 

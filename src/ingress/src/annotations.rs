@@ -26,6 +26,7 @@ pub(super) use self::external_auth::{ExternalAuthService, short_service_name};
 pub(super) use self::flavor::{for_flavor, foreign_annotations};
 use self::snippet::{SnippetKind, SnippetParser};
 use super::namespace_budgets::Budget;
+use super::traefik::PendingReferences;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
@@ -33,8 +34,6 @@ pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// Names a Traefik TLSOption.
 pub(super) const TLS_OPTIONS: &str = "traefik.ingress.kubernetes.io/router.tls.options";
-const ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
-const ROUTER_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
 /// Annotations for access control or authentication. If one cannot be honored, all requests are denied.
 const ACCESS_CONTROL: [&str; 9] = [
     "auth-snippet",
@@ -84,6 +83,8 @@ pub(super) struct ParsedAnnotations {
     pub(super) pages: CustomResponses,
     /// The backend in the proxy's table that is used when a Service has no endpoints.
     pub(super) fallback: Option<(String, Protocol)>,
+    /// The references of Traefik Middlewares that are not yet resolved.
+    pub(super) traefik: PendingReferences,
     /// The pods terminate TLS.
     pub(super) passthrough: bool,
     /// The names of unsupported annotations.
@@ -204,6 +205,7 @@ impl ParsedAnnotations {
             external_auth: None,
             pages: CustomResponses::default(),
             fallback: None,
+            traefik: PendingReferences::default(),
             passthrough: false,
             unknown: Vec::new(),
             without_effect: Vec::new(),
@@ -212,10 +214,7 @@ impl ParsedAnnotations {
         };
         let (mut parts, mut is_shut) = (PendingSettings::default(), false);
         for (key, value) in annotations.into_iter().flatten() {
-            let Some(name) = key.strip_prefix(PREFIX) else {
-                parsed.parse_traefik(key, value.trim());
-                continue;
-            };
+            let Some(name) = key.strip_prefix(PREFIX) else { continue };
             let outcome = match parsed.take(&mut parts, name, value.trim()) {
                 Outcome::Unknown => parts.take(name, value.trim(), budget),
                 known => known,
@@ -286,20 +285,6 @@ impl ParsedAnnotations {
     /// Denies all requests.
     pub(super) fn deny_all(&mut self) {
         self.options.allow = vec![NO_CLIENTS];
-    }
-
-    /// Parses a Traefik annotation. A route that Traefik serves only over TLS must not be served in plain text.
-    fn parse_traefik(&mut self, key: &str, value: &str) {
-        match (key, value) {
-            // These are handled together with the Traefik resources.
-            (MIDDLEWARES | TLS_OPTIONS, _) => {}
-            (ENTRY_POINTS, "websecure") | (ROUTER_TLS, "true") => self.force_redirect = true,
-            // Another Ingress may serve the same path over TLS, with a password.
-            (ENTRY_POINTS, "web") => (self.secure, self.redirect) = (Some(false), false),
-            // This is the default.
-            (ENTRY_POINTS, "web,websecure") | (ROUTER_TLS, "false") => {}
-            _ => self.unknown.extend(key.starts_with(TRAEFIK).then(|| key.to_owned())),
-        }
     }
 
     fn take(&mut self, parts: &mut PendingSettings, name: &str, value: &str) -> Outcome {
@@ -637,18 +622,6 @@ mod tests {
         assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["x-auth-user"]);
         let parsed = read(&[("configuration-snippet", snippet)]);
         assert_eq!(parsed.options.request_headers.remove, ["X-User"]);
-    }
-
-    #[test]
-    fn traefik_tls_only_route_is_not_served_over_http() {
-        let read = |name: &str, value: &str| {
-            let annotations = BTreeMap::from([(format!("{TRAEFIK}router.{name}"), value.to_owned())]);
-            let wishes = ParsedAnnotations::read(Some(&annotations), Budgets::default().for_namespace("shop"));
-            (wishes.force_redirect, wishes.secure, wishes.unknown.len())
-        };
-        assert_eq!([read("entrypoints", "websecure"), read("tls", "true")], [(true, None, 0); 2]);
-        assert_eq!([read("entrypoints", "web,websecure"), read("tls", "false")], [(false, None, 0); 2]);
-        assert_eq!([read("entrypoints", "web"), read("priority", "9")], [(false, Some(false), 0), (false, None, 1)]);
     }
 
     #[test]

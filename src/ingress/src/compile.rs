@@ -11,6 +11,8 @@ mod passthrough;
 mod priorities;
 mod settings;
 mod tls_options;
+mod traefik_backends;
+mod traefik_ingresses;
 
 pub use crate::compat::in_compile::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -305,6 +307,7 @@ impl Compiler<'_> {
             self.report(subject, "AnnotationInvalid", one);
         }
         self.read_passwords(subject);
+        self.resolve_middleware_references(subject);
         self.read_external_auth(subject);
         self.read_pages(subject);
     }

@@ -5,6 +5,7 @@
 
 mod excluded_nodes;
 mod gateway_services;
+pub mod handover;
 mod host_recorder;
 mod informers;
 mod record_store;
@@ -238,6 +239,7 @@ async fn run(
     let records = record_store::informer(&informers);
     let _records = records.notify_on_change(&wake);
     tokio::join!(ingresses.synced(), classes.synced(), records.synced());
+    let handover = handover::Handover::open(&informers, &wake).await;
     // Wait for the Gateway API after a restart. A first table with only Ingresses would make nodes stop serving
     // Gateways.
     tokio::time::timeout(SYNC_TIMEOUT, defined.wait_for(|defined| *defined)).await.ok();
@@ -249,7 +251,9 @@ async fn run(
         }
         let is_complete = api.as_ref().is_some_and(GatewayApi::has_all_hosts);
         let gateways = api.as_ref().map(GatewayApi::list).unwrap_or_default();
-        let classes = classes.list();
+        let installed = classes.list();
+        let has_routes = !gateways.is_idle() || api.as_ref().is_some_and(|api| !api.traefik(&installed).is_idle());
+        let classes = handover.effective_classes(&installed, &ingresses.list(), has_routes);
         let mut served = ingresses.list();
         served.retain(|ingress| ingress.metadata.deletion_timestamp.is_none() && is_served(ingress, &classes));
         let traefik = api.as_ref().map(|api| api.traefik(&classes)).unwrap_or_default();
@@ -269,7 +273,7 @@ async fn run(
         };
         world.is_complete = is_complete;
         world.excluded_nodes.extend(excluded_nodes::recorded(&records));
-        state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &classes))));
+        state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &installed))));
         let alive = tokio::select! {
             change = changes.next() => change.is_some(),
             () = wake.notified() => true,

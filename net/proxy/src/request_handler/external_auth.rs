@@ -141,10 +141,11 @@ impl ProxyState {
         live: &ActiveConfig,
         options: &Options,
         auth: &ExternalAuthConfig,
+        extra_headers: &[(String, String)],
         original: &RequestInfo<'_>,
         in_flight: &InFlight,
     ) -> Result<AuthGrant, Box<Response<Body>>> {
-        let auth_response = match build_auth_request(live, auth, original) {
+        let auth_response = match build_auth_request(live, auth, extra_headers, original) {
             Ok(question) => {
                 in_flight.hold(head_size(&question.request));
                 self.send_auth_request(live, options, question).await
@@ -201,6 +202,7 @@ impl ProxyState {
 fn build_auth_request(
     live: &ActiveConfig,
     auth: &ExternalAuthConfig,
+    extra_headers: &[(String, String)],
     original: &RequestInfo<'_>,
 ) -> Result<AuthRequest, ProxyFailure> {
     let place =
@@ -210,6 +212,7 @@ fn build_auth_request(
     let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
     let mut target = RequestTarget::from_request(&request)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
+    super::snippets::set_auth_headers(request.headers_mut(), extra_headers, original)?;
     let (backend, protocol, beyond) = match &auth.backend {
         Some(backend) => (
             backend.clone(),
@@ -274,6 +277,9 @@ fn route_to_service(
 ) -> Option<RouteMatch> {
     let visitor = ClientConnection { port: None, secure: auth.protocol == Protocol::Https, ..visitor.clone() };
     let way = find(live, target, request, &visitor).ok().flatten()?;
+    if !super::snippets::allow(live, &way.entry, target, request, &visitor) {
+        return None;
+    }
     let whole = target.with_query(&target.path);
     let original = RequestInfo {
         method: request.method(),

@@ -35,8 +35,18 @@ const CONTROLLER_KINDS: [&str; 8] =
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
 /// The kinds in `traefik.io` that rk has CRDs for.
-const TRAEFIK_KINDS: [&str; 7] =
-    ["IngressRoute", "IngressRouteTCP", "IngressRouteUDP", "Middleware", "MiddlewareTCP", "TLSOption", "TLSStore"];
+const TRAEFIK_KINDS: [&str; 10] = [
+    "IngressRoute",
+    "IngressRouteTCP",
+    "IngressRouteUDP",
+    "Middleware",
+    "MiddlewareTCP",
+    "ServersTransport",
+    "ServersTransportTCP",
+    "TLSOption",
+    "TLSStore",
+    "TraefikService",
+];
 
 pub(super) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
 const SKIP_DELETED: &str = "being deleted";
@@ -378,11 +388,11 @@ mod tests {
 
     #[test]
     fn skips_objects_whose_crd_or_namespace_is_not_imported() {
-        let transport = object("traefik.io/v1alpha1", "ServersTransport", "a", "x");
+        let transport = object("traefik.io/v1alpha1", "FutureTransport", "a", "x");
         assert_eq!(obstacle(transport.clone()), Some(SKIP_UNSUPPORTED));
         assert_eq!(obstacle(object("traefik.containo.us/v1alpha1", "Middleware", "a", "x")), Some(SKIP_UNSUPPORTED));
         assert_eq!(obstacle(object("traefik.io/v1alpha1", "Middleware", "a", "x")), None);
-        let crd = json!({"kind": "CustomResourceDefinition", "spec": {"group": "traefik.io", "names": {"kind": "ServersTransport"}}});
+        let crd = json!({"kind": "CustomResourceDefinition", "spec": {"group": "traefik.io", "names": {"kind": "FutureTransport"}}});
         let namespace =
             json!({"kind": "Namespace", "metadata": {"name": "old", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let filter = ImportFilter::new(&[crd, namespace]);

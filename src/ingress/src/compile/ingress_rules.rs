@@ -117,6 +117,9 @@ impl Compiler<'_> {
         }
         let mut routes = Vec::new();
         for (host, rule) in rules {
+            if let HostRule::Paths(paths) = &rule {
+                routes.extend(self.default_location(subject, spec, host.clone(), paths));
+            }
             match rule {
                 HostRule::Paths(paths) => {
                     let found = self.host_routes(subject, spec, &paths, host, clients.as_ref());

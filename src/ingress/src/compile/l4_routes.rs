@@ -126,6 +126,7 @@ impl Compiler<'_> {
         let age = format!("{}/{kind}", age(meta));
         let subject = SourceObject {
             kind,
+            flavor: super::Flavor::Traefik,
             namespace: meta.namespace.as_deref().unwrap_or_default(),
             name: meta.name.as_deref().unwrap_or_default(),
             age: &age,

@@ -14,6 +14,7 @@ use runtime::{RuntimeError, block_in_place, dir_tree};
 use super::runtime_class;
 use super::worker::PodWorker;
 use crate::network::cni_networks::{self, CniNetworkError};
+use crate::network::dns::replacement;
 use crate::plan::actions::NewSandbox;
 use crate::plan::view::PodView;
 use crate::spec::hosts_and_dns::{self, ClusterDns, Hostname, HostnameError, ResolvConf};
@@ -223,8 +224,10 @@ impl PodWorker {
         let host_network = pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
         let kernel = if host_network { &self.context.machine.hostname } else { &hostname.kernel };
         fs::write(root.join("hostname"), format!("{kernel}\n"))?;
-        let servers: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
-        let fallback = config.dns_elsewhere.map(|ip| ip.to_string());
+        let own_dns = replacement::find(&self.context.services.list()).map(|(address, _)| vec![address]);
+        let servers: Vec<String> =
+            own_dns.as_ref().unwrap_or(&config.cluster_dns).iter().map(ToString::to_string).collect();
+        let fallback = config.dns_elsewhere.filter(|_| own_dns.is_none()).map(|ip| ip.to_string());
         let dns = ClusterDns { servers: &servers, spare: fallback.as_deref(), domain: &config.cluster_domain };
         let host = ResolvConf::parse(&host_resolver(config));
         fs::write(root.join("resolv.conf"), hosts_and_dns::resolv_conf(pod, &dns, &host).render())

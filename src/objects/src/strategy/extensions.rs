@@ -396,7 +396,7 @@ mod tests {
             let object = crate::yaml::parse(document.as_bytes(), schema.unwrap()).unwrap();
             strategy.create(object, &Context::sample(None)).unwrap_or_else(|status| panic!("{status}"));
         }
-        assert_eq!(documents.len(), 7);
+        assert_eq!(documents.len(), 10);
     }
 
     #[test]

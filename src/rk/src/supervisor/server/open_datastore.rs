@@ -98,6 +98,7 @@ impl Server {
         let mut api = api_config(config, port, &store, &ca, &signing_key, serving.clone(), &dialer)?;
         api.limits.crowd = Some(crowd.handle());
         let api = ApiServer::encrypting(api, encryption).context("start the API server")?;
+        api.set_annotation_warnings(ingress::warnings::annotation_warnings);
         auth_config::start(&config.sign_in, &api)?;
         if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
             api.omit_metrics_api_services();
