@@ -20,6 +20,7 @@ pub(crate) mod local_expansion;
 mod mount_options;
 pub(crate) mod mountinfo;
 pub(crate) mod mounts;
+mod nested_mounts;
 mod nfs;
 pub(crate) mod payload;
 mod pod_certificates;

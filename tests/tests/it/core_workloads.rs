@@ -93,6 +93,8 @@ spec:
     - {name: all, mountPath: /all}
     - {name: about, mountPath: /about}
     - {name: settings, mountPath: /one.txt, subPath: file.txt}
+    - {name: shared, mountPath: /all/nested/shared}
+    - {name: settings, mountPath: /about/file.txt, subPath: file.txt}
     - {name: host, mountPath: /host, readOnly: true}
     - {name: files, mountPath: /files}
   volumes:
@@ -129,6 +131,7 @@ fn pod_gets_everything_its_manifest_specifies() {
             ("cat /shared/order", "one\ntwo\n"),
             ("echo $COLOUR $PASSWORD $CPU $SELF", "blue open sesame 250 blue-$(COLOUR)\n"),
             ("cat /all/deep/password /all/file.txt /one.txt", "open sesameof the mapof the map"),
+            ("cat /all/nested/shared/order /about/file.txt", "one\ntwo\nof the map"),
             ("stat -L -c %a /all/deep/password", "400\n"),
             ("cat /about/labels /about/note", "app=\"full\"written"),
             ("cut -d. -f2 /all/token | grep -c .", "1\n"),
@@ -148,6 +151,7 @@ fn pod_gets_everything_its_manifest_specifies() {
         let limit = Duration::from_secs(120);
         kubectl.until(limit, &["exec", "full", "-c", "main", "--", "cat", "/all/file.txt"], |text| text == "changed");
         assert_eq!(inside(kubectl, "full", "cat /one.txt"), "of the map", "a subPath stays as it was");
+        assert_eq!(inside(kubectl, "full", "cat /all/nested/shared/order"), "one\ntwo\n", "a nested mount stays");
         inside(kubectl, "full", "touch /tmp/sick");
         let restarts = "jsonpath={.status.containerStatuses[0].restartCount}";
         kubectl.until(TIMEOUT, &["get", "pod", "full", "-o", restarts], |text| text == "1");

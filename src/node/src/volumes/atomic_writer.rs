@@ -26,9 +26,15 @@ pub(crate) fn write(target: &Path, payload: &Payload, group: Option<u32>, stamp:
         update_links(target, payload, &current)?;
         return Ok(false);
     }
+    // With the setgid bit, new directories and links inherit the fsGroup.
+    let setgid = if group.is_some() { 0o2000 } else { 0 };
+    if group.is_some() {
+        chown(target, None, group)?;
+        fs::set_permissions(target, fs::Permissions::from_mode(fs::metadata(target)?.mode() & 0o7777 | setgid))?;
+    }
     let dir = target.join(format!("..{stamp}"));
     fs::create_dir(&dir)?;
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755 | setgid))?;
     for (path, file) in payload {
         let at = dir.join(path);
         if let Some(parent) = at.parent() {
@@ -138,6 +144,18 @@ mod tests {
         assert_eq!(fs::read_to_string(at.join("a")).unwrap(), "9");
         assert_eq!(fs::read_link(at.join("..data")).unwrap(), Path::new("..3"));
         assert!(!at.join("..1").exists());
+    }
+
+    #[test]
+    fn directories_belong_to_the_fs_group() {
+        let dir = tempfile::tempdir().unwrap();
+        // Only root can choose another group.
+        let group = fs::metadata(dir.path()).unwrap().gid() + u32::from(nix::unistd::geteuid().is_root());
+        write(dir.path(), &payload(&[("d/b", "2")]), Some(group), "1").unwrap();
+        for path in [".", "..data", "d"] {
+            let metadata = fs::metadata(dir.path().join(path)).unwrap();
+            assert_eq!((metadata.gid(), metadata.mode() & 0o2000), (group, 0o2000), "{path}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use nix::mount::MsFlags;
 use runtime::block_in_place;
 use runtime::spec::{Device, Mount, MountKind, Propagation};
 
-use super::{MountedVolume, VolumeError, bound_files, hung_io, io_error, mountinfo, subpath};
+use super::{MountedVolume, VolumeError, bound_files, hung_io, io_error, mountinfo, nested_mounts, payload, subpath};
 use crate::config::NodeConfig;
 use crate::spec::container::bind;
 use crate::spec::containers;
@@ -73,6 +73,14 @@ pub(crate) async fn container_mounts(
             mounts.push(bind(source, path, false));
         }
     }
+    let data_volumes: Vec<&Path> = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten())
+        .filter(|volume| payload::is_data(volume))
+        .filter_map(|volume| Some(volumes.get(&volume.name)?.path.as_path()))
+        .collect();
+    nested_mounts::create_mount_points(&mounts, &data_volumes).await?;
     Ok(mounts)
 }
 
