@@ -8,6 +8,7 @@ mod dial;
 mod grpc;
 pub(crate) mod http;
 pub(crate) mod metrics;
+mod request_target;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -15,6 +15,7 @@ use url::{ParseError, Position, Url};
 
 use super::action::{ProbeOutcome, TargetHost};
 use super::dial::{DialError, connect};
+use super::request_target::request_target;
 
 const MAX_BODY_BYTES: usize = 10 << 10;
 const MAX_REDIRECTS: usize = 10;
@@ -33,6 +34,8 @@ pub(crate) enum Purpose {
 #[derive(Clone, Debug)]
 pub(crate) struct ProbeRequest {
     url: Url,
+    /// The path and query as they are sent. `url` would normalize them.
+    target: String,
     headers: Vec<(String, String)>,
     purpose: Purpose,
     policy: AddressPolicy,
@@ -83,12 +86,11 @@ impl ProbeRequest {
         let scheme = if tls { "https" } else { "http" };
         let TargetHost { name: host, policy, fallback } = host;
         let host = if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() };
+        let target = request_target(path);
         let mut url = Url::parse(&format!("{scheme}://{host}:{port}"))?;
-        let path = path.split_once('#').map_or(path, |(path, _)| path);
-        let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-        url.set_path(path);
-        url.set_query(query);
-        Ok(ProbeRequest { url, headers: Vec::new(), purpose, policy: *policy, fallback: *fallback })
+        // A relative redirect is resolved against this path.
+        url.set_path(target.split_once('?').map_or(target.as_str(), |(path, _)| path));
+        Ok(ProbeRequest { url, target, headers: Vec::new(), purpose, policy: *policy, fallback: *fallback })
     }
 
     pub(crate) fn with_headers(mut self, headers: impl IntoIterator<Item = (String, String)>) -> ProbeRequest {
@@ -108,13 +110,9 @@ impl ProbeRequest {
         format!("{}:{}", self.host(), self.port())
     }
 
-    fn target(&self) -> &str {
-        &self.url[Position::BeforePath..Position::AfterQuery]
-    }
-
     /// The URL as it appears in messages.
     pub(super) fn address(&self) -> String {
-        format!("{}://{}{}", self.url.scheme(), self.authority(), self.target())
+        format!("{}://{}{}", self.url.scheme(), self.authority(), self.target)
     }
 
     /// The user's headers override the defaults. An empty value removes a default header.
@@ -141,7 +139,8 @@ impl ProbeRequest {
     /// The request that follows a redirect.
     fn redirected(&self, location: &str) -> Result<ProbeRequest, GetError> {
         let url = self.url.join(location).map_err(|error| GetError::Location(location.to_owned(), error))?;
-        let mut next = ProbeRequest { url, ..self.clone() };
+        let target = url[Position::BeforePath..Position::AfterQuery].to_owned();
+        let mut next = ProbeRequest { url, target, ..self.clone() };
         if Url::parse(location).is_ok() {
             // An absolute URL names its own host.
             next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
@@ -228,7 +227,7 @@ async fn send(
     let (mut sender, connection) = egress::http1::handshake(stream, None).await?;
     // The connection ends with its task; both end with this future.
     let connection = AbortOnDrop(tokio::spawn(connection));
-    let mut builder = http::Request::get(request.target());
+    let mut builder = http::Request::get(request.target.as_str());
     for (name, value) in request.all_headers() {
         builder = builder.header(name, value);
     }
