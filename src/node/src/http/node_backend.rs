@@ -74,6 +74,7 @@ impl Host for Node {
             "imageGCHighThresholdPercent": config.image_gc.high_percent,
             "imageGCLowThresholdPercent": config.image_gc.low_percent,
             "imageMinimumGCAge": format!("{}s", config.image_gc.minimum_age.as_secs()),
+            "systemReserved": config.reserved,
             "evictionHard": {
                 "memory.available": config.eviction.memory_available.to_string(),
                 "nodefs.available": format!("{}%", config.eviction.nodefs_available_percent),
