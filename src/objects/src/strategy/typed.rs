@@ -3,6 +3,7 @@
 //! A kind states its [`Rules`]; [`Typed`] turns them into a [`Strategy`] and does what is the same for all kinds:
 //! decoding, system metadata, keeping or resetting the status, generations, metadata validation.
 
+mod quantities;
 mod rules;
 
 use std::marker::PhantomData;
@@ -168,9 +169,26 @@ impl<R: Rules> Typed<R> {
         }
         let mut errors = Errors::default();
         Self::validate_metadata_update(&mut errors, new, old);
-        errors.extend(update_errors::<R>(new, old));
+        let mut rejected = update_errors::<R>(new, old);
+        if !rejected.is_empty()
+            && let Some(equivalent) = Self::in_notation_of(old_value, &written)
+        {
+            rejected = update_errors::<R>(new, &equivalent);
+        }
+        errors.extend(rejected);
         Self::reject_if_invalid(new, &errors)?;
         Ok(written)
+    }
+
+    /// The old object with its quantities written as in `new`, if any of them differ only in notation.
+    fn in_notation_of(old: &Value, new: &Value) -> Option<Box<R::Object>> {
+        let KindProperties { group, version, kind, .. } = Self::FACTS;
+        let schema = crate::schema::of(crate::kinds::find_kind(group, version, kind)?)?;
+        let mut old = old.clone();
+        if !quantities::adopt_notation(&mut old, new, schema) {
+            return None;
+        }
+        Self::stored(&old).ok().map(Box::new)
     }
 
     fn update_part(part: Part, new: &mut R::Object, old_value: &Value, old: &R::Object) -> Result<Value, Status> {
