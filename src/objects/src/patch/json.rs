@@ -10,12 +10,13 @@ use serde_json::Value;
 /// A bound on the work one request can ask for.
 pub const MAX_OPERATIONS: usize = 10_000;
 
-/// One operation.
+/// One operation. A missing `value` is null, as upstream: Go clients omit empty values.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub enum Operation {
     Add {
         path: String,
+        #[serde(default)]
         value: Value,
     },
     Remove {
@@ -23,6 +24,7 @@ pub enum Operation {
     },
     Replace {
         path: String,
+        #[serde(default)]
         value: Value,
     },
     Move {
@@ -124,13 +126,11 @@ fn unescape(token: &str) -> String {
     token.replace("~1", "/").replace("~0", "~")
 }
 
-/// The index a token names in a list of `len` items; the canonical decimal form only. A negative one counts from the
-/// end, as with the library that upstream uses: `-1` is the last.
+/// The index that a token names in a list of `len` items. As with the library that upstream uses, any decimal integer
+/// is accepted, and a negative one counts from the end: `-1` is the last.
 fn index(token: &str, len: usize) -> Option<usize> {
-    let digits = token.strip_prefix('-').unwrap_or(token);
-    let plain = digits == "0" || (!digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let number: usize = digits.parse().ok().filter(|_| plain)?;
-    let place = if digits == token { number } else { len.checked_sub(number)? };
+    let number: isize = token.parse().ok()?;
+    let place = if number < 0 { len.checked_add_signed(number)? } else { number.unsigned_abs() };
     (place < len).then_some(place)
 }
 
@@ -216,6 +216,8 @@ mod tests {
             (json!([{"op": "remove", "path": "/a/b~1c/1"}]), json!({"a": {"b/c": [1]}, "x": "y"})),
             (json!([{"op": "replace", "path": "/x", "value": null}]), json!({"a": {"b/c": [1, 2]}, "x": null})),
             (json!([{"op": "replace", "path": "/a/z", "value": 1}]), json!({"a": {"b/c": [1, 2], "z": 1}, "x": "y"})),
+            (json!([{"op": "replace", "path": "/x"}]), json!({"a": {"b/c": [1, 2]}, "x": null})),
+            (json!([{"op": "add", "path": "/x"}]), json!({"a": {"b/c": [1, 2]}, "x": null})),
             (json!([{"op": "move", "from": "/x", "path": "/z"}]), json!({"a": {"b/c": [1, 2]}, "z": "y"})),
             (json!([{"op": "copy", "from": "/x", "path": "/z"}]), json!({"a": {"b/c": [1, 2]}, "x": "y", "z": "y"})),
             (json!([{"op": "test", "path": "/x", "value": "y"}]), object.clone()),
@@ -231,13 +233,15 @@ mod tests {
         for (patch, result) in [
             (json!([{"op": "replace", "path": "/a/-1/b", "value": 3}]), json!([{"b": 1}, {"b": 3}])),
             (json!([{"op": "replace", "path": "/a/-2", "value": 3}]), json!([3, {"b": 2}])),
+            (json!([{"op": "remove", "path": "/a/+1"}]), json!([{"b": 1}])),
+            (json!([{"op": "remove", "path": "/a/01"}]), json!([{"b": 1}])),
             (json!([{"op": "remove", "path": "/a/-1"}]), json!([{"b": 1}])),
             (json!([{"op": "add", "path": "/a/-1", "value": 3}]), json!([{"b": 1}, {"b": 2}, 3])),
             (json!([{"op": "add", "path": "/a/-2", "value": 3}]), json!([{"b": 1}, 3, {"b": 2}])),
         ] {
             assert_eq!(patched(&object, &patch).unwrap()["a"], result, "{patch}");
         }
-        for path in ["/a/-3", "/a/-0", "/a/-01", "/a/--1"] {
+        for path in ["/a/-3", "/a/-", "/a/--1"] {
             assert!(patched(&object, &json!([{"op": "remove", "path": path}])).is_err(), "{path}");
         }
     }
@@ -251,7 +255,7 @@ mod tests {
             json!([{"op": "replace", "path": "/a/1", "value": 1}]),
             json!([{"op": "add", "path": "/b/c", "value": 1}]),
             json!([{"op": "add", "path": "/a/2", "value": 1}]),
-            json!([{"op": "add", "path": "/a/00", "value": 1}]),
+            json!([{"op": "add", "path": "/a/x", "value": 1}]),
             json!([{"op": "move", "from": "/x", "path": "/x/y"}]),
         ] {
             assert!(matches!(patched(&object, &patch), Err(PatchError::Unprocessable(_))), "{patch}");

@@ -33,6 +33,10 @@ impl FieldSelector {
         for term in terms(text).filter(|term| !term.is_empty()) {
             let (field, negated, value) = split(term)
                 .ok_or_else(|| SelectorError(format!("invalid selector: '{text}'; can't understand '{term}'")))?;
+            // Upstream ignores a term that has neither a field nor a value.
+            if field.is_empty() && value.is_empty() {
+                continue;
+            }
             requirements.push(FieldRequirement { field: field.to_owned(), value: unescape(value)?, negated });
         }
         Ok(Self { requirements })
@@ -146,6 +150,16 @@ mod tests {
         );
         assert!(FieldSelector::parse("a=b=c").is_err());
         assert!(FieldSelector::parse("").unwrap().is_everything());
+        assert!(FieldSelector::parse("=,!=").unwrap().is_everything());
+    }
+
+    #[test]
+    fn legacy_pod_fields_have_upstreams_values() {
+        let pod = serde_json::json!({"spec": {"nodeName": "n"}, "status": {"podIPs": [{"ip": "10.42.0.2"}]}});
+        let fields = crate::strategy::strategy_for("", "v1", "Pod").unwrap().selectable_fields();
+        let selector = FieldSelector::parse("spec.host=n,status.podIPs=").unwrap();
+        selector.check(fields).unwrap();
+        assert!(selector.matches_by(|label| Some(fields.iter().find(|field| field.label == label)?.value(&pod))));
     }
 
     #[test]

@@ -22,6 +22,8 @@ const FIELDS: &[SelectableField] = &[
     SelectableField { label: "metadata.name", path: &["metadata", "name"], absent: Absent::Text("") },
     SelectableField { label: "metadata.namespace", path: &["metadata", "namespace"], absent: Absent::Text("") },
     SelectableField { label: "spec.nodeName", path: &["spec", "nodeName"], absent: Absent::Text("") },
+    // The former name of `spec.nodeName`.
+    SelectableField { label: "spec.host", path: &["spec", "nodeName"], absent: Absent::Text("") },
     SelectableField { label: "spec.restartPolicy", path: &["spec", "restartPolicy"], absent: Absent::Text("") },
     SelectableField { label: "spec.schedulerName", path: &["spec", "schedulerName"], absent: Absent::Text("") },
     SelectableField {
@@ -32,7 +34,8 @@ const FIELDS: &[SelectableField] = &[
     SelectableField { label: "spec.hostNetwork", path: &["spec", "hostNetwork"], absent: Absent::Text("false") },
     SelectableField { label: "status.phase", path: &["status", "phase"], absent: Absent::Text("") },
     SelectableField { label: "status.podIP", path: &["status", "podIP"], absent: Absent::Text("") },
-    SelectableField { label: "status.podIPs", path: &["status", "podIPs"], absent: Absent::Text("") },
+    // Upstream accepts this label, but its value is always empty. No pod has a field at this path.
+    SelectableField { label: "status.podIPs", path: &["status", "-"], absent: Absent::Text("") },
     SelectableField {
         label: "status.nominatedNodeName",
         path: &["status", "nominatedNodeName"],

@@ -210,6 +210,10 @@ fn sync_cluster_ips(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
 
 /// Drops fields that the new type does not use, unless the client changed them.
 fn drop_unused(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
+    // Upstream validates this field of an ExternalName Service, but never returns it.
+    if text(spec.type_.as_ref()) == "ExternalName" {
+        spec.internal_traffic_policy.take_if(|policy| matches!(policy.as_str(), "Cluster" | "Local"));
+    }
     let Some(old) = old else { return };
     if needs_cluster_ip(old) && !needs_cluster_ip(spec) {
         if (&spec.cluster_ip, &spec.cluster_ips) == (&old.cluster_ip, &old.cluster_ips) {
@@ -271,6 +275,22 @@ mod tests {
                 "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}], "sessionAffinity": "None", "type": "ClusterIP"})
         );
         assert_eq!(service["status"], json!({"loadBalancer": {}}));
+    }
+
+    #[test]
+    fn external_name_has_no_internal_traffic_policy() {
+        let mut old = create(json!({"ports": [{"port": 80}], "clusterIP": "10.43.0.9"})).unwrap();
+        old["metadata"]["resourceVersion"] = json!("1");
+        let mut new = old.clone();
+        new["spec"]["type"] = json!("ExternalName");
+        new["spec"]["externalName"] = json!("a.test");
+        let updated = strategy_for("", "v1", "Service").unwrap().update(Part::Main, new, &old, &context()).unwrap();
+        let external =
+            |policy: &str| json!({"type": "ExternalName", "externalName": "a.test", "internalTrafficPolicy": policy});
+        for service in [updated, create(external("Local")).unwrap()] {
+            assert_eq!(service["spec"].get("internalTrafficPolicy"), None);
+        }
+        assert!(create(external("Other")).unwrap_err().contains("spec.internalTrafficPolicy: Unsupported value"));
     }
 
     #[test]
