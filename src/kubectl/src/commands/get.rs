@@ -81,6 +81,12 @@ fn sorted(path: &str, by: &Template, values: &mut [Value], object: impl Fn(&Valu
         let path = path.trim_matches(['{', '}']).trim_start_matches('.');
         return Err(local_error(format!("couldn't find any field with path \"{{.{path}}}\" in the list of objects")));
     }
+    let is_unsortable = |value: &Value| {
+        by.find(object(value)).is_ok_and(|found| found.first().is_some_and(|key| key.is_object() || key.is_array()))
+    };
+    if values.iter().filter(|value| is_unsortable(value)).count() > 1 {
+        return Err(local_error(format!("cannot sort by {path}: the field is a map or a list")));
+    }
     sort(by, values, object);
     Ok(())
 }
@@ -398,6 +404,16 @@ impl<'s> WatchPrinter<'s> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sorting_by_a_map_is_an_error() {
+        let mut objects = [json!({"labels": {"a": "2"}}), json!({"labels": {"a": "1"}})];
+        for (path, is_sortable) in [(".labels", false), (".labels.a", true)] {
+            let by = Template::relaxed(path).unwrap();
+            assert_eq!(sorted(path, &by, &mut objects, |object| object).is_ok(), is_sortable, "{path}");
+        }
+        assert_eq!(objects[0]["labels"]["a"], "1");
+    }
 
     #[test]
     fn non_table_responses_show_name_and_age() {

@@ -1,4 +1,4 @@
-//! The order of `--sort-by`: quantities by value, and strings in natural order (`pod-2` before `pod-10`).
+//! The order of `--sort-by`: quantities by value, and other strings by bytes (`pod-10` before `pod-2`).
 
 use std::cmp::Ordering;
 
@@ -11,33 +11,12 @@ pub(crate) fn order(left: Option<&Value>, right: Option<&Value>) -> Ordering {
     match (left, right) {
         (Value::String(left), Value::String(right)) => match (left.parse::<Quantity>(), right.parse::<Quantity>()) {
             (Ok(left), Ok(right)) => left.cmp(&right),
-            _ => natural(left, right),
+            (Err(_), Err(_)) => left.cmp(right),
+            // Comparing these as text would not be transitive: 9 < 10 < 5x < 9.
+            (left, right) => left.is_err().cmp(&right.is_err()),
         },
         (Value::Bool(left), Value::Bool(right)) => left.cmp(right),
         _ => left.as_f64().partial_cmp(&right.as_f64()).unwrap_or(Ordering::Equal),
-    }
-}
-
-/// Compares runs of digits as numbers.
-fn natural(left: &str, right: &str) -> Ordering {
-    let (mut left, mut right) = (left, right);
-    loop {
-        let (Some(a), Some(b)) = (left.chars().next(), right.chars().next()) else {
-            return left.len().cmp(&right.len());
-        };
-        if a.is_ascii_digit() && b.is_ascii_digit() {
-            let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-            let ((a, after), (b, beyond)) = (left.split_at(digits(left)), right.split_at(digits(right)));
-            let (short, other) = (a.trim_start_matches('0'), b.trim_start_matches('0'));
-            match short.len().cmp(&other.len()).then_with(|| short.cmp(other)).then_with(|| a.len().cmp(&b.len())) {
-                Ordering::Equal => (left, right) = (after, beyond),
-                unequal => return unequal,
-            }
-        } else if a == b {
-            (left, right) = (&left[a.len_utf8()..], &right[b.len_utf8()..]);
-        } else {
-            return a.cmp(&b);
-        }
     }
 }
 
@@ -47,10 +26,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn sorts_names_in_natural_order() {
-        let mut names = ["pod-10", "pod-2", "pod-1", "pod", "a"];
-        names.sort_by(|a, b| natural(a, b));
-        assert_eq!(names, ["a", "pod", "pod-1", "pod-2", "pod-10"]);
+    fn sorts_other_strings_by_bytes_after_quantities() {
+        let mut names = ["pod-2", "pod-10", "5x", "10", "9"].map(Value::from);
+        names.sort_by(|a, b| order(Some(a), Some(b)));
+        assert_eq!(names, ["9", "10", "5x", "pod-10", "pod-2"].map(Value::from));
     }
 
     #[test]
