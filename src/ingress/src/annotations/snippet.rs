@@ -297,7 +297,7 @@ impl<'a> SnippetParser<'a> {
             ["break"] => block.statements.push(SnippetStatement::Break),
             ["internal"] => block.statements.insert(0, status_only(404)),
             [action @ ("allow" | "deny"), clients] => {
-                let clients = ranges(if *clients == "all" { "0.0.0.0/0, ::/0" } else { *clients })?;
+                let clients = ranges(if *clients == "all" { "0.0.0.0/0, ::/0" } else { clients })?;
                 block.access.extend(clients.into_iter().map(|range| (range, *action == "allow")));
             }
             ["default_type", content_type] => block.content_type = Some((*content_type).to_owned()),

@@ -7,7 +7,7 @@ use rk_tests::cluster::START;
 use rk_tests::process::{check as run, output};
 use rk_tests::upstream::{KubeApiserver, RawClient};
 use rk_tests::{Cluster, until};
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// Objects whose `spec` must be the same after the import.
 const COMPARED: [&str; 7] = [

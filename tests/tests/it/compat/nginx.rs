@@ -257,8 +257,8 @@ fn start_nginx(host: &Host, directory: &Path) -> Background {
         "daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {{}}
          http {{ access_log off; {temporary} {servers} }}"
     );
-    std::fs::write(directory.join("nginx.conf"), configuration).unwrap();
-    std::fs::write(directory.join("users"), USERS).unwrap();
+    std::fs::write(directory.join("nginx.conf"), configuration).expect("write the configuration");
+    std::fs::write(directory.join("users"), USERS).expect("write the password file");
     let mut command = host.command("nginx");
     command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(directory);
     Background::start(command, &directory.join("nginx.log"))
@@ -267,7 +267,9 @@ fn start_nginx(host: &Host, directory: &Path) -> Background {
 /// Applies the objects, and returns kubectl's warnings.
 fn apply(cluster: &Cluster, items: &[Value]) -> String {
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
-    let result = cluster.kubectl(|kubectl| output(&mut kubectl.command(&["apply", "-f", "-"]), Some(&list))).unwrap();
+    let result = cluster
+        .kubectl(|kubectl| output(&mut kubectl.command(&["apply", "-f", "-"]), Some(&list)))
+        .expect("run kubectl");
     let warnings = String::from_utf8_lossy(&result.stderr).into_owned();
     assert!(result.status.success(), "{warnings}");
     warnings

@@ -98,7 +98,7 @@ fn serve(name: &str, mut stream: &TcpStream) -> io::Result<()> {
 fn start_backends(host: &Host) {
     for (name, port) in BACKENDS {
         let bind = || TcpListener::bind((host.address.as_str(), port));
-        let listener = in_namespace(&host.network_namespace(), bind).unwrap();
+        let listener = in_namespace(&host.network_namespace(), bind).expect("listen");
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 std::thread::spawn(move || serve(name, &stream));
@@ -111,7 +111,7 @@ fn start_backends(host: &Host) {
 fn start_traefik(cluster: &Cluster) -> Background {
     let server = &cluster.server;
     let hosts = server.folder.join("hosts");
-    std::fs::write(&hosts, format!("{} auth.default\n", server.host.address)).unwrap();
+    std::fs::write(&hosts, format!("{} auth.default\n", server.host.address)).expect("write the hosts file");
     let mut command = server.host.command("unshare");
     command.args(["-m", "sh", "-c", r#"mount --bind "$0" /etc/hosts && exec traefik "$@""#]).arg(hosts);
     command.env("KUBECONFIG", server.kubeconfig()).arg(format!("--entrypoints.web.address=:{TRAEFIK_PORT}")).args([
@@ -127,7 +127,7 @@ fn start_traefik(cluster: &Cluster) -> Background {
 
 /// The status code, `Location`, the cookies without their values, and what the backend received.
 fn exchange(host: &Host, port: u16, (method, url, headers): (&str, &str, &str)) -> Result<String, String> {
-    let (name, path) = url.split_at(url.find('/').unwrap());
+    let (name, path) = url.split_at(url.find('/').expect("the URL has a path"));
     let send = || {
         let mut stream = TcpStream::connect((host.address.as_str(), port))?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
