@@ -5,6 +5,7 @@
 //! are tried, provided that the route's namespace may use the host. Among equal routes, the first wins.
 //!
 //! If that route has a Traefik rule, the matching rule of the same namespace with the highest priority wins instead.
+//! But a rule's length alone never disables a route that restricts access.
 
 mod exclusions;
 
@@ -105,6 +106,35 @@ impl CompiledRoute {
 
     fn priority(&self) -> Option<i64> {
         self.extension.traefik.rule.as_ref().map(|rule| rule.priority)
+    }
+
+    /// Whether this route takes a request from `other`, which matches it too and comes first in route precedence.
+    fn outranks(&self, other: &Self) -> bool {
+        self.priority() > other.priority()
+            && self.route.namespace() == other.route.namespace()
+            && !(other.restricts_access() && self.shadows_by_length(other))
+    }
+
+    /// Whether neither rule sets a priority, and nothing but a path prefix limits this one on the same host. In Traefik,
+    /// ``Host(`a`) || Host(`www.a`)`` can disable the password of `/admin` only because its text is longer.
+    fn shadows_by_length(&self, other: &Self) -> bool {
+        let is_default = |one: &Self| one.extension.traefik.rule.as_ref().is_some_and(|rule| rule.is_default_priority);
+        let Conditions { method, headers, query, .. } = &self.route.conditions;
+        let is_conditional =
+            method.is_some() || !headers.is_empty() || !query.is_empty() || !self.exclusions.is_empty();
+        let is_prefix = matches!(self.route.path, PathRule::Prefix(_) | PathRule::Rest);
+        is_default(self) && is_default(other) && self.route.host == other.route.host && is_prefix && !is_conditional
+    }
+
+    /// Unlike [`crate::Options::is_guarding`], this leaves out the blocked paths that are only for older nodes.
+    fn restricts_access(&self) -> bool {
+        let options = &self.route.options;
+        let has_ip_lists = !options.allowed().is_empty() || !self.extension.traefik.ip_allow_lists.is_empty();
+        has_ip_lists
+            || !options.deny.is_empty()
+            || !self.closed.is_empty()
+            || options.sign_in.is_some()
+            || options.inquiry.is_some()
     }
 
     /// Whether the route's rule has a negation.
@@ -317,10 +347,7 @@ impl Router {
         let mut work = MatchBudget::default();
         let mut best: Option<&Arc<CompiledRoute>> = None;
         for entry in own.chain(last) {
-            let may_win = best.is_none_or(|best| {
-                entry.priority() > best.priority() && entry.route.namespace() == best.route.namespace()
-            });
-            if may_win && entry.matches(request, &mut work)? {
+            if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, &mut work)? {
                 best = Some(entry);
                 if entry.priority().is_none() {
                     break;
@@ -731,7 +758,7 @@ mod tests {
 
     fn traefik_route(host: &str, path: &str, priority: i64, unless: Vec<Exclusion>, backend: &str) -> Route {
         let mut options = Options::default();
-        let rule = RouterRule { priority, prefix: Some(path.to_owned()), unless };
+        let rule = RouterRule { priority, prefix: Some(path.to_owned()), unless, ..RouterRule::default() };
         options.update_extension(|extension| extension.traefik.rule = Some(rule));
         Route { options: Arc::new(options), ..route(host, prefix(path), backend) }
     }
@@ -758,5 +785,27 @@ mod tests {
         let router = Router::new(vec![traefik_route("a", "/", 1, unless, "app")]);
         let all = ["/", "/setup.php", "/setup/help"].map(|path| found(&router, "a", path));
         assert_eq!(all, ["app", "none", "app"]);
+    }
+
+    #[test]
+    fn rule_length_alone_does_not_disable_a_restriction() {
+        let winner = |is_restricted: bool, is_default: bool, method: Option<&str>| {
+            let mut admin = traefik_route("a", "/admin", 35, Vec::new(), "admin");
+            let mut root = traefik_route("a", "/", 60, Vec::new(), "root");
+            for (route, is_default) in [(&mut admin, true), (&mut root, is_default)] {
+                Arc::make_mut(&mut route.options).update_extension(|extension| {
+                    extension.traefik.rule.as_mut().unwrap().is_default_priority = is_default;
+                });
+            }
+            if is_restricted {
+                Arc::make_mut(&mut admin.options).allow = vec!["10.0.0.0/8".parse().unwrap()];
+            }
+            root.conditions.method = method.map(str::to_owned);
+            found(&Router::new(vec![admin, root]), "a", "/admin").to_owned()
+        };
+        assert_eq!(winner(true, true, None), "admin");
+        assert_eq!(winner(false, true, None), "root");
+        assert_eq!(winner(true, false, None), "root");
+        assert_eq!(winner(true, true, Some("GET")), "root");
     }
 }

@@ -52,6 +52,9 @@ pub struct TraefikSettings {
 pub struct RouterRule {
     /// Among the matching routes of one namespace that have a rule, the highest priority wins.
     pub priority: i64,
+    /// Whether the priority is only the length of the rule.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_default_priority: bool,
     /// Replaces the route's path: the request's path must start with these characters.
     #[serde(skip_serializing_if = "is_default")]
     pub prefix: Option<String>,

@@ -141,7 +141,8 @@ impl Compiler<'_> {
                 Some(PathRule::Prefix(prefix)) if prefix != "/" => Some(prefix.clone()),
                 _ => None,
             };
-            let router_rule = RouterRule { priority: Priority::from_rule(rule).value, prefix, unless };
+            let Priority { value: priority, is_given } = Priority::from_rule(rule);
+            let router_rule = RouterRule { priority, is_default_priority: !is_given, prefix, unless };
             let all = if host.is_some() { PathRule::Prefix("/".to_owned()) } else { PathRule::Rest };
             let made = Route {
                 owner: format!("{}/{}", subject.namespace, subject.name),

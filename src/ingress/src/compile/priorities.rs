@@ -20,7 +20,7 @@ pub(super) type Priorities = BTreeMap<String, Vec<Priority>>;
 #[derive(Clone, Copy)]
 pub(super) struct Priority {
     pub(super) value: i64,
-    is_given: bool,
+    pub(super) is_given: bool,
 }
 
 impl Priority {

@@ -163,7 +163,8 @@ impl Compiler<'_> {
             // Without Traefik's defaults, the longest path still wins, whatever its type.
             let length = rule_length(host, if is_traefik { matcher } else { "PathPrefix" }, text);
             let prefix = (is_traefik && matcher == "PathPrefix" && text.len() > 1).then(|| text.to_owned());
-            RouterRule { priority: router.priority.unwrap_or(length), prefix, unless: Vec::new() }
+            let (priority, is_default_priority) = (router.priority.unwrap_or(length), router.priority.is_none());
+            RouterRule { priority, is_default_priority, prefix, unless: Vec::new() }
         });
         if is_acme_challenge_path(&route.path) {
             // cert-manager may add its challenge path to an Ingress that is served only over TLS.
