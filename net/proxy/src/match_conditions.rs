@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use http::HeaderMap;
 use ipnet::IpNet;
+use percent_encoding::percent_decode_str;
 use regex_lite::Regex;
 
 use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
@@ -16,6 +17,8 @@ pub const HOST: &str = "host";
 /// A pseudo-header that accompanies client IP conditions. Older nodes do not support those conditions; they look for
 /// this header, which no client can send, and so fail closed.
 pub const CLIENT: &str = "client address";
+/// The cost of decoding one byte of a query.
+const DECODE_WEIGHT: usize = 16 * SCAN_WEIGHT;
 
 /// The local address that a client connected to.
 #[derive(Clone, Copy, Debug)]
@@ -84,8 +87,14 @@ impl Check {
         }
     }
 
-    /// Whether the check matches the named header.
-    fn matches_header(&self, name: &str, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
+    /// Whether the check matches the named header. A value that is not ASCII can match only in a Traefik rule.
+    fn matches_header(
+        &self,
+        name: &str,
+        is_traefik: bool,
+        request: &MatchRequest<'_>,
+        work: &mut MatchBudget,
+    ) -> Result<bool, TooLong> {
         if name == CLIENT {
             return Ok(true);
         }
@@ -95,7 +104,7 @@ impl Check {
         }
         for value in request.headers.get_all(name) {
             work.charge(value.len(), self.weight())?;
-            if value.to_str().is_ok_and(|text| self.matches(text)) {
+            if (is_traefik || value.to_str().is_ok()) && self.matches(&String::from_utf8_lossy(value.as_bytes())) {
                 return Ok(true);
             }
         }
@@ -116,6 +125,29 @@ impl Check {
         work.charge(value.len(), self.weight())?;
         Ok(self.matches(&path::decoded(value)))
     }
+
+    /// Whether the check matches any occurrence of a query parameter. As in Traefik, names and values are fully decoded,
+    /// and `;` separates parameters too.
+    fn matches_any_parameter(
+        &self,
+        name: &str,
+        request: &MatchRequest<'_>,
+        work: &mut MatchBudget,
+    ) -> Result<bool, TooLong> {
+        let Some(query) = request.query else { return Ok(false) };
+        work.charge(query.len(), DECODE_WEIGHT)?;
+        let query = query.replace('+', " ");
+        for pair in query.split(['&', ';']) {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            if percent_decode_str(key).eq(name.bytes()) {
+                work.charge(value.len(), self.weight())?;
+                if self.matches(&percent_decode_str(value).decode_utf8_lossy()) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
 }
 
 pub(crate) struct Checks {
@@ -127,6 +159,7 @@ pub(crate) struct Checks {
     query: Vec<(String, Check)>,
     from: Vec<IpNet>,
     except: Vec<String>,
+    is_traefik: bool,
 }
 
 impl Checks {
@@ -144,7 +177,13 @@ impl Checks {
             query: checks(&conditions.query)?,
             from: conditions.from.clone(),
             except: conditions.except.clone(),
+            is_traefik: false,
         })
+    }
+
+    /// Selects Traefik's rules for headers and queries, which leave no other spelling that avoids a match.
+    pub(crate) fn for_traefik(self, is_traefik: bool) -> Self {
+        Self { is_traefik, ..self }
     }
 
     pub(crate) fn match_all(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
@@ -168,12 +207,16 @@ impl Checks {
             }
         }
         for (name, check) in &self.headers {
-            if !check.matches_header(name, request, work)? {
+            if !check.matches_header(name, self.is_traefik, request, work)? {
                 return Ok(false);
             }
         }
         for (name, check) in &self.query {
-            if !check.matches_parameter(name, request, work)? {
+            let is_match = match self.is_traefik {
+                true => check.matches_any_parameter(name, request, work)?,
+                false => check.matches_parameter(name, request, work)?,
+            };
+            if !is_match {
                 return Ok(false);
             }
         }

@@ -164,8 +164,8 @@ fn find<B>(
     let Some(entry) = live.router.find(&question)? else { return Ok(None) };
     // The backend gets the path unchanged, and must not take it for one that a stricter route protects.
     for path in path::other_readings(&target.path) {
-        let other = live.router.find(&MatchRequest { path: &path, ..question })?;
-        if other.map_or(entry.has_exclusions(), |other| other.is_stricter_than(entry)) {
+        let reading = MatchRequest { path: &path, ..question };
+        if entry.excludes(&reading)? || live.router.find(&reading)?.is_some_and(|other| other.is_stricter_than(entry)) {
             return Err(ProxyFailure::Malformed);
         }
     }

@@ -74,13 +74,13 @@ impl CompiledRoute {
             PathRule::Pattern(pattern) => compiler.route_path(pattern).map(|(regex, size)| (Some(regex), size))?,
             _ => (None, 0),
         };
-        let checks = Checks::new(&route.conditions, compiler)?;
+        let extension = route.options.extension();
+        let checks = Checks::new(&route.conditions, compiler)?.for_traefik(extension.traefik.rule.is_some());
         let compiled = |pattern: &String| compiler.anywhere(pattern);
         let moves = route.options.moves.iter().map(|one| compiled(&one.pattern)).collect::<Option<Vec<_>>>()?;
         let closed = route.options.blocked_paths().map(compiled).collect::<Option<Vec<_>>>()?;
         let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
         let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
-        let extension = route.options.extension();
         let unless = extension.traefik.rule.as_ref().map(|rule| rule.unless.as_slice());
         let exclusions = Exclusions::new(unless.unwrap_or_default(), compiler)?;
         let auth_headers = match &extension.traefik.auth_headers_pattern {
@@ -137,9 +137,9 @@ impl CompiledRoute {
             || options.inquiry.is_some()
     }
 
-    /// Whether the route's rule has a negation.
-    pub(crate) fn has_exclusions(&self) -> bool {
-        !self.exclusions.is_empty()
+    /// Whether a negation in the route's rule matches the request.
+    pub(crate) fn excludes(&self, request: &MatchRequest<'_>) -> Result<bool, TooLong> {
+        self.exclusions.match_any(request, &mut MatchBudget::default())
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {

@@ -33,8 +33,8 @@ impl Exclusions {
                 Some(PathRule::Pattern(pattern)) => PathCheck::Pattern(compiler.beginning(pattern)?),
                 Some(PathRule::Rest) | None => PathCheck::Prefix(String::new()),
             };
-            let (checks, unless) = (Checks::new(&one.conditions, compiler)?, Self::new(&one.unless, compiler)?);
-            Some(CompiledExclusion { path, checks, unless })
+            let checks = Checks::new(&one.conditions, compiler)?.for_traefik(true);
+            Some(CompiledExclusion { path, checks, unless: Self::new(&one.unless, compiler)? })
         };
         list.iter().map(compile).collect::<Option<_>>().map(Self)
     }
@@ -59,5 +59,42 @@ impl Exclusions {
             }
         }
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::extension::{Exclusion, RouterRule};
+    use crate::table::{Conditions, PathRule, Value};
+    use crate::tests::*;
+
+    #[tokio::test]
+    async fn other_spellings_do_not_bypass_a_negation() {
+        let mut table = table(&[reflecting().await], Protocol::Http, Options::default());
+        // Excluded requests get status 500 from this route.
+        let mut fallback = table.routes[0].clone();
+        (fallback.path, fallback.backend) = (PathRule::Rest, "missing".to_owned());
+        table.routes.push(fallback);
+        let query = vec![("do".to_owned(), Value::Exact("a/b c".to_owned()))];
+        let headers = vec![("user-agent".to_owned(), Value::Pattern(".*bot.*".to_owned()))];
+        let unless = vec![
+            Exclusion { path: Some(PathRule::Prefix("/admin".to_owned())), ..Exclusion::default() },
+            Exclusion { conditions: Conditions { query, ..Conditions::default() }, ..Exclusion::default() },
+            Exclusion { conditions: Conditions { headers, ..Conditions::default() }, ..Exclusion::default() },
+        ];
+        let rule = RouterRule { unless, ..RouterRule::default() };
+        Arc::make_mut(&mut table.routes[0].options).update_extension(|extension| extension.traefik.rule = Some(rule));
+        let (_proxy, listener) = proxy(table).await;
+        for (request, status) in [
+            (get("/a;b?do=a"), 200),
+            (get("/admin"), 500),
+            (get("/;x/admin"), 400),
+            (get("/?do=x&do=a/b+c"), 500),
+            (get("/?x=1;%64o=a%2Fb%20c"), 500),
+            (get("/").replace("close", "close\r\nUser-Agent: bot \u{e9}"), 500),
+        ] {
+            let response = exchange(&listener, &request).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{request}{response}");
+        }
     }
 }
