@@ -35,11 +35,17 @@ pub(crate) fn text(text: impl Into<Bytes>) -> Body {
 pub(crate) struct UploadProgress {
     frames: AtomicU64,
     too_large: AtomicBool,
+    waits_for_client: AtomicBool,
 }
 
 impl UploadProgress {
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
+    }
+
+    /// Whether the backend could take more of the body than the client has sent.
+    pub(crate) fn waits_for_client(&self) -> bool {
+        self.waits_for_client.load(Ordering::Relaxed)
     }
 
     pub(crate) fn was_too_large(&self) -> bool {
@@ -84,6 +90,7 @@ impl http_body::Body for Upload {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.in_flight.set_body_unread(polled.is_ready());
+        self.sent.waits_for_client.store(polled.is_pending(), Ordering::Relaxed);
         let frame = std::task::ready!(polled);
         self.sent.frames.fetch_add(1, Ordering::Relaxed);
         let size = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);

@@ -59,6 +59,8 @@ const MAX_REQUEST_HEADERS: usize = 64 << 10;
 const MAX_RESPONSE_HEADERS: usize = 96 << 10;
 /// How many new connections may close before a request is sent on them.
 const MAX_CLOSED_CONNECTIONS: usize = 3;
+/// How long a client may pause a request body, and so hold a backend connection, on a route without a read timeout.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request's memory, and its client's concurrency permit if the route has a limit.
 type RequestPermits = (Arc<InFlight>, Option<ConcurrencyPermit>);
@@ -509,8 +511,7 @@ impl ProxyState {
         while closed < MAX_CLOSED_CONNECTIONS {
             let mut link = self.connect(&backend.endpoints, session, &checkout).await?;
             traefik_headers::set_endpoint_host(&mut *request, link.target.endpoint.address);
-            let answered =
-                with_progress_timeout(link.send(*request), &attempt.sent, seconds(attempt.options.read_timeout)).await;
+            let answered = with_progress_timeout(link.send(*request), attempt).await;
             let unanswered = match answered.ok_or(ProxyFailure::Timeout)? {
                 Ok(response) => return Ok((response, link)),
                 Err(unanswered) => unanswered,
@@ -593,17 +594,17 @@ fn may_upgrade<B>(request: &Request<B>, wanted: &HeaderValue, protocol: Protocol
 }
 
 /// Waits for `future`, restarting the timeout while the request body makes progress.
-async fn with_progress_timeout<F: Future>(
-    future: F,
-    sent: &UploadProgress,
-    idle_timeout: Duration,
-) -> Option<F::Output> {
+async fn with_progress_timeout<F: Future>(future: F, attempt: &AttemptContext<'_>) -> Option<F::Output> {
+    let (sent, seconds) = (&attempt.sent, attempt.options.read_timeout);
+    // An idle HTTP/2 stream holds no connection, and is normal in gRPC.
+    let limits_only_upload = seconds == u32::MAX && matches!(attempt.protocol, Protocol::Http | Protocol::Https);
+    let idle_timeout = if limits_only_upload { UPLOAD_TIMEOUT } else { Duration::from_secs(u64::from(seconds)) };
     let mut future = pin!(future);
     loop {
         let before = sent.frames();
         match timeout(idle_timeout, future.as_mut()).await {
             Ok(done) => return Some(done),
-            Err(_) if sent.frames() != before => {}
+            Err(_) if sent.frames() != before || (limits_only_upload && !sent.waits_for_client()) => {}
             Err(_) => return None,
         }
     }
@@ -649,4 +650,34 @@ fn text_response(refusal: LocalResponse) -> Response<Body> {
         _ => None,
     };
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UPLOAD_TIMEOUT;
+    use crate::tests::*;
+
+    #[tokio::test]
+    async fn without_a_read_timeout_only_a_stalled_upload_times_out() {
+        let (proxy, listener, mut arrivals) = handed_over().await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(get("/").as_bytes()).await.unwrap();
+        let first = arrivals.recv().await.unwrap();
+        let options = Options { read_timeout: u32::MAX, ..Options::default() };
+        proxy.set(table(&[first.local_addr().unwrap()], Protocol::Http, options));
+        let mut requests = Vec::new();
+        for request in [get("/"), get("/").replace("close", "close\r\nContent-Length: 9") + "a"] {
+            let mut client = TcpStream::connect(listener.address()).await.unwrap();
+            client.write_all(request.as_bytes()).await.unwrap();
+            let mut backend = arrivals.recv().await.unwrap();
+            read_head(&mut backend).await;
+            requests.push((client, backend));
+        }
+        tokio::time::pause();
+        tokio::time::sleep(3 * UPLOAD_TIMEOUT).await;
+        tokio::time::resume();
+        assert!(read_head(&mut requests[1].0).await.starts_with("HTTP/1.1 504"));
+        requests[0].1.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        assert!(read_head(&mut requests[0].0).await.starts_with("HTTP/1.1 204"));
+    }
 }
