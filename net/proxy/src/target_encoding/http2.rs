@@ -69,11 +69,13 @@ pub(crate) struct Scanner {
     /// The entries for which `h2` has the placeholder, oldest first, each with the value of `insertions` after it.
     entries: VecDeque<(usize, Bytes)>,
     entries_size: usize,
+    /// The highest stream ID of a HEADERS frame so far. Other HEADERS frames than a stream's first are trailers.
+    last_stream: u32,
 }
 
 impl Scanner {
     pub(crate) fn new() -> Self {
-        Self { skip: PREFACE_LENGTH, insertions: 0, entries: VecDeque::new(), entries_size: 0 }
+        Self { skip: PREFACE_LENGTH, insertions: 0, entries: VecDeque::new(), entries_size: 0, last_stream: 0 }
     }
 
     /// The real value of a dynamic table entry, if `h2` has the placeholder for it.
@@ -174,14 +176,19 @@ impl TargetScanner for Scanner {
             self.skip -= skipped;
             at += skipped;
             let Some((header, rest)) = input[at..].split_first_chunk::<FRAME_HEADER>() else { return Step::pass(at) };
-            let [high, middle, low, kind, flags, ..] = *header;
+            let [high, middle, low, kind, flags, stream @ ..] = *header;
+            let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
             let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
             if kind == HEADERS && (flags & END_HEADERS == 0 || length > MAX_FRAME_SIZE) {
                 // The insertions of this block are not counted, so the indexes of the recorded entries become unknown.
                 (self.entries, self.entries_size) = (VecDeque::new(), 0);
+                self.last_stream = self.last_stream.max(stream);
             } else if kind == HEADERS {
                 let Some(payload) = rest.get(..length) else { return Step::pass(at) };
-                if let Some(replacement) = self.rewrite(header, payload) {
+                // Trailers reach the backend, which must not learn the name of the added field.
+                let is_request = stream > self.last_stream;
+                self.last_stream = self.last_stream.max(stream);
+                if let Some(replacement) = self.rewrite(header, payload).filter(|_| is_request) {
                     return Step { passed: at, removed: FRAME_HEADER + length, replacement };
                 }
             }
@@ -192,7 +199,7 @@ impl TargetScanner for Scanner {
 
 #[cfg(test)]
 mod tests {
-    use super::{END_HEADERS, HEADERS, PADDED, PRIORITY, write_literal};
+    use super::{END_HEADERS, HEADERS, PADDED, PRIORITY, Scanner, TargetScanner as _, write_literal};
     use crate::tests::*;
 
     const END_STREAM: u8 = 1;
@@ -252,5 +259,13 @@ mod tests {
             assert!(received.starts_with(&format!("GET {wanted} HTTP/1.1\r\n")), "stream {stream}: {received}");
             assert!(!received.contains("rk-target"), "{received}");
         }
+    }
+
+    #[test]
+    fn trailers_do_not_get_the_target_field() {
+        let mut scanner = Scanner { skip: 0, ..Scanner::new() };
+        let removed = [1, 1, 3, 1]
+            .map(|stream| scanner.scan(&frame(HEADERS, END_HEADERS, stream, &field(b"\x04", b"/<"))).removed);
+        assert_eq!(removed.map(|count| count > 0), [true, false, true, false]);
     }
 }
