@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::priorities::Priority;
 use super::traefik_backends::{apply_defaults, port_protocol, scheme_protocol};
-use super::{Compiler, SourceObject, age, endpoints, find};
+use super::{Compiler, SourceObject, age, find};
 use crate::annotations::ParsedAnnotations;
 use crate::classes::Flavor;
 use crate::gateways::{Share, split};
@@ -185,12 +185,13 @@ impl Compiler<'_> {
             return None;
         }
         let (inputs, namespace) = (self.inputs, subject.namespace);
-        let has_endpoints = |target: &Target| {
-            let found = find(inputs, namespace, &ingress_backend(namespace, target));
-            found.is_ok_and(|(_, port, service)| !endpoints(&inputs.slices, &service, &port).is_empty())
+        let mut has_endpoints = |target: &Target| {
+            // The table has each Service's endpoints once, however many references it has.
+            let (key, _) = self.backend(subject, &ingress_backend(namespace, target));
+            matches!(self.output.pieces.get(&key), Some(TableEntry::Backend(endpoints)) if !endpoints.is_empty())
         };
         let expanded = services.and_then(|services| {
-            let (expanded, bytes) = inputs.traefik.expand_services(namespace, &services, &has_endpoints);
+            let (expanded, bytes) = inputs.traefik.expand_services(namespace, &services, &mut has_endpoints);
             inputs.budgets.for_namespace(namespace).spend(bytes);
             expanded
         });

@@ -3,7 +3,7 @@
 use objects::traefik::{IngressRoute, Target};
 use proxy::Affinity;
 use proxy::extension::StickyCookie;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::middlewares::read;
@@ -17,12 +17,12 @@ const MAX_REFERENCES: usize = 256;
 const MAX_MIRRORS: usize = 16;
 /// The sum of the weights of a rule that uses a TraefikService.
 const TOTAL_WEIGHT: u64 = 1_000_000;
-/// The limit on the size of the TraefikServices of one rule.
+/// The limit on the size of the TraefikServices of one rule, with all copies of their mirrors.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
 const MAX_COOKIE_FIELD_BYTES: usize = 255;
 
 /// An entry of `services`, or the equivalent annotations of a Service.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ServiceRef {
     #[serde(flatten)]
@@ -65,7 +65,7 @@ pub(crate) struct RuleServices {
 struct Expander<'a> {
     traefik: &'a Traefik,
     namespace: &'a str,
-    has_endpoints: &'a dyn Fn(&Target) -> bool,
+    has_endpoints: &'a mut dyn FnMut(&Target) -> bool,
     references: usize,
     /// The size of the TraefikServices that were read.
     bytes: usize,
@@ -89,7 +89,7 @@ impl Traefik {
         &self,
         namespace: &str,
         services: &[ServiceRef],
-        has_endpoints: &dyn Fn(&Target) -> bool,
+        has_endpoints: &mut dyn FnMut(&Target) -> bool,
     ) -> (Result<RuleServices, String>, usize) {
         let output = RuleServices::default();
         let mut expander = Expander { traefik: self, namespace, has_endpoints, references: 0, bytes: 0, output };
@@ -130,6 +130,10 @@ impl Expander<'_> {
                  {MAX_MIRRORS} mirrors"
             ));
         }
+        if !mirrors.is_empty() {
+            // Mirrors are copied for each reference below them.
+            self.charge(name, serde_json::to_vec(mirrors).map_err(|error| error.to_string())?.len())?;
+        }
         if !service.is_traefik_service() {
             let weight = u32::try_from(share).unwrap_or(u32::MAX);
             self.output.services.push(WeightedService { service: service.clone(), weight, mirrors: mirrors.to_vec() });
@@ -144,12 +148,16 @@ impl Expander<'_> {
         let is_local = service.target.namespace.as_deref().is_none_or(|given| given == namespace);
         let found = traefik.traefik_services.get(&format!("{namespace}/{name}")).filter(|_| is_local);
         let spec = &found.ok_or_else(|| format!("TraefikService {name:.99} does not exist in this namespace"))?.spec;
-        // Mirrors are copied for each Service below them.
-        self.bytes += spec.to_string().len() * if spec["mirroring"].is_object() { MAX_MIRRORS } else { 1 };
-        if self.bytes > MAX_EXPANDED_BYTES {
-            return Err(format!("TraefikService {name:.99} is too large"));
-        }
+        self.charge(name, spec.to_string().len())?;
         self.add_spec(name, spec, share, mirrors, depth + 1)
+    }
+
+    fn charge(&mut self, name: &str, bytes: usize) -> Result<(), String> {
+        self.bytes += bytes;
+        if self.bytes > MAX_EXPANDED_BYTES {
+            return Err(format!("the rule's TraefikServices are too large at the reference to {name:.99}"));
+        }
+        Ok(())
     }
 
     fn add_spec(
@@ -247,7 +255,7 @@ mod tests {
         let all = specs.iter().map(|one| Arc::new(serde_json::from_value(object(one)).unwrap())).collect();
         let traefik = Traefik::default().with_services(Vec::new(), all, Vec::new());
         let root = list(&json!([nested(specs[0].0, 1)])).unwrap();
-        let services = traefik.expand_services("shop", &root, &|target| target.name != "down").0?.services;
+        let services = traefik.expand_services("shop", &root, &mut |target| target.name != "down").0?.services;
         Ok(services
             .iter()
             .map(|one| format!("{} {} {}", one.service.target.name, one.weight, one.mirrors.len()))
@@ -288,5 +296,19 @@ mod tests {
             format!("{}{attributes}", affinity.cookie),
             "a_b; Path=/; Domain=a; Max-Age=0; Secure; SameSite=Lax"
         );
+    }
+
+    #[test]
+    fn every_copy_of_a_mirror_counts_toward_the_size_limit() {
+        let mirrors = json!([{"name": "m", "healthCheck": {"path": "a".repeat(10_000)}}]);
+        let expand_for = |count: usize| {
+            let services = vec![json!({"name": "a"}); count];
+            expand(&[
+                ("top", json!({"mirroring": {"name": "many", "kind": "TraefikService", "mirrors": mirrors}})),
+                ("many", json!({"weighted": {"services": services}})),
+            ])
+        };
+        assert_eq!(expand_for(20).unwrap().len(), 20);
+        assert!(expand_for(200).unwrap_err().contains("too large"));
     }
 }
