@@ -125,7 +125,7 @@ impl InFlight {
     /// Charges a response, and applies the watermark and the deadline to it.
     pub(crate) fn track(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
         let head_size = headers::size(response.headers());
-        self.hold(head_size + response.headers().len().saturating_sub(cost::USUAL_HEADER_COUNT) * cost::HEADER_SLOT);
+        self.hold(head_size + cost::header_slots(response.headers().len()));
         if response.body().is_end_stream() {
             // An HTTP/1.1 connection has only one response at a time.
             if self.version == Version::HTTP_2 && head_size > MAX_UNTRACKED_HEAD {

@@ -14,7 +14,7 @@ pub(crate) const INCLUDED: usize = 16 << 10;
 /// Headers are parsed into maps, and copied for retries and authentication.
 pub(crate) const HEADER_FACTOR: usize = 3;
 /// The slot of a response header beyond the first [`USUAL_HEADER_COUNT`].
-pub(crate) const HEADER_SLOT: usize = 192;
+const HEADER_SLOT: usize = 192;
 pub(crate) const USUAL_HEADER_COUNT: usize = 100;
 /// The buffer of a connection to a backend, in each direction. Over HTTP/2, it is the flow-control window of a stream,
 /// which the backend can fill at any time.
@@ -36,3 +36,8 @@ pub(crate) const UDP_SESSION: usize = 16 << 10;
 
 /// Buffers that grow are charged in steps of this size.
 pub(crate) const STEP: usize = 16 << 10;
+
+/// What a response's header map costs beyond its names and values, and beyond [`REQUEST`].
+pub(crate) fn header_slots(count: usize) -> usize {
+    count.saturating_sub(USUAL_HEADER_COUNT) * HEADER_SLOT
+}

@@ -76,6 +76,11 @@ impl<'o> ErrorPageRequest<'o> {
     }
 }
 
+/// The memory that the request for a page and the original response's headers take.
+fn waiting_cost(original: &HeaderMap) -> usize {
+    cost::REQUEST + headers::size(original) + cost::header_slots(original.len())
+}
+
 fn query_escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -121,7 +126,7 @@ impl ProxyState {
             return response;
         }
         // The original response keeps its backend connection until the page arrives.
-        in_flight.hold(cost::REQUEST + headers::size(response.headers()));
+        in_flight.hold(waiting_cost(response.headers()));
         self.fetch_error_page(response.status(), page_request, (live, options)).await.unwrap_or(response)
     }
 
@@ -146,5 +151,17 @@ impl ProxyState {
             *response.status_mut() = status;
         }
         Some(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_small_headers_are_charged_for_their_slots() {
+        let fields: HeaderMap =
+            (0..1000).map(|at| (format!("h{at}").parse::<HeaderName>().unwrap(), value(""))).collect();
+        assert!(waiting_cost(&fields) > fields.len() * size_of::<(HeaderName, HeaderValue)>() + cost::REQUEST);
     }
 }
