@@ -126,7 +126,7 @@ impl Check {
         Ok(self.matches(&path::decoded(value)))
     }
 
-    /// Whether the check matches any occurrence of a query parameter. As in Traefik, names and values are fully decoded,
+    /// Whether the check matches any occurrence of a query parameter. As in Traefik, names and values are decoded,
     /// and `;` separates parameters too.
     fn matches_any_parameter(
         &self,

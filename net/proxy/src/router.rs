@@ -115,7 +115,7 @@ impl CompiledRoute {
             && !(other.restricts_access() && self.shadows_by_length(other))
     }
 
-    /// Whether neither rule sets a priority, and nothing but a path prefix limits this one on the same host. In Traefik,
+    /// Whether neither rule sets a priority, and only a path prefix limits this one on the same host. In Traefik,
     /// ``Host(`a`) || Host(`www.a`)`` can disable the password of `/admin` only because its text is longer.
     fn shadows_by_length(&self, other: &Self) -> bool {
         let is_default = |one: &Self| one.extension.traefik.rule.as_ref().is_some_and(|rule| rule.is_default_priority);
