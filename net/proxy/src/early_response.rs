@@ -124,7 +124,9 @@ pub(crate) fn refuse(options: &Options, request: &RequestInfo<'_>) -> Option<Loc
         return Some(LocalResponse::redirect(status, Expansion::value().finish(["https://", host, request.target])));
     }
     if let Some(root) = options.app_root.as_deref().filter(|_| request.path == "/") {
-        return Some(LocalResponse::redirect(302, Expansion::value().finish([root])));
+        // An HTTP/1.0 request may have no host.
+        let origin = if request.host.is_empty() { [""; 3] } else { [request.scheme(), "://", request.host] };
+        return Some(LocalResponse::redirect(302, Expansion::value().finish(origin.into_iter().chain([root]))));
     }
     if !is_ip_allowed(options, request) {
         let is_shut = options.allowed() == [NO_CLIENTS];
@@ -203,8 +205,9 @@ pub(crate) fn cidrs_contain(ranges: &[IpNet], address: SocketAddr) -> bool {
 /// The `Access-Control-Allow-Origin` value, if the request's origin is allowed.
 fn origin(cors: &Cors, headers: &HeaderMap) -> Option<HeaderValue> {
     let request = headers.get(header::ORIGIN)?;
-    let text = request.to_str().ok()?;
-    let fits_one = |allowed: &String| match allowed.split_once("*.") {
+    // Schemes and hosts are case-insensitive.
+    let text = request.to_str().ok()?.to_ascii_lowercase();
+    let fits_one = |allowed: &str| match allowed.split_once("*.") {
         // The wildcard matches one label, as in `https://*.example.com`.
         Some((scheme, domain)) => {
             let host = text.strip_prefix(scheme).and_then(|rest| rest.split_once('.'));
@@ -212,7 +215,7 @@ fn origin(cors: &Cors, headers: &HeaderMap) -> Option<HeaderValue> {
         }
         None => allowed == text,
     };
-    let fits = |allowed: &String| match allowed.split_once("**") {
+    let fits = |allowed: &str| match allowed.split_once("**") {
         Some(("", "")) => true,
         // The wildcard matches any part of the host, as in `https://**.example.com`.
         Some((before, after)) => {
@@ -223,7 +226,7 @@ fn origin(cors: &Cors, headers: &HeaderMap) -> Option<HeaderValue> {
     };
     // Never echo an unlisted origin: browsers would let it read responses to credentialed requests.
     let any = || cors.origins.iter().any(|allowed| allowed == "*").then(|| HeaderValue::from_static("*"));
-    if cors.origins.iter().any(fits) { Some(request.clone()) } else { any() }
+    if cors.origins.iter().any(|allowed| fits(&allowed.to_ascii_lowercase())) { Some(request.clone()) } else { any() }
 }
 
 fn preflight(cors: &Cors, headers: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
@@ -320,7 +323,8 @@ mod tests {
         assert_eq!(led("https://new.example/$metadata"), "https://new.example/$metadata");
         assert_eq!(led(&"$request_uri".repeat(17)).len(), 17 * 12, "no request is multiplied at will");
         let options = Options { app_root: Some("/app".to_owned()), ..Options::default() };
-        assert_eq!(ask(&options, Method::GET, &none, "/", &secure).unwrap().status, StatusCode::FOUND);
+        let wanted = LocalResponse::redirect(302, Ok("https://shop.example:80/app".to_owned()));
+        assert_eq!(ask(&options, Method::GET, &none, "/", &secure), Some(wanted));
         assert_eq!(ask(&options, Method::GET, &none, "/app", &secure), None);
     }
 
@@ -426,6 +430,7 @@ mod tests {
         };
         for (origin, may) in [
             ("https://www.shop.example", true),
+            ("https://WWW.Shop.example", true),
             ("http://localhost:3000", true),
             ("https://a.www.shop.example", false),
             ("https://evil.example/.shop.example", false),

@@ -35,7 +35,9 @@ pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middl
 /// Names a Traefik TLSOption.
 pub(super) const TLS_OPTIONS: &str = "traefik.ingress.kubernetes.io/router.tls.options";
 /// Annotations for access control or authentication. If one cannot be honored, all requests are denied.
-const ACCESS_CONTROL: [&str; 9] = [
+const ACCESS_CONTROL: [&str; 10] = [
+    // It may confine clients to a part of the backend.
+    "rewrite-target",
     "auth-snippet",
     "configuration-snippet",
     "server-snippet",
@@ -291,8 +293,9 @@ impl ParsedAnnotations {
         let options = &mut self.options;
         match name {
             "rewrite-target" => {
-                let is_valid = has_defined_variables(value, snippet::is_group_number);
-                put(&mut options.rewrite, is_valid.then(|| Some(value.to_owned()).filter(|to| !to.is_empty())))
+                // With an invalid target too, the paths stay regular expressions and keep their requests.
+                options.rewrite = Some(value.to_owned()).filter(|to| !to.is_empty());
+                put(&mut (), has_defined_variables(value, snippet::is_group_number).then_some(()))
             }
             "use-regex" => put(&mut self.use_regex, parse_bool(value)),
             "ssl-redirect" => put(&mut self.redirect, parse_bool(value)),
@@ -326,6 +329,10 @@ impl ParsedAnnotations {
             "configuration-snippet" | "server-snippet" => Outcome::Accepted,
             "auth-snippet" => {
                 let Some((headers, ignored)) = snippet::auth_headers(value) else { return Outcome::Invalid };
+                if !headers.is_empty() {
+                    // Older nodes would send the client's values of these headers.
+                    options.require_extension();
+                }
                 parts.auth.request_headers.extend(headers);
                 self.report_directives(name, &ignored);
                 Outcome::Accepted
@@ -595,6 +602,7 @@ mod tests {
             ("denylist-source-range", "all"),
             ("configuration-snippet", "auth_request /check;"),
             ("auth-snippet", "deny all;"),
+            ("rewrite-target", "/public/$unknown"),
         ] {
             let wishes = read(&[(name, value)]);
             assert_eq!((&wishes.options.allow[..], wishes.invalid.len()), (&[NO_CLIENTS][..], 1), "{name}");
@@ -617,7 +625,11 @@ mod tests {
             ("auth-request-redirect", "/back"),
             ("configuration-snippet", snippet),
         ]);
-        assert!(parsed.unknown.is_empty() && parsed.invalid.is_empty() && !parsed.restricts_access(), "{parsed:?}");
+        assert!(
+            parsed.unknown.is_empty() && parsed.invalid.is_empty() && parsed.options.allow.is_empty(),
+            "{parsed:?}"
+        );
+        assert_eq!(parsed.options.closed.len(), 1, "older nodes deny all requests");
         assert_eq!(parsed.options.extension().nginx.auth_headers.len(), 2);
         assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["x-auth-user"]);
         let parsed = read(&[("configuration-snippet", snippet)]);

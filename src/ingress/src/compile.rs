@@ -200,6 +200,9 @@ impl Compiler<'_> {
         if flavor != Flavor::Traefik {
             self.settings.add_global_headers(&mut parsed.options);
         }
+        if flavor == Flavor::Nginx {
+            nginx::forward_other_preflights(&mut parsed.options);
+        }
         settings::adjust_global_auth(&mut parsed, ingress);
         if let Some(list) = meta.annotations.as_ref().and_then(|all| all.get(MIDDLEWARES)) {
             let home = meta.namespace.as_deref().unwrap_or_default();
@@ -346,7 +349,8 @@ impl Compiler<'_> {
         (path, text): (PathRule, &str),
         backend: &IngressBackend,
     ) -> Option<Route> {
-        if !self.charge_read(subject, backend) {
+        // The extension, which is among the mirrors, is parsed for each path, even if the path is taken.
+        if !self.charge_read(subject, &(backend, &subject.parsed.options.mirrors)) {
             return None;
         }
         let owner = format!("{}/{}", subject.namespace, subject.name);
@@ -367,7 +371,7 @@ impl Compiler<'_> {
             (options.sign_in, options.inquiry, options.secure) = (None, None, false);
         }
         if options.steps.is_empty() {
-            nginx::apply_rewrite_target(&mut options, &path, text);
+            nginx::apply_rewrite_target(&mut options, subject.flavor, &path, text);
         }
         let mut route = with_legacy_rewrite(Route {
             owner,

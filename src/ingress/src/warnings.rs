@@ -1,6 +1,7 @@
 //! The warnings that clients get when they write an object with annotations that rk ignores or finds invalid.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -12,7 +13,7 @@ use serde_json::Value;
 use crate::annotations::{ParsedAnnotations, TRAEFIK, for_flavor, foreign_annotations};
 use crate::classes::{self, Flavor};
 use crate::namespace_budgets::Budgets;
-use crate::traefik::ignored_annotations;
+use crate::traefik::{Annotations, PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT, ignored_annotations};
 
 /// The warnings for an object of the resource `ingresses` or `services`, given all IngressClasses. An Ingress that rk
 /// does not serve has none.
@@ -30,6 +31,33 @@ fn unsupported(name: &str) -> String {
     format!("{name} is not supported and is ignored")
 }
 
+/// A message for each Traefik annotation with an invalid value.
+fn invalid_traefik_values(annotations: &BTreeMap<String, String>) -> Vec<String> {
+    let message = |(name, value): (String, &str)| {
+        let is_one_of = |all: &[&str]| all.iter().any(|one| one.eq_ignore_ascii_case(value));
+        let (is_valid, expected) = match name.as_str() {
+            "router.priority" | "service.sticky.cookie.maxage" => (value.parse::<i64>().is_ok(), "an integer"),
+            "router.tls" | "service.sticky.cookie" => (is_one_of(&["true", "false"]), "true or false"),
+            "service.passhostheader" | "service.sticky.cookie.httponly" | "service.sticky.cookie.secure" => {
+                (is_one_of(&["true", "t", "1", "false", "f", "0"]), "true or false")
+            }
+            "router.entrypoints" => (
+                value.split(',').any(|one| [PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT].contains(&one.trim())),
+                "a list with web or websecure",
+            ),
+            "router.pathmatcher" => {
+                (matches!(value, "Path" | "PathPrefix" | "PathRegexp"), "Path, PathPrefix or PathRegexp")
+            }
+            "service.serversscheme" => (matches!(value, "http" | "https" | "h2c"), "http, https or h2c"),
+            "service.sticky.cookie.samesite" => (is_one_of(&["none", "lax", "strict"]), "none, lax or strict"),
+            _ => return None,
+        };
+        (!is_valid && !value.is_empty())
+            .then(|| format!("{TRAEFIK}{name}: invalid value {value:.99}; expected {expected}"))
+    };
+    Annotations::new(Some(annotations)).0.into_iter().filter_map(message).collect()
+}
+
 fn ingress_warnings(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> Option<Vec<String>> {
     let own = ingress.metadata.annotations.as_ref().filter(|_| classes::is_served(ingress, classes))?;
     let (flavor, budgets) = (Flavor::of(ingress), Budgets::default());
@@ -37,6 +65,7 @@ fn ingress_warnings(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> Option<
     let parsed = ParsedAnnotations::read(Some(&annotations), budgets.for_namespace(""));
     // The most important come first, because long lists are truncated.
     let mut warnings = parsed.invalid;
+    warnings.extend(invalid_traefik_values(&annotations));
     warnings.extend(foreign_annotations(own, flavor));
     let unknown = parsed.unknown.into_iter().filter(|name| !name.starts_with(TRAEFIK));
     warnings.extend(unknown.chain(ignored_annotations(&annotations)).map(|name| unsupported(&name)));
@@ -48,7 +77,9 @@ fn ingress_warnings(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> Option<
 fn service_warnings(meta: &ObjectMeta, classes: &[Arc<IngressClass>]) -> Option<Vec<String>> {
     let is_served = classes::is_route_served(&IngressRouteSpec::default(), &ObjectMeta::default(), classes);
     let annotations = meta.annotations.as_ref().filter(|_| is_served)?;
-    Some(ignored_annotations(annotations).iter().map(|name| unsupported(name)).collect())
+    let mut warnings = invalid_traefik_values(annotations);
+    warnings.extend(ignored_annotations(annotations).iter().map(|name| unsupported(name)));
+    Some(warnings)
 }
 
 #[cfg(test)]
@@ -72,6 +103,9 @@ mod tests {
             ("nginx", "router.entrypoints", "web", "is ignored, because the Ingress has class nginx"),
             ("traefik", "rewrite-target", "/", "is ignored, because the Ingress has class traefik"),
             ("traefik", "whitelist-source-range", "10.0.0.0/8", "rk enforces"),
+            ("traefik", "router.priority", "high", "invalid value high; expected an integer"),
+            ("traefik", "router.entrypoints", "https", "expected a list with web or websecure"),
+            ("nginx", "router.priority", "high", "is ignored, because the Ingress has class nginx"),
             ("rk", "router.unknown", "a", "router.unknown is not supported"),
         ] {
             let found = warnings(class, name, value);
@@ -79,5 +113,6 @@ mod tests {
             assert_eq!(warnings("haproxy", name, value), "");
         }
         assert_eq!(warnings("nginx", "rewrite-target", "/"), "");
+        assert_eq!(warnings("traefik", "router.entryPoints", "web, websecure"), "");
     }
 }

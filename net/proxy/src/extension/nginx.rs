@@ -26,6 +26,9 @@ pub struct NginxSettings {
     /// Headers for the request to the external authentication service. An empty value removes the header.
     #[serde(skip_serializing_if = "is_default")]
     pub auth_headers: Vec<(String, String)>,
+    /// Whether an `OPTIONS` request from an origin that CORS does not allow is handled like any other request.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forwards_other_preflights: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +146,12 @@ impl NginxSettings {
 
     /// All regular expressions.
     pub(crate) fn patterns(&self) -> Vec<&String> {
-        let mut patterns: Vec<&String> = self.rewrite_target.iter().map(|rewrite| &rewrite.pattern).collect();
+        self.rewrite_target.iter().map(|rewrite| &rewrite.pattern).chain(self.snippet_patterns()).collect()
+    }
+
+    /// The regular expressions of the snippets. Each route has its own matchers for them.
+    pub fn snippet_patterns(&self) -> Vec<&String> {
+        let mut patterns = Vec::new();
         let mut blocks = vec![&self.server.block, &self.location.block];
         for location in self.server.locations.iter().chain(&self.location.locations) {
             if let LocationPath::Pattern(pattern) = &location.path {

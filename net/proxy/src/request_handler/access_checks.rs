@@ -15,7 +15,7 @@ use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo, 
 use crate::headers::{is_framing, value};
 use crate::htpasswd;
 use crate::in_flight::InFlight;
-use crate::match_budget::TooLong;
+use crate::match_budget::{MatchBudget, TooLong};
 use crate::path;
 use crate::rate_limit::client_network;
 use crate::router::CompiledRoute;
@@ -106,7 +106,13 @@ pub(super) fn set_user_header(headers: &mut HeaderMap, options: &Options) {
 /// The denial or redirect for this request, if any.
 pub(super) fn refuse(live: &ActiveConfig, entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<LocalResponse> {
     let refusal = check_blocked_paths(entry, request).or_else(|| regex_redirect(entry, request));
-    let refusal = refusal.or_else(|| early_response::refuse(&entry.route.options, request));
+    // A preflight response has no headers if the origin is not allowed.
+    let is_forwarded = |response: &LocalResponse| {
+        let is_other_preflight = response.status == StatusCode::NO_CONTENT && response.headers.is_empty();
+        is_other_preflight && entry.extension.nginx.forwards_other_preflights
+    };
+    let refusal = refusal
+        .or_else(|| early_response::refuse(&entry.route.options, request).filter(|response| !is_forwarded(response)));
     refusal.or_else(|| check_client_certificate(live, entry, request.visitor))
 }
 
@@ -131,7 +137,11 @@ fn check_blocked_paths(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Opti
     }
     let readings =
         std::iter::once(path::for_matching(request.path).into_owned()).chain(path::other_readings(request.path));
-    match readings.map(|path| entry.is_closed(&path)).find(|closed| *closed != Ok(false)).unwrap_or(Ok(false)) {
+    match readings
+        .map(|path| entry.is_closed(&path, &mut MatchBudget::default()))
+        .find(|closed| *closed != Ok(false))
+        .unwrap_or(Ok(false))
+    {
         Ok(false) => None,
         Ok(true) => Some(LocalResponse::new(StatusCode::FORBIDDEN, "access to this path is denied\n")),
         Err(TooLong) => Some(too_long()),
@@ -375,6 +385,28 @@ mod tests {
                 assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} {lasting:?}: {answer}");
                 assert!(answer.contains("location: https://shop.example/a?b"), "{answer}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn preflight_from_another_origin_gets_the_access_checks() {
+        let cors = crate::table::Cors {
+            origins: vec!["https://a.example".to_owned()],
+            methods: "GET".to_owned(),
+            headers: String::new(),
+            expose: None,
+            credentials: true,
+            max_age: 5,
+        };
+        let sign_in = Some(BasicAuthConfig { realm: "shop".to_owned(), users: Vec::new(), told: None });
+        let mut options = Options { cors: Some(cors), sign_in, ..Options::default() };
+        options.update_extension(|extension| extension.nginx.forwards_other_preflights = true);
+        let (_proxy, door) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
+        for (origin, wanted) in [("https://a.example", 204), ("https://b.example", 401)] {
+            let request =
+                get("/").replace("GET", "OPTIONS").replace("\r\n\r\n", &format!("\r\nOrigin: {origin}\r\n\r\n"));
+            let answer = exchange(&door, &request).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{origin}: {answer}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Applies a route's nginx snippets to a request, before the route's access checks, as nginx does.
 //!
 //! A rewritten request is routed again and gets the checks of its new route, so it reaches nothing that the client
-//! could not request directly.
+//! could not request directly. It stays in its namespace, because it keeps its variables and its `$request_uri`.
 
 mod interpreter;
 
@@ -11,13 +11,14 @@ use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Request, Response, StatusCode};
+use http_body::Body as _;
 use percent_encoding::percent_decode_str;
 
 use self::interpreter::{HeaderChanges, Interpreter, PathSource, Reply, RequestState, Step};
 use super::access_checks::check_client_certificate;
 use super::external_auth::remove_headers;
 use super::target::RequestTarget;
-use super::{MAX_REQUEST_HEADERS, MAX_RESPONSE_HEADERS, ProxyFailure, RouteMatch, find, text_response};
+use super::{MAX_REQUEST_HEADERS, MAX_RESPONSE_HEADERS, ProxyFailure, RouteMatch, find_within, text_response};
 use crate::active_config::ActiveConfig;
 use crate::body::{self, Body};
 use crate::early_response::{ClientConnection, RequestInfo};
@@ -29,6 +30,8 @@ use crate::{path, variables};
 
 /// The same limit as in nginx, which also responds with 500.
 const MAX_REROUTES: usize = 10;
+/// The reserved characters that nginx does not encode in a rewritten path.
+const DECODED: &[u8] = b"!$&'()*+,:;=@[]";
 
 /// The changes to a forwarded request and its response.
 #[derive(Clone, Default)]
@@ -105,7 +108,9 @@ pub(super) fn allow<B>(
     }
     let whole = target.with_query(&target.path);
     let outcome = Evaluation::new(live, target, request, visitor, &whole).all_readings(entry);
-    matches!(outcome, Ok(Outcome::Forward(_, None)))
+    // The caller applies only `rewrite-target`. The backend may allow everybody on the path before another rewrite.
+    let keeps_path = |forward: &Forward| forward.target.is_none() || forward.source == PathSource::RewriteTarget;
+    matches!(outcome, Ok(Outcome::Forward(forward, None)) if keeps_path(&forward))
 }
 
 impl<'a, B> Evaluation<'a, B> {
@@ -164,7 +169,10 @@ impl<'a, B> Evaluation<'a, B> {
                 Step::Forward(headers, source)
                     if source != PathSource::Break || !self.bypasses(&entry, &mut state)? =>
                 {
-                    if state.is_rewritten && source != PathSource::RewriteTarget && is_closed(&entry, &state.path)? {
+                    if state.is_rewritten
+                        && source != PathSource::RewriteTarget
+                        && self.is_closed(&entry, &state.path)?
+                    {
                         return Ok(Outcome::Respond(Reply::status(403)));
                     }
                     let target = state.is_rewritten.then_some((state.path, state.query));
@@ -173,7 +181,7 @@ impl<'a, B> Evaluation<'a, B> {
                 Step::Forward(..) | Step::Reroute => {}
             }
             new_route = self.route(&mut state)?;
-            if new_route.is_none() {
+            if new_route.as_ref().is_none_or(|(new, _)| new.entry.route.namespace() != first.route.namespace()) {
                 return Ok(Outcome::Respond(Reply::status(404)));
             }
         }
@@ -181,29 +189,59 @@ impl<'a, B> Evaluation<'a, B> {
     }
 
     /// Normalizes a rewritten path, and finds its route.
-    fn route(&self, state: &mut RequestState) -> Result<Option<NewRoute>, ProxyFailure> {
+    fn route(&mut self, state: &mut RequestState) -> Result<Option<NewRoute>, ProxyFailure> {
         state.path = path::normalize(&state.path).ok_or(ProxyFailure::Malformed)?.into_owned();
         let (host, name) = (self.target.host.clone(), self.target.name.clone());
         let target = RequestTarget { host, name, path: state.path.clone(), query: state.query.clone() };
-        Ok(find(self.live, &target, self.request, self.info.visitor)?.map(|route| (route, target)))
+        let found = find_within(self.live, &target, self.request, self.info.visitor, Some(&mut self.work))?;
+        Ok(found.map(|route| (route, target)))
     }
 
     /// Whether another object restricts access to the rewritten path on the same backend.
-    fn bypasses(&self, entry: &CompiledRoute, state: &mut RequestState) -> Result<bool, ProxyFailure> {
+    fn bypasses(&mut self, entry: &CompiledRoute, state: &mut RequestState) -> Result<bool, ProxyFailure> {
         Ok(self.route(state)?.is_some_and(|(RouteMatch { entry: other, .. }, _)| {
             let is_same_backend = other.route.backend == entry.route.backend;
             is_same_backend && other.route.owner != entry.route.owner && other.is_stricter_than(entry)
         }))
     }
+
+    fn is_closed(&mut self, entry: &CompiledRoute, path: &str) -> Result<bool, ProxyFailure> {
+        for reading in std::iter::once(path::for_matching(path).into_owned()).chain(path::other_readings(path)) {
+            if entry.is_closed(&reading, &mut self.work)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
-fn is_closed(entry: &CompiledRoute, path: &str) -> Result<bool, ProxyFailure> {
-    for reading in std::iter::once(path::for_matching(path).into_owned()).chain(path::other_readings(path)) {
-        if entry.is_closed(&reading)? {
-            return Ok(true);
-        }
+/// The bytes that a snippet's response holds until the client has read it.
+pub(super) fn response_size(response: &Response<Body>) -> usize {
+    headers::size(response.headers()) + usize::try_from(response.body().size_hint().lower()).unwrap_or_default()
+}
+
+/// Encodes a rewritten path as nginx does. Queries are separate, so a decoded `&` cannot add an argument.
+fn encode_like_nginx(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let decoded =
+            part.split_at_checked(2).and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
+        let (first, rest) = decoded.filter(|(byte, _)| DECODED.contains(byte)).unwrap_or((b'%', part));
+        text.push(char::from(first));
+        text.push_str(rest);
     }
-    Ok(false)
+    text.replace('\\', "%5C")
+}
+
+/// Applies the edits. Removes the client's headers of the same names, in any spelling.
+fn replace_headers(fields: &mut HeaderMap, edits: &HeaderEdits) -> Result<(), ProxyFailure> {
+    let names = edits.set.iter().map(|(name, _)| name).chain(&edits.remove);
+    // Setting `X_Forwarded_For` must not remove the proxy's `X-Forwarded-For`.
+    let names = names.filter(|name| !name.contains(['_', '.'])).filter_map(|name| name.parse::<HeaderName>().ok());
+    let names: Vec<HeaderName> = names.filter(|name| !headers::is_framing(name)).collect();
+    remove_headers(fields, names.iter().map(HeaderName::as_str));
+    headers::edit(fields, edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)
 }
 
 fn response(reply: Reply, entry: &CompiledRoute, request: &RequestInfo<'_>) -> Response<Body> {
@@ -271,12 +309,12 @@ pub(super) fn apply_to_request(
         }
     }
     let edits = &forward.headers.request;
-    headers::edit(&mut head.headers, edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
+    replace_headers(&mut head.headers, edits)?;
     if let Some((_, host)) = edits.set.iter().rfind(|(name, _)| name.eq_ignore_ascii_case("host")) {
         target.host = value(host);
     }
     if let Some((path, query)) = &forward.target {
-        target.path = path::normalize(path).ok_or(ProxyFailure::Malformed)?.into_owned();
+        target.path = path::normalize(&encode_like_nginx(path)).ok_or(ProxyFailure::Malformed)?.into_owned();
         target.query.clone_from(query);
     }
     if forward.source == PathSource::Route {
@@ -301,7 +339,7 @@ pub(super) fn set_auth_headers(
             false => edits.set.push((name.clone(), text)),
         }
     }
-    headers::edit(fields, &edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)
+    replace_headers(fields, &edits)
 }
 
 #[cfg(test)]
@@ -356,5 +394,85 @@ mod tests {
             let answer = exchange(&door, &get("/a")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{to}: {answer}");
         }
+    }
+
+    #[tokio::test]
+    async fn rewrite_stays_in_its_namespace() {
+        let mut table =
+            table(&[reflecting().await], Protocol::Http, rewriting("^/files(.*)", "/$1", RewriteFlag::Last));
+        let (owner, path) = ("blog/web".to_owned(), PathRule::Prefix("/blog".to_owned()));
+        table.routes.push(Route { owner, path, options: Arc::default(), ..table.routes[0].clone() });
+        let (_proxy, door) = proxy(table).await;
+        assert!(exchange(&door, &get("/blog")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&door, &get("/files/blog")).await.starts_with("HTTP/1.1 404"));
+    }
+
+    #[tokio::test]
+    async fn all_reroutes_share_one_budget() {
+        let mut table = table(&[CLOSED], Protocol::Http, rewriting("(.*)", "$1", RewriteFlag::Last));
+        // Each lookup costs at least an eighth of the budget.
+        for at in 0..8 {
+            let path = PathRule::Pattern(format!("/{at}(?:a{{30}}){{20}}"));
+            table.routes.push(Route { path, ..table.routes[0].clone() });
+        }
+        let (_proxy, door) = proxy(table).await;
+        let answer = exchange(&door, &get(&format!("/{}", "b".repeat(1024)))).await;
+        assert!(answer.starts_with("HTTP/1.1 414"), "{answer}");
+        assert!(exchange(&door, &get("/b")).await.starts_with("HTTP/1.1 500"));
+    }
+
+    #[tokio::test]
+    async fn location_that_only_forwards_does_not_lift_a_restriction() {
+        let mut options = rewriting("^/files(.*)", "/$1", RewriteFlag::Last);
+        let path = LocationPath::Pattern(r"\.css$".to_owned());
+        let styles = SnippetLocation { path, block: SnippetBlock::default(), restricts_access: false };
+        options.update_extension(|extension| extension.nginx.server.locations.push(styles));
+        let (_proxy, door) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+        for (path, wanted) in [("/a.css", 200), ("/private/a.css", 403)] {
+            let answer = exchange(&door, &get(path)).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
+        }
+    }
+
+    #[tokio::test]
+    async fn authentication_request_does_not_skip_a_rewrite() {
+        let (backend, options) = (reflecting().await, rewriting("^/auth/check", "/verify", RewriteFlag::Break));
+        for (target, wanted) in [("/auth/other", 200), ("/auth/check", 500)] {
+            let inquiry = crate::table::ExternalAuthConfig {
+                backend: None,
+                protocol: Protocol::Http,
+                host: "$host".to_owned(),
+                target: target.to_owned(),
+                method: "GET".to_owned(),
+                heard: Vec::new(),
+                told: Vec::new(),
+                sign_in: None,
+                speaks: false,
+            };
+            let mut table = table(&[backend], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
+            let (path, options) = (PathRule::Prefix("/auth".to_owned()), Arc::new(options.clone()));
+            table.routes.push(Route { path, options, ..table.routes[0].clone() });
+            let (_proxy, door) = proxy(table).await;
+            let answer = exchange(&door, &get("/")).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{target}: {answer}");
+        }
+    }
+
+    #[test]
+    fn encodes_rewritten_paths_like_nginx() {
+        assert_eq!(super::encode_like_nginx("/a%24%2b%3Bb%20%3F%2524%C3%BC\\%é%"), "/a$+;b%20%3F%2524%C3%BC%5C%é%");
+    }
+
+    #[test]
+    fn client_cannot_send_a_configured_header_in_another_spelling() {
+        let mut fields = http::HeaderMap::new();
+        for name in ["x_group", "x.user", "content-length"] {
+            fields.insert(name, http::HeaderValue::from_static("1"));
+        }
+        let set = vec![("X-Group".to_owned(), "admins".to_owned())];
+        let remove = vec!["X-User".to_owned(), "Content_Length".to_owned(), "Content-Length".to_owned()];
+        super::replace_headers(&mut fields, &crate::table::HeaderEdits { set, add: Vec::new(), remove }).unwrap();
+        assert_eq!(fields.len(), 2);
+        assert!(fields["x-group"] == "admins" && fields["content-length"] == "1");
     }
 }

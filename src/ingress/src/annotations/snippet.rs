@@ -103,22 +103,26 @@ fn count(directives: &[Directive]) -> usize {
     directives.iter().map(|directive| 1 + count(&directive.block)).sum()
 }
 
-/// Parses `auth-snippet`. Returns its headers and the directives that have no effect, or `None` if it restricts access.
+/// Parses `auth-snippet`. Returns its headers and the directives that have no effect, or `None` if it restricts access
+/// or has too many headers.
 pub(super) fn auth_headers(text: &str) -> Option<(HeaderList, Vec<String>)> {
     let directives = syntax::parse(text).filter(|directives| !directives.iter().any(is_restriction))?;
     let (mut headers, mut ignored) = (Vec::new(), Vec::new());
     for Directive { words, .. } in directives {
-        let has_capacity = headers.len() < MAX_AUTH_HEADERS;
         match words.as_slice() {
-            [directive, name, value]
-                if directive == "proxy_set_header" && is_token(name) && has_known_variables(value) && has_capacity =>
-            {
-                headers.push((name.clone(), value.clone()));
+            [directive, name, value] if directive == "proxy_set_header" && is_token(name) => {
+                if has_known_variables(value) {
+                    headers.push((name.clone(), value.clone()));
+                } else {
+                    // The service trusts this header, so the client's value must not reach it.
+                    headers.push((name.clone(), String::new()));
+                    ignored.push(words.join(" "));
+                }
             }
             _ => ignored.push(words.join(" ")),
         }
     }
-    Some((headers, ignored))
+    (headers.len() <= MAX_AUTH_HEADERS).then_some((headers, ignored))
 }
 
 /// Validates a regular expression that may contain lookahead. Returns whether it has none.
@@ -514,5 +518,12 @@ mod tests {
                 "{snippet}"
             );
         }
+    }
+
+    #[test]
+    fn client_cannot_supply_an_unsupported_auth_header() {
+        let (headers, ignored) = auth_headers("proxy_set_header X-Subject $ssl_client_s_dn;").unwrap();
+        assert_eq!((headers, ignored.len()), (vec![pair("X-Subject", "")], 1));
+        assert!(auth_headers(&"proxy_set_header A b;".repeat(MAX_AUTH_HEADERS + 1)).is_none());
     }
 }

@@ -235,8 +235,19 @@ impl Compiler<'_> {
             Some(referrer_namespace) => (TRAEFIK, "Middleware", referrer_namespace.as_str()),
             None => (INGRESSES, "Ingress", subject.namespace),
         };
-        let service = service.or_else(|| self.service_by_short_name(&external_auth.host, from));
-        let found = match service {
+        let by_short_name = service.is_none().then(|| self.service_by_short_name(&external_auth.host, from)).flatten();
+        // Any tenant can create a host, or a Service and a ReferenceGrant, to receive the credentials.
+        let is_ambiguous = by_short_name.as_ref().is_some_and(|(namespace, _)| namespace != subject.namespace)
+            && self.inputs.hosts.has(&external_auth.host.to_ascii_lowercase());
+        let found = match service.or(by_short_name) {
+            Some(_) if is_ambiguous => {
+                let message = format!(
+                    "{:?} is both a host that rk serves and a Service in another namespace: use a Service URL, such as \
+                     http://NAME.NAMESPACE.svc.cluster.local:PORT/PATH",
+                    external_auth.host
+                );
+                Err(("ServiceNotFound", message))
+            }
             Some(service) => self.referenced_backend(from, service, port).map(|key| external_auth.backend = Some(key)),
             None if external_auth.host.contains('$')
                 || self.inputs.hosts.has(&external_auth.host.to_ascii_lowercase()) =>
@@ -267,8 +278,8 @@ impl Compiler<'_> {
         }
     }
 
-    /// The Service that a short name in a URL stands for. As in a pod's DNS search path, it takes precedence over a host
-    /// of that name, unless the reference to it is not permitted.
+    /// The Service that a short name in a URL stands for. `None` if the reference to it is not permitted and rk
+    /// serves a host of that name.
     fn service_by_short_name(&self, host: &str, from: Referrer<'_>) -> Option<(String, String)> {
         let (namespace, name) = short_service_name(host, from.2)?;
         (self.inputs.service)(&namespace, &name)?;
@@ -332,6 +343,9 @@ impl Compiler<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::compile::tests::{
+        Budgets, CompileInputs, Gateways, Hosts, Service, SlicesByService, Traefik, compile, ingress, json, reasons,
+    };
     use k8s_openapi::ByteString;
 
     #[test]
@@ -343,5 +357,32 @@ mod tests {
         let wanted = [("kim".to_owned(), "$1$a$b".to_owned())];
         assert_eq!(read("auth", "# users: one\r\nkim:$1$a$b:a comment\r\n", false), wanted);
         assert_eq!(read("kim", "$1$a$b\n", true), wanted);
+    }
+
+    #[test]
+    fn service_of_another_namespace_cannot_replace_the_authentication_host() {
+        let grant = json!({"metadata": {"namespace": "lan"}, "spec": {
+            "from": [{"group": INGRESSES, "kind": "Ingress", "namespace": "shop"}],
+            "to": [{"group": "", "kind": "Service"}],
+        }});
+        let grants = [std::sync::Arc::new(serde_json::from_value(grant).unwrap())];
+        let service = json!({"metadata": {"namespace": "lan", "name": "auth"}, "spec": {"ports": [{"port": 80}]}});
+        let service: Service = serde_json::from_value(service).unwrap();
+        for (host, is_denied) in [("other.lan", false), ("auth.lan", true)] {
+            let annotations = json!({format!("{PREFIX}auth-url"): "http://auth.lan/check"});
+            let all = [ingress("web", 1, annotations, json!({"rules": [{"host": host}]}))];
+            let inputs = CompileInputs {
+                classes: &[],
+                service: &|_, _| Some(service.clone().into()),
+                slices: SlicesByService::default(),
+                secret: &|_, _| None,
+                config_map: &|_, _| None,
+                grants: &grants,
+                traefik: &Traefik::default(),
+                hosts: &Hosts::new(&all, &[], &Gateways::default()),
+                budgets: Budgets::default(),
+            };
+            assert_eq!(reasons(&compile(&all, &inputs)).contains(&("web", "ServiceNotFound")), is_denied, "{host}");
+        }
     }
 }

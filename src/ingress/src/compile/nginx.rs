@@ -14,7 +14,7 @@ use super::{Compiler, SourceObject, age};
 use crate::annotations::snippet::{
     ParsedSnippet, SnippetKind, SnippetParser, check_pattern, is_group_number, is_url, status_only,
 };
-use crate::annotations::{PREFIX, ParsedAnnotations, parse_bool};
+use crate::annotations::{PREFIX, parse_bool};
 use crate::classes::Flavor;
 use crate::namespace_budgets::{Budget, Budgets};
 
@@ -124,11 +124,19 @@ impl SharedHostSettings {
     }
 }
 
-/// Adapts `rewrite-target` to one path. A plain template stays in the route's options, which all releases support.
-pub(super) fn apply_rewrite_target(options: &mut Options, path: &PathRule, original: &str) {
+/// ingress-nginx responds to an `OPTIONS` request itself only if the origin is allowed.
+pub(super) fn forward_other_preflights(options: &mut Options) {
+    if options.cors.as_ref().is_some_and(|cors| cors.origins.iter().all(|origin| origin != "*")) {
+        options.update_extension(|extension| extension.nginx.forwards_other_preflights = true);
+    }
+}
+
+/// Adapts `rewrite-target` to one path. The template also stays in the route's options, which all releases support.
+/// That is enough for a plain template, except in class `nginx`, which decodes the path.
+pub(super) fn apply_rewrite_target(options: &mut Options, flavor: Flavor, path: &PathRule, original: &str) {
     let Some(to) = options.rewrite.take().filter(|to| rewrites(Some(to), original)) else { return };
     let has_variables = to.split('$').skip(1).any(|after| !after.get(..1).is_some_and(is_group_number));
-    let is_plain = !is_url(&to) && !has_variables && !to.ends_with('?');
+    let is_plain = flavor != Flavor::Nginx && !is_url(&to) && !has_variables && !to.ends_with('?');
     // `permanent-redirect` and `temporal-redirect` come first.
     if options.redirect.is_none() && !(is_plain && options.extension().nginx.location.block.statements.is_empty()) {
         let pattern = match path {
@@ -144,11 +152,7 @@ pub(super) fn apply_rewrite_target(options: &mut Options, path: &PathRule, origi
 }
 
 /// Whether an Ingress responds to requests for its host that match none of its paths.
-fn responds_without_path(parsed: &ParsedAnnotations, flavor: Flavor, has_paths: bool) -> bool {
-    let (options, is_nginx) = (&parsed.options, flavor == Flavor::Nginx);
-    if flavor == Flavor::Traefik || parsed.canary.is_some() || (has_paths && !is_nginx) {
-        return false;
-    }
+fn responds_without_path(options: &Options, has_paths: bool) -> bool {
     let nginx = options.extension().nginx;
     let for_host =
         options.app_root.is_some() || !nginx.server.block.statements.is_empty() || !nginx.server.locations.is_empty();
@@ -193,19 +197,25 @@ impl Compiler<'_> {
         paths: &[(&HTTPIngressPath, PathRule)],
     ) -> Option<Route> {
         let has_root = paths.iter().any(|(path, _)| path_text(path) == "/" && path.path_type != "Exact");
-        if host.is_none() || has_root || !responds_without_path(&subject.parsed, subject.flavor, !paths.is_empty()) {
+        let is_supported = subject.flavor == Flavor::Nginx || (subject.flavor == Flavor::Rk && paths.is_empty());
+        if host.is_none() || has_root || !is_supported || subject.parsed.canary.is_some() {
+            return None;
+        }
+        // The options are parsed and copied for each rule, and an Ingress can have many thousands.
+        let own = &subject.parsed.options;
+        if !self.charge_read(subject, own) || !responds_without_path(own, !paths.is_empty()) {
             return None;
         }
         if host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
             return None;
         }
-        let mut options = subject.parsed.options.clone();
+        let mut options = own.clone();
         options.secure =
             subject.parsed.force_redirect || (subject.parsed.redirect && super::has_tls(spec, host.as_deref()));
         if !paths.is_empty() {
             (options.redirect, options.rewrite) = (None, None);
         }
-        apply_rewrite_target(&mut options, &PathRule::Rest, "/");
+        apply_rewrite_target(&mut options, subject.flavor, &PathRule::Rest, "/");
         let (backend, protocol) = match &spec.default_backend {
             Some(backend) => self.backend(subject, backend),
             None => {
@@ -213,7 +223,7 @@ impl Compiler<'_> {
                 (String::new(), Protocol::default())
             }
         };
-        let route = Route {
+        let mut route = Route {
             owner: format!("{}/{}", subject.namespace, subject.name),
             host,
             path: PathRule::Rest,
@@ -224,6 +234,7 @@ impl Compiler<'_> {
             conditions: Conditions { secure: subject.parsed.secure, ..Conditions::default() },
             part: None,
         };
+        self.nginx_hosts.share_server_snippet(subject, &mut route);
         self.reserve_route(subject, &route).then_some(route)
     }
 }
@@ -309,5 +320,40 @@ mod tests {
             let other = route(&compiled(&all), "two").unwrap();
             assert_eq!([matches!(other.path, PathRule::Pattern(_)), other.options.is_guarding()], [is_shared; 2]);
         }
+    }
+
+    #[test]
+    fn only_class_nginx_decodes_paths_and_forwards_preflights() {
+        let annotations = [("rewrite-target", "/$1"), ("enable-cors", "true"), ("cors-allow-origin", "https://b")];
+        for (class, wanted) in [("nginx", true), ("rk", false)] {
+            let made = compiled(&[site("web", class, ("ImplementationSpecific", "/a/(.*)"), &annotations)]);
+            let nginx = route(&made, "web").unwrap().options.extension().nginx;
+            assert_eq!([nginx.rewrite_target.is_some(), nginx.forwards_other_preflights], [wanted; 2], "{class}");
+        }
+    }
+
+    #[test]
+    fn default_location_gets_the_server_snippet_of_its_host() {
+        let one = site("one", "nginx", ("Prefix", "/a"), &[("server-snippet", "deny all;")]);
+        let two = site("two", "nginx", ("Prefix", "/b"), &[("app-root", "/b")]);
+        let default = route(&compiled(&[one, two]), "two").unwrap();
+        assert!(default.path == PathRule::Rest && default.options.is_guarding());
+    }
+
+    #[test]
+    fn snippets_are_charged_for_each_rule() {
+        let is_too_large = |snippet: &str, rules: Vec<Value>| {
+            let annotations = json!({format!("{PREFIX}configuration-snippet"): snippet});
+            let web = ingress("web", 1, annotations, json!({"ingressClassName": "nginx", "rules": rules}));
+            reasons(&compiled(&[web])).contains(&("web", TOO_LARGE))
+        };
+        let paths = |count: usize| -> Vec<Value> {
+            (0..count).map(|at| rule("a", &format!("/{at}"), "web", json!({"number": 80}))).collect()
+        };
+        let large_pattern = "rewrite '(?:a{30}){20}' /a;";
+        assert!(!is_too_large(large_pattern, paths(1)) && is_too_large(large_pattern, paths(100)));
+        // These rules get no routes.
+        let large_text = format!("add_header A $host/{};", "a".repeat(250_000));
+        assert!(is_too_large(&large_text, vec![json!({"host": "a"}); 300]));
     }
 }

@@ -154,13 +154,28 @@ impl<'a> Interpreter<'a> {
         Ok(Step::Forward(changes, source))
     }
 
+    /// A location that only forwards does not lift the restriction of another location. In nginx, it might not reach
+    /// the backend at all.
+    fn select_location(&mut self) -> Result<Option<&'a SnippetLocation>, TooLong> {
+        let found = self.select_among(|_| true)?;
+        if found.is_some_and(|one| one.block.statements.is_empty() && one.block.access.is_empty()) {
+            return Ok(self.select_among(|one| one.restricts_access)?.or(found));
+        }
+        Ok(found)
+    }
+
     /// nginx's order: an exact path, the longest prefix if it has `^~`, the first regular expression, the longest
     /// prefix. `None` if the route's own path wins.
-    fn select_location(&mut self) -> Result<Option<&'a SnippetLocation>, TooLong> {
+    fn select_among(
+        &mut self,
+        is_candidate: fn(&SnippetLocation) -> bool,
+    ) -> Result<Option<&'a SnippetLocation>, TooLong> {
         let entry = self.entry;
         let settings = &entry.extension.nginx;
         let path = path::for_matching(&self.state.path).into_owned();
-        let all = || settings.location.locations.iter().chain(&settings.server.locations);
+        let all = || {
+            settings.location.locations.iter().chain(&settings.server.locations).filter(move |one| is_candidate(one))
+        };
         if let Some(exact) = all().find(|one| matches!(&one.path, LocationPath::Exact(exact) if *exact == path)) {
             return Ok(Some(exact));
         }
