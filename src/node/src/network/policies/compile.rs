@@ -225,7 +225,7 @@ fn add_rule<A: Family>(
     budget: &mut usize,
     connections: &mut BTreeMap<Ports, Peers<A>>,
 ) -> Option<()> {
-    let peers = peers::<A>(model, policy_namespace, rule, budget)?;
+    let peers = peers::<A>(model, direction, policy_namespace, rule, budget)?;
     let entries =
         (PORT_RANGE_COST + peers.addresses.len() + peers.ranges.len()).saturating_mul(rule.ports.len().max(1));
     spend(budget, entries.saturating_mul(ENTRY_COST))?;
@@ -271,6 +271,7 @@ fn merge<A: Family>(connections: &mut BTreeMap<Ports, Peers<A>>, ports: Ports, p
 /// Returns `None` if resolving the peers exceeds the budget.
 fn peers<A: Family>(
     model: &PolicyModel,
+    direction: Direction,
     policy_namespace: &str,
     rule: &ParsedRule,
     budget: &mut usize,
@@ -297,6 +298,7 @@ fn peers<A: Family>(
                 )?;
                 let there =
                     selected_namespaces.into_iter().flatten().filter(|pod| *include_unselectable || !pod.stranger);
+                let there = there.filter(|pod| pod.is_peer_for(direction));
                 all.addresses
                     .extend(there.filter(|pod| pods.matches(&pod.labels)).filter_map(|pod| pod.ip_in_family::<A>()));
             }

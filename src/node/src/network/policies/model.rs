@@ -106,7 +106,7 @@ impl PolicyModel {
         policies: &[Arc<NetworkPolicy>],
     ) -> Self {
         let mut model = Self { namespaces: namespaces.into_iter().collect(), ..Self::default() };
-        for pod in pods.into_iter().filter(|pod| pod.ip.is_some()) {
+        for pod in pods.into_iter().filter(|pod| pod.has_address()) {
             model.pods.entry(pod.namespace.clone()).or_default().push(pod);
         }
         for policy in policies.iter().map(|policy| Policy::parse(policy)) {
@@ -141,7 +141,7 @@ impl PolicyModel {
         protocol: Protocol,
         port: u16,
     ) -> PolicyDecision<'_> {
-        let peer = ConnectionPeer { ip: peer.ip.into(), pod: peer.pod };
+        let peer = ConnectionPeer { ip: peer.ip.into(), pod: peer.pod.filter(|pod| pod.is_peer_for(direction)) };
         let server = if direction == Direction::Ingress { Some(pod) } else { peer.pod };
         let fits = |rule: &ParsedRule, policy_namespace: &str| {
             (rule.ports.is_empty() || rule.ports.iter().any(|one| one.matches(protocol, port, server)))
@@ -393,6 +393,29 @@ mod tests {
     }
 
     const TCP: Protocol = Protocol::Tcp;
+
+    #[test]
+    fn peers_with_only_an_ipv6_address_are_selected() {
+        let [proxy, dns] = [0, 1].map(|last| Ipv6Addr::new(0xfd42, 0, 0, 7, 0, 0, 0, last));
+        let anywhere = json!([{"namespaceSelector": {}}]);
+        let spec = json!({"podSelector": {}, "ingress": [{"from": anywhere}], "egress": [{"to": anywhere}]});
+        let namespaces = [("kube-system".to_owned(), Labels::new())];
+        let peers = [PodPeerInfo::ingress_proxy(proxy.into()), PodPeerInfo::dns(dns)].map(Arc::new);
+        let model = PolicyModel::new(namespaces, peers, &[policy("x", "p", spec)]);
+        let own = pod(0, 0);
+        let table: PolicyTable<Ipv6Addr> = compile::table(&model, [("uid", &*own)]);
+        let rules = &table.pods["uid"];
+        for (direction, list, ip, is_allowed) in [
+            (Direction::Ingress, &rules.ingress, proxy, true),
+            // The clients of node ports have this source address.
+            (Direction::Ingress, &rules.ingress, dns, false),
+            (Direction::Egress, &rules.egress, dns, true),
+        ] {
+            let peer = ConnectionPeer { ip, pod: model.pod_at(ip) };
+            assert_eq!(model.evaluate(&own, direction, peer, TCP, 53).is_allowed(), is_allowed, "{ip}");
+            assert_eq!(list.as_ref().unwrap().permits(ip, TCP, 53), is_allowed, "{ip}");
+        }
+    }
 
     #[test]
     fn ingress_rules_match_upstream() {

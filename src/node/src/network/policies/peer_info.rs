@@ -10,6 +10,7 @@ use net::Protocol;
 use objects::pods::{is_selectable, is_terminal};
 use serde::{Deserialize, Serialize};
 
+use super::model::Direction;
 use crate::network::ip_family::Family;
 use crate::network::proxy_service;
 use crate::network::services::endpoints::protocol;
@@ -132,6 +133,16 @@ impl PodPeerInfo {
             ports: vec![port("web", 80), port("websecure", 443)],
             stranger: false,
         }
+    }
+
+    pub(super) fn has_address(&self) -> bool {
+        self.ip.is_some() || self.ip6.is_some()
+    }
+
+    /// Whether selectors can match this peer in rules of a direction. The IPv6 address of a DNS server is also the one
+    /// to which its node masquerades the clients of node ports, so it is only a destination.
+    pub(super) fn is_peer_for(&self, direction: Direction) -> bool {
+        direction == Direction::Egress || self.ip.is_some() || (self.namespace.as_str(), self.name.as_str()) != DNS
     }
 
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> {

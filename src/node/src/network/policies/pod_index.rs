@@ -41,7 +41,7 @@ pub enum PodIndexEvent {
 impl PodIndexEvent {
     /// The event for a pod change. Most changes produce none.
     pub fn from_change(change: &Change<Pod>) -> Option<Self> {
-        let seen = |pod: &Pod| PodPeerInfo::from_pod(pod).filter(|facts| facts.ip.is_some());
+        let seen = |pod: &Pod| PodPeerInfo::from_pod(pod).filter(|facts| facts.has_address());
         let before = change.old().and_then(|pod| seen(pod));
         let now = match change {
             Change::Deleted(_) => None,
@@ -214,6 +214,12 @@ mod tests {
             PodIndexEvent::from_change(&Change::Deleted(there)),
             Some(PodIndexEvent::Gone("n".into(), "p".into()))
         );
+    }
+
+    #[test]
+    fn a_pod_with_only_an_ipv6_address_is_listed() {
+        let event = PodIndexEvent::from_change(&Change::Added(pod(Some("fd42::7"), "")));
+        assert!(matches!(event, Some(PodIndexEvent::Pod(_))), "{event:?}");
     }
 
     #[tokio::test]
