@@ -5,6 +5,7 @@
 
 mod cel_variables;
 mod certificates;
+mod cluster_dns;
 mod compiled_cache;
 mod conversion_ca_bundle;
 mod defaults;
@@ -246,6 +247,7 @@ pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&
         pod_security::namespace(review, object).await?;
     } else if review.is("", "services") {
         reserved_ports::validate(review, object)?;
+        cluster_dns::validate(review, object)?;
         external_addresses::validate(review, object).await?;
     } else if review.is("", "secrets") {
         tls_secrets::warn(review, object);

@@ -1,0 +1,57 @@
+//! Reserves the cluster DNS address for `kube-system` while the servers have `--disable coredns`.
+//!
+//! That flag deletes the `kube-dns` Service, which frees its cluster IP. A tenant's Service with that IP would block
+//! the replacement. With another program as the Service proxy, it would also receive the queries to that address.
+
+use std::net::IpAddr;
+
+use objects::status::Status;
+use serde_json::Value;
+
+use super::AdmissionContext;
+use crate::support::encoded::meta_str;
+
+/// The Service that publishes the flag, and its annotation with the address. Nodes read the same names.
+const NAMESPACE: &str = "kube-system";
+const MARKER: &str = "rk-coredns-disabled";
+const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
+
+/// Rejects a Service in another namespace that newly has the address.
+pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    if review.scope.namespace == NAMESPACE {
+        return Ok(());
+    }
+    let Some(marker) = review.api.watch_cache.kind("services")?.get_in(NAMESPACE, MARKER) else { return Ok(()) };
+    let Some(address) = taken_address(&marker.decode()?, object, review.old) else { return Ok(()) };
+    let why =
+        format!("spec.clusterIPs: {address} is the cluster DNS address: only a Service in {NAMESPACE} can use it");
+    Err(review.forbid(meta_str(object, "name"), &why))
+}
+
+/// The marker's address, if `new` has it and `old` does not.
+fn taken_address(marker: &Value, new: &Value, old: Option<&Value>) -> Option<IpAddr> {
+    let address: IpAddr = marker["metadata"]["annotations"][ADDRESS_ANNOTATION].as_str()?.parse().ok()?;
+    let has_address = |service: &Value| {
+        let ips = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
+        ips.filter_map(Value::as_str).any(|ip| ip.parse() == Ok(address))
+    };
+    (has_address(new) && !old.is_some_and(has_address)).then_some(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_new_use_of_the_address_is_rejected() {
+        let marker = json!({"metadata": {"annotations": {ADDRESS_ANNOTATION: "fd43::a"}}});
+        let single = json!({"spec": {"clusterIPs": ["10.43.0.9"]}});
+        let dual = json!({"spec": {"clusterIPs": ["10.43.0.9", "fd43:0::A"]}});
+        assert!(taken_address(&marker, &dual, None).is_some());
+        assert!(taken_address(&marker, &dual, Some(&single)).is_some());
+        assert_eq!(taken_address(&marker, &dual, Some(&dual)), None);
+        assert_eq!(taken_address(&marker, &single, None), None);
+    }
+}
