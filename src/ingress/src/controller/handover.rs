@@ -63,7 +63,9 @@ fn is_waiting(
     !own.is_empty() && own.iter().copied().all(is_pending) && (keeps_ports || !own.iter().any(has_ready_pod))
 }
 
-/// The LoadBalancer Services of the Helm release that created the class.
+/// The LoadBalancer Services of the Helm release that created the class. Any tenant can set the release's labels, so
+/// the Service must be in the release's namespace. If the class does not name it, as after `helm template`, that is
+/// `kube-system` or the namespace with the chart's name.
 pub fn load_balancers_of<'a>(class: &IngressClass, services: &'a [Arc<Service>]) -> Vec<&'a Service> {
     let release = |metadata: &ObjectMeta| RELEASE_LABELS.map(|name| metadata.labels.as_ref()?.get(name).cloned());
     let expected = release(&class.metadata);
@@ -71,9 +73,13 @@ pub fn load_balancers_of<'a>(class: &IngressClass, services: &'a [Arc<Service>])
         return Vec::new();
     }
     let namespace = class.metadata.annotations.as_ref().and_then(|all| all.get("meta.helm.sh/release-namespace"));
+    let is_trusted = |actual: &str| match namespace {
+        Some(namespace) => namespace == actual,
+        None => actual == "kube-system" || expected[0].as_deref() == Some(actual),
+    };
     let belongs = |service: &&Service| {
         service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
-            && namespace.is_none_or(|namespace| service.metadata.namespace.as_ref() == Some(namespace))
+            && service.metadata.namespace.as_deref().is_some_and(is_trusted)
             && release(&service.metadata) == expected
     };
     services.iter().map(Arc::as_ref).filter(belongs).collect()
@@ -115,5 +121,17 @@ mod tests {
         assert!(!waits("edge", json!([]), true, false), "the built-in proxy can close the ports");
         assert!(!waits("edge", json!([{"ip": "192.0.2.1"}]), false, true), "the Service has an address");
         assert!(!waits("tenant", json!([]), false, true), "the Service belongs to another release");
+    }
+
+    #[test]
+    fn a_tenant_cannot_add_a_service_to_a_release_without_a_namespace() {
+        let labels = json!({"app.kubernetes.io/name": "ingress-nginx", "app.kubernetes.io/instance": "edge"});
+        let class: IngressClass = serde_json::from_value(json!({"metadata": {"labels": labels}})).unwrap();
+        for (namespace, waits) in [("ingress-nginx", true), ("kube-system", true), ("tenant", false)] {
+            let service =
+                json!({"metadata": {"namespace": namespace, "labels": labels}, "spec": {"type": "LoadBalancer"}});
+            let services = [Arc::new(serde_json::from_value(service).unwrap())];
+            assert_eq!(is_waiting(&class, &services, &[], false), waits, "{namespace}");
+        }
     }
 }
