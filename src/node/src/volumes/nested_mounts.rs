@@ -1,6 +1,7 @@
 //! Creates the mount points for volumes that are mounted inside a ConfigMap, Secret, downward API or projected volume.
 //! Those volumes are always read-only in the container, so the runtime cannot create them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -33,26 +34,31 @@ pub(super) async fn create_mount_points(mounts: &[Mount], volumes: &[&Path]) -> 
 }
 
 fn mount_points(mounts: &[Mount], volumes: &[&Path]) -> Vec<MountPoint> {
-    let binds: Vec<(PathBuf, &PathBuf)> = mounts
+    let mut binds: Vec<(PathBuf, &PathBuf)> = mounts
         .iter()
         .filter_map(|mount| match &mount.kind {
             MountKind::Bind { source, .. } => Some((Path::new("/").join(&mount.destination), source)),
             _ => None,
         })
         .collect();
+    // Paths sort by component, so a mount is followed by the mounts inside it. Comparing all pairs instead would let a
+    // pod with thousands of mounts block the node.
+    binds.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let volumes: BTreeSet<&Path> = volumes.iter().copied().collect();
+    let mut enclosing: Vec<(&PathBuf, &PathBuf)> = Vec::new();
     let mut points = Vec::new();
     for (destination, source) in &binds {
-        let outer = binds.iter().filter(|(outer, _)| outer != destination && destination.starts_with(outer));
-        let Some((outer, volume)) = outer.max_by_key(|(outer, _)| outer.components().count()) else { continue };
+        while enclosing.last().is_some_and(|(outer, _)| *outer == destination || !destination.starts_with(outer)) {
+            enclosing.pop();
+        }
+        let nearest = enclosing.last().copied();
+        enclosing.push((destination, *source));
+        let Some((outer, volume)) = nearest else { continue };
         let Ok(path) = destination.strip_prefix(outer) else { continue };
         // `..` would leave the volume, and other names with that prefix belong to the atomic writer.
         let is_plain = |part: Component<'_>| !part.as_os_str().as_encoded_bytes().starts_with(b"..");
-        if volumes.contains(&volume.as_path()) && path.components().all(is_plain) {
-            points.push(MountPoint {
-                volume: volume.to_path_buf(),
-                path: path.to_owned(),
-                source: source.to_path_buf(),
-            });
+        if volumes.contains(volume.as_path()) && path.components().all(is_plain) {
+            points.push(MountPoint { volume: volume.clone(), path: path.to_owned(), source: source.to_path_buf() });
         }
     }
     points
@@ -104,6 +110,14 @@ mod tests {
             mount_points(&mounts, &[Path::new("/config"), Path::new("/secret")]),
             [point("/config", "x/conf.d", "/secret"), point("/secret", "data", "/disk")]
         );
+    }
+
+    #[test]
+    fn a_sibling_with_a_longer_name_does_not_hide_the_outer_volume() {
+        let mounts = [("/disk", "/a/b"), ("/other", "/a-b"), ("/config", "/a"), ("/disk", "/a/c")];
+        let mounts = mounts.map(|(source, destination)| bind(PathBuf::from(source), destination, true));
+        let points = mount_points(&mounts, &[Path::new("/config")]);
+        assert_eq!(points.iter().map(|point| point.path.to_str().unwrap()).collect::<Vec<_>>(), ["b", "c"]);
     }
 
     #[test]
