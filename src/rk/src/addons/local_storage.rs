@@ -86,7 +86,9 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
 async fn remove(client: &Client, configs: &Api<ConfigMap>, config: Option<ConfigMap>) -> anyhow::Result<()> {
     // Only the built-in provisioner takes snapshots. `rk status` reads from this class that the provisioner is enabled.
     let snapshot_classes: Api<VolumeSnapshotClass> = Api::all(client.clone());
-    client::retry::optional(snapshot_classes.delete(CLASS, &DeleteParams::default()).await)?;
+    if let Some(class) = snapshot_classes.get_opt(CLASS).await?.filter(is_built_in_snapshot_class) {
+        client::retry::optional(snapshot_classes.delete(CLASS, &if_unchanged(class.metadata)).await)?;
+    }
     let Some(config) = config.filter(|config| !is_external_config(config)) else { return Ok(()) };
     let classes: Api<StorageClass> = Api::all(client.clone());
     if let Some(class) = classes.get_opt(CLASS).await?.filter(|class| !is_reapplied(&class.metadata)) {
@@ -94,6 +96,11 @@ async fn remove(client: &Client, configs: &Api<ConfigMap>, config: Option<Config
     }
     client::retry::optional(configs.delete(CONFIG.1, &if_unchanged(config.metadata)).await)?;
     Ok(())
+}
+
+/// An administrator may give the same name to the class of a CSI driver.
+fn is_built_in_snapshot_class(class: &VolumeSnapshotClass) -> bool {
+    class.driver == objects::local_volumes::PROVISIONER
 }
 
 /// Rancher's provisioner needs this key, which rk does not write.
@@ -122,6 +129,13 @@ mod tests {
             |text: &'static str| text.lines().filter_map(|line| line.strip_prefix("kind: ")).collect::<Vec<_>>();
         let (classes, config) = classes_and_config();
         assert_eq!((kinds(classes), kinds(config)), (vec!["StorageClass", "VolumeSnapshotClass"], vec!["ConfigMap"]));
+    }
+
+    #[test]
+    fn the_snapshot_class_of_another_driver_is_kept() {
+        let class = |driver: &str| VolumeSnapshotClass { driver: driver.to_owned(), ..VolumeSnapshotClass::default() };
+        assert!(is_built_in_snapshot_class(&class("rancher.io/local-path")));
+        assert!(!is_built_in_snapshot_class(&class("hostpath.csi.k8s.io")));
     }
 
     #[test]
