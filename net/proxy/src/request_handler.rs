@@ -43,7 +43,7 @@ use super::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use super::failover::ConnectError;
 use super::headers::{self, value};
 use super::in_flight::InFlight;
-use super::match_budget::TooLong;
+use super::match_budget::{MatchBudget, TooLong};
 use super::match_conditions::MatchRequest;
 use super::mirror::MirrorSinks;
 use super::pool::{ConnectTarget, Pool, PooledConnection};
@@ -151,6 +151,17 @@ fn find<B>(
     request: &Request<B>,
     visitor: &ClientConnection,
 ) -> Result<Option<RouteMatch>, ProxyFailure> {
+    find_within(live, target, request, visitor, None)
+}
+
+/// Without `work`, each reading of the path has its own budget.
+fn find_within<B>(
+    live: &ActiveConfig,
+    target: &RequestTarget,
+    request: &Request<B>,
+    visitor: &ClientConnection,
+    mut work: Option<&mut MatchBudget>,
+) -> Result<Option<RouteMatch>, ProxyFailure> {
     let headers = request.headers();
     let question = MatchRequest {
         host: &target.name,
@@ -163,11 +174,18 @@ fn find<B>(
         headers,
         query: target.query.as_deref(),
     };
-    let Some(entry) = live.router.find(&question)? else { return Ok(None) };
+    let Some(entry) = live.router.find_within(&question, work.as_deref_mut().unwrap_or(&mut MatchBudget::default()))?
+    else {
+        return Ok(None);
+    };
     // The backend gets the path unchanged, and must not take it for one that a stricter route protects.
     for path in path::other_readings(&target.path) {
         let reading = MatchRequest { path: &path, ..question };
-        if entry.excludes(&reading)? || live.router.find(&reading)?.is_some_and(|other| other.is_stricter_than(entry)) {
+        let mut own = MatchBudget::default();
+        let work = work.as_deref_mut().unwrap_or(&mut own);
+        if entry.excludes(&reading, work)?
+            || live.router.find_within(&reading, work)?.is_some_and(|other| other.is_stricter_than(entry))
+        {
             return Err(ProxyFailure::Malformed);
         }
     }
@@ -243,7 +261,12 @@ impl ProxyState {
         let changes = match snippets::run(&live, &mut route_match, &mut target, &mut request, &visitor) {
             Ok(changes) => changes,
             Err(response) => {
-                self.count(&route_match.entry.route.owner, client, &response, began);
+                let route = &route_match.entry.route;
+                let extra = cost::HEADER_FACTOR * size + snippets::response_size(&response);
+                if let Err(refusal) = in_flight.admit(route.namespace(), client, extra) {
+                    return refuse(&route.owner, overloaded(refusal));
+                }
+                self.count(&route.owner, client, &response, began);
                 return std::future::ready(*response).boxed();
             }
         };

@@ -138,8 +138,8 @@ impl CompiledRoute {
     }
 
     /// Whether a negation in the route's rule matches the request.
-    pub(crate) fn excludes(&self, request: &MatchRequest<'_>) -> Result<bool, TooLong> {
-        self.exclusions.match_any(request, &mut MatchBudget::default())
+    pub(crate) fn excludes(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
+        self.exclusions.match_any(request, work)
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
@@ -208,8 +208,7 @@ impl CompiledRoute {
     }
 
     /// Whether access to the path is blocked.
-    pub(crate) fn is_closed(&self, path: &str) -> Result<bool, TooLong> {
-        let mut work = MatchBudget::default();
+    pub(crate) fn is_closed(&self, path: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
         for (pattern, weight) in &self.closed {
             work.charge(path.len(), *weight)?;
             if pattern.is_match(path) {
@@ -330,7 +329,16 @@ impl Router {
         hosts.entry(name.to_owned()).or_default()
     }
 
+    #[cfg(test)]
     pub(crate) fn find(&self, request: &MatchRequest<'_>) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
+        self.find_within(request, &mut MatchBudget::default())
+    }
+
+    pub(crate) fn find_within(
+        &self,
+        request: &MatchRequest<'_>,
+        work: &mut MatchBudget,
+    ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
         let mut lists = vec![self.named.get(request.host)];
         let mut rest = request.host;
         while let Some((_, domain)) = rest.split_once('.') {
@@ -344,10 +352,9 @@ impl Router {
         let entries = || lists.iter().copied().flatten().flatten();
         let own = entries().filter(|entry| allow(holders, entry.route.namespaces()));
         let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
-        let mut work = MatchBudget::default();
         let mut best: Option<&Arc<CompiledRoute>> = None;
         for entry in own.chain(last) {
-            if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, &mut work)? {
+            if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, work)? {
                 best = Some(entry);
                 if entry.priority().is_none() {
                     break;

@@ -123,7 +123,8 @@ impl Budgets {
     pub(super) fn patterns(&self, route: &Route) -> usize {
         let budget = self.for_namespace(route.owner.split('/').next().unwrap_or_default());
         let mut sum = 0;
-        for pattern in patterns_of(route) {
+        let nginx = route.options.extension().nginx;
+        for pattern in patterns_of(route).chain(nginx.snippet_patterns()) {
             if budget.check_remaining().is_err() {
                 // A size that never fits.
                 return MAX_TABLE_BYTES;
