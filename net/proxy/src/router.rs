@@ -329,7 +329,6 @@ impl Router {
         hosts.entry(name.to_owned()).or_default()
     }
 
-    #[cfg(test)]
     pub(crate) fn find(&self, request: &MatchRequest<'_>) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
         self.find_within(request, &mut MatchBudget::default())
     }

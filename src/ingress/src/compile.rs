@@ -224,6 +224,10 @@ impl Compiler<'_> {
             self.report(&subject, "AnnotationUnknown", foreign.join("; "));
         }
         self.resolve_annotations(&mut subject);
+        if flavor == Flavor::Traefik && subject.parsed.restricts_access() && nginx::has_regex_path(ingress) {
+            // Otherwise the protected path would match nothing, and an open route would get its requests.
+            subject.parsed.use_regex = true;
+        }
         let clients = self.read_client_auth(&mut subject);
         subject.parsed.passthrough = self.uses_passthrough(&subject, spec);
         let option = meta.annotations.as_ref().and_then(|all| all.get(TLS_OPTIONS));

@@ -167,6 +167,7 @@ fn ipv6_only_cluster_works() {
         answers(kubectl, "on-server", &edge, "8080", "on-edge");
         answers(kubectl, "on-server", &web, "80", "on-edge");
         is_named(kubectl, "on-server", &[&web]);
+        policy_holds(kubectl);
     });
 }
 

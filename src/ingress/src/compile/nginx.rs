@@ -239,6 +239,16 @@ impl Compiler<'_> {
     }
 }
 
+/// Whether the Ingress has a path that its ingress-nginx annotations make a regular expression.
+pub(super) fn has_regex_path(ingress: &Ingress) -> bool {
+    let annotation = |name: &str| ingress.metadata.annotations.as_ref()?.get(&format!("{PREFIX}{name}"));
+    let is_enabled = annotation("rewrite-target").is_some()
+        || annotation("use-regex").is_some_and(|on| parse_bool(on) == Some(true));
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    let mut paths = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+    is_enabled && paths.any(|path| path_text(path).contains(['(', '[', '*', '+', '?', '$', '|']))
+}
+
 #[cfg(test)]
 mod tests {
     use super::PREFIX;
@@ -283,6 +293,17 @@ mod tests {
         let options = route(&made, "web").unwrap().options;
         assert_eq!((options.allow.len(), options.redirect.is_some()), (1, false));
         assert_eq!(reasons(&made), [("web", "AnnotationUnknown")]);
+    }
+
+    #[test]
+    fn class_traefik_keeps_a_regular_expression_path_only_if_it_is_protected() {
+        let annotations = [("use-regex", "true"), ("whitelist-source-range", "10.0.0.0/8")];
+        let path = |annotations| {
+            let made = compiled(&[site("web", "traefik", ("ImplementationSpecific", "/admin.*"), annotations)]);
+            route(&made, "web").unwrap().path
+        };
+        assert_eq!(path(&annotations), PathRule::Pattern("/admin.*".to_owned()));
+        assert_eq!(path(&annotations[..1]), PathRule::Prefix("/admin.*".to_owned()));
     }
 
     #[test]

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1;
 use serde_json::Value;
 
-use super::Part;
 use super::typed::{Generation, Rules, StatusPolicy};
+use super::{Context, Part};
 use crate::columns::{self, Column};
 use crate::defaults::{fill, fill_value};
 use crate::field::{Errors, Path};
@@ -97,6 +97,11 @@ impl Rules for CsiDriverRules {
     const UNCONDITIONAL_UPDATE: bool = false;
     const GENERATION: Generation = Generation::Spec;
     const COLUMNS: &'static [Column] = columns::cluster::CSI_DRIVER;
+
+    /// Upstream sets the generation only when the spec changes.
+    fn prepare_create(driver: &mut v1::CSIDriver, _context: &Context<'_>) {
+        driver.metadata.generation = None;
+    }
 
     fn default(driver: &mut v1::CSIDriver) {
         let spec = &mut driver.spec;

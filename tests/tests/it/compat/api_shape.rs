@@ -13,11 +13,13 @@ const SAMPLES: &str = include_str!("api_shape.json");
 const NAMESPACE: &str = "/namespaces/shape";
 
 /// The end of a resource's name, and the field that differs. docs/reference/compatibility.md lists them.
-const KNOWN_DIFFERENCES: [(&str, &str); 3] = [
+const KNOWN_DIFFERENCES: [(&str, &str); 5] = [
     ("", ".metadata.managedFields"),
     ("/apiservices", ".status.conditions"),
-    // Kubernetes 1.34 does not set this field yet.
+    // These differ between Kubernetes 1.34 and 1.37.
     ("/horizontalpodautoscalers", ".metadata.generation"),
+    ("/csinodes", ".status"),
+    ("/resourceslices", ".spec.devices: upstream null"),
 ];
 
 /// A resource that can be created.

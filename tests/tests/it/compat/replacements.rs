@@ -325,8 +325,9 @@ fn coredns_takes_over_cluster_dns_on_every_node() {
 }
 
 #[test]
+#[ignore = "runs in `cargo xtask compat`"]
 fn disabled_components_leave_their_objects_to_a_replacement() {
-    if !is_full() || !need::met("disabled_components_leave_their_objects_to_a_replacement", need::CLUSTER) {
+    if !need::met("disabled_components_leave_their_objects_to_a_replacement", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -353,8 +354,9 @@ fn disabled_components_leave_their_objects_to_a_replacement() {
 }
 
 #[test]
+#[ignore = "runs in `cargo xtask compat`"]
 fn server_side_apply_replaces_built_in_objects_once() {
-    if !is_full() || !need::met("server_side_apply_replaces_built_in_objects_once", need::CLUSTER) {
+    if !need::met("server_side_apply_replaces_built_in_objects_once", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();

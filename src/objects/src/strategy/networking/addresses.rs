@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::columns::{self, Column};
 use crate::field::{Errors, Path};
 use crate::names::{self, Messages, NameRule};
-use crate::strategy::typed::{Generation, Rules, StatusPolicy};
+use crate::strategy::typed::{Rules, StatusPolicy};
 use crate::validation::{IMMUTABLE, check, immutable, shown, text};
 
 /// Names of IP addresses are the addresses themselves, in canonical form.
@@ -99,7 +99,6 @@ pub struct IpAddressRules;
 
 impl Rules for IpAddressRules {
     type Object = IPAddress;
-    const GENERATION: Generation = Generation::Spec;
     const NAMES: NameRule = ip_name;
     const COLUMNS: &'static [Column] = columns::network::IP_ADDRESS;
 
