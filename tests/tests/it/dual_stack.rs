@@ -132,7 +132,7 @@ fn running_cluster_converts_to_dual_stack() {
         pods_reach_each_other(kubectl);
         assert_eq!(kubectl.ok(&["get", "pod", "on-server", IDENTITY]), before, "it went on, with a further address");
         service_is_reached(kubectl);
-        policy_holds(kubectl);
+        policy_holds(kubectl, &ipv6_address(kubectl, "pod/on-edge", ".status.podIPs[*].ip"));
     });
     for address in &hosts {
         node_port_answers(&cluster.server.host, address);
@@ -167,7 +167,7 @@ fn ipv6_only_cluster_works() {
         answers(kubectl, "on-server", &edge, "8080", "on-edge");
         answers(kubectl, "on-server", &web, "80", "on-edge");
         is_named(kubectl, "on-server", &[&web]);
-        policy_holds(kubectl);
+        policy_holds(kubectl, &edge);
     });
 }
 
@@ -191,8 +191,8 @@ fn service_is_reached(kubectl: &Kubectl<'_>) {
     }
 }
 
-fn policy_holds(kubectl: &Kubectl<'_>) {
-    let address = ipv6_address(kubectl, "pod/on-edge", ".status.podIPs[*].ip");
+/// `address` is the IPv6 address of the pod `on-edge`.
+fn policy_holds(kubectl: &Kubectl<'_>, address: &str) {
     let dial = format!("echo | nc -w 2 {address} 8080 > /dev/null 2>&1 && echo open || echo shut");
     for (policy, wanted) in
         [(policy("nobody"), "shut"), (policy("on-server"), "open"), (ADMIN_DENY_POLICY.to_owned(), "shut")]
