@@ -7,7 +7,7 @@
 
 mod election;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,8 @@ use crate::network::sleep;
 /// Host processes open and close ports without notification. They are polled only while a Service uses the node's own
 /// address.
 const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The Ingress proxy closes a port shortly after it has accepted its new configuration.
+const PROXY_CLOSE_DELAY: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A reachable API server responds within this time.
@@ -67,6 +69,7 @@ async fn run(context: &LoadBalancerContext) {
     let was_announcing = !context.data_plane.announcer.adopted_sockets().is_empty();
     let hold_until = Instant::now() + if was_announcing { Duration::ZERO } else { BOOT_HOLD_TIME };
     let (mut announced, mut dead_peers) = (Announced::default(), context.peer_liveness.subscribe());
+    let (mut proxy, mut previous_proxy_ports) = (context.ingresses.subscribe_redirects(), BTreeSet::new());
     loop {
         let dead = dead_peers.borrow_and_update().clone();
         let is_holding = Instant::now() < hold_until;
@@ -80,12 +83,17 @@ async fn run(context: &LoadBalancerContext) {
             tracing::warn!(%error, "cannot announce load balancer IPs; retrying");
             ANNOUNCE_RETRY_DELAY
         });
-        let pause = publish_ports_in_use(context, &services).await.into_iter().chain(retry).min();
+        let proxy_ports = proxy.borrow_and_update().shared_ports.clone();
+        let recheck = (!previous_proxy_ports.is_subset(&proxy_ports)).then_some(PROXY_CLOSE_DELAY);
+        let next_check = publish_ports_in_use(context, &services, &proxy_ports).await;
+        let pause = [next_check, retry, recheck].into_iter().flatten().min();
+        previous_proxy_ports = proxy_ports;
         let is_alive = tokio::select! {
             is_alive = changes.next() => is_alive,
             change = nodes.next() => change.is_some(),
             changed = lease_freshness.changed() => changed.is_ok(),
             changed = dead_peers.changed() => changed.is_ok(),
+            changed = proxy.changed() => changed.is_ok(),
             () = sleep(pause) => true,
             () = tokio::time::sleep_until(hold_until), if is_holding => true,
         };
@@ -120,7 +128,14 @@ impl Announced {
 }
 
 /// Publishes the Service ports that are already in use on this node's address. Returns the delay until the next check.
-async fn publish_ports_in_use(context: &LoadBalancerContext, services: &[Arc<Service>]) -> Option<Duration> {
+///
+/// The Ingress proxy's ports are published before any Service requests them. Otherwise a new Service would get them
+/// for a moment, and a newly installed ingress controller would seem ready to take over the routes.
+async fn publish_ports_in_use(
+    context: &LoadBalancerContext,
+    services: &[Arc<Service>],
+    proxy_ports: &BTreeSet<u16>,
+) -> Option<Duration> {
     let wanted: Vec<_> = services
         .iter()
         .filter(|service| served_by(service) != Some(REASON_POOL_ADDRESS))
@@ -128,6 +143,7 @@ async fn publish_ports_in_use(context: &LoadBalancerContext, services: &[Arc<Ser
         .collect();
     let node = context.own_node()?;
     let mut taken = context.net.taken_ports(&wanted).await;
+    taken.extend(proxy_ports.iter().map(|port| (Protocol::Tcp, *port)));
     let kubelet = (Protocol::Tcp, context.config.kubelet_port);
     taken.extend(wanted.iter().any(|(_, protocol, port)| (*protocol, *port) == kubelet).then_some(kubelet));
     let names: Vec<String> =

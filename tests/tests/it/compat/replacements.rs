@@ -265,6 +265,10 @@ fn the_proxy_stands_in_for_traefik_until_traefik_can_serve() {
             wait_in_client(kubectl, &request(name, "rk.test"), |page| page.starts_with("web-"));
         }
         kubectl.until(TIMEOUT, &["get", "crd", "ingressroutes.traefik.io", "-o=name"], |name| !name.is_empty());
+        // Now only Traefik's routes keep the ports open.
+        kubectl.ok(&["delete", "ingress", "rk"]);
+        let taken_ports = ["get", "nodes", r"-o=jsonpath={.items[*].metadata.annotations.rk\.io/taken-ports}"];
+        kubectl.until(TIMEOUT, &taken_ports, |ports| ports == "80/TCP 443/TCP 80/TCP 443/TCP");
     });
 
     install_chart(&cluster);
@@ -278,9 +282,9 @@ fn the_proxy_stands_in_for_traefik_until_traefik_can_serve() {
 
     let traefik = program_pod("traefik", "'--entrypoints.web.address=:8000', --providers.kubernetesingress", 8000);
     cluster.kubectl(|kubectl| kubectl.ok_with(APPLY, &traefik));
+    wait_for_page(&cluster, "rk.test", "404 page not found");
     cluster.server.set_flag("--disable=traefik");
     restart(&mut cluster);
-    wait_for_page(&cluster, "rk.test", "404 page not found");
     cluster.kubectl(|kubectl| {
         let address = ["-n=kube-system", "get", "service", "traefik", "-o=jsonpath={.status.loadBalancer.ingress}"];
         kubectl.until(TIMEOUT, &address, |addresses| addresses.contains(&cluster.agents[0].host.address));
