@@ -43,6 +43,7 @@ mod service;
 mod service_rules;
 mod wireguard;
 
+pub use self::proxy_source::{PROXY_USER, proxy_source_address};
 pub use compat::*;
 pub use config::{
     Backend, Bandwidth, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol,
@@ -60,7 +61,6 @@ pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
 pub use policies::{
     AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
 };
-pub use proxy_source::{PROXY_USER, proxy_source_address};
 pub use route_monitor::Changes;
 pub use secondary_interfaces::ExtraError;
 pub use service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServicePort, ServiceTable, TrafficPolicy};

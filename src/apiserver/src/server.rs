@@ -198,7 +198,7 @@ impl ApiServer {
     }
 
     /// Sets the function that warns about the annotations of Ingress controllers. Only the first call has an effect.
-    pub fn set_annotation_warnings(&self, warnings: crate::AnnotationWarnings) {
+    pub fn set_annotation_warnings(&self, warnings: crate::admission::unsupported_warnings::AnnotationWarnings) {
         self.port.annotation_warnings.get_or_init(|| warnings);
     }
 

@@ -105,7 +105,7 @@ fn nothing_sleeps_in_tests() {
         let text = if is_test_file { text } else { split_off_unit_tests(text).1 };
         let sleeps = text.contains(concat!("thread::", "sleep")) || text.contains(concat!("time::", "sleep("));
         // With a paused clock, a sleep only advances timers and takes no real time.
-        let paused = text.contains("start_paused");
+        let paused = text.contains("start_paused") || text.contains("time::pause()");
         sleeps && !paused && !PAUSES.iter().any(|allowed| path == Path::new(allowed))
     });
     report("no sleeps in tests", "wait for a condition with a deadline instead", &found);
