@@ -1,5 +1,5 @@
-//! Built-in components beside their replacements. CoreDNS, Traefik and Helm are the real programs. No package has
-//! metrics-server, local-path-provisioner or MetalLB, so the tests only write the objects that those programs write.
+//! Built-in components beside their replacements. CoreDNS, Traefik and Helm are the real programs. For metrics-server,
+//! local-path-provisioner and MetalLB, the tests only write the objects that those programs write.
 
 use super::is_full;
 use nix::sys::signal::Signal;

@@ -99,6 +99,9 @@ http {{
   access_log off;
   client_body_temp_path {folder}/nginx-body;
   proxy_temp_path {folder}/nginx-proxy;
+  fastcgi_temp_path {folder}/nginx-fastcgi;
+  scgi_temp_path {folder}/nginx-scgi;
+  uwsgi_temp_path {folder}/nginx-uwsgi;
   keepalive_requests 1000000;
   upstream backend {{
     server {backend};
