@@ -108,7 +108,7 @@ pub(super) fn allow<B>(
     }
     let whole = target.with_query(&target.path);
     let outcome = Evaluation::new(live, target, request, visitor, &whole).all_readings(entry);
-    // The caller applies only `rewrite-target`. The backend may allow everybody on the path before another rewrite.
+    // The caller applies only `rewrite-target`. Without another rewrite, the backend could allow every client.
     let keeps_path = |forward: &Forward| forward.target.is_none() || forward.source == PathSource::RewriteTarget;
     matches!(outcome, Ok(Outcome::Forward(forward, None)) if keeps_path(&forward))
 }
@@ -133,7 +133,7 @@ impl<'a, B> Evaluation<'a, B> {
         Self { live, target, request, info, work: MatchBudget::default() }
     }
 
-    /// A request is forwarded only if every path that the backend may take it for would be forwarded too.
+    /// A request is forwarded only if every interpretation of its path would be forwarded too.
     fn all_readings(&mut self, entry: &Arc<CompiledRoute>) -> Result<Outcome, ProxyFailure> {
         let usual = path::for_matching(&self.target.path).into_owned();
         let decoded = Some(percent_decode_str(&usual).decode_utf8_lossy().into_owned()).filter(|path| *path != usual);

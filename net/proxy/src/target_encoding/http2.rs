@@ -185,7 +185,7 @@ impl TargetScanner for Scanner {
                 self.last_stream = self.last_stream.max(stream);
             } else if kind == HEADERS {
                 let Some(payload) = rest.get(..length) else { return Step::pass(at) };
-                // Trailers reach the backend, which must not learn the name of the added field.
+                // Trailers reach the backend, which must not receive the name of the added field.
                 let is_request = stream > self.last_stream;
                 self.last_stream = self.last_stream.max(stream);
                 if let Some(replacement) = self.rewrite(header, payload).filter(|_| is_request) {

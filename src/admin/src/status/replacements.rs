@@ -97,13 +97,13 @@ fn ingress_controller(class: &IngressClass, services: &[Arc<Service>], ready: &[
 }
 
 fn second_provisioner(ready: &[&Pod]) -> Option<Finding> {
-    let is_rival = |pod: &&&Pod| {
+    let is_duplicate = |pod: &&&Pod| {
         let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         let mut words = containers.flat_map(|one| one.command.iter().chain(&one.args).flatten());
         // Rancher's chart gives the provisioner another name.
         has_image(pod, "local-path-provisioner") && !words.any(|word| word.starts_with("--provisioner-name"))
     };
-    let pod = ready.iter().find(is_rival)?;
+    let pod = ready.iter().find(is_duplicate)?;
     let (namespace, name) = (pod.metadata.namespace.as_deref()?, pod.metadata.name.as_deref()?);
     Some(Finding::new(
         format!("pod {namespace}/{name} and the built-in provisioner both provision local-path volumes"),

@@ -35,7 +35,7 @@ fn own_request(service: &Service) -> Option<&String> {
     annotation(service, &REQUESTED_IP_ANNOTATIONS).or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref())
 }
 
-/// Whether the Service gets no pool address rather than another one than it requests. This is not so for the
+/// Whether the Service stays pending if its requested address is unavailable. This does not apply to the
 /// annotations of other load balancers: earlier releases ignored them, and an upgrade must not take an address away.
 pub(super) fn is_request_binding(service: &Service) -> bool {
     own_request(service).is_some_and(|text| !text.is_empty())

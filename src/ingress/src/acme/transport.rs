@@ -24,7 +24,7 @@ use super::signing::{RequestSigner, SignedRequest};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_SIZE: usize = 1 << 20;
 const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
-/// How often one request is repeated.
+/// How many times one request is repeated.
 const MAX_RETRIES: u32 = 5;
 /// The longest `Retry-After` that a running order waits for.
 const MAX_WAIT: Duration = Duration::from_secs(2 * 60);

@@ -93,7 +93,7 @@ impl AuthAnnotations {
     pub(super) fn join(self, options: &mut Options) -> Option<ExternalAuthService> {
         let mut auth = self.service?;
         if !has_basic_variables(&auth.external_auth.target) {
-            // Older nodes would request the service's root path, which may allow everybody.
+            // Older nodes would request the service's root path, which may allow every client.
             options.require_extension();
         }
         options.update_extension(|extension| extension.nginx.auth_headers = self.request_headers);

@@ -104,7 +104,7 @@ impl SharedHostSettings {
         } else {
             text.to_owned()
         };
-        // The path of an Ingress that did not ask for a regular expression must still match itself.
+        // The path of an Ingress that did not enable regular expressions must still match itself.
         let is_plain = !text.contains(['+', '$', '?']) || text.contains(['(', '*', '[']);
         match check_pattern(&pattern, budget) {
             Ok(_) if is_regex || is_plain => Ok(PathRule::Pattern(pattern)),

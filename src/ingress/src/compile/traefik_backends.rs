@@ -116,7 +116,7 @@ impl Compiler<'_> {
         self.secure_backend(subject, backend, object.metadata.namespace.as_deref().unwrap_or_default(), &transport)
     }
 
-    /// Adds a backend with verified TLS, if the transport in namespace `home` asks for it. Returns the key to use.
+    /// Adds a backend with verified TLS, if the transport in namespace `home` requires it. Returns the key to use.
     fn secure_backend(
         &mut self,
         subject: &SourceObject<'_>,

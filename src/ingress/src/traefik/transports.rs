@@ -54,7 +54,7 @@ impl Transport {
         self.root_cas.iter().filter_map(|ca| ca.config_map.as_ref())
     }
 
-    /// Whether a setting asks for the verification of the backend's certificate, or depends on it.
+    /// Whether a setting enables verification of the backend's certificate, or depends on it.
     pub(crate) fn verifies(&self) -> bool {
         let has_names = !self.server_name.is_empty() || !self.peer_cert_uri.is_empty();
         let has_certificates = self.root_cas.len() + self.root_ca_secrets.len() + self.certificates_secrets.len() > 0;

@@ -1,7 +1,7 @@
 //! Hands cluster DNS over to a DNS server that the administrator runs, after `--disable coredns`. Pure.
 //!
 //! Servers publish that flag as the Service [`MARKER`], because every node watches Services and has them in its offline
-//! cache. The built-in server keeps responding until a replacement exists, so the flag alone takes DNS from no pod.
+//! cache. The built-in server keeps responding until a replacement exists, so the flag alone does not interrupt DNS.
 
 use std::net::IpAddr;
 use std::sync::Arc;

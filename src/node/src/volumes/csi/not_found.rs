@@ -1,8 +1,8 @@
 //! Handles NOT_FOUND from NodeUnpublishVolume and NodeUnstageVolume.
 //!
 //! The CSI specification requires the caller to verify that the volume has not been deleted, and to retry with
-//! exponential back-off. The node's evidence is the mount. While there is one, the driver may only have lost sight of
-//! the volume, for example after its restart. A mount can also outlive a deleted volume, so the retries are limited.
+//! exponential back-off. The node's evidence is the mount. While there is one, the error may be temporary in the
+//! driver, for example after a restart. A mount can also outlive a deleted volume, so the retries are limited.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
