@@ -153,7 +153,8 @@ fn sources(dir: &Path, found: &mut Vec<(String, String)>) {
 #[test]
 fn nothing_in_the_store_reads_the_wall_clock() {
     let mut found = Vec::new();
-    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+    // Cargo runs tests in the package's directory. A compiled-in path could be that of another checkout.
+    sources(Path::new("src"), &mut found);
     assert!(found.len() > 40, "{}", found.len());
     for (path, text) in found {
         for clock in ["SystemTime", "UNIX_EPOCH", "CLOCK_REALTIME", "jiff", "chrono"] {
