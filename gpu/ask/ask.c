@@ -175,7 +175,7 @@ static void neighbours(device gpu, u32 index) {
         device far;
         u32 way;
         if (!nvmlDeviceGetHandleByIndex_v2(other, &far) && !nvmlDeviceGetTopologyCommonAncestor(gpu, far, &way))
-            say("way %u %u\n", other, way);
+            say("pcie-distance %u %u\n", other, way);
     }
 }
 
@@ -277,7 +277,7 @@ static void second_look(device gpu, u32 instance) {
     for (u32 i = 0; i < PARTS; i++) gpm.metrics[i].id = parts[i].id;
     if (look(gpu, instance, &gpm.after) || nvmlGpmMetricsGet(&gpm)) return;
     for (u32 i = 0; i < PARTS; i++)
-        if (!gpm.metrics[i].result) say("figure %s %f\n", parts[i].name, gpm.metrics[i].value);
+        if (!gpm.metrics[i].result) say("metric %s %f\n", parts[i].name, gpm.metrics[i].value);
 }
 
 /* Prints the memory usage of a GPU or MIG instance. */
@@ -285,7 +285,7 @@ static void memory(device any) {
     struct memory2 memory = {.version = sizeof memory | 2 << 24};
     struct memory old;
     if (!nvmlDeviceGetMemoryInfo_v2(any, &memory))
-        say("used %llu %llu\nfigure reserved %llu\n", memory.used, memory.free, memory.reserved);
+        say("used %llu %llu\nmetric reserved %llu\n", memory.used, memory.free, memory.reserved);
     else if (!nvmlDeviceGetMemoryInfo(any, &old)) say("used %llu %llu\n", old.used, old.free);
 }
 
@@ -314,12 +314,12 @@ static void samples(u32 index, device gpu) {
     if (!nvmlDeviceGetClockInfo(gpu, 1, &value)) say("sm-clock %u\n", value);
     if (!nvmlDeviceGetClockInfo(gpu, 2, &value)) say("memory-clock %u\n", value);
     if (!nvmlDeviceGetTotalEnergyConsumption(gpu, &energy)) say("millijoules %llu\n", energy);
-    if (!nvmlDeviceGetFieldValues(gpu, 1, &heat) && !heat.result) say("figure memory-celsius %u\n", heat.value.i);
-    if (!nvmlDeviceGetEncoderUtilization(gpu, &value, &more)) say("figure encoder %u\n", value);
-    if (!nvmlDeviceGetDecoderUtilization(gpu, &value, &more)) say("figure decoder %u\n", value);
-    if (!nvmlDeviceGetPcieReplayCounter(gpu, &value)) say("figure pcie-replays %u\n", value);
+    if (!nvmlDeviceGetFieldValues(gpu, 1, &heat) && !heat.result) say("metric memory-celsius %u\n", heat.value.i);
+    if (!nvmlDeviceGetEncoderUtilization(gpu, &value, &more)) say("metric encoder %u\n", value);
+    if (!nvmlDeviceGetDecoderUtilization(gpu, &value, &more)) say("metric decoder %u\n", value);
+    if (!nvmlDeviceGetPcieReplayCounter(gpu, &value)) say("metric pcie-replays %u\n", value);
     if (!nvmlDeviceGetRemappedRows(gpu, &value, &more, &pending, &failed))
-        say("figure corrected %u\nfigure uncorrected %u\nfigure unmapped %u\n", value, more, failed);
+        say("metric corrected %u\nmetric uncorrected %u\nmetric unmapped %u\n", value, more, failed);
     second_look(gpu, WHOLE);
     processes(gpu, nvmlDeviceGetComputeRunningProcesses_v3, nvmlDeviceGetComputeRunningProcesses_v2);
     processes(gpu, nvmlDeviceGetGraphicsRunningProcesses_v3, nvmlDeviceGetGraphicsRunningProcesses_v2);

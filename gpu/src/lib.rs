@@ -16,6 +16,7 @@ mod driver_installation;
 mod elf;
 mod file_watcher;
 mod health;
+pub mod helper_program;
 mod inventory;
 mod inventory_refresh;
 mod labels;

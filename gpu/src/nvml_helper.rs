@@ -5,6 +5,7 @@
 //! helper is killed after a timeout. If it hangs in the kernel and cannot be killed, no second helper is started.
 
 use crate::driver_installation::Host;
+use crate::helper_program::PROGRAM;
 use crate::nvml_output::{self, Event, NvmlError, NvmlOutput};
 use nix::sys::memfd::{MemFdCreateFlag, memfd_create};
 use std::fs::{self, File};
@@ -17,8 +18,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/ask"));
 
 /// Whether the helper exists for this architecture.
 pub(crate) const IS_SUPPORTED: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
@@ -169,22 +168,5 @@ impl Watcher {
                 None => tracing::debug!(line, "unrecognized output from the NVML event watcher"),
             }
         }
-    }
-}
-
-#[cfg(test)]
-#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-mod tests {
-    use super::PROGRAM;
-    use std::collections::BTreeSet;
-
-    /// RHEL 8 has glibc 2.28. The helper requires only the architecture's oldest symbol version.
-    #[test]
-    fn the_program_runs_with_the_oldest_c_library() {
-        let words = PROGRAM.split(|byte| *byte == 0).filter(|word| word.starts_with(b"GLIBC_"));
-        let asked: BTreeSet<&[u8]> = words.collect();
-        let oldest: &[u8] = if cfg!(target_arch = "aarch64") { b"GLIBC_2.17" } else { b"GLIBC_2.2.5" };
-        assert_eq!(asked, BTreeSet::from([oldest]));
-        assert!(PROGRAM.len() < 128 << 10);
     }
 }

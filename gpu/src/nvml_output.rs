@@ -181,7 +181,7 @@ fn describe(gpu: &mut Gpu, word: &str, value: &str) {
         "ecc" => gpu.uncorrected = number(value),
         "recovery" => gpu.recovery = number(value),
         "nvlink" => gpu.links.push(value.to_owned()),
-        "way" => gpu.pcie_distances.extend(pair(value)),
+        "pcie-distance" => gpu.pcie_distances.extend(pair(value)),
         "mig-mode" => gpu.mig = Some(value == "1"),
         "mig" => gpu.instances.push(Instance { index: number(value), ..Instance::default() }),
         "fabric" => gpu.clique = clique(value),
@@ -199,13 +199,13 @@ fn measure(figures: &mut Measurements, word: &str, value: &str) {
         "memory-clock" => figures.memory_clock = value.parse().ok(),
         "millijoules" => figures.millijoules = value.parse().ok(),
         "process" => figures.processes.extend(process(value)),
-        "figure" => figures.named.extend(figure(value)),
+        "metric" => figures.named.extend(metric(value)),
         _ => {}
     }
 }
 
 /// `WORD NUMBER`.
-fn figure(value: &str) -> Option<(String, f64)> {
+fn metric(value: &str) -> Option<(String, f64)> {
     let (word, number) = value.split_once(' ')?;
     let number: f64 = number.parse().ok()?;
     number.is_finite().then(|| (word.to_owned(), number))
