@@ -17,7 +17,7 @@
  *     hang nvmlInit_v2    this call does not return
  *
  * Events are read from the pipe `events`: type, data, GPU, GPU instance. Type 0 kills the process. With OLD defined,
- * this mocks a library from before 2020. The declarations are NVML's, as in `ask/ask.c`. */
+ * this mocks a library from before 2020. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -212,13 +212,13 @@ static int next(struct event *event, int old) {
 int nvmlEventSetWait(void *set, struct event *event, u32 timeout) { called(__func__); return (void)set, (void)timeout, next(event, 1); }
 
 #ifndef OLD
-int nvmlDeviceGetComputeRunningProcesses_v3(device handle, u32 *count, struct process *all) {
+int nvmlDeviceGetComputeRunningProcesses_v2(device handle, u32 *count, struct process *all) {
     called(__func__);
     char id[64];
-    u32 found = 0;
-    for (; found < *count && word(of(gpu_of(handle), "processes"), found, id); found++)
-        all[found] = (struct process){(u32)atoi(id), (found + 1ull) << 30, ~0u, ~0u};
-    return *count = found, 0;
+    u32 capacity = *count, found = 0;
+    for (; word(of(gpu_of(handle), "processes"), found, id); found++)
+        if (found < capacity) all[found] = (struct process){(u32)atoi(id), (found + 1ull) << 30, ~0u, ~0u};
+    return *count = found, found > capacity ? 7 : 0;
 }
 
 int nvmlEventSetWait_v2(void *set, struct event *event, u32 timeout) { called(__func__); return (void)set, (void)timeout, next(event, 0); }
@@ -238,6 +238,7 @@ int nvmlDeviceGetRemappedRows(device handle, u32 *corrected, u32 *uncorrected, u
 int nvmlDeviceGetFieldValues(device handle, int count, struct field *fields) { called(__func__);
     for (int i = 0; i < count; i++) {
         fields[i].result = fields[i].id == 230 || fields[i].id == 82 ? 0 : 3;
+        fields[i].type = 1;
         fields[i].value.i = fields[i].id == 82 ? 70 : number(of(gpu_of(handle), "recovery"), 0);
     }
     return 0;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::link::{IpVlanMode as L, MacVlanMode as M};
+use netlink_packet_route::link::{IpVlanMode as L, MacVlanMode as M};
 use rtnetlink::{LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkVlan};
 
 use super::addresses::Lease;

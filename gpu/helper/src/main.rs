@@ -1,0 +1,39 @@
+//! Calls the NVIDIA driver's libraries, which the statically linked rk cannot load, and prints the results.
+//!
+//! | Command | Library | Output |
+//! |---|---|---|
+//! | `LIBRARY inventory` | NVML | the GPUs and MIG instances |
+//! | `LIBRARY samples` | NVML | their metrics |
+//! | `LIBRARY watch BUS...` | NVML | a line for each event of these GPUs, until rk closes the socket |
+//!
+//! Each line has a key and a value. A value that the driver does not report has no line. `gpu` and `mig` start a device,
+//! and the following lines describe it. The last line is `end`, or `failed CODE FUNCTION TEXT`. The `gpu` crate's build
+//! script builds this program, and `gpu/src/nvml_output.rs` parses the output.
+
+mod glibc;
+mod nvml;
+mod output;
+
+use output::{Failure, emit};
+use std::env;
+use std::path::PathBuf;
+
+fn main() {
+    // The driver's libraries start the setuid program nvidia-modprobe if a device node is missing.
+    // SAFETY: this option takes no pointers.
+    unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) };
+    let mut arguments = env::args_os().skip(1);
+    let library = PathBuf::from(arguments.next().unwrap_or_default());
+    let arguments: Vec<String> = arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let result = match arguments.split_first().map(|(command, rest)| (command.as_str(), rest)) {
+        Some(("inventory", [])) => nvml::inventory::run(&library),
+        Some(("samples", [])) => nvml::samples::run(&library),
+        Some(("watch", buses)) => nvml::events::watch(&library, buses),
+        _ => Err(Failure { code: 0, function: "main", text: format!("unknown command {arguments:?}") }),
+    };
+    match &result {
+        Ok(()) => emit!("end"),
+        Err(Failure { code, function, text }) => emit!("failed {code} {function} {text}"),
+    }
+    output::exit(i32::from(result.is_err()));
+}
