@@ -7,9 +7,10 @@ use crate::{Result, run};
 use object::elf::{SHT_DYNSYM, STT_OBJECT, STT_TLS};
 use object::read::elf::{ElfFile64, Sym as _};
 use std::collections::BTreeMap;
+use std::env;
 use std::fmt::Write as _;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 /// The oldest glibc that Rust's standard library supports.
@@ -17,7 +18,8 @@ const OLDEST_GLIBC: [u32; 2] = [2, 17];
 
 /// Before glibc 2.34, threads and `dlopen` were in libraries of their own. One symbol in each stub makes the program
 /// load that library, where the loader then also finds the others.
-const SEPARATE_LIBRARIES: [(&str, &str); 2] = [("libpthread.so.0", "pthread_create"), ("libdl.so.2", "dlopen")];
+const SEPARATE_LIBRARIES: [(&str, &str, &str); 2] =
+    [("libpthread.so.0", "libpthread.so", "pthread_create"), ("libdl.so.2", "libdl.so", "dlopen")];
 const LIBC: &str = "libc.so.6";
 
 struct Symbol {
@@ -29,16 +31,20 @@ type Symbols = BTreeMap<String, Symbol>;
 
 pub(crate) fn write(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
-    let mut symbols = Symbols::new();
-    for library in SEPARATE_LIBRARIES.map(|(library, _)| library).into_iter().chain([LIBC]) {
-        let path = locate(library)?;
-        let file = fs::read(&path).map_err(|error| format!("cannot read glibc's {}: {error}", path.display()))?;
-        read_symbols(&file, &mut symbols)?;
-    }
-    for (library, symbol) in SEPARATE_LIBRARIES {
+    let loader = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
+        "x86_64" => "ld-linux-x86-64.so.2",
+        "aarch64" => "ld-linux-aarch64.so.1",
+        "powerpc64" => "ld64.so.2",
+        other => return Err(format!("rk does not support the architecture {other}").into()),
+    };
+    write_stub(directory, loader, &read_symbols(&[loader])?)?;
+    let mut symbols = read_symbols(&[LIBC, SEPARATE_LIBRARIES[0].0, SEPARATE_LIBRARIES[1].0])?;
+    for (library, link_name, symbol) in SEPARATE_LIBRARIES {
         write_stub(directory, library, &symbols.remove_entry(symbol).into_iter().collect())?;
+        fs::write(directory.join(link_name), format!("INPUT({library})\n"))?;
     }
-    write_stub(directory, LIBC, &symbols)
+    write_stub(directory, LIBC, &symbols)?;
+    Ok(fs::write(directory.join("libc.so"), format!("GROUP({LIBC} -l:libc_nonshared.a AS_NEEDED({loader}))\n"))?)
 }
 
 /// The target's C compiler, without the flag that links rk statically.
@@ -49,12 +55,18 @@ fn compiler() -> Result<Command> {
     Ok(command)
 }
 
-fn locate(library: &str) -> Result<PathBuf> {
-    let output = compiler()?.arg(format!("-print-file-name={library}")).output()?;
-    Ok(String::from_utf8(output.stdout)?.trim().into())
+/// The symbols that glibc 2.17 has in these libraries.
+fn read_symbols(libraries: &[&str]) -> Result<Symbols> {
+    let mut symbols = Symbols::new();
+    for library in libraries {
+        let path = String::from_utf8(compiler()?.arg(format!("-print-file-name={library}")).output()?.stdout)?;
+        let file = fs::read(path.trim()).map_err(|error| format!("cannot read glibc's {library}: {error}"))?;
+        add_symbols(&file, &mut symbols)?;
+    }
+    Ok(symbols)
 }
 
-fn read_symbols(file: &[u8], symbols: &mut Symbols) -> Result<()> {
+fn add_symbols(file: &[u8], symbols: &mut Symbols) -> Result<()> {
     let elf = ElfFile64::<object::Endianness>::parse(file)?;
     let (endian, sections) = (elf.endian(), elf.elf_section_table());
     let versions = sections.versions(endian, file)?.ok_or("glibc has no symbol versions")?;
@@ -96,8 +108,5 @@ fn write_stub(directory: &Path, soname: &str, symbols: &Symbols) -> Result<()> {
     run(compiler()?
         .current_dir(directory)
         .args(["-w", "-ffreestanding", "-fPIC", "-shared", "-nostdlib", "-Wl,--version-script=stub.map", "stub.c"])
-        .args([&format!("-Wl,-soname,{soname}"), "-o", soname]))?;
-    // The linker looks for `libc.so`. Like glibc's own, this script adds the functions that are linked statically.
-    let link_name = soname.trim_end_matches(|character: char| character.is_ascii_digit() || character == '.');
-    Ok(fs::write(directory.join(link_name), format!("GROUP({soname} -l:libc_nonshared.a)\n"))?)
+        .args([&format!("-Wl,-soname,{soname}"), "-o", soname]))
 }

@@ -259,6 +259,7 @@ int nvmlGpmQueryDeviceSupport(device handle, struct gpm_support *support) { call
 /* A counter sample is just its timestamp and its MIG instance. */
 struct counters { struct timespec at; u32 instance; };
 int nvmlGpmSampleAlloc(void **counters) { called(__func__); return *counters = calloc(1, sizeof(struct counters)), 0; }
+int nvmlGpmSampleFree(void *counters) { called(__func__); return free(counters), 0; }
 int nvmlGpmMigSampleGet(device handle, u32 instance, void *counters) { called(__func__);
     ((struct counters *)counters)->instance = instance;
     return (void)handle, clock_gettime(CLOCK_MONOTONIC, &((struct counters *)counters)->at);

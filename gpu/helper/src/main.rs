@@ -22,6 +22,7 @@ fn main() {
     // The driver's libraries start the setuid program nvidia-modprobe if a device node is missing.
     // SAFETY: this option takes no pointers.
     unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) };
+    std::panic::set_hook(Box::new(|panic| emit!("failed 0 main {panic}")));
     let mut arguments = env::args_os().skip(1);
     let library = PathBuf::from(arguments.next().unwrap_or_default());
     let arguments: Vec<String> = arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();

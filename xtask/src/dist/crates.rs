@@ -32,6 +32,9 @@ pub(super) struct Crate {
     pub(super) dependencies: BTreeSet<CrateId>,
 }
 
+/// Each crate with its direct dependencies.
+type Graph = BTreeMap<CrateId, BTreeSet<CrateId>>;
+
 #[derive(Deserialize)]
 struct Metadata {
     packages: Vec<Manifest>,
@@ -52,7 +55,12 @@ pub(super) fn linked(workspace: &Path, arch: Arch) -> anyhow::Result<Vec<Crate>>
     let cargo = |arguments: &str| {
         programs::text(cargo::command().current_dir(workspace).args(arguments.split(' ')).arg(arch.triple()))
     };
-    let tree = cargo("tree --locked --color never --package rk --edges normal,no-proc-macro --prefix depth --target")?;
+    let tree = |package: &str| {
+        let options = "--locked --color never --edges normal,no-proc-macro --prefix depth --target";
+        parse_tree(&cargo(&format!("tree --package {package} {options}"))?)
+    };
+    let mut graph = tree("rk")?;
+    embed(&mut graph, "gpu", tree("gpu-helper")?, "gpu-helper")?;
     let metadata: Metadata = serde_json::from_str(&cargo("metadata --locked --format-version 1 --filter-platform")?)?;
     let lock_file = file_tree::read_text(&workspace.join("Cargo.lock"))?;
     let describe = |(id, dependencies): (CrateId, _)| {
@@ -69,12 +77,25 @@ pub(super) fn linked(workspace: &Path, arch: Arch) -> anyhow::Result<Vec<Crate>>
             dependencies,
         })
     };
-    parse_tree(&tree)?.into_iter().map(describe).collect()
+    graph.into_iter().map(describe).collect()
+}
+
+/// Adds the crates of a program that the build script of the crate `parent` embeds.
+fn embed(graph: &mut Graph, parent: &str, program: Graph, name: &str) -> anyhow::Result<()> {
+    let find = |graph: &Graph, name: &str| {
+        let id = graph.keys().find(|id| id.in_workspace && id.name == name);
+        id.cloned().with_context(|| format!("cargo tree does not list {name}"))
+    };
+    graph.entry(find(graph, parent)?).or_default().insert(find(&program, name)?);
+    for (id, dependencies) in program {
+        graph.entry(id).or_default().extend(dependencies);
+    }
+    Ok(())
 }
 
 /// Parses lines such as `2bytes v1.10.1 (*)`, where the first number is the depth.
-fn parse_tree(tree: &str) -> anyhow::Result<BTreeMap<CrateId, BTreeSet<CrateId>>> {
-    let mut graph = BTreeMap::<_, BTreeSet<_>>::new();
+fn parse_tree(tree: &str) -> anyhow::Result<Graph> {
+    let mut graph = Graph::new();
     let mut ancestors = Vec::<CrateId>::new();
     for line in tree.lines() {
         let parse = || {
@@ -116,6 +137,14 @@ mod tests {
         let edges = graph.iter().flat_map(|(from, all)| all.iter().map(|to| format!("{}>{}", from.name, to.name)));
         assert_eq!(edges.collect::<Vec<_>>(), ["h2>c", "net>h2", "rk>h2", "rk>net"]);
         assert_eq!(graph.keys().map(|id| id.in_workspace).collect::<Vec<_>>(), [false, false, true, true]);
+    }
+
+    #[test]
+    fn includes_the_crates_of_an_embedded_program() {
+        let mut graph = parse_tree("0rk v1 (/r)\n1gpu v1 (/g)\n").unwrap();
+        embed(&mut graph, "gpu", parse_tree("0helper v1 (/h)\n1nvml v2\n").unwrap(), "helper").unwrap();
+        let edges = graph.iter().flat_map(|(from, all)| all.iter().map(|to| format!("{}>{}", from.name, to.name)));
+        assert_eq!(edges.collect::<Vec<_>>(), ["gpu>helper", "helper>nvml", "rk>gpu"]);
     }
 
     #[test]
