@@ -1,5 +1,7 @@
 //! Controls which tests run concurrently. A test that measures time runs alone. It waits as long as other tests keep
 //! starting, because those mostly sleep, and draining the machine early would waste time.
+//!
+//! In a full run, `tests/schedule` starts these tests last, so that they do not block test threads.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
