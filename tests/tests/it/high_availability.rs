@@ -186,6 +186,24 @@ fn cluster_survives_loss_of_any_one_server() {
         cluster.named(&victim).api_answers();
         writer.end(cluster.all_servers().map(|server| &*server).collect::<Vec<_>>());
     }
+    follower_and_leader_stop_gracefully(&mut cluster);
+}
+
+/// A graceful stop is fast on both follower and leader, and completes requests in flight.
+fn follower_and_leader_stop_gracefully(cluster: &mut Cluster) {
+    let leading = leader(&cluster.server);
+    let follower = cluster.all_servers().find(|server| server.name != leading).expect("there is one").name.clone();
+    stops_soon(cluster.named(&follower));
+    cluster.named(&follower).start();
+    cluster.named(&follower).api_answers();
+    all_well(&cluster.server, 3);
+    // The leader transfers leadership, so the others need no election timeout.
+    let leading = leader(&cluster.server);
+    stops_soon(cluster.named(&leading));
+    let witness = cluster.all_servers().find(|server| server.name != leading).expect("there is one");
+    let before = Instant::now();
+    witness.kubectl(|kubectl| kubectl.ok(&["create", "configmap", "after-hand-over", "--request-timeout=10s"]));
+    println!("an orderly stop of the leader: the next write took {:?}", before.elapsed());
 }
 
 fn signal(server: &Server, signal: Signal) {
@@ -197,7 +215,7 @@ fn full_outage_loses_nothing_and_lone_server_reports_no_quorum() {
     if !need::met("full_outage_loses_nothing_and_lone_server_reports_no_quorum", SERVERS) {
         return;
     }
-    let _turn = one_at_a_time();
+    let _turn = beside_others();
     let mut cluster = three();
     let writer = Writer::start(&cluster.server, "w");
     writer.goes_on(5);
@@ -224,20 +242,6 @@ fn full_outage_loses_nothing_and_lone_server_reports_no_quorum() {
     all_well(&cluster.server, 3);
     writer.goes_on(3);
     writer.end(cluster.all_servers().map(|server| &*server).collect::<Vec<_>>());
-    // A graceful stop is fast on both follower and leader, and completes requests in flight.
-    let leading = leader(&cluster.server);
-    let follower = cluster.all_servers().find(|server| server.name != leading).expect("there is one").name.clone();
-    stops_soon(cluster.named(&follower));
-    cluster.named(&follower).start();
-    cluster.named(&follower).api_answers();
-    all_well(&cluster.server, 3);
-    // The leader transfers leadership, so the others need no election timeout.
-    let leading = leader(&cluster.server);
-    stops_soon(cluster.named(&leading));
-    let witness = cluster.all_servers().find(|server| server.name != leading).expect("there is one");
-    let before = Instant::now();
-    witness.kubectl(|kubectl| kubectl.ok(&["create", "configmap", "after-hand-over", "--request-timeout=10s"]));
-    println!("an orderly stop of the leader: the next write took {:?}", before.elapsed());
 }
 
 #[test]

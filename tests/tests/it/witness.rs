@@ -2,9 +2,9 @@
 
 use nix::sys::signal::Signal;
 use rk_tests::cluster::START;
-use rk_tests::members::{leader, members};
+use rk_tests::members::{all_well, leader, members};
 use rk_tests::process::check;
-use rk_tests::{Cluster, Server, need, one_at_a_time, until};
+use rk_tests::{Cluster, Server, beside_others, need, until};
 
 /// It is stored in a ConfigMap, so encryption at rest does not hide it.
 const PASSWORD: &str = "a-password-that-the-witness-must-not-see";
@@ -43,11 +43,12 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     if !need::met("two_servers_and_a_witness_survive_the_loss_of_either_server", need::CLUSTER) {
         return;
     }
-    let _turn = one_at_a_time();
+    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     cluster.server.start();
     cluster.api_answers();
     cluster.join_server("second", &["--disable-agent"]);
+    all_well(&cluster.server, 2);
     let (agent_token, token) = (token_flag(&cluster.server, "agent"), token_flag(&cluster.server, "witness"));
 
     let witness = cluster.further_server("tie", &["--disable-agent", &token]);
@@ -71,7 +72,10 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
         kubectl.until(START, &["get", "configmap", "missed", "-o=jsonpath={.data.p}"], |text| text == PASSWORD)
     });
     write(second, "later");
-    assert_eq!(leader(second), "second");
+    until("the second server is the leader", START, || match leader(second) {
+        name if name == "second" => Ok(()),
+        name => Err(name),
+    });
     cluster.server.start();
     cluster.api_answers();
 
