@@ -33,6 +33,12 @@ use std::sync::OnceLock;
 
 static EXECUTABLE: OnceLock<PathBuf> = OnceLock::new();
 
+/// Whether to run the long form of a test, with more inputs and rounds. `cargo xtask compat` and
+/// `cargo xtask failover` select it.
+pub fn is_long_form() -> bool {
+    std::env::var_os("RK_LONG_FORM").is_some()
+}
+
 /// Sets the executable under test, for a program that is not a test.
 ///
 /// # Panics

@@ -3,9 +3,9 @@
 
 mod arch;
 mod cargo;
-mod compat;
 mod dist;
 mod gen_tables;
+mod long_tests;
 mod vm;
 
 use std::ffi::OsString;
@@ -31,6 +31,8 @@ enum Task {
     Vm(vm::Args),
     /// Compare rk with the programs that it replaces, with more inputs than CI uses.
     Compat,
+    /// Run the high availability tests with more failures and rounds than CI uses.
+    Failover,
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
     /// Measure the release executable against the budgets of docs/reference/benchmarks.md.
@@ -62,7 +64,8 @@ fn main() -> anyhow::Result<()> {
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
-        Task::Compat => compat::run(),
+        Task::Compat => long_tests::run(long_tests::COMPAT),
+        Task::Failover => long_tests::run(long_tests::FAILOVER),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),

@@ -5,7 +5,7 @@ use rk_tests::cluster::{Machine, Server};
 use rk_tests::image::fetch;
 use rk_tests::members::{all_well, leader, members};
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, beside_others, is_long_form, need, until};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,6 +137,7 @@ fn servers_rejoin_after_address_changes() {
     let mut order = NAMES.to_vec();
     let leading = leader(&cluster.server);
     order.sort_by_key(|name| *name != leading);
+    order.truncate(if is_long_form() { 3 } else { 2 });
     for (number, name) in order.iter().enumerate() {
         let began = Instant::now();
         let signal = if number == 0 { Signal::SIGKILL } else { Signal::SIGTERM };

@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::Machine;
 use rk_tests::members::knows;
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, beside_others, is_long_form, need};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -134,8 +134,9 @@ fn agent_fails_over_from_frozen_or_partitioned_server() {
     let _turn = beside_others();
     let mut cluster = three_servers();
     let since = ready_since(&cluster.servers[0], "edge");
-    // This covers the agent's current server and the leader.
-    for index in 0..3 {
+    // Each server fails, which covers the agent's current server and the leader. In the long form, it fails both ways.
+    let (to_freeze, to_partition) = if is_long_form() { (0..3, 0..3) } else { (0..1, 1..3) };
+    for index in to_freeze {
         let (frozen, other) = {
             let mut all: Vec<&Machine> = vec![&cluster.server, &cluster.servers[0], &cluster.servers[1]];
             (all.remove(index), all[index % 2])
@@ -150,7 +151,7 @@ fn agent_fails_over_from_frozen_or_partitioned_server() {
         process.signal(Signal::SIGCONT);
         frozen.api_answers();
     }
-    for index in 0..3 {
+    for index in to_partition {
         let (cut, other) = {
             let mut all: Vec<&Machine> = vec![&cluster.server, &cluster.servers[0], &cluster.servers[1]];
             (all.remove(index), all[index % 2])

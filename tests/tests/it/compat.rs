@@ -1,6 +1,6 @@
 //! Differential tests: rk and the program that it stands in for get the same input, and their results are compared.
 //!
-//! CI runs a few seeded inputs. `cargo xtask compat` sets `RK_COMPAT_FULL` and runs many more.
+//! CI runs a few seeded inputs. `cargo xtask compat` sets `RK_LONG_FORM` and runs many more.
 
 mod api_shape;
 mod cel;
@@ -10,11 +10,6 @@ mod migration;
 mod nginx;
 mod replacements;
 mod traefik;
-
-/// Whether to run the long form of the tests.
-pub(crate) fn is_full() -> bool {
-    std::env::var_os("RK_COMPAT_FULL").is_some()
-}
 
 /// A linear congruential generator, so that a seed always gives the same inputs.
 pub(crate) struct Random(pub(crate) u64);

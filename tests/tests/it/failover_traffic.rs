@@ -1,4 +1,6 @@
 //! Servers that are also nodes fail one after another while clients call a Service. The clients must see no disruption.
+//!
+//! CI kills and freezes the leader. `cargo xtask failover` does the same to a follower, and partitions the leader.
 
 use nix::sys::signal::Signal;
 use rk_tests::cluster::{Machine, START, Server};
@@ -8,7 +10,7 @@ use rk_tests::need::Need;
 use rk_tests::process::check;
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, client, endpoints, service};
-use rk_tests::{Cluster, need, one_at_a_time, until};
+use rk_tests::{Cluster, is_long_form, need, one_at_a_time, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
@@ -176,9 +178,9 @@ fn other_than(cluster: &mut Cluster, name: &str) -> String {
 }
 
 #[test]
-fn services_survive_killed_frozen_or_partitioned_server() {
+fn services_survive_server_failures() {
     let needs = [need::CLUSTER, &[Need::Program("nft")]].concat();
-    if !need::met("services_survive_killed_frozen_or_partitioned_server", &needs) {
+    if !need::met("services_survive_server_failures", &needs) {
         return;
     }
     let _turn = one_at_a_time();
@@ -197,19 +199,22 @@ fn services_survive_killed_frozen_or_partitioned_server() {
     behind_a_policy(&cluster);
     behind_an_ingress(&cluster);
     behind_a_firewall(&cluster, &clients);
+    let rounds = if is_long_form() { 2 } else { 1 };
     // The leader and a follower, one of which is the server that has clients of its own.
     let leading = leader(&cluster.server);
     let other = if leading == "server" { "second" } else { "server" };
-    for name in [leading.as_str(), other] {
+    for name in [leading.as_str(), other].into_iter().take(rounds) {
         killed(&mut cluster, &clients, name);
     }
     let leading = leader(&cluster.server);
     let follower = other_than(&mut cluster, &leading);
-    for name in [leading, follower] {
+    for name in [leading, follower].into_iter().take(rounds) {
         frozen(&mut cluster, &clients, &name);
     }
-    let leading = leader(&cluster.server);
-    cut_off(&mut cluster, &clients, &leading);
+    if is_long_form() {
+        let leading = leader(&cluster.server);
+        cut_off(&mut cluster, &clients, &leading);
+    }
 
     assert_eq!(pods(&cluster.server), before, "no pod is another one, and none was restarted");
     let now: Vec<_> = cluster.all_servers().map(|server| sandboxes(server)).collect();

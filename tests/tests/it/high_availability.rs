@@ -7,7 +7,7 @@ use rk_tests::members::{all_well, leader, members};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
 use rk_tests::writer::Writer;
-use rk_tests::{Cluster, beside_others, one_at_a_time, until};
+use rk_tests::{Cluster, beside_others, is_long_form, one_at_a_time, until};
 use std::time::{Duration, Instant};
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -65,18 +65,18 @@ fn scaling_servers_up_and_down_loses_no_write() {
     cluster.join_server("three", &["--disable-agent", &through]);
     all_well(&cluster.server, 3);
     println!("one to three: longest wait of a write {:?}", writer.goes_on(3));
-    for name in ["four", "five"] {
-        cluster.further_server(name, BARE).start();
-    }
-    all_well(&cluster.server, 5);
-    println!("three to five: longest wait of a write {:?}", writer.goes_on(3));
-    let leading = leader(&cluster.server);
-    let gone: Vec<String> = [leading.as_str(), "five", "four"]
-        .iter()
-        .filter(|name| **name != "server")
-        .take(2)
-        .map(|name| (*name).into())
-        .collect();
+    // The short form stays at three servers, because `server_scaling.rs` grows to five under load.
+    let (gone, remaining): (Vec<String>, usize) = if is_long_form() {
+        for name in ["four", "five"] {
+            cluster.further_server(name, BARE).start();
+        }
+        all_well(&cluster.server, 5);
+        println!("three to five: longest wait of a write {:?}", writer.goes_on(3));
+        let candidates = [leader(&cluster.server), "five".to_owned(), "four".to_owned()];
+        (candidates.into_iter().filter(|name| name != "server").take(2).collect(), 3)
+    } else {
+        (vec!["three".to_owned()], 2)
+    };
     for name in &gone {
         let text = check(&mut cluster.server.member(&["remove", name]), None).expect("remove a member");
         assert!(text.contains("rk kill-all") && text.contains(&format!("kubectl delete node {name}")), "{text}");
@@ -89,13 +89,13 @@ fn scaling_servers_up_and_down_loses_no_write() {
         let again = removed.refused();
         assert!(again.contains("was removed from its cluster"), "{again}");
     }
-    all_well(&cluster.server, 3);
-    println!("five to three: longest wait of a write {:?}", writer.goes_on(3));
+    all_well(&cluster.server, remaining);
+    println!("down to {remaining}: longest wait of a write {:?}", writer.goes_on(3));
     let staying: Vec<_> =
         cluster.all_servers().filter(|server| !gone.contains(&server.name)).map(|server| &*server).collect();
-    assert_eq!(staying.len(), 3);
+    assert_eq!(staying.len(), remaining);
     let table = check(&mut staying[1].member(&["list"]), None).expect("list the members");
-    assert!(table.starts_with("NAME") && table.lines().count() == 4, "{table}");
+    assert!(table.starts_with("NAME") && table.lines().count() == remaining + 1, "{table}");
     writer.end(staying);
 }
 
@@ -147,15 +147,12 @@ fn cluster_survives_loss_of_any_one_server() {
     }
     let _turn = one_at_a_time();
     let mut cluster = three();
-    // `failover_traffic.rs` covers a killed or frozen follower, and `cargo xtask chaos --model processes` covers all
-    // cases.
-    for (mishap, leads) in [
-        (Failure::Killed, true),
-        (Failure::Stopped, true),
-        (Failure::Cut, true),
-        (Failure::Cut, false),
-        (Failure::Undialable, true),
-    ] {
+    // The flag is whether the leader fails. `cargo xtask chaos --model processes` covers all combinations.
+    let mut failures = vec![(Failure::Killed, true), (Failure::Cut, true), (Failure::Undialable, true)];
+    if is_long_form() {
+        failures.extend([(Failure::Stopped, true), (Failure::Cut, false)]);
+    }
+    for (mishap, leads) in failures {
         let leading = leader(&cluster.server);
         let names: Vec<String> = cluster.all_servers().map(|server| server.name.clone()).collect();
         let victim = names.iter().find(|name| (**name == leading) == leads).expect("there is one").clone();

@@ -1,9 +1,9 @@
 //! Runs generated command sequences with `rk kubectl` and upstream kubectl, and compares the output and the objects.
 
-use crate::compat::{Random, is_full};
+use crate::compat::Random;
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
-use rk_tests::{Corner, beside_others};
+use rk_tests::{Corner, beside_others, is_long_form};
 use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -80,7 +80,7 @@ fn generated_commands_match_upstream_kubectl() {
         let meta = &object["metadata"];
         json!([meta["labels"], meta["annotations"][LAST_APPLIED], object["spec"]])
     };
-    for seed in 1..=if is_full() { 100 } else { 3 } {
+    for seed in 1..=if is_long_form() { 100 } else { 3 } {
         let mut random = Random(seed);
         let mut manifest = random_manifest(&mut random);
         for step in 0..STEPS {

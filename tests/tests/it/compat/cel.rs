@@ -4,12 +4,12 @@
 //! `cel_expressions.txt` has one expression in a line, and `cel_schemas.json` has pairs of a schema and a value. The
 //! cases that are marked `differs` must differ, and the manual lists them.
 
+use super::Random;
 use super::api_shape::{items, text};
-use super::{Random, is_full};
 use rk_tests::cluster::START;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::until;
 use rk_tests::upstream::RawClient;
+use rk_tests::{is_long_form, until};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -68,7 +68,7 @@ pub(super) fn compare(clients: &[RawClient; 2]) -> Vec<String> {
         schemas.partition(|case| case.schema.get("x-kubernetes-validations").is_some());
     let lines = include_str!("cel_expressions.txt").lines().filter(|line| !line.starts_with('#'));
     let mut batches = vec![plain, rules, lines.map(expression_case).collect()];
-    for seed in 1..=if is_full() { 30 } else { 1 } {
+    for seed in 1..=if is_long_form() { 30 } else { 1 } {
         let mut random = Random(seed);
         let kinds = "ISBD".chars().cycle().take(100);
         batches.push(kinds.map(|kind| expression_case(&generate(&mut random, kind, 3))).collect());

@@ -10,10 +10,10 @@ use std::time::Duration;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, beside_others, is_long_form, until};
 use serde_json::json;
 
-use super::{Random, is_full};
+use super::Random;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const OK: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok";
@@ -257,7 +257,7 @@ fn http_messages_are_forwarded_as_by_nginx() {
     let _turn = beside_others();
     let cluster = Cluster::ready();
     let (proxies, mut random) = (Proxies::start(&cluster), Random(1));
-    let count = if is_full() { 2000 } else { 30 };
+    let count = if is_long_form() { 2000 } else { 30 };
     compare_fixed_cases(&proxies);
     compare_targets(&proxies, &mut random, count);
     compare_responses(&proxies, &mut random, count / 3);

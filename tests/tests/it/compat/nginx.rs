@@ -10,10 +10,10 @@ use rk_tests::cluster::START;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, output};
-use rk_tests::{Cluster, Host, beside_others, until};
+use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
 use serde_json::{Map, Value, json};
 
-use super::{Random, is_full};
+use super::Random;
 
 const BACKEND_PORT: u16 = 8080;
 /// Each user's password is `sesame`.
@@ -300,7 +300,7 @@ fn requests() -> Vec<(&'static str, String, String)> {
     }
     requests.extend(CREDENTIALS.map(|text| ("password", "/".to_owned(), format!("Authorization: Basic {text}\r\n"))));
     let mut random = Random(1);
-    for _ in 0..if is_full() { 5000 } else { 100 } {
+    for _ in 0..if is_long_form() { 5000 } else { 100 } {
         let site = random.pick(&SITES);
         let path = random.pick(site.targets).split('?').next().unwrap_or_default().trim_end_matches('/');
         let (more, query) =

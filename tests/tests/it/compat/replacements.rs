@@ -1,14 +1,13 @@
 //! Built-in components beside their replacements. CoreDNS, Traefik and Helm are the real programs. For metrics-server,
 //! local-path-provisioner and MetalLB, the tests only write the objects that those programs write.
 
-use super::is_full;
 use nix::sys::signal::Signal;
 use rk_tests::image::{NAME as IMAGE, fetch};
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
 use rk_tests::workload::{self, Web};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, beside_others, is_long_form, until};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -276,7 +275,7 @@ fn the_proxy_stands_in_for_traefik_until_traefik_can_serve() {
     // rk has seen the IngressClass once it serves a later Ingress of that class.
     cluster.kubectl(|kubectl| kubectl.ok_with(APPLY, &ingress("traefik").replace("traefik.test", "later.test")));
     wait_for_page(&cluster, "later.test", "web-");
-    if !is_full() {
+    if !is_long_form() {
         return;
     }
 
@@ -317,7 +316,7 @@ fn coredns_takes_over_cluster_dns_on_every_node() {
         }
         wait_in_client(kubectl, cluster_name, has_api_address);
     });
-    if !is_full() {
+    if !is_long_form() {
         return;
     }
 

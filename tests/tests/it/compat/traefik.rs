@@ -8,10 +8,10 @@ use rk_tests::cluster::START;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, Host, beside_others, until};
+use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
 use serde_json::json;
 
-use super::{Random, is_full};
+use super::Random;
 
 const OBJECTS: &str = include_str!("traefik/objects.yaml");
 const RK_PORT: u16 = 80;
@@ -209,7 +209,8 @@ fn responds_as_traefik_does() {
     let host = &cluster.server.host;
     start_backends(host);
     let mut random = Random(33);
-    let routes: Vec<_> = (0..if is_full() { 100 } else { 8 }).map(|site| generated_route(&mut random, site)).collect();
+    let routes: Vec<_> =
+        (0..if is_long_form() { 100 } else { 8 }).map(|site| generated_route(&mut random, site)).collect();
     let middlewares = (0..4).map(|index| {
         json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware", "metadata": {"name": format!("rule{index}")},
             "spec": {"addPrefix": {"prefix": format!("/rule{index}")}}})
@@ -225,7 +226,7 @@ fn responds_as_traefik_does() {
         compare(host, ("GET", url, headers), expected, "");
     }
     for (site, route) in routes.iter().enumerate() {
-        for _ in 0..if is_full() { 40 } else { 12 } {
+        for _ in 0..if is_long_form() { 40 } else { 12 } {
             let url = format!("site{site}.test{}", random.pick(&PATHS));
             let method = *random.pick(&["GET", "GET", "DELETE"]);
             let headers = *random.pick(&["", "X-Mode: on\r\n", "X-Mode: off\r\n"]);
