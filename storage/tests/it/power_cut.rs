@@ -1,4 +1,4 @@
-//! Seeded power failure simulations: hundreds here, and thousands with `cargo xtask chaos --model power-cut`. A failure
+//! Seeded power failure simulations: 150 here, and thousands with `cargo xtask chaos --model power-cut`. A failure
 //! prints its seed, and `PROOF_SEED=n` reproduces it.
 #![expect(clippy::panic, reason = "a test that finds a lost write fails")]
 
@@ -43,16 +43,6 @@ fn seeds_0_to_75_lose_nothing() {
 #[test]
 fn seeds_75_to_150_lose_nothing() {
     thorough(&all(75..150));
-}
-
-#[test]
-fn seeds_150_to_225_lose_nothing() {
-    thorough(&all(150..225));
-}
-
-#[test]
-fn seeds_225_to_300_lose_nothing() {
-    thorough(&all(225..300));
 }
 
 /// Flushes are slow, and more requests arrive during them.

@@ -1,5 +1,5 @@
 //! Seeded simulations of three- and five-member clusters with all fault types. A failure prints its seed and trace;
-//! `PROOF_SEED=n` repeats it.
+//! `PROOF_SEED=n` repeats it. `cargo xtask chaos` runs 500 seeds of each model.
 #![expect(clippy::panic, reason = "a test that finds a contradiction fails")]
 
 use std::ops::Range;
@@ -36,11 +36,6 @@ fn clusters_are_linearizable_seeds_0_to_12() {
         assert!(every && tried.watched > 2_000 && tried.stops > 2, "{tried:?}");
         assert!(tried.renewals > 50 && tried.compacted > 500 && tried.full_disks + tried.slow_disks > 5, "{tried:?}");
     }
-}
-
-#[test]
-fn clusters_are_linearizable_seeds_12_to_24() {
-    all(12..24);
 }
 
 #[test]
