@@ -529,7 +529,7 @@ mod tests {
 
     #[test]
     fn parses_common_nginx_annotations() {
-        let wishes = read(&[
+        let parsed = read(&[
             ("rewrite-target", "/$2"),
             ("ssl-redirect", "false"),
             ("proxy-body-size", "8m"),
@@ -553,7 +553,7 @@ mod tests {
             ("default-backend", "pages"),
             ("limit-whitelist", "10.0.0.0/8"),
         ]);
-        let options = &wishes.options;
+        let options = &parsed.options;
         assert_eq!(options.rewrite.as_deref(), Some("/$2"));
         assert_eq!((options.max_body, options.read_timeout, options.idle_timeout), (Some(8 << 20), 3600, 3600));
         assert_eq!((options.allow.len(), options.deny.len()), (2, 1));
@@ -562,39 +562,39 @@ mod tests {
         assert_eq!(options.request_headers.set, [("X-Forwarded-Prefix".to_owned(), "/shop".to_owned())]);
         assert_eq!(options.affinity.as_ref().unwrap().cookie, "route");
         assert_eq!(options.redirect, Some(Redirect { to: "https://new.example".to_owned(), status: 308 }));
-        assert_eq!((wishes.redirect, wishes.protocol), (false, Some(Protocol::H2c)));
-        assert_eq!(wishes.canary.as_ref().unwrap().weight, 30);
+        assert_eq!((parsed.redirect, parsed.protocol), (false, Some(Protocol::H2c)));
+        assert_eq!(parsed.canary.as_ref().unwrap().weight, 30);
         assert!(options.cors.is_none() && options.sign_in.is_none());
-        let pages = &wishes.pages;
+        let pages = &parsed.pages;
         assert_eq!(
             (options.at_once, &pages.codes[..], pages.fallback.as_deref()),
             (Some(9), &[404, 503][..], Some("pages"))
         );
-        assert!(wishes.unknown.is_empty() && wishes.invalid.is_empty(), "{wishes:?}");
+        assert!(parsed.unknown.is_empty() && parsed.invalid.is_empty(), "{parsed:?}");
     }
 
     #[test]
     fn redirect_keeps_its_code_and_reports_unknown_variables() {
         let to = "https://new.example$request_uri";
-        let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "307")]);
+        let parsed = read(&[("temporal-redirect", to), ("temporal-redirect-code", "307")]);
         assert_eq!(
-            (wishes.options.redirect, wishes.invalid),
+            (parsed.options.redirect, parsed.invalid),
             (Some(Redirect { to: to.to_owned(), status: 307 }), vec![])
         );
-        let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "200")]);
-        assert_eq!((wishes.options.redirect.unwrap().status, wishes.invalid.len()), (302, 1));
-        let wishes = read(&[("permanent-redirect", "https://new.example/$geoip_a")]);
+        let parsed = read(&[("temporal-redirect", to), ("temporal-redirect-code", "200")]);
+        assert_eq!((parsed.options.redirect.unwrap().status, parsed.invalid.len()), (302, 1));
+        let parsed = read(&[("permanent-redirect", "https://new.example/$geoip_a")]);
         assert!(
-            wishes.options.redirect.is_some() && wishes.invalid[0].contains("$geoip_a has an unknown variable"),
-            "{wishes:?}"
+            parsed.options.redirect.is_some() && parsed.invalid[0].contains("$geoip_a has an unknown variable"),
+            "{parsed:?}"
         );
     }
 
     #[test]
     fn reports_unknown_annotations_and_fails_closed() {
-        let wishes = read(&[("server-snippet", "x"), ("stream-snippet", "x"), ("proxy-body-size", "many")]);
-        assert_eq!(wishes.unknown, [format!("{PREFIX}stream-snippet"), format!("x in {PREFIX}server-snippet")]);
-        assert_eq!((wishes.invalid.len(), wishes.options.allow.len()), (1, 0));
+        let parsed = read(&[("server-snippet", "x"), ("stream-snippet", "x"), ("proxy-body-size", "many")]);
+        assert_eq!(parsed.unknown, [format!("{PREFIX}stream-snippet"), format!("x in {PREFIX}server-snippet")]);
+        assert_eq!((parsed.invalid.len(), parsed.options.allow.len()), (1, 0));
         for (name, value) in [
             ("auth-url", "oauth"),
             ("auth-response-headers", "X User"),
@@ -604,16 +604,16 @@ mod tests {
             ("auth-snippet", "deny all;"),
             ("rewrite-target", "/public/$unknown"),
         ] {
-            let wishes = read(&[(name, value)]);
-            assert_eq!((&wishes.options.allow[..], wishes.invalid.len()), (&[NO_CLIENTS][..], 1), "{name}");
+            let parsed = read(&[(name, value)]);
+            assert_eq!((&parsed.options.allow[..], parsed.invalid.len()), (&[NO_CLIENTS][..], 1), "{name}");
         }
-        let wishes = read(&[("auth-url", "oauth"), ("whitelist-source-range", "0.0.0.0/0")]);
-        assert_eq!(wishes.options.allow, [NO_CLIENTS], "who is on the list has not signed in");
-        let wishes = read(&[("auth-url", "https://$host/auth"), ("auth-response-headers", "X-User, X-Email")]);
-        assert!(wishes.invalid.is_empty() && wishes.options.allow.is_empty());
-        assert_eq!(wishes.external_auth.unwrap().external_auth.told, ["X-User", "X-Email"]);
-        let wishes = read(&[("auth-type", "digest")]);
-        assert!(wishes.options.sign_in.unwrap().users.is_empty());
+        let parsed = read(&[("auth-url", "oauth"), ("whitelist-source-range", "0.0.0.0/0")]);
+        assert_eq!(parsed.options.allow, [NO_CLIENTS], "who is on the list has not signed in");
+        let parsed = read(&[("auth-url", "https://$host/auth"), ("auth-response-headers", "X-User, X-Email")]);
+        assert!(parsed.invalid.is_empty() && parsed.options.allow.is_empty());
+        assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["X-User", "X-Email"]);
+        let parsed = read(&[("auth-type", "digest")]);
+        assert!(parsed.options.sign_in.unwrap().users.is_empty());
     }
 
     #[test]
@@ -639,9 +639,9 @@ mod tests {
     #[test]
     fn client_certificate_annotations_match_nginx() {
         let asked = |more: &[(&str, &str)]| {
-            let wishes = read(&[&[("auth-tls-secret", "shop/ca")][..], more].concat());
-            let clients = wishes.client_cert_auth.as_ref().map(|one| (one.demand, one.depth, one.passed));
-            (clients, wishes.invalid.len(), wishes.options.allow.len())
+            let parsed = read(&[&[("auth-tls-secret", "shop/ca")][..], more].concat());
+            let clients = parsed.client_cert_auth.as_ref().map(|one| (one.demand, one.depth, one.passed));
+            (clients, parsed.invalid.len(), parsed.options.allow.len())
         };
         assert_eq!(asked(&[]), (Some((ClientAuthMode::Answer, 1, false)), 0, 0));
         let all = [("auth-tls-verify-depth", "3"), ("auth-tls-pass-certificate-to-upstream", "true")];
@@ -650,14 +650,14 @@ mod tests {
         assert_eq!(asked(&with("sometimes")), (Some((ClientAuthMode::Answer, 3, true)), 1, 0));
         assert_eq!(asked(&with("off")), (None, 0, 0));
         for (pattern, shut) in [("CN=anna", 0), ("anna", 1), ("CN=(", 1)] {
-            let wishes = read(&[("auth-tls-secret", "shop/ca"), ("auth-tls-match-cn", pattern)]);
-            assert_eq!((wishes.options.allow.len(), wishes.invalid.len()), (shut, shut), "{pattern}");
-            let subject = wishes.client_cert_auth.unwrap().subject;
+            let parsed = read(&[("auth-tls-secret", "shop/ca"), ("auth-tls-match-cn", pattern)]);
+            assert_eq!((parsed.options.allow.len(), parsed.invalid.len()), (shut, shut), "{pattern}");
+            let subject = parsed.client_cert_auth.unwrap().subject;
             assert_eq!(subject.as_deref(), (shut == 0).then_some(pattern));
         }
         for alone in [("auth-tls-verify-client", "on"), ("auth-tls-match-cn", "CN=anna")] {
-            let wishes = read(&[alone]);
-            assert_eq!((wishes.invalid.len(), wishes.options.allow.len()), (1, 1), "by whom is not said");
+            let parsed = read(&[alone]);
+            assert_eq!((parsed.invalid.len(), parsed.options.allow.len()), (1, 1), "by whom is not said");
         }
     }
 

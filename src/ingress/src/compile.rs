@@ -358,18 +358,18 @@ impl Compiler<'_> {
             return None;
         }
         let owner = format!("{}/{}", subject.namespace, subject.name);
-        let wishes = &subject.parsed;
-        if wishes.canary.is_none() && !self.claim_path(subject, &owner, host.as_deref(), &path) {
+        let parsed = &subject.parsed;
+        if parsed.canary.is_none() && !self.claim_path(subject, &owner, host.as_deref(), &path) {
             return None;
         }
         let service = backend.service.as_ref().map(|service| ("X-Service-Name".to_owned(), service.name.clone()));
         let found = self.backend(subject, backend);
         let (backend, own) = self.or_fallback(subject, found);
-        let mut options = wishes.options.clone();
+        let mut options = parsed.options.clone();
         if let Some(pages) = &mut options.pages {
             pages.told.extend(service);
         }
-        options.secure = wishes.force_redirect || (wishes.redirect && has_tls(spec, host.as_deref()));
+        options.secure = parsed.force_redirect || (parsed.redirect && has_tls(spec, host.as_deref()));
         if is_acme_challenge_path(&path) {
             // cert-manager may add its challenge path to the Ingress that needs the certificate.
             (options.sign_in, options.inquiry, options.secure) = (None, None, false);
@@ -382,10 +382,10 @@ impl Compiler<'_> {
             host,
             path,
             backend,
-            protocol: wishes.protocol.unwrap_or(own),
+            protocol: parsed.protocol.unwrap_or(own),
             options: Arc::new(options.guarded()),
-            canary: wishes.canary.clone(),
-            conditions: Conditions { secure: wishes.secure, ..Conditions::default() },
+            canary: parsed.canary.clone(),
+            conditions: Conditions { secure: parsed.secure, ..Conditions::default() },
             part: None,
         });
         self.nginx_hosts.share_server_snippet(subject, &mut route);

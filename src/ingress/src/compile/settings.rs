@@ -109,7 +109,7 @@ fn overrides_global_auth(own: &Annotations) -> bool {
 
 /// Adjusts global authentication. It needs no ReferenceGrant, because an administrator configured it, and it does not
 /// apply to ACME challenges.
-pub(super) fn adjust_global_auth(wishes: &mut ParsedAnnotations, ingress: &Ingress) {
+pub(super) fn adjust_global_auth(parsed: &mut ParsedAnnotations, ingress: &Ingress) {
     if ingress.metadata.annotations.as_ref().is_some_and(|own| own.contains_key(&format!("{PREFIX}auth-url"))) {
         return;
     }
@@ -117,9 +117,9 @@ pub(super) fn adjust_global_auth(wishes: &mut ParsedAnnotations, ingress: &Ingre
     let mut paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths).peekable();
     let is_more = paths.peek().is_none() || ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
     if !is_more && paths.all(|path| path.path.as_ref().is_some_and(|path| path.starts_with(ACME_CHALLENGE_PATH))) {
-        wishes.external_auth = None;
+        parsed.external_auth = None;
     }
-    if let Some(asked) = &mut wishes.external_auth {
+    if let Some(asked) = &mut parsed.external_auth {
         let service = asked.service.clone().or_else(|| short_service_name(&asked.external_auth.host, ""));
         asked.referrer_namespace = service.map(|(namespace, _)| namespace);
     }
@@ -247,9 +247,9 @@ mod tests {
             let rules = serde_json::json!([{"http": {"paths": [{"path": path, "pathType": "Exact", "backend": {}}]}}]);
             let ingress: Ingress =
                 serde_json::from_value(serde_json::json!({"metadata": {}, "spec": {"rules": rules}})).unwrap();
-            let mut wishes = ParsedAnnotations::read(Some(&usual), Budgets::default().for_namespace("shop"));
-            adjust_global_auth(&mut wishes, &ingress);
-            wishes.external_auth.map(|asked| asked.referrer_namespace)
+            let mut parsed = ParsedAnnotations::read(Some(&usual), Budgets::default().for_namespace("shop"));
+            adjust_global_auth(&mut parsed, &ingress);
+            parsed.external_auth.map(|asked| asked.referrer_namespace)
         };
         assert_eq!(home("/"), Some(Some("b".to_owned())), "no grant is needed");
         assert_eq!(home("/.well-known/acme-challenge/x"), None);
