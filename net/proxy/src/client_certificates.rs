@@ -464,7 +464,7 @@ mod loopback_tests {
 
     /// Sends a request, with a client certificate if given. An error means that the connection failed.
     async fn ask(
-        door: &ProxyListener,
+        listener: &ProxyListener,
         name: &str,
         host: &str,
         trusted_ca: &str,
@@ -484,7 +484,7 @@ mod loopback_tests {
                     .unwrap()
             }
         };
-        let stream = TcpStream::connect(door.address()).await?;
+        let stream = TcpStream::connect(listener.address()).await?;
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         stream.write_all(get("/").replace("shop.example", host).as_bytes()).await?;
@@ -520,8 +520,8 @@ mod loopback_tests {
                 let mut table = table(&[server.address()], protocol, Options::default());
                 table.routes[0].backend = "secured".to_owned();
                 table.secured.insert("secured".to_owned(), secured(authority.pem(), name, names.clone()));
-                let (_proxy, door) = proxy(table).await;
-                let answer = exchange(&door, &get("/")).await;
+                let (_proxy, listener) = proxy(table).await;
+                let answer = exchange(&listener, &get("/")).await;
                 assert_eq!(code(&answer), wanted, "{name} {names:?} {protocol:?}: {answer}");
                 assert!(wanted != "200" || answer.contains("x-forwarded-proto: https"), "never without TLS: {answer}");
             }
@@ -540,10 +540,10 @@ mod loopback_tests {
             table.secured.insert("secured".to_owned(), secured(authority.pem(), "inner.example", Vec::new()));
             table
         };
-        let (outer, door) = proxy(believing(&known)).await;
+        let (outer, listener) = proxy(believing(&known)).await;
         for (authority, wanted) in [(&known, "200"), (&stranger, "502"), (&known, "200")] {
             outer.set(believing(authority));
-            assert_eq!(code(&exchange(&door, &get("/")).await), wanted);
+            assert_eq!(code(&exchange(&listener, &get("/")).await), wanted);
         }
         let trusts = outer.shared.live.load().backend_tls_ids();
         outer.set(believing(&known));
@@ -562,8 +562,8 @@ mod loopback_tests {
             table.routes[0].backend = "secured".to_owned();
             let secured = BackendTlsConfig { own, ..secured(known.pem(), "shop.example", Vec::new()) };
             table.secured.insert("secured".to_owned(), secured);
-            let (_proxy, door) = proxy(table).await;
-            let answer = exchange(&door, &get("/")).await;
+            let (_proxy, listener) = proxy(table).await;
+            let answer = exchange(&listener, &get("/")).await;
             assert_eq!(code(&answer), wanted, "{answer}");
         }
     }
@@ -583,9 +583,9 @@ mod loopback_tests {
             (ClientAuthMode::Nothing, ["200", "200", "200"]),
         ] {
             let (proxy, _plain) = proxy(guarded(&[address], clients(&known, demand), &server)).await;
-            let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
+            let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
             for (own, wanted) in [Some(&valid), Some(&foreign), None].into_iter().zip(wanted) {
-                let answer = ask(&door, "shop.example", "shop.example", &known.pem(), own).await;
+                let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), own).await;
                 let answer = answer.unwrap_or_else(|_| "HTTP/1.1 -  ".to_owned());
                 assert_eq!(code(&answer).trim(), wanted, "{demand:?}: {answer}");
             }
@@ -611,8 +611,8 @@ mod loopback_tests {
         let (server, valid) = (issued(&known, &["shop.example"]), issued(&known, &["anna"]));
         let wanted = ClientAuthConfig { passed: true, ..clients(&known, ClientAuthMode::Optional) };
         let (proxy, plain) = proxy(guarded(&[reflecting().await], wanted, &server)).await;
-        let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
-        let answer = ask(&door, "shop.example", "shop.example", &known.pem(), Some(&valid)).await.unwrap();
+        let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
+        let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), Some(&valid)).await.unwrap();
         for line in [
             "ssl-client-verify: SUCCESS",
             "ssl-client-subject-dn: CN=anna",
@@ -635,8 +635,8 @@ mod loopback_tests {
         (open.host, open.conditions) = (Some("open.example".to_owned()), Conditions::default());
         table.routes.push(open);
         let (proxy, plain) = proxy(table.clone()).await;
-        let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
-        let ask = async |name, host| ask(&door, name, host, &known.pem(), None).await.unwrap();
+        let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
+        let ask = async |name, host| ask(&listener, name, host, &known.pem(), None).await.unwrap();
         assert_eq!(code(&ask("open.example", "open.example").await), "200");
         assert_eq!(code(&ask("open.example", "shop.example").await), "421");
         assert_eq!(code(&exchange(&plain, &get("/")).await), "400", "without TLS nobody shows anything");
@@ -652,8 +652,8 @@ mod loopback_tests {
         let wanted =
             ClientAuthConfig { revoked: Some("no list".to_owned()), ..clients(&known, ClientAuthMode::Connection) };
         let (proxy, _plain) = proxy(guarded(&[backend(false).await], wanted, &server)).await;
-        let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
-        let answer = ask(&door, "shop.example", "shop.example", &known.pem(), Some(&valid)).await;
+        let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
+        let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), Some(&valid)).await;
         assert!(answer.is_err(), "a list that cannot be read lets nobody in: {answer:?}");
         let (former, other) = (numbered(&known, &["anna"], 7), numbered(&known, &["anna"], 8));
         let entry = RevokedCertParams {
@@ -677,7 +677,7 @@ mod loopback_tests {
             let wanting = ClientAuthConfig { revoked: revoked.clone(), ..clients(&known, demand) };
             proxy.set(guarded(&[backend(false).await], wanting, &server));
             for (own, wanted) in [(&former, wanted), (&other, "200")] {
-                let answer = ask(&door, "shop.example", "shop.example", &known.pem(), Some(own)).await;
+                let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), Some(own)).await;
                 let answer = answer.unwrap_or_else(|_| "HTTP/1.1 -  ".to_owned());
                 assert_eq!(code(&answer).trim(), wanted, "{demand:?}: {answer}");
             }
@@ -695,10 +695,10 @@ mod loopback_tests {
         table.routes.push(route);
         table.backends.insert("own".to_owned(), vec![own]);
         table.apart.insert(apart);
-        let (proxy, _door) = proxy(table.clone()).await;
+        let (proxy, _listener) = proxy(table.clone()).await;
         let served = async |ip: IpAddr| {
-            let door = proxy.open(SocketAddr::new(ip, 0), false).await.unwrap();
-            let answer = exchange(&door, &get("/")).await;
+            let listener = proxy.open(SocketAddr::new(ip, 0), false).await.unwrap();
+            let answer = exchange(&listener, &get("/")).await;
             let is_own = answer.contains("\r\n\r\nGET / HTTP/1.1");
             (code(&answer).to_owned(), is_own)
         };
@@ -723,8 +723,8 @@ mod loopback_tests {
             let wanting =
                 ClientAuthConfig { authorities: String::new(), named, ..clients(&known, ClientAuthMode::Answer) };
             let (proxy, _plain) = proxy(guarded(&[backend(false).await], wanting, &server)).await;
-            let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
-            let answer = ask(&door, "shop.example", "shop.example", &known.pem(), own).await.unwrap();
+            let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
+            let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), own).await.unwrap();
             assert_eq!(code(&answer), wanted, "{subject}: {answer}");
         }
     }
@@ -743,13 +743,13 @@ mod loopback_tests {
                 security: Some(security),
             };
             let (proxy, _plain) = proxy(guarded(&[backend(false).await], wanting, &server)).await;
-            let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
+            let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates([CertificateDer::from_pem_slice(server.chain.as_bytes()).unwrap()]);
             let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
             let builder = builder.with_protocol_versions(&[version]).unwrap();
             let config = builder.with_root_certificates(roots).with_no_client_auth();
-            let stream = TcpStream::connect(door.address()).await.unwrap();
+            let stream = TcpStream::connect(listener.address()).await.unwrap();
             let name = ServerName::try_from("shop.example").unwrap();
             match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
                 Ok(_) => true,
@@ -782,9 +782,9 @@ mod loopback_tests {
         table.routes.clear();
         table.tunnels.push(Tunnel { host, ends_tls: true, gate: Some(gate), ..Tunnel::default() });
         let (proxy, _plain) = proxy(table.clone()).await;
-        let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
+        let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
         let comes_in = async |own: Option<&Certificate>| {
-            let answer = ask(&door, "shop.example", "shop.example", &known.pem(), own).await;
+            let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), own).await;
             answer.is_ok_and(|answer| code(&answer) == "200")
         };
         assert!(comes_in(Some(&anna)).await && !comes_in(None).await);

@@ -291,8 +291,8 @@ mod tests {
         let redirect = Redirect { status: 302, to: "$request_uri".repeat(16) };
         let redirect = Options { redirect: Some(redirect), ..Options::default() };
         for options in [rewrite, rewritten_redirect, redirect] {
-            let (_proxy, door) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
-            let response = exchange(&door, &get(&format!("/{}", "a".repeat(8000)))).await;
+            let (_proxy, listener) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
+            let response = exchange(&listener, &get(&format!("/{}", "a".repeat(8000)))).await;
             assert!(response.starts_with("HTTP/1.1 414"), "{response:.100}");
         }
     }
@@ -315,8 +315,8 @@ mod tests {
         })
         .await;
         for (options, status) in [(request, "HTTP/1.1 431"), (response, "HTTP/1.1 502")] {
-            let (_proxy, door) = proxy(table(&[backend], Protocol::Http, options)).await;
-            let response = exchange(&door, &get("/")).await;
+            let (_proxy, listener) = proxy(table(&[backend], Protocol::Http, options)).await;
+            let response = exchange(&listener, &get("/")).await;
             assert!(response.starts_with(status) && response.contains("too large"), "{response:.100}");
         }
     }
@@ -353,13 +353,13 @@ mod tests {
         let mut proxy = Proxy::new(&client_config(&[])).unwrap().with_memory_budget(budget);
         Arc::get_mut(&mut proxy.shared).unwrap().unread_deadline = deadline;
         proxy.set(table(&[backend.await], Protocol::Http, Options::default()));
-        let door = proxy.open(LOOPBACK.into(), false).await.unwrap();
-        (proxy, door, receiver)
+        let listener = proxy.open(LOOPBACK.into(), false).await.unwrap();
+        (proxy, listener, receiver)
     }
 
     /// Opens an HTTP/2 connection on which an unread stream does not block the other streams.
-    async fn connect(door: &ProxyListener) -> Client {
-        let stream = TokioIo::new(TcpStream::connect(door.address()).await.unwrap());
+    async fn connect(listener: &ProxyListener) -> Client {
+        let stream = TokioIo::new(TcpStream::connect(listener.address()).await.unwrap());
         let mut builder = client2::Builder::new(TokioExecutor::new());
         builder.initial_stream_window_size(16 << 10).initial_connection_window_size(1 << 30);
         let (client, connection) = builder.handshake(stream).await.unwrap();
@@ -378,12 +378,12 @@ mod tests {
 
     #[tokio::test]
     async fn unread_responses_of_all_connections_share_one_limit() {
-        let (proxy, door, mut closed) = proxy_with(3 << 20, NO_DEADLINE).await;
-        let reader = connect(&door).await;
+        let (proxy, listener, mut closed) = proxy_with(3 << 20, NO_DEADLINE).await;
+        let reader = connect(&listener).await;
         let mut idle = request(&reader, "/idle").await.unwrap();
         idle.frame().await.unwrap().unwrap();
         // Each connection stays below the limit by itself, and all requests are admitted before they grow.
-        let clients = futures::future::join_all((0..8).map(|_| connect(&door))).await;
+        let clients = futures::future::join_all((0..8).map(|_| connect(&listener))).await;
         let requests = clients.iter().cycle().take(48).map(|client| request(client, "/endless"));
         let _unread = futures::future::join_all(requests).await;
         for _ in 0..6 {
@@ -395,9 +395,9 @@ mod tests {
     #[tokio::test]
     async fn a_large_head_is_charged_until_it_is_written() {
         let redirect = Some(Redirect { status: 302, to: "x".repeat(30_000) });
-        let (proxy, door) = proxy(table(&[], Protocol::Http, Options { redirect, ..Options::default() })).await;
+        let (proxy, listener) = proxy(table(&[], Protocol::Http, Options { redirect, ..Options::default() })).await;
         let proxy = proxy.with_memory_budget(4 << 20);
-        let stream = TcpStream::connect(door.address()).await.unwrap();
+        let stream = TcpStream::connect(listener.address()).await.unwrap();
         socket2::SockRef::from(&stream).set_recv_buffer_size(4096).unwrap();
         // This client sends, but never reads.
         let ((_reading, writing), (silent, _peer)) = (stream.into_split(), tokio::io::duplex(1));
@@ -417,8 +417,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_deadline_aborts_only_the_unread_stream() {
-        let (_proxy, door, mut closed) = proxy_with(MEMORY_BUDGET, Duration::from_secs(1)).await;
-        let client = connect(&door).await;
+        let (_proxy, listener, mut closed) = proxy_with(MEMORY_BUDGET, Duration::from_secs(1)).await;
+        let client = connect(&listener).await;
         let mut idle = request(&client, "/idle").await.unwrap();
         idle.frame().await.unwrap().unwrap();
         let unread = request(&client, "/endless").await.unwrap();
@@ -430,19 +430,19 @@ mod tests {
 
     #[tokio::test]
     async fn the_deadline_applies_to_http1_and_during_a_drain() {
-        let (proxy, door, mut closed) = proxy_with(MEMORY_BUDGET, Duration::from_millis(200)).await;
-        let mut client = TcpStream::connect(door.address()).await.unwrap();
+        let (proxy, listener, mut closed) = proxy_with(MEMORY_BUDGET, Duration::from_millis(200)).await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
         client.write_all(get("/endless").as_bytes()).await.unwrap();
         read_head(&mut client).await;
-        timeout(TIMEOUT, proxy.drain(vec![door])).await.unwrap();
+        timeout(TIMEOUT, proxy.drain(vec![listener])).await.unwrap();
         assert_eq!(timeout(TIMEOUT, closed.recv()).await.unwrap(), Some("/endless"));
         assert!(proxy.metrics().contains("rk_ingress_refusals_total{reason=\"unread_response\"} 1"));
     }
 
     #[tokio::test]
     async fn a_browser_can_open_100_streams_before_it_reads_them() {
-        let (_proxy, door, _closed) = proxy_with(MEMORY_BUDGET, NO_DEADLINE).await;
-        let client = connect(&door).await;
+        let (_proxy, listener, _closed) = proxy_with(MEMORY_BUDGET, NO_DEADLINE).await;
+        let client = connect(&listener).await;
         let bodies = futures::future::try_join_all((0..100).map(|_| request(&client, "/file"))).await.unwrap();
         for body in bodies {
             assert_eq!(download_size(body).await, FILE_SIZE);

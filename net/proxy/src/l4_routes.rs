@@ -421,15 +421,15 @@ mod loopback_tests {
         routes[0].host = Some("other.example".to_owned());
         routes[0].path = PathRule::Exact("/only".to_owned());
         proxy.set(Table { routes, tunnels: vec![tunnel], backends, certificates: vec![own], ..Table::default() });
-        let door = proxy.open(LOOPBACK.into(), true).await.unwrap();
-        (proxy, door)
+        let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
+        (proxy, listener)
     }
 
     /// Sends a request over TLS with ALPN `protocol`, trusting one certificate.
-    async fn ask(door: &ProxyListener, host: &'static str, trusted_ca: &str, protocol: &str) -> String {
+    async fn ask(listener: &ProxyListener, host: &'static str, trusted_ca: &str, protocol: &str) -> String {
         let mut config = client_config(&[trusted_ca]);
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        let stream = TcpStream::connect(door.address()).await.unwrap();
+        let stream = TcpStream::connect(listener.address()).await.unwrap();
         let name = ServerName::try_from(host).unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
         stream.write_all(get("/").as_bytes()).await.unwrap();
@@ -445,19 +445,19 @@ mod loopback_tests {
         let web = table(&[backend(false).await], Protocol::Http, Options::default());
         let (inner, _plain) = proxy(Table { certificates: vec![theirs], ..web }).await;
         let server = inner.open(LOOPBACK.into(), true).await.unwrap();
-        let (_outer, door) = before(server.address(), false, own).await;
-        let answer = ask(&door, "shop.example", &chains[0], "http/1.1").await;
+        let (_outer, listener) = before(server.address(), false, own).await;
+        let answer = ask(&listener, "shop.example", &chains[0], "http/1.1").await;
         assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("x-seen: GET / "), "{answer}");
-        let answer = ask(&door, "other.example", &chains[1], "http/1.1").await;
+        let answer = ask(&listener, "other.example", &chains[1], "http/1.1").await;
         assert!(answer.starts_with("HTTP/1.1 404"), "other hosts are the proxy's: {answer}");
     }
 
     #[tokio::test]
     async fn rejects_unknown_host_on_tunnel_only_port() {
         let own = certificate("other.example");
-        let (proxy, door) = before(CLOSED, true, own.clone()).await;
+        let (proxy, listener) = before(CLOSED, true, own.clone()).await;
         let connect = async || {
-            let stream = TcpStream::connect(door.address()).await.unwrap();
+            let stream = TcpStream::connect(listener.address()).await.unwrap();
             let connector = TlsConnector::from(Arc::new(client_config(&[&own.chain])));
             connector.connect(ServerName::try_from("other.example").unwrap(), stream).await.is_ok()
         };
@@ -483,8 +483,8 @@ mod loopback_tests {
     async fn terminates_tls_for_tunnel() {
         let own = certificate("shop.example");
         let chain = own.chain.clone();
-        let (_proxy, door) = before(backend(false).await, true, own).await;
-        let answer = ask(&door, "shop.example", &chain, "mqtt").await;
+        let (_proxy, listener) = before(backend(false).await, true, own).await;
+        let answer = ask(&listener, "shop.example", &chain, "mqtt").await;
         assert!(answer.contains("x-seen: GET / ") && !answer.contains("x-forwarded-for"), "{answer}");
     }
 
@@ -499,9 +499,9 @@ mod loopback_tests {
         let options = Options { mirrors: vec![mirror], ..Options::default() };
         let mut table = table(&[backend(false).await], Protocol::Http, options);
         table.backends.insert("copy".to_owned(), vec![copied.await]);
-        let (_proxy, door) = proxy(table).await;
+        let (_proxy, listener) = proxy(table).await;
         let post = "POST /a HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi";
-        assert!(exchange(&door, post).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, post).await.starts_with("HTTP/1.1 200"));
         let (mut copy, mut seen) = (arrivals.recv().await.unwrap(), Vec::new());
         while !seen.ends_with(b"\r\n\r\nhi") {
             seen.push(copy.read_u8().await.unwrap());
@@ -515,8 +515,8 @@ mod loopback_tests {
             let _stream = stream;
             std::future::pending().await
         });
-        let (_proxy, door) =
+        let (_proxy, listener) =
             proxy(table(&[silent.await], Protocol::Http, Options { within: Some(20), ..Options::default() })).await;
-        assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 504"));
+        assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 504"));
     }
 }

@@ -83,10 +83,10 @@ mod tests {
             assert_eq!(ListenerIndex::new(&routes).is_misdirected(&visitor(named), host), wanted, "{named:?} {host}");
         }
         routes.push(route(None, ""));
-        let doors = ListenerIndex::new(&routes);
-        assert!(doors.is_misdirected(&visitor(Some("pay.shop.example")), "no.listener"), "there is one for all others");
-        assert!(!doors.is_misdirected(&visitor(Some("a.b")), "no.listener"));
+        let index = ListenerIndex::new(&routes);
+        assert!(index.is_misdirected(&visitor(Some("pay.shop.example")), "no.listener"), "there is one for all others");
+        assert!(!index.is_misdirected(&visitor(Some("a.b")), "no.listener"));
         let proxy = ClientConnection { trusted: true, ..visitor(Some("pay.shop.example")) };
-        assert!(!doors.is_misdirected(&proxy, "a.shop.example"));
+        assert!(!index.is_misdirected(&proxy, "a.shop.example"));
     }
 }

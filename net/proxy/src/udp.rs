@@ -167,13 +167,13 @@ mod tests {
             stream.read_exact(&mut name).await.unwrap();
             stream.write_all(&name).await.unwrap();
         });
-        let (proxy, _door) = proxy(Table::default()).await;
-        let door = proxy.open_dedicated(LOOPBACK.into(), false).await.unwrap();
-        let tunnels = vec![tunnel(L4Protocol::Tcp, door.address().port())];
+        let (proxy, _listener) = proxy(Table::default()).await;
+        let listener = proxy.open_dedicated(LOOPBACK.into(), false).await.unwrap();
+        let tunnels = vec![tunnel(L4Protocol::Tcp, listener.address().port())];
         let backends = [("db".to_owned(), vec![greeting.await])].into();
         proxy.set(Table { tunnels, backends, ..Table::default() });
         // The server speaks first, as databases do.
-        let mut stream = TcpStream::connect(door.address()).await.unwrap();
+        let mut stream = TcpStream::connect(listener.address()).await.unwrap();
         let mut answer = [0; 7];
         stream.read_exact(&mut answer).await.unwrap();
         stream.write_all(b"anna").await.unwrap();
@@ -193,34 +193,34 @@ mod tests {
                 server.send_to(&bytes[..length], from).await.unwrap();
             }
         });
-        let (proxy, _door) = proxy(Table::default()).await;
-        let door = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
-        let tunnels = vec![tunnel(L4Protocol::Udp, door.address().port())];
+        let (proxy, _listener) = proxy(Table::default()).await;
+        let listener = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
+        let tunnels = vec![tunnel(L4Protocol::Udp, listener.address().port())];
         proxy.set(Table { tunnels, backends: [("db".to_owned(), vec![address])].into(), ..Table::default() });
         let ask = async |text: &str| {
             let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
-            client.connect(door.address()).await.unwrap();
+            client.connect(listener.address()).await.unwrap();
             let mut bytes = [0; 64];
             client.send(text.as_bytes()).await.unwrap();
             let length = client.recv(&mut bytes).await.unwrap();
             String::from_utf8_lossy(&bytes[..length]).into_owned()
         };
         assert_eq!((ask("anna").await, ask("bert").await), ("anna".to_owned(), "treb".to_owned()));
-        let address = door.address();
-        door.close().await;
+        let address = listener.address();
+        listener.close().await;
         assert!(proxy.open_datagrams(address, None).await.is_ok(), "the port is to be had at once");
     }
 
     #[tokio::test]
     async fn single_datagram_session_expires_quickly() {
         let server = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
-        let (proxy, _door) = proxy(Table::default()).await;
-        let door = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
-        let port = door.address().port();
+        let (proxy, _listener) = proxy(Table::default()).await;
+        let listener = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
+        let port = listener.address().port();
         let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
         proxy.set(Table { tunnels: vec![tunnel(L4Protocol::Udp, port)], backends, ..Table::default() });
         let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
-        client.send_to(b"anna", door.address()).await.unwrap();
+        client.send_to(b"anna", listener.address()).await.unwrap();
         server.recv_from(&mut [0; 4]).await.unwrap();
         let is_known = || proxy.shared.budget.usage().0 > 0;
         assert!(is_known());
@@ -235,19 +235,19 @@ mod tests {
     #[tokio::test]
     async fn a_session_moves_when_its_endpoint_is_removed() {
         let bind = || UdpSocket::bind(SocketAddr::from(LOOPBACK));
-        let (proxy, _door) = proxy(Table::default()).await;
-        let (door, client) = (proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap(), bind().await.unwrap());
+        let (proxy, _listener) = proxy(Table::default()).await;
+        let (listener, client) = (proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap(), bind().await.unwrap());
         for server in [bind().await.unwrap(), bind().await.unwrap()] {
             let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
             proxy.set(Table {
-                tunnels: vec![tunnel(L4Protocol::Udp, door.address().port())],
+                tunnels: vec![tunnel(L4Protocol::Udp, listener.address().port())],
                 backends,
                 ..Table::default()
             });
             while proxy.shared.budget.usage().0 > 0 {
                 tokio::task::yield_now().await;
             }
-            client.send_to(b"anna", door.address()).await.unwrap();
+            client.send_to(b"anna", listener.address()).await.unwrap();
             assert_eq!(server.recv(&mut [0; 8]).await.unwrap(), 4);
         }
     }
@@ -255,9 +255,9 @@ mod tests {
     #[tokio::test]
     async fn routes_udp_by_gateway_address() {
         let server = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
-        let (proxy, _door) = proxy(Table::default()).await;
+        let (proxy, _listener) = proxy(Table::default()).await;
         let led = SocketAddr::from(([192, 0, 2, 240], 53));
-        let door = proxy.open_datagrams(LOOPBACK.into(), Some(led)).await.unwrap();
+        let listener = proxy.open_datagrams(LOOPBACK.into(), Some(led)).await.unwrap();
         let tunnels = vec![
             Tunnel { backends: Vec::new(), ..tunnel(L4Protocol::Udp, 53) },
             Tunnel { addresses: Some(vec![led.ip()]), ..tunnel(L4Protocol::Udp, 53) },
@@ -265,7 +265,7 @@ mod tests {
         let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
         proxy.set(Table { tunnels, backends, apart: [led.ip()].into(), ..Table::default() });
         let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
-        client.send_to(b"anna", door.address()).await.unwrap();
+        client.send_to(b"anna", listener.address()).await.unwrap();
         let mut bytes = [0; 4];
         server.recv_from(&mut bytes).await.unwrap();
         assert_eq!(&bytes, b"anna");

@@ -22,8 +22,8 @@ async fn open() -> (Proxy, ProxyListener) {
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let proxy = Proxy::new(&builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth()).unwrap();
     proxy.set(Table::default());
-    let door = proxy.open((Ipv4Addr::LOCALHOST, 0).into(), false).await.unwrap();
-    (proxy, door)
+    let listener = proxy.open((Ipv4Addr::LOCALHOST, 0).into(), false).await.unwrap();
+    (proxy, listener)
 }
 
 /// Whether an ordinary request gets the response for an unknown host.
@@ -37,8 +37,8 @@ async fn is_answered(at: SocketAddr) -> bool {
 
 #[tokio::test]
 async fn a_megabyte_of_headers_is_refused() {
-    let (_proxy, door) = open().await;
-    let (mut reading, mut writing) = TcpStream::connect(door.address()).await.unwrap().into_split();
+    let (_proxy, listener) = open().await;
+    let (mut reading, mut writing) = TcpStream::connect(listener.address()).await.unwrap().into_split();
     let speaking = tokio::spawn(async move {
         let request = format!("GET / HTTP/1.1\r\nHost: shop.example\r\nX: {}\r\n\r\n", "x".repeat(1 << 20));
         // The proxy may close the connection before reading everything.
@@ -51,15 +51,15 @@ async fn a_megabyte_of_headers_is_refused() {
     let answer = String::from_utf8_lossy(&answer);
     assert!(answer.starts_with("HTTP/1.1 431"), "{answer}");
     drop(speaking.await);
-    assert!(is_answered(door.address()).await);
+    assert!(is_answered(listener.address()).await);
 }
 
 #[tokio::test]
 async fn closes_connection_with_incomplete_request() {
-    let (_proxy, door) = open().await;
-    let mut slow = TcpStream::connect(door.address()).await.unwrap();
+    let (_proxy, listener) = open().await;
+    let mut slow = TcpStream::connect(listener.address()).await.unwrap();
     slow.write_all(b"GET / HTTP/1.1\r\nHost: shop").await.unwrap();
-    assert!(is_answered(door.address()).await, "others do not wait for it");
+    assert!(is_answered(listener.address()).await, "others do not wait for it");
     // From here on, the clock auto-advances to the next timer.
     tokio::time::pause();
     let ended = timeout(LONG, slow.read_to_end(&mut Vec::new())).await;
@@ -77,18 +77,18 @@ async fn ten_thousand_idle_clients_do_not_block_others() {
         return;
     }
     setrlimit(Resource::RLIMIT_NOFILE, soft.max(files), hard).unwrap();
-    let (_proxy, door) = open().await;
+    let (_proxy, listener) = open().await;
     let mut idle = Vec::with_capacity(IDLE);
     while idle.len() < IDLE {
-        idle.push(TcpStream::connect(door.address()).await.unwrap());
+        idle.push(TcpStream::connect(listener.address()).await.unwrap());
     }
     // Connections are accepted in order, so all the others are open by now.
-    assert!(is_answered(door.address()).await);
+    assert!(is_answered(listener.address()).await);
 }
 
 #[tokio::test]
 async fn opens_port_once_other_process_releases_it() {
-    let (proxy, _door) = open().await;
+    let (proxy, _listener) = open().await;
     let program = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let port = program.local_addr().unwrap();
     let refused = proxy.open(port, false).await.err().map(|error| error.kind());

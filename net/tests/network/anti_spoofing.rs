@@ -21,12 +21,12 @@ fn take(pod: &Pod, ip: IpAddr) {
 fn arrive(from: &Pod, under: &[IpAddr], to: (&Ns, IpAddr)) -> Vec<IpAddr> {
     let (server, at) = to;
     let socket = server.enter(move || UdpSocket::bind((at, 0)).unwrap());
-    let door = socket.local_addr().unwrap();
+    let destination = socket.local_addr().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let sent = under.to_vec();
     from.ns.enter(move || {
         for ip in sent {
-            UdpSocket::bind((ip, 0)).unwrap().send_to(b"?", door).unwrap();
+            UdpSocket::bind((ip, 0)).unwrap().send_to(b"?", destination).unwrap();
         }
     });
     let mut seen = Vec::new();

@@ -51,8 +51,8 @@ mod tests {
 
     #[test]
     fn containers_without_requests_get_scoring_defaults() {
-        let asks = json!({"name": "c", "resources": {"requests": {"cpu": "1"}}});
-        let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "a"}, {"name": "b"}, asks]}});
+        let with_requests = json!({"name": "c", "resources": {"requests": {"cpu": "1"}}});
+        let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "a"}, {"name": "b"}, with_requests]}});
         let (requests, scored) = requests_and_scored(&serde_json::from_value(pod).unwrap());
         assert_eq!((requests.len(), requests["cpu"].to_string()), (1, "1".to_owned()));
         assert_eq!((scored["cpu"].to_string(), scored["memory"].to_string()), ("1200m".to_owned(), "600Mi".to_owned()));

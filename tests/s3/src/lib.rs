@@ -104,15 +104,15 @@ impl Bucket {
         let runtime = runtime.expect("start the async runtime");
         let record = Arc::new(Mutex::default());
         let (authority_pem, tls) = tls.map_or((None, None), |(authority, tls)| (Some(authority), Some(tls)));
-        let (door, recording) = (tls, record.clone());
+        let (acceptor, recording) = (tls, record.clone());
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("hand over the listener");
             while let Ok((connection, _)) = listener.accept().await {
-                let (service, record, door) = (service.clone(), recording.clone(), door.clone());
+                let (service, record, acceptor) = (service.clone(), recording.clone(), acceptor.clone());
                 tokio::spawn(async move {
-                    let ended = match door {
+                    let ended = match acceptor {
                         None => serve_connection(connection, service, record).await,
-                        Some(door) => match door.accept(connection).await {
+                        Some(acceptor) => match acceptor.accept(connection).await {
                             Ok(stream) => serve_connection(stream, service, record).await,
                             Err(error) => Err(error.into()),
                         },

@@ -37,13 +37,13 @@ fn rotate(server: &Server, arguments: &[&str]) -> String {
     ok(command.args(arguments).arg("--kubeconfig").arg(server.kubeconfig()))
 }
 
-/// Tries to join as a server through `door`, and returns the error.
-fn rejected_join(asking: &mut Machine, door: &str, token: &str) -> String {
-    asking.drop_flags("--server=");
-    asking.drop_flags("--token=");
-    asking.set_flag(&format!("--server={door}"));
-    asking.set_flag(&format!("--token={token}"));
-    asking.refused()
+/// Tries to join as a server through `server_url`, and returns the error.
+fn rejected_join(joining: &mut Machine, server_url: &str, token: &str) -> String {
+    joining.drop_flags("--server=");
+    joining.drop_flags("--token=");
+    joining.set_flag(&format!("--server={server_url}"));
+    joining.set_flag(&format!("--token={token}"));
+    joining.refused()
 }
 
 fn starts(server: &mut Server) {
@@ -79,13 +79,13 @@ fn rotated_tokens_are_rejected_by_every_server() {
     let (old_server, old_node) = tokens(&cluster.server);
     cluster.further_server("four", BARE);
     let told = rotate(&cluster.servers[0], &[]);
-    let doors: Vec<_> = cluster.all_servers().take(3).map(|server| server.url()).collect();
+    let server_urls: Vec<_> = cluster.all_servers().take(3).map(|server| server.url()).collect();
     // Every server rejects them immediately.
     let four = cluster.servers.last_mut().expect("it is there");
-    for door in &doors {
+    for server_url in &server_urls {
         for old in [&old_server, &old_node] {
-            let log = rejected_join(four, door, old);
-            assert!(log.contains("the token is not valid for this cluster"), "{door}: {log}");
+            let log = rejected_join(four, server_url, old);
+            assert!(log.contains("the token is not valid for this cluster"), "{server_url}: {log}");
         }
     }
     // Every server updates its token files.
@@ -100,7 +100,7 @@ fn rotated_tokens_are_rejected_by_every_server() {
     let (new_server, new_node) = tokens(&cluster.server);
     assert!(new_server != old_server && new_node != old_node);
     let four = cluster.servers.last_mut().expect("it is there");
-    let log = rejected_join(four, &doors[2], &new_node);
+    let log = rejected_join(four, &server_urls[2], &new_node);
     assert!(log.contains("this is an agent token"), "known on a server that was not asked: {log}");
     four.drop_flags("--token=");
     four.set_flag(&format!("--token={new_server}"));

@@ -109,8 +109,8 @@ fn services_and_dns_names_reach_pods() {
             });
             assert!(found.contains("10.43.0.10"), "the cluster's DNS answers: {found}");
         }
-        let wishes = "--from-literal=lan.override=rewrite name shop.example web.names.svc.cluster.local";
-        kubectl.ok(&["create", "configmap", "coredns-custom", "-n=kube-system", wishes]);
+        let rewrite = "--from-literal=lan.override=rewrite name shop.example web.names.svc.cluster.local";
+        kubectl.ok(&["create", "configmap", "coredns-custom", "-n=kube-system", rewrite]);
         let renamed = ["exec", "client", "--", "sh", "-c", "nslookup shop.example; true"];
         kubectl.until(TIMEOUT, &renamed, |text| text.contains(&address));
         kubectl.until(TIMEOUT, &["exec", "client", "--", "sh", "-c", &fetch(&address, "80")], |page| page == "web\n");

@@ -173,10 +173,10 @@ mod tests {
             sign_in: Some(BasicAuthConfig { realm: "shop".to_owned(), users, told: None }),
             ..Options::default()
         };
-        let (_proxy, door) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
-        assert!(exchange(&door, &get("/")).await.contains("www-authenticate: Basic realm=\"shop\""));
+        let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
+        assert!(exchange(&listener, &get("/")).await.contains("www-authenticate: Basic realm=\"shop\""));
         let anna = get("/").replace("\r\n\r\n", "\r\nAuthorization: Basic YW5uYTpvcGVuIHNlc2FtZQ==\r\n\r\n");
-        assert!(exchange(&door, &anna).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &anna).await.starts_with("HTTP/1.1 200"));
     }
 
     #[tokio::test]
@@ -187,11 +187,11 @@ mod tests {
         let next = Route { backend: "next".to_owned(), options: Arc::default(), canary, ..table.routes[0].clone() };
         table.routes.push(next);
         table.backends.insert("next".to_owned(), vec![backend(false).await]);
-        let (proxy, door) = proxy(table.clone()).await;
-        assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 403"));
+        let (proxy, listener) = proxy(table.clone()).await;
+        assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 403"));
         table.routes[0].options = Arc::default();
         proxy.set(table);
-        assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 200"));
     }
 
     #[tokio::test]
@@ -202,15 +202,15 @@ mod tests {
             async move { arrived.send(stream).await.unwrap_or_default() }
         });
         let options = Options { at_once: Some(1), ..Options::default() };
-        let (_proxy, door) = proxy(table(&[slow.await], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[slow.await], Protocol::Http, options)).await;
         let request = get("/");
         let answer = async {
             let mut stream = arrivals.recv().await.unwrap();
-            assert!(exchange(&door, &request).await.starts_with("HTTP/1.1 503"));
+            assert!(exchange(&listener, &request).await.starts_with("HTTP/1.1 503"));
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").await.unwrap();
             stream
         };
-        let (first, _stream) = tokio::join!(exchange(&door, &request), answer);
+        let (first, _stream) = tokio::join!(exchange(&listener, &request), answer);
         assert!(first.starts_with("HTTP/1.1 200"), "{first}");
     }
 
@@ -230,8 +230,8 @@ mod tests {
         };
         let mut table = table(&[missing.await], Protocol::Http, pages(&[404, 503], "pages"));
         table.backends.insert("pages".to_owned(), vec![reflecting().await]);
-        let (proxy, door) = proxy(table.clone()).await;
-        let answer = exchange(&door, &get("/a?b=1")).await;
+        let (proxy, listener) = proxy(table.clone()).await;
+        let answer = exchange(&listener, &get("/a?b=1")).await;
         for line in
             ["GET / HTTP/1.1", "x-code: 404", "x-original-uri: /a?b=1", "x-namespace: shop", "host: shop.example"]
         {
@@ -241,12 +241,12 @@ mod tests {
         named.pages.as_mut().unwrap().target = Some("/{status}.html".to_owned());
         table.routes[0].options = Arc::new(named);
         proxy.set(table.clone());
-        let answer = exchange(&door, &get("/")).await;
+        let answer = exchange(&listener, &get("/")).await;
         assert!(answer.starts_with("HTTP/1.1 404") && answer.contains("GET /404.html HTTP/1.1"), "{answer}");
         for options in [pages(&[500], "pages"), pages(&[404], "gone")] {
             table.routes[0].options = Arc::new(options);
             proxy.set(table.clone());
-            assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 404"), "there is no other page");
+            assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 404"), "there is no other page");
         }
     }
 
@@ -258,23 +258,23 @@ mod tests {
         };
         let options = moved("^http://shop.example/old/(.*)", "https://new.example/$1");
         let mut table = table(&[backend(false).await], Protocol::Http, options);
-        let (proxy, door) = proxy(table.clone()).await;
-        let answer = exchange(&door, &get("/old/a?b=1")).await;
+        let (proxy, listener) = proxy(table.clone()).await;
+        let answer = exchange(&listener, &get("/old/a?b=1")).await;
         assert!(
             answer.starts_with("HTTP/1.1 301") && answer.contains("location: https://new.example/a?b=1"),
             "{answer}"
         );
-        assert!(exchange(&door, &get("/other")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &get("/other")).await.starts_with("HTTP/1.1 200"));
         table.routes[0].options = Arc::new(moved("", &"x".repeat(4096)));
         proxy.set(table);
-        assert!(exchange(&door, &get("/")).await.starts_with("HTTP/1.1 414"), "each letter would become thousands");
+        assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 414"), "each letter would become thousands");
     }
 
     #[tokio::test]
     async fn denies_blocked_paths() {
         let closed = vec!["^/metrics".to_owned(), r"\.git/".to_owned()];
         let options = Options { closed, ..Options::default() };
-        let (_proxy, door) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
         for (path, wanted) in [
             ("/", 200),
             ("/a/metrics", 200),
@@ -283,7 +283,7 @@ mod tests {
             ("//%6detrics", 403),
             ("/.git;a/x", 403),
         ] {
-            let answer = exchange(&door, &get(path)).await;
+            let answer = exchange(&listener, &get(path)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
         }
     }
@@ -294,10 +294,10 @@ mod tests {
         let in_front = vec!["127.0.0.0/8".parse().unwrap()];
         let mut table = table(&[backend(false).await], Protocol::Http, options);
         table.proxies = Proxies { trusted: in_front.clone(), announcing: in_front };
-        let (_proxy, door) = proxy(table).await;
+        let (_proxy, listener) = proxy(table).await;
         let claim = get("/").replace("\r\n\r\n", "\r\nX-Forwarded-For: 192.0.2.1\r\n\r\n");
         for (address, wanted) in [("192.0.2.7", 200), ("198.51.100.7", 403)] {
-            let answer = exchange(&door, &format!("PROXY TCP4 {address} 192.0.2.9 4000 80\r\n{claim}")).await;
+            let answer = exchange(&listener, &format!("PROXY TCP4 {address} 192.0.2.9 4000 80\r\n{claim}")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{address}: {answer}");
         }
     }
@@ -315,14 +315,14 @@ mod tests {
         };
         let api = PathRule::Prefix("/api".to_owned());
         table.routes.push(Route { path: api, options: Arc::new(closed), ..table.routes[0].clone() });
-        let (_proxy, door) = proxy(table).await;
+        let (_proxy, listener) = proxy(table).await;
         for path in ["/api", "/api/x", "/api%2Fx"] {
-            assert!(exchange(&door, &get(path)).await.starts_with("HTTP/1.1 401"), "{path}");
+            assert!(exchange(&listener, &get(path)).await.starts_with("HTTP/1.1 401"), "{path}");
         }
-        let answer = exchange(&door, &get("/public/x?a=1")).await;
+        let answer = exchange(&listener, &get("/public/x?a=1")).await;
         assert!(answer.contains("GET /x?a=1 HTTP/1.1") && answer.contains("x-forwarded-prefix: /public"), "{answer}");
-        assert!(exchange(&door, &get("/other")).await.contains("GET /other HTTP/1.1"));
-        assert!(exchange(&door, &get("/public../x")).await.starts_with("HTTP/1.1 400"), "it would lead upwards");
+        assert!(exchange(&listener, &get("/other")).await.contains("GET /other HTTP/1.1"));
+        assert!(exchange(&listener, &get("/public../x")).await.starts_with("HTTP/1.1 400"), "it would lead upwards");
     }
 
     #[tokio::test]
@@ -339,15 +339,15 @@ mod tests {
         ] {
             table.routes.push(Route { path, options: Arc::clone(options), ..table.routes[0].clone() });
         }
-        let (_proxy, door) = proxy(table).await;
+        let (_proxy, listener) = proxy(table).await;
         let ambiguous = ["/admin;x/", "/admin;", "/admin%3Bx/", "/%61dmin%3bx", "/;x/admin", "/a;x/admin", "/admin\\x"];
         let escaping = ["/a;x%2Fy/admin", "/a%3Bx%2Fadmin", "/exact;x/y", "/x/..;/admin", "/x/%2e%2e%3b/admin"];
         let all = ambiguous.into_iter().chain(escaping).map(|path| (path, 400));
         for (path, wanted) in all.chain([("/admin/x;y", 401), ("/admin/public;x/y", 401), ("/admin/public/x;y", 200)]) {
-            let answer = exchange(&door, &get(path)).await;
+            let answer = exchange(&listener, &get(path)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
         }
-        assert!(exchange(&door, &get("/cart;jsessionid=1")).await.contains("GET /cart;jsessionid=1 HTTP/1.1"));
+        assert!(exchange(&listener, &get("/cart;jsessionid=1")).await.contains("GET /cart;jsessionid=1 HTTP/1.1"));
     }
 
     #[tokio::test]
@@ -355,9 +355,9 @@ mod tests {
         let users = vec![("anna".to_owned(), "{PLAIN}open sesame".to_owned())];
         let sign_in = BasicAuthConfig { realm: "shop".to_owned(), users, told: Some("X-User".to_owned()) };
         let options = Options { sign_in: Some(sign_in), ..Options::default() };
-        let (_proxy, door) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
         let signed = "\r\nAuthorization: Basic YW5uYTpvcGVuIHNlc2FtZQ==\r\nX-User: eve\r\nX_User: eve\r\n\r\n";
-        let answer = exchange(&door, &get("/").replace("\r\n\r\n", signed)).await;
+        let answer = exchange(&listener, &get("/").replace("\r\n\r\n", signed)).await;
         assert!(answer.contains("x-user: anna") && !answer.contains("eve"), "{answer}");
     }
 
@@ -365,10 +365,10 @@ mod tests {
     async fn sends_hsts_only_over_tls() {
         let mut options = Options::default();
         options.response_headers.set.push(("Strict-Transport-Security".to_owned(), "max-age=60".to_owned()));
-        let (_proxy, door) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
         for (scheme, is_told) in [("http", false), ("https", true)] {
             let request = get("/").replace("\r\n\r\n", &format!("\r\nX-Forwarded-Proto: {scheme}\r\n\r\n"));
-            let answer = exchange(&door, &request).await;
+            let answer = exchange(&listener, &request).await;
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
             assert_eq!(answer.contains("strict-transport-security: max-age=60"), is_told, "{answer}");
         }
@@ -377,11 +377,11 @@ mod tests {
     #[tokio::test]
     async fn https_redirect_status_depends_on_method() {
         let sent = |lasting| Options { secure: true, lasting, ..Options::default() };
-        let (proxy, door) = proxy(Table::default()).await;
+        let (proxy, listener) = proxy(Table::default()).await;
         for (lasting, statuses) in [(None, [308, 308]), (Some(true), [301, 308]), (Some(false), [302, 307])] {
             proxy.set(table(&[CLOSED], Protocol::Http, sent(lasting)));
             for (method, status) in ["GET", "POST"].into_iter().zip(statuses) {
-                let answer = exchange(&door, &get("/a?b").replace("GET", method)).await;
+                let answer = exchange(&listener, &get("/a?b").replace("GET", method)).await;
                 assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} {lasting:?}: {answer}");
                 assert!(answer.contains("location: https://shop.example/a?b"), "{answer}");
             }
@@ -401,11 +401,11 @@ mod tests {
         let sign_in = Some(BasicAuthConfig { realm: "shop".to_owned(), users: Vec::new(), told: None });
         let mut options = Options { cors: Some(cors), sign_in, ..Options::default() };
         options.update_extension(|extension| extension.nginx.forwards_other_preflights = true);
-        let (_proxy, door) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
         for (origin, wanted) in [("https://a.example", 204), ("https://b.example", 401)] {
             let request =
                 get("/").replace("GET", "OPTIONS").replace("\r\n\r\n", &format!("\r\nOrigin: {origin}\r\n\r\n"));
-            let answer = exchange(&door, &request).await;
+            let answer = exchange(&listener, &request).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{origin}: {answer}");
         }
     }

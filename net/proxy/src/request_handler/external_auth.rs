@@ -378,7 +378,7 @@ mod tests {
     async fn table_with_auth(inquiry: ExternalAuthConfig) -> Table {
         let mut table =
             table(&[reflecting().await], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
-        table.backends.insert("door".to_owned(), vec![auth_service().await]);
+        table.backends.insert("authn".to_owned(), vec![auth_service().await]);
         table
     }
 
@@ -390,62 +390,62 @@ mod tests {
 
     #[tokio::test]
     async fn passes_identity_to_backend_and_denies_others() {
-        let asked = inquiry(Some("door"), "door.auth.svc");
-        let (proxy, door) = proxy(table_with_auth(asked.clone()).await).await;
-        let answer = exchange(&door, &from("anna")).await.to_lowercase();
+        let asked = inquiry(Some("authn"), "authn.auth.svc");
+        let (proxy, listener) = proxy(table_with_auth(asked.clone()).await).await;
+        let answer = exchange(&listener, &from("anna")).await.to_lowercase();
         assert!(answer.starts_with("http/1.1 200") && answer.contains("set-cookie: session=anna2"), "{answer}");
         assert!(answer.contains("x-user: anna") && !answer.contains("root"), "{answer}");
         assert!(answer.contains("x-place: http://shop.example/a?b=1"), "{answer}");
         for (name, status) in [("bert", "403"), ("carl", "500"), ("dora", "401")] {
-            let answer = exchange(&door, &from(name)).await;
+            let answer = exchange(&listener, &from(name)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && !answer.contains("x-user"), "{answer}");
             assert_eq!(answer.contains("www-authenticate: Bearer"), status == "401", "{answer}");
         }
         let sign_in = Some("https://sign.in/?rd=$scheme://$http_host$escaped_request_uri".to_owned());
         proxy.set(table_with_auth(ExternalAuthConfig { sign_in, ..asked.clone() }).await);
-        let answer = exchange(&door, &from("dora")).await;
+        let answer = exchange(&listener, &from("dora")).await;
         let place = "location: https://sign.in/?rd=http://shop.example%2Fa%3Fb%3D1\r\n";
         assert!(answer.starts_with("HTTP/1.1 302") && answer.contains(place), "{answer}");
         assert!(answer.contains("set-cookie: csrf=1"), "{answer}");
         proxy.set(table_with_auth(ExternalAuthConfig { speaks: true, ..asked.clone() }).await);
         for (name, status) in [("anna", "200"), ("bert", "403"), ("carl", "503"), ("dora", "401")] {
-            let answer = exchange(&door, &from(name)).await;
+            let answer = exchange(&listener, &from(name)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
             assert_eq!(answer.ends_with("\r\n\r\nno"), name != "anna", "{answer}");
         }
         for (heard, status) in [("COOKIE", "200"), ("Accept", "401")] {
             proxy.set(table_with_auth(ExternalAuthConfig { heard: vec![heard.to_owned()], ..asked.clone() }).await);
-            let answer = exchange(&door, &from("anna")).await;
+            let answer = exchange(&listener, &from("anna")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "it hears {heard}: {answer}");
         }
         let gone = ExternalAuthConfig { backend: Some("gone".to_owned()), ..asked };
         proxy.set(table_with_auth(gone).await);
-        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 500"));
+        assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 500"));
     }
 
     #[tokio::test]
     async fn an_oversized_auth_url_gets_414() {
-        let auth = ExternalAuthConfig { target: "$request_uri".repeat(16), ..inquiry(Some("door"), "auth") };
-        let (_proxy, door) = proxy(table_with_auth(auth).await).await;
-        assert!(exchange(&door, &get(&format!("/{}", "a".repeat(8000)))).await.starts_with("HTTP/1.1 414"));
+        let auth = ExternalAuthConfig { target: "$request_uri".repeat(16), ..inquiry(Some("authn"), "auth") };
+        let (_proxy, listener) = proxy(table_with_auth(auth).await).await;
+        assert!(exchange(&listener, &get(&format!("/{}", "a".repeat(8000)))).await.starts_with("HTTP/1.1 414"));
     }
 
     #[tokio::test]
     async fn reaches_auth_service_through_routes() {
         let mut table = table_with_auth(inquiry(None, "$host")).await;
-        let (proxy, door) = proxy(table.clone()).await;
-        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 500"), "it would be asked about itself");
-        let (path, backend) = (PathRule::Prefix("/auth".to_owned()), "door".to_owned());
+        let (proxy, listener) = proxy(table.clone()).await;
+        assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 500"), "it would be asked about itself");
+        let (path, backend) = (PathRule::Prefix("/auth".to_owned()), "authn".to_owned());
         let options = Arc::new(Options::default());
         table.routes.push(Route { path, backend, options, ..table.routes[0].clone() });
         proxy.set(table);
-        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 200"));
-        assert!(exchange(&door, &from("dora")).await.starts_with("HTTP/1.1 401"));
+        assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &from("dora")).await.starts_with("HTTP/1.1 401"));
     }
 
     #[tokio::test]
     async fn copies_matching_headers_and_listed_cookies() {
-        let auth = ExternalAuthConfig { speaks: true, told: Vec::new(), ..inquiry(Some("door"), "auth") };
+        let auth = ExternalAuthConfig { speaks: true, told: Vec::new(), ..inquiry(Some("authn"), "auth") };
         let mut table = table_with_auth(auth).await;
         let (proxy, listener) = proxy(table.clone()).await;
         assert!(!exchange(&listener, &from("anna")).await.contains("set-cookie"));
@@ -461,7 +461,7 @@ mod tests {
 
     #[tokio::test]
     async fn error_page_replaces_a_denial_only_if_it_covers_authentication() {
-        let mut table = table_with_auth(ExternalAuthConfig { speaks: true, ..inquiry(Some("door"), "auth") }).await;
+        let mut table = table_with_auth(ExternalAuthConfig { speaks: true, ..inquiry(Some("authn"), "auth") }).await;
         table.backends.insert("pages".to_owned(), vec![reflecting().await]);
         let (proxy, listener) = proxy(table.clone()).await;
         for (covers_authentication, status) in [(false, "HTTP/1.1 401"), (true, "HTTP/1.1 302")] {

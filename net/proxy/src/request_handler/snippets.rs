@@ -371,7 +371,7 @@ mod tests {
             let options = Arc::new(Options { sign_in, ..Options::default() });
             let (owner, path) = ("shop/admin".to_owned(), PathRule::Prefix("/admin".to_owned()));
             table.routes.push(Route { owner, path, options, ..table.routes[0].clone() });
-            let (_proxy, door) = proxy(table).await;
+            let (_proxy, listener) = proxy(table).await;
             for (path, wanted) in [
                 ("/files/a", 200),
                 ("/files/admin", 401),
@@ -380,7 +380,7 @@ mod tests {
                 ("/;a/private", 403),
                 ("/files../admin", 400),
             ] {
-                let answer = exchange(&door, &get(path)).await;
+                let answer = exchange(&listener, &get(path)).await;
                 assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{flag:?} {path}: {answer}");
             }
         }
@@ -390,8 +390,8 @@ mod tests {
     async fn limits_rewrite_loops_and_growth() {
         for (to, wanted) in [("/a$1", 500), ("/$1$1$1$1$1$1$1$1", 414)] {
             let options = rewriting("(.*)", to, RewriteFlag::Last);
-            let (_proxy, door) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
-            let answer = exchange(&door, &get("/a")).await;
+            let (_proxy, listener) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
+            let answer = exchange(&listener, &get("/a")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{to}: {answer}");
         }
     }
@@ -402,9 +402,9 @@ mod tests {
             table(&[reflecting().await], Protocol::Http, rewriting("^/files(.*)", "/$1", RewriteFlag::Last));
         let (owner, path) = ("blog/web".to_owned(), PathRule::Prefix("/blog".to_owned()));
         table.routes.push(Route { owner, path, options: Arc::default(), ..table.routes[0].clone() });
-        let (_proxy, door) = proxy(table).await;
-        assert!(exchange(&door, &get("/blog")).await.starts_with("HTTP/1.1 200"));
-        assert!(exchange(&door, &get("/files/blog")).await.starts_with("HTTP/1.1 404"));
+        let (_proxy, listener) = proxy(table).await;
+        assert!(exchange(&listener, &get("/blog")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&listener, &get("/files/blog")).await.starts_with("HTTP/1.1 404"));
     }
 
     #[tokio::test]
@@ -415,10 +415,10 @@ mod tests {
             let path = PathRule::Pattern(format!("/{at}(?:a{{30}}){{20}}"));
             table.routes.push(Route { path, ..table.routes[0].clone() });
         }
-        let (_proxy, door) = proxy(table).await;
-        let answer = exchange(&door, &get(&format!("/{}", "b".repeat(1024)))).await;
+        let (_proxy, listener) = proxy(table).await;
+        let answer = exchange(&listener, &get(&format!("/{}", "b".repeat(1024)))).await;
         assert!(answer.starts_with("HTTP/1.1 414"), "{answer}");
-        assert!(exchange(&door, &get("/b")).await.starts_with("HTTP/1.1 500"));
+        assert!(exchange(&listener, &get("/b")).await.starts_with("HTTP/1.1 500"));
     }
 
     #[tokio::test]
@@ -427,9 +427,9 @@ mod tests {
         let path = LocationPath::Pattern(r"\.css$".to_owned());
         let styles = SnippetLocation { path, block: SnippetBlock::default(), restricts_access: false };
         options.update_extension(|extension| extension.nginx.server.locations.push(styles));
-        let (_proxy, door) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+        let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
         for (path, wanted) in [("/a.css", 200), ("/private/a.css", 403)] {
-            let answer = exchange(&door, &get(path)).await;
+            let answer = exchange(&listener, &get(path)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
         }
     }
@@ -452,8 +452,8 @@ mod tests {
             let mut table = table(&[backend], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
             let (path, options) = (PathRule::Prefix("/auth".to_owned()), Arc::new(options.clone()));
             table.routes.push(Route { path, options, ..table.routes[0].clone() });
-            let (_proxy, door) = proxy(table).await;
-            let answer = exchange(&door, &get("/")).await;
+            let (_proxy, listener) = proxy(table).await;
+            let answer = exchange(&listener, &get("/")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{target}: {answer}");
         }
     }

@@ -142,12 +142,12 @@ impl WebSocketUpgrade {
                 Err(error) => return tracing::debug!(%error, "upgrade failed"),
             };
             let (mut input, mut output) = io::split(socket);
-            let (asks, pings) = mpsc::channel(MAX_PENDING_PINGS);
+            let (ping_sender, pings) = mpsc::channel(MAX_PENDING_PINGS);
             tokio::select! {
                 sent = send(answer.into_body(), &mut output, framing, pings) => if let Err(error) = sent {
                     tracing::debug!(%error, "WebSocket stream ended");
                 },
-                ended = until_close(&mut input, &asks) => if let Err(error) = ended {
+                ended = until_close(&mut input, &ping_sender) => if let Err(error) = ended {
                     tracing::trace!(%error, "WebSocket client disconnected");
                 },
                 () = stop.cancelled() => {}
@@ -275,15 +275,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ignores_client_messages_and_answers_pings_until_close() {
-        let (asks, mut pings) = mpsc::channel(1);
+        let (ping_sender, mut pings) = mpsc::channel(1);
         let frames: &[u8] = b"\x82\x83\0\0\0\0abc\x89\x82\x01\0\0\0ab\x88\x80\0\0\0\0";
         let mut input = io::AsyncReadExt::chain(frames, &b"rest"[..]);
-        until_close(&mut input, &asks).await.unwrap();
+        until_close(&mut input, &ping_sender).await.unwrap();
         assert!(input.get_ref().1.ends_with(b"rest"));
         assert_eq!(pings.try_recv().unwrap(), "`b");
-        assert!(until_close(&mut &b"\x82\x85\0\0\0\0ab"[..], &asks).await.is_err());
+        assert!(until_close(&mut &b"\x82\x85\0\0\0\0ab"[..], &ping_sender).await.is_err());
         let (mut out, lasting) = (Vec::new(), Body::stream(futures::stream::pending()));
-        asks.try_send("hi".into()).unwrap();
+        ping_sender.try_send("hi".into()).unwrap();
         let sending = send(lasting, &mut out, Framing::Lines, pings);
         assert!(tokio::time::timeout(std::time::Duration::from_millis(50), sending).await.is_err());
         assert_eq!(out, b"\x8a\x02hi");

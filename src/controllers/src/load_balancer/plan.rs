@@ -359,8 +359,8 @@ mod tests {
 
     #[test]
     fn warns_when_requested_address_is_ignored() {
-        let asks = |name: &str, port: u16, wish: &str| {
-            service(name, port, json!({"metadata": {"annotations": {"metallb.io/loadBalancerIPs": wish}}}))
+        let requesting = |name: &str, port: u16, address: &str| {
+            service(name, port, json!({"metadata": {"annotations": {"metallb.io/loadBalancerIPs": address}}}))
         };
         let told = |services: &[Arc<Service>], pool: &str| {
             let (nodes, pool) = (two_nodes(), AddressPool::parse([pool]).unwrap());
@@ -372,15 +372,15 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let services = [
-            asks("node", 80, "192.0.2.2"),
-            asks("own", 81, " 192.0.2.9"),
-            asks("odd", 82, "pool-a"),
+            requesting("node", 80, "192.0.2.2"),
+            requesting("own", 81, " 192.0.2.9"),
+            requesting("odd", 82, "pool-a"),
             service("none", 83, json!({})),
         ];
         let found = told(&services, "");
         assert_eq!(found.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["odd", "own"]);
         assert!(found.iter().all(|(_, why)| why.contains("--load-balancer-pool on all servers")), "{found:?}");
-        let own = [asks("own", 81, "192.0.2.9")];
+        let own = [requesting("own", 81, "192.0.2.9")];
         assert!(told(&own, "192.0.2.8-192.0.2.9").is_empty(), "it has it");
     }
 

@@ -267,7 +267,7 @@ mod tests {
         /// The host's challenge responses, by token.
         host: Arc<Mutex<BTreeMap<String, String>>>,
         /// The host's TLS address, and the certificate it presented.
-        door: Option<SocketAddr>,
+        proxy_address: Option<SocketAddr>,
         shown: Vec<u8>,
         request: Option<Vec<u8>>,
         requires_contact: bool,
@@ -408,10 +408,10 @@ mod tests {
     }
 
     /// Fetches the host's challenge certificate.
-    async fn look(door: SocketAddr) -> Vec<u8> {
+    async fn look(proxy_address: SocketAddr) -> Vec<u8> {
         let mut config = egress::tls::Verifier::no_checks().into_config().unwrap();
         config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
-        let stream = TcpStream::connect(door).await.unwrap();
+        let stream = TcpStream::connect(proxy_address).await.unwrap();
         let name = ServerName::try_from("shop.example").unwrap();
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
         let (_, tls) = stream.get_ref();
@@ -440,9 +440,10 @@ mod tests {
                     async move {
                         let path = request.uri().path().to_owned();
                         let body = request.into_body().collect().await.unwrap().to_bytes();
-                        let door = authority.lock().unwrap().door.filter(|_| path == "/challenge/tls-alpn-01");
-                        if let Some(door) = door {
-                            let shown = look(door).await;
+                        let proxy_address =
+                            authority.lock().unwrap().proxy_address.filter(|_| path == "/challenge/tls-alpn-01");
+                        if let Some(proxy_address) = proxy_address {
+                            let shown = look(proxy_address).await;
                             authority.lock().unwrap().shown = shown;
                         }
                         let mut authority = authority.lock().unwrap();
@@ -589,9 +590,10 @@ mod tests {
     #[tokio::test]
     async fn falls_back_to_tls_alpn_01() {
         let proxy = proxy::Proxy::new(&client::tls::unverified().unwrap()).unwrap();
-        let door = proxy.open("127.0.0.1:0".parse().unwrap(), true).await.unwrap();
+        let listener = proxy.open("127.0.0.1:0".parse().unwrap(), true).await.unwrap();
         let host: Arc<Mutex<BTreeMap<String, String>>> = Arc::default();
-        let authority = FakeAcmeServer { host: host.clone(), door: Some(door.address()), ..FakeAcmeServer::default() };
+        let authority =
+            FakeAcmeServer { host: host.clone(), proxy_address: Some(listener.address()), ..FakeAcmeServer::default() };
         let base = start(authority).await;
         let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
             let (by_tls, by_http): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, answer)| answer.contains(' '));

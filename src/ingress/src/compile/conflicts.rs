@@ -137,11 +137,11 @@ mod tests {
             ingress(name, day, annotations, json!({"rules": rules(&[("a", "/")]), "tls": [{"hosts": ["a"]}]}))
         };
         let made = compiled(&[at("one", 1, "web"), at("two", 2, "websecure"), at("three", 3, "web")]);
-        let door = |owner| {
+        let tls_settings = |owner| {
             let route = &routes(&made, owner)[0];
             (route.conditions.secure, route.options.secure)
         };
-        assert_eq!([door("/one"), door("/two")], [(Some(false), false), (None, true)]);
+        assert_eq!([tls_settings("/one"), tls_settings("/two")], [(Some(false), false), (None, true)]);
         assert!(routes(&made, "/three").is_empty());
         assert_eq!(reasons(&made), [("three", "PathTaken")]);
     }
@@ -276,9 +276,10 @@ mod tests {
 
     #[test]
     fn acme_challenges_skip_authentication() {
-        let asks = json!({key("auth-type"): "basic", key("auth-secret"): "users", key("force-ssl-redirect"): "true"});
+        let auth_annotations =
+            json!({key("auth-type"): "basic", key("auth-secret"): "users", key("force-ssl-redirect"): "true"});
         let rules = rules(&[("a.example", "/"), ("a.example", "/.well-known/acme-challenge/x")]);
-        let made = compiled(&[ingress("web", 1, asks, json!({"rules": rules}))]);
+        let made = compiled(&[ingress("web", 1, auth_annotations, json!({"rules": rules}))]);
         let is_open = |route: &Route| route.options.sign_in.is_none() && !route.options.secure;
         assert_eq!(routes(&made, "/web").iter().map(is_open).collect::<Vec<_>>(), [false, true]);
     }

@@ -148,11 +148,11 @@ mod tests {
             json!({"name": "https", "port": 443, "protocol": "HTTPS", "hostname": "more.example", "tls": tls});
         let spec = json!({"parentRef": {"name": "main", "namespace": "infra"}, "listeners": [listener]});
         world.listener_sets.push(object(json!({"metadata": {"namespace": "shop", "name": "more"}, "spec": spec})));
-        let asks = |spent: &str| {
+        let has_client_auth = |spent: &str| {
             let budgets = Budgets::default();
             budgets.for_namespace(spent).spend(usize::MAX);
             compile_with_budgets(budgets, &world, &[]).0.values().any(|piece| matches!(piece, TableEntry::Clients(_)))
         };
-        assert_eq!((asks("infra"), asks("shop")), (true, false));
+        assert_eq!((has_client_auth("infra"), has_client_auth("shop")), (true, false));
     }
 }

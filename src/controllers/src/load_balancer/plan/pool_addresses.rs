@@ -117,14 +117,14 @@ mod tests {
 
     #[test]
     fn every_service_has_an_address_of_the_pool_and_keeps_it() {
-        let asks = |ip: &str| json!({"metadata": {"annotations": {"metallb.universe.tf/loadBalancerIPs": ip}}});
+        let requesting = |ip: &str| json!({"metadata": {"annotations": {"metallb.universe.tf/loadBalancerIPs": ip}}});
         let services = [
             service("a", 80, json!({})),
             service("b", 80, served("192.0.2.11", REASON_POOL_ADDRESS)),
-            service("c", 80, asks("192.0.2.10")),
-            service("d", 443, asks("192.0.2.11")),
-            service("e", 80, asks("192.0.2.11")),
-            service("f", 80, asks("192.0.2.99")),
+            service("c", 80, requesting("192.0.2.10")),
+            service("d", 443, requesting("192.0.2.11")),
+            service("e", 80, requesting("192.0.2.11")),
+            service("f", 80, requesting("192.0.2.99")),
             service("g", 80, json!({})),
         ];
         let shares = assignments(&services, &[node("n", "192.0.2.12", json!({}))], "192.0.2.10-192.0.2.13");
@@ -137,11 +137,11 @@ mod tests {
 
     #[test]
     fn request_for_another_load_balancer_is_followed_if_possible() {
-        let asks = |ip: &str| json!({"metadata": {"annotations": {"kube-vip.io/loadbalancerIPs": ip}}});
+        let requesting = |ip: &str| json!({"metadata": {"annotations": {"kube-vip.io/loadbalancerIPs": ip}}});
         let services = [
-            service("a", 80, asks("192.0.2.99")),
-            service("b", 80, asks("198.51.100.1")),
-            service("c", 80, asks("198.51.100.1")),
+            service("a", 80, requesting("192.0.2.99")),
+            service("b", 80, requesting("198.51.100.1")),
+            service("c", 80, requesting("198.51.100.1")),
         ];
         let shares = assignments(&services, &two_nodes(), "198.51.100.1-198.51.100.3");
         assert_eq!(["a", "b", "c"].map(|name| shares[name].as_str()), ["198.51.100.2", "198.51.100.1", "198.51.100.3"]);
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn sharing_across_namespaces_requires_opt_in() {
         let pool = "198.51.100.1-198.51.100.3";
-        let asks = |namespace: &str, key: &str, more: Value| {
+        let sharing_service = |namespace: &str, key: &str, more: Value| {
             let annotations = json!({"metallb.io/loadBalancerIPs": "198.51.100.1", "metallb.io/allow-shared-ip": key});
             let mut extra = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
             merge(&mut extra, more);
@@ -166,13 +166,13 @@ mod tests {
         };
         let local = |app: &str| json!({"spec": {"externalTrafficPolicy": "Local", "selector": {"app": app}}});
         for (one, other, shared) in [
-            (asks("a", "", json!({})), asks("b", "", json!({})), false),
-            (asks("a", "k", json!({})), asks("b", "", json!({})), false),
-            (asks("a", "k", json!({})), asks("b", "other", json!({})), false),
-            (asks("a", "k", json!({})), asks("b", "k", json!({})), true),
-            (asks("a", "k", local("x")), asks("b", "k", local("y")), false),
-            (asks("a", "k", local("x")), asks("b", "k", local("x")), true),
-            (asks("a", "", json!({})), asks("a", "", json!({})), true),
+            (sharing_service("a", "", json!({})), sharing_service("b", "", json!({})), false),
+            (sharing_service("a", "k", json!({})), sharing_service("b", "", json!({})), false),
+            (sharing_service("a", "k", json!({})), sharing_service("b", "other", json!({})), false),
+            (sharing_service("a", "k", json!({})), sharing_service("b", "k", json!({})), true),
+            (sharing_service("a", "k", local("x")), sharing_service("b", "k", local("y")), false),
+            (sharing_service("a", "k", local("x")), sharing_service("b", "k", local("x")), true),
+            (sharing_service("a", "", json!({})), sharing_service("a", "", json!({})), true),
         ] {
             let given = assignments(&[service("one", 80, one), service("two", 443, other)], &two_nodes(), pool);
             assert_eq!(given["one"], "198.51.100.1");

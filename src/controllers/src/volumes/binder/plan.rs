@@ -298,9 +298,9 @@ mod tests {
 
     #[test]
     fn a_claim_that_names_its_volume_gets_that_one_or_none() {
-        let asks = claim(json!({"spec": {"volumeName": "v"}}));
-        assert_eq!(decide(&view(&asks)), Step::Wait(None));
-        let with = |more: Value| decide(&ClaimState { named: Some(&volume("v", more)), ..view(&asks) });
+        let prebound = claim(json!({"spec": {"volumeName": "v"}}));
+        assert_eq!(decide(&view(&prebound)), Step::Wait(None));
+        let with = |more: Value| decide(&ClaimState { named: Some(&volume("v", more)), ..view(&prebound) });
         assert_eq!(with(json!({})), Step::Bind);
         assert_eq!(with(json!({"spec": {"claimRef": {"namespace": "ns", "name": "data"}}})), Step::Bind);
         let step = with(json!({"spec": {"claimRef": {"namespace": "ns", "name": "other"}}}));
@@ -336,8 +336,8 @@ mod tests {
         data = serde_json::from_value(object).unwrap();
         assert_eq!((binding(&data, "v"), bound_status(&data, &disk)), (None, None));
         assert_eq!(unbound_status(&data, "Lost").unwrap()["status"]["phase"], "Lost");
-        let asks = claim(json!({"spec": {"volumeName": "v"}}));
-        assert!(binding(&asks, "v").unwrap()["metadata"]["annotations"][BOUND_BY_CONTROLLER].is_null());
+        let prebound = claim(json!({"spec": {"volumeName": "v"}}));
+        assert!(binding(&prebound, "v").unwrap()["metadata"]["annotations"][BOUND_BY_CONTROLLER].is_null());
     }
 
     #[test]

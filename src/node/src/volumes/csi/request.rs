@@ -167,17 +167,18 @@ mod tests {
             "containers": [], "serviceAccountName": "a",
             "securityContext": {"seLinuxOptions": {"level": "s0:c1,c2"}}}}))
         .unwrap();
-        let asks = CSIDriverSpec { pod_info_on_mount: Some(true), se_linux_mount: Some(true), ..Default::default() };
+        let driver_spec =
+            CSIDriverSpec { pod_info_on_mount: Some(true), se_linux_mount: Some(true), ..Default::default() };
         assert!(pod_info(&CSIDriverSpec::default(), &pod, true).is_empty());
-        assert_eq!(pod_info(&asks, &pod, true)["csi.storage.k8s.io/ephemeral"], "true");
+        assert_eq!(pod_info(&driver_spec, &pod, true)["csi.storage.k8s.io/ephemeral"], "true");
         let alone = volume_spec(&["ReadWriteOncePod"], "");
-        let label = selinux_context(&asks, &alone, &pod, true).unwrap();
+        let label = selinux_context(&driver_spec, &alone, &pod, true).unwrap();
         assert_eq!(label, "system_u:object_r:container_file_t:s0:c1,c2");
         let flags = capability(&alone, &DriverClient::with_capabilities(&[]), Some(5), Some(&label)).mount.unwrap();
         assert_eq!(flags.mount_flags, [r#"context="system_u:object_r:container_file_t:s0:c1,c2""#]);
         assert_eq!(flags.volume_mount_group, "5");
-        assert_eq!(selinux_context(&asks, &volume_spec(&["ReadWriteOnce"], ""), &pod, true), None);
-        assert_eq!(selinux_context(&asks, &alone, &pod, false), None);
+        assert_eq!(selinux_context(&driver_spec, &volume_spec(&["ReadWriteOnce"], ""), &pod, true), None);
+        assert_eq!(selinux_context(&driver_spec, &alone, &pod, false), None);
     }
 
     #[test]
