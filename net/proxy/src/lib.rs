@@ -55,6 +55,7 @@ mod table;
 mod target_encoding;
 mod udp;
 mod variables;
+mod write_forwarding;
 
 use std::collections::HashSet;
 use std::io;
