@@ -112,15 +112,9 @@ impl Check {
     }
 
     /// Whether the check matches a query parameter. Only its first occurrence counts.
-    fn matches_parameter(
-        &self,
-        name: &str,
-        request: &MatchRequest<'_>,
-        work: &mut MatchBudget,
-    ) -> Result<bool, TooLong> {
-        let Some(query) = request.query else { return Ok(false) };
+    fn matches_parameter(&self, name: &str, query: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
         work.charge(query.len(), SCAN_WEIGHT)?;
-        let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let mut pairs = query.split('&').map(key_and_value);
         let Some((_, value)) = pairs.find(|(key, _)| *key == name) else { return Ok(false) };
         work.charge(value.len(), self.weight())?;
         Ok(self.matches(&path::decoded(value)))
@@ -128,17 +122,10 @@ impl Check {
 
     /// Whether the check matches any occurrence of a query parameter. As in Traefik, names and values are decoded,
     /// and `;` separates parameters too.
-    fn matches_any_parameter(
-        &self,
-        name: &str,
-        request: &MatchRequest<'_>,
-        work: &mut MatchBudget,
-    ) -> Result<bool, TooLong> {
-        let Some(query) = request.query else { return Ok(false) };
+    fn matches_any_parameter(&self, name: &str, query: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
         work.charge(query.len(), DECODE_WEIGHT)?;
         let query = query.replace('+', " ");
-        for pair in query.split(['&', ';']) {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        for (key, value) in query.split(['&', ';']).map(key_and_value) {
             if percent_decode_str(key).eq(name.bytes()) {
                 work.charge(value.len(), self.weight())?;
                 if self.matches(&percent_decode_str(value).decode_utf8_lossy()) {
@@ -148,6 +135,10 @@ impl Check {
         }
         Ok(false)
     }
+}
+
+fn key_and_value(parameter: &str) -> (&str, &str) {
+    parameter.split_once('=').unwrap_or((parameter, ""))
 }
 
 pub(crate) struct Checks {
@@ -212,9 +203,10 @@ impl Checks {
             }
         }
         for (name, check) in &self.query {
+            let Some(query) = request.query else { return Ok(false) };
             let is_match = match self.is_traefik {
-                true => check.matches_any_parameter(name, request, work)?,
-                false => check.matches_parameter(name, request, work)?,
+                true => check.matches_any_parameter(name, query, work)?,
+                false => check.matches_parameter(name, query, work)?,
             };
             if !is_match {
                 return Ok(false);
