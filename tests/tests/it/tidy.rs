@@ -98,15 +98,38 @@ const PAUSES: &[&str] = &[
     "storage/tests/it/speed.rs",
 ];
 
+/// Whether a function sleeps without having paused tokio's clock.
+fn sleeps_without_pause(text: &str) -> bool {
+    let mut is_paused = false;
+    text.lines().any(|line| {
+        let starts_function = line.split_whitespace().any(|word| word == "fn");
+        if starts_function || line.contains("time::resume()") {
+            is_paused = false;
+        }
+        is_paused |= line.contains("time::pause()");
+        line.contains(concat!("thread::", "sleep")) || (!is_paused && line.contains(concat!("time::", "sleep(")))
+    })
+}
+
+#[test]
+fn pausing_the_clock_exempts_only_the_rest_of_that_function() {
+    let (pause, sleep) = ("time::pause();", concat!("time::", "sleep(TIMEOUT).await;"));
+    let is_reported = |lines: &[&str]| sleeps_without_pause(&lines.join("\n"));
+    assert!(!is_reported(&["async fn a() {", pause, sleep, "}"]));
+    assert!(is_reported(&["async fn a() {", sleep, pause, "}"]));
+    assert!(is_reported(&["async fn a() {", pause, "time::resume();", sleep, "}"]));
+    assert!(is_reported(&["async fn a() {", pause, "}", "async fn b() {", sleep, "}"]));
+}
+
 #[test]
 fn nothing_sleeps_in_tests() {
     let found = offenders(|path, text| {
         let is_test_file = path.components().any(|part| part.as_os_str() == "tests");
         let text = if is_test_file { text } else { split_off_unit_tests(text).1 };
-        let sleeps = text.contains(concat!("thread::", "sleep")) || text.contains(concat!("time::", "sleep("));
         // With a paused clock, a sleep only advances timers and takes no real time.
-        let paused = text.contains("start_paused") || text.contains("time::pause()");
-        sleeps && !paused && !PAUSES.iter().any(|allowed| path == Path::new(allowed))
+        sleeps_without_pause(text)
+            && !text.contains("start_paused")
+            && !PAUSES.iter().any(|allowed| path == Path::new(allowed))
     });
     report("no sleeps in tests", "wait for a condition with a deadline instead", &found);
 }
