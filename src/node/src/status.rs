@@ -498,8 +498,8 @@ mod tests {
     fn restart_all_containers_sets_its_condition() {
         let kind = "AllContainersRestarting";
         let rule = json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
-        let asks = json!({"name": "a", "image": "i", "restartPolicy": "Never", "restartPolicyRules": [rule]});
-        let pod = pod(json!({"restartPolicy": "Never", "containers": [asks, {"name": "b", "image": "i"}]}));
+        let with_rule = json!({"name": "a", "image": "i", "restartPolicy": "Never", "restartPolicyRules": [rule]});
+        let pod = pod(json!({"restartPolicy": "Never", "containers": [with_rule, {"name": "b", "image": "i"}]}));
         let told = |containers| get(&pod, &view(containers), &started(&["a", "b"]), false);
         assert_eq!(condition(&told(vec![running("a"), running("b")]), kind), ("False", None, None));
         let ending = told(vec![exited("a", 0, 42), running("b")]);

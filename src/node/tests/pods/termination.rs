@@ -259,14 +259,14 @@ fn restart_all_containers_stops_them_concurrently() {
         let record = machine.path("record");
         fs::create_dir(&record).unwrap();
         let first = format!("if [ -e /record/again ]; then {SERVE}; exit 0; fi; echo > /record/again");
-        let asks = format!("{first}; read told < /record/b; read told < /record/c; exit 42");
+        let script = format!("{first}; read told < /record/b; read told < /record/c; exit 42");
         // Each exits once the other has received its stop signal.
         let ends = |name: &str, last: &str| {
             format!("trap '{last}; exit 0' TERM; echo > /record/{name} & busybox tail -f /dev/null & wait")
         };
         let mut all = [
             shell("init", "cd /record; busybox mkfifo told b c; exit 0"),
-            shell("a", &asks),
+            shell("a", &script),
             shell("b", &ends("b", "echo > /record/told")),
             shell("c", &ends("c", "read told < /record/told")),
         ];
