@@ -1,9 +1,12 @@
-//! The machine's GPUs as a CDI specification, for container engines other than rk.
+//! The host's GPUs as a CDI specification, for container engines other than rk.
+//!
+//! The specification has no hooks: bind mounts replace the links, and `LD_LIBRARY_PATH` replaces `ldconfig`.
 
+use crate::injection::LIBRARY_ROOT;
 use crate::inventory::Inventory;
 use crate::{Edits, Error};
 use serde::Serialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,11 +36,14 @@ struct ContainerEdits {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Node {
     path: String,
     r#type: &'static str,
     major: u32,
     minor: u32,
+    /// Every user can open the node, so the container needs no supplementary groups.
+    file_mode: u32,
 }
 
 #[derive(Serialize)]
@@ -52,7 +58,8 @@ impl Inventory {
     /// Returns the CDI spec as JSON, because some YAML parsers read `0:1` as a number. Devices are named by index (`0`,
     /// `0:1` for MIG) and by UUID; `all` selects every device.
     pub fn cdi(&self, capabilities: Option<&str>) -> Result<String, Error> {
-        let common = self.edits(&[], capabilities)?;
+        let common = self.injection(&[], capabilities)?;
+        let (writable, common) = (common.writable.clone(), common.into_mounts());
         let mut names: Vec<(String, String)> = Vec::new();
         for gpu in self.gpus.iter().filter(|gpu| !gpu.uuid.is_empty()) {
             names.push((gpu.index.to_string(), gpu.uuid.clone()));
@@ -74,28 +81,41 @@ impl Inventory {
         }
         let all: Vec<String> = names.into_iter().map(|(_, uuid)| uuid).collect();
         devices.push(device("all", &all)?);
-        let specification =
-            Specification { cdi_version: "0.5.0", kind: "nvidia.com/gpu", devices, container_edits: shared(&common) };
+        let specification = Specification {
+            cdi_version: "0.5.0",
+            kind: "nvidia.com/gpu",
+            devices,
+            container_edits: shared(&common, &writable),
+        };
         serde_json::to_string_pretty(&specification).map_err(|error| Error::Driver(error.to_string()))
     }
 }
 
 /// The edits for every container. `void` stops NVIDIA's own runtime, if installed, from applying them again.
-fn shared(common: &Edits) -> ContainerEdits {
-    let folders: Vec<String> = common.library_folders.iter().map(|folder| text(folder)).collect();
+fn shared(common: &Edits, writable: &[PathBuf]) -> ContainerEdits {
+    // A system directory in `LD_LIBRARY_PATH` would override the libraries that the image's programs bring with them.
+    let dirs = common.library_folders.iter().rev().filter(|dir| dir.parent() == Some(Path::new(LIBRARY_ROOT)));
+    let dirs: Vec<String> = dirs.map(|dir| text(dir)).collect();
     let mut env = vec!["NVIDIA_VISIBLE_DEVICES=void".to_owned()];
-    if !folders.is_empty() {
-        env.push(format!("LD_LIBRARY_PATH={}", folders.join(":")));
+    if !dirs.is_empty() {
+        env.push(format!("LD_LIBRARY_PATH={}", dirs.join(":")));
     }
-    let options = ["ro", "nosuid", "nodev", "bind"];
-    let mount =
-        |mount: &crate::Mount| Mount { host_path: text(&mount.host), container_path: text(&mount.container), options };
+    let mount = |mount: &crate::Mount| Mount {
+        host_path: text(&mount.host),
+        container_path: text(&mount.container),
+        options: [if writable.contains(&mount.container) { "rw" } else { "ro" }, "nosuid", "nodev", "bind"],
+    };
     ContainerEdits { env, device_nodes: nodes(common), mounts: common.mounts.iter().map(mount).collect() }
 }
 
 fn nodes(edits: &Edits) -> Vec<Node> {
-    let node =
-        |node: &crate::DeviceNode| Node { path: text(&node.path), r#type: "c", major: node.major, minor: node.minor };
+    let node = |node: &crate::DeviceNode| Node {
+        path: text(&node.path),
+        r#type: "c",
+        major: node.major,
+        minor: node.minor,
+        file_mode: 0o666,
+    };
     edits.device_nodes.iter().map(node).collect()
 }
 

@@ -1,45 +1,82 @@
-//! Computes the device nodes, mounts and environment of a container that was allocated GPUs.
+//! Computes the device nodes, mounts, links and environment of a container that was allocated GPUs.
 
 use crate::capabilities::Capabilities;
+use crate::device_nodes::PARAMETERS;
 use crate::inventory::{Inventory, mismatch};
 use crate::nvml_output::{Gpu, Instance};
-use crate::{DeviceNode, Edits, Error};
-use std::collections::BTreeSet;
+use crate::{Edits, Error, GeneratedFile, Injection};
+use std::fs;
+use std::path::Path;
+
+const APPLICATION_PROFILE: &str = "/etc/nvidia/nvidia-application-profiles-rc.d/10-container.conf";
 
 impl Inventory {
-    /// The edits for a container that was allocated `units`. `capabilities` is its `NVIDIA_DRIVER_CAPABILITIES`, by
-    /// default `compute,utility`. Only lists the driver's directories; changes nothing.
+    /// The result of [`Inventory::injection`], for a container runtime that cannot create links.
     pub fn edits(&self, units: &[String], capabilities: Option<&str>) -> Result<Edits, Error> {
+        self.injection(units, capabilities).map(Injection::into_mounts)
+    }
+
+    /// What a container that was allocated `units` needs. `capabilities` is its `NVIDIA_DRIVER_CAPABILITIES`, by
+    /// default `compute,utility`. Only reads the driver's files; changes nothing.
+    pub fn injection(&self, units: &[String], capabilities: Option<&str>) -> Result<Injection, Error> {
         if self.driver.is_none() {
             return Err(Error::NoDriver);
         }
         if let Some(mismatch) = mismatch(&self.host) {
             return Err(Error::Driver(mismatch));
         }
-        let wanted = Capabilities::parse(capabilities)?;
-        let mut nodes: BTreeSet<DeviceNode> = BTreeSet::from([self.host.control()]);
-        nodes.extend(self.host.uvm());
-        nodes.extend(wanted.graphics.then(|| self.host.modeset()));
-        nodes.extend(self.host.companions(self.companions));
+        let capabilities = Capabilities::parse(capabilities)?;
+        let device = |id: &String| self.device(id).ok_or_else(|| Error::UnknownUnit(id.clone()));
+        let devices = units.iter().map(device).collect::<Result<Vec<_>, _>>()?;
         let mut visible: Vec<&str> = Vec::new();
-        for id in units {
-            let (gpu, instance) = self.device(id).ok_or_else(|| Error::UnknownUnit(id.clone()))?;
-            nodes.insert(self.host.gpu(gpu.minor));
-            if wanted.graphics && instance.is_none() {
-                nodes.extend(self.host.dri_nodes(gpu));
-            }
-            nodes.extend(instance.into_iter().flat_map(|instance| self.host.mig_capabilities(gpu, instance)));
+        for (gpu, instance) in &devices {
             let uuid = instance.map_or(&gpu.uuid, |instance| &instance.uuid);
             if !visible.contains(&uuid.as_str()) {
                 visible.push(uuid);
             }
         }
-        let (mounts, library_folders) = wanted.files(&self.host, self.companions);
-        let env = vec![("NVIDIA_VISIBLE_DEVICES".to_owned(), visible.join(","))];
-        Ok(Edits { env, device_nodes: nodes.into_iter().collect(), mounts, library_folders })
+        let mut injection = Injection::default();
+        injection.edits.env.push(("NVIDIA_VISIBLE_DEVICES".to_owned(), visible.join(",")));
+        self.add_discrete_driver(&mut injection, &devices, capabilities);
+        injection.edits.device_nodes.extend(self.host.companions(self.companions));
+        if self.companions.storage {
+            self.host.add_storage_files(&mut injection);
+        }
+        injection.groups.extend(self.host.device_groups(&injection.edits.device_nodes));
+        injection.remove_duplicates();
+        Ok(injection)
     }
 
-    /// By UUID, also of a replica (`UUID::3`).
+    fn add_discrete_driver(
+        &self,
+        injection: &mut Injection,
+        devices: &[(&Gpu, Option<&Instance>)],
+        capabilities: Capabilities,
+    ) {
+        let host = &self.host;
+        let nodes = &mut injection.edits.device_nodes;
+        nodes.push(host.control());
+        nodes.extend(host.uvm());
+        nodes.extend(capabilities.graphics.then(|| host.modeset()));
+        for (gpu, instance) in devices {
+            nodes.push(host.gpu(gpu.minor));
+            if capabilities.graphics && instance.is_none_or(|instance| instance.profile.contains("gfx")) {
+                nodes.extend(host.dri_nodes(gpu));
+            }
+            nodes.extend(instance.iter().flat_map(|instance| host.mig_capabilities(gpu, instance)));
+        }
+        injection.links.extend(host.dri_links(nodes));
+        host.add_libraries(injection, capabilities);
+        injection.index_libraries();
+        // The X server's modules are added afterwards, because the dynamic loader does not search for them.
+        host.add_driver_files(injection, capabilities);
+        injection.files.extend(fs::read_to_string(host.root.join(PARAMETERS)).ok().and_then(|text| parameters(&text)));
+        if capabilities.graphics {
+            injection.files.extend(application_profile(devices.iter().map(|(gpu, _)| gpu.minor)));
+        }
+    }
+
+    /// Finds a device by its UUID, or by the ID of a replica (`UUID::3`).
     fn device(&self, id: &str) -> Option<(&Gpu, Option<&Instance>)> {
         let uuid = id.split("::").next().filter(|uuid| !uuid.is_empty())?;
         self.gpus.iter().find_map(|gpu| {
@@ -47,4 +84,18 @@ impl Inventory {
             (instance.is_some() || gpu.uuid == uuid).then_some((gpu, instance))
         })
     }
+}
+
+/// The module parameters, changed so that the driver's libraries do not create device nodes for the host's other GPUs.
+fn parameters(host: &str) -> Option<GeneratedFile> {
+    let contents = host.replace("ModifyDeviceFiles: 1\n", "ModifyDeviceFiles: 0\n");
+    (contents != host).then(|| GeneratedFile { path: Path::new("/").join(PARAMETERS), contents })
+}
+
+/// Limits EGL and Vulkan to the GPUs with these minor numbers.
+fn application_profile(minors: impl Iterator<Item = u32>) -> Option<GeneratedFile> {
+    let mask = minors.filter_map(|minor| 1_u64.checked_shl(minor)).reduce(|mask, bit| mask | bit)?;
+    let profiles = format!(r#"[{{"name":"_container_","settings":["EGLVisibleDGPUDevices",{mask:#x}]}}]"#);
+    let contents = format!(r#"{{"profiles":{profiles},"rules":[{{"pattern":[],"profile":"_container_"}}]}}"#);
+    Some(GeneratedFile { path: APPLICATION_PROFILE.into(), contents })
 }

@@ -3,18 +3,22 @@
 //! Distributions leave the creation to a setuid NVIDIA program that NVML calls when it first runs as root. The NVML
 //! helper is unprivileged, so rk creates the nodes first.
 
-use crate::DeviceNode;
 use crate::config::CompanionDevices;
+use crate::driver_files::entries;
 use crate::driver_installation::Host;
 use crate::nvml_output::{Gpu, Instance};
+use crate::{DeviceNode, Link};
 use nix::sys::stat::{Mode, SFlag, major, makedev, minor, mknod};
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Fixed by the driver, as are the minors 255 and 254.
 const FRONTEND_MAJOR: u32 = 195;
+const CAPABILITIES: &str = "proc/driver/nvidia/capabilities";
+/// The kernel module's parameters.
+pub(crate) const PARAMETERS: &str = "proc/driver/nvidia/params";
 
 impl Host {
     fn frontend(&self) -> u32 {
@@ -33,6 +37,10 @@ impl Host {
         node("/dev/nvidia-modeset", self.frontend(), 254)
     }
 
+    fn has_modeset(&self) -> bool {
+        self.root.join("sys/module/nvidia_modeset").exists()
+    }
+
     /// The unified memory devices. Empty while the `nvidia-uvm` module is not loaded.
     pub(crate) fn uvm(&self) -> Vec<DeviceNode> {
         let major = self.majors.get("nvidia-uvm").copied();
@@ -42,15 +50,15 @@ impl Host {
 
     /// The two capability devices that give access to a MIG instance.
     pub(crate) fn mig_capabilities(&self, gpu: &Gpu, instance: &Instance) -> Vec<DeviceNode> {
-        let Some(major) = self.majors.get("nvidia-caps").copied() else { return Vec::new() };
-        let folder = format!("proc/driver/nvidia/capabilities/gpu{}/mig/gi{}", gpu.minor, instance.gpu_instance);
-        let files = [format!("{folder}/access"), format!("{folder}/ci{}/access", instance.compute_instance)];
-        let minor = |file: &String| field(&self.root.join(file), "DeviceFileMinor:");
-        files
-            .iter()
-            .filter_map(minor)
-            .map(|minor| node(&format!("/dev/nvidia-caps/nvidia-cap{minor}"), major, minor))
-            .collect()
+        let dir = self.root.join(CAPABILITIES).join(format!("gpu{}/mig/gi{}", gpu.minor, instance.gpu_instance));
+        let files = [dir.join("access"), dir.join(format!("ci{}/access", instance.compute_instance))];
+        files.iter().filter_map(|file| self.capability(file)).collect()
+    }
+
+    /// The device that a file below [`CAPABILITIES`] describes.
+    fn capability(&self, file: &Path) -> Option<DeviceNode> {
+        let minor = field(file, "DeviceFileMinor:")?;
+        Some(node(&format!("/dev/nvidia-caps/nvidia-cap{minor}"), *self.majors.get("nvidia-caps")?, minor))
     }
 
     /// The DRI devices, used for headless rendering and GPU selection.
@@ -64,23 +72,39 @@ impl Host {
         found.collect()
     }
 
-    /// Devices of other drivers, as far as this machine has them.
-    pub(crate) fn companions(&self, wanted: CompanionDevices) -> Vec<DeviceNode> {
-        let places = [
-            ("/dev", "nvidia-fs", wanted.storage),
-            ("/dev/infiniband", "uverbs", wanted.network),
-            ("/dev/infiniband", "rdma_cm", wanted.network),
-            ("/dev", "gdrdrv", wanted.copy),
-            ("/dev/nvidia-caps-imex-channels", "channel0", wanted.channel),
+    /// The host's links in `/dev/dri/by-path` that point to one of `nodes`.
+    pub(crate) fn dri_links(&self, nodes: &[DeviceNode]) -> Vec<Link> {
+        let link = |path: PathBuf| {
+            let target = fs::read_link(&path).ok()?;
+            let device = Path::new("/dev/dri").join(target.file_name()?);
+            let path = Path::new("/dev/dri/by-path").join(path.file_name()?);
+            nodes.iter().any(|node| node.path == device).then_some(Link { path, target })
+        };
+        entries(&self.root.join("dev/dri/by-path"), "pci-").into_iter().filter_map(link).collect()
+    }
+
+    /// The groups of the host's `nodes` that not every user can open, except root's group.
+    pub(crate) fn device_groups(&self, nodes: &[DeviceNode]) -> Vec<u32> {
+        let found = nodes.iter().filter_map(|node| fs::metadata(self.node_path(node)).ok());
+        found.filter(|node| node.gid() != 0 && node.mode() & 0o006 != 0o006).map(|node| node.gid()).collect()
+    }
+
+    /// The enabled devices of other drivers that exist on this host. A driver container has its own `/dev`.
+    pub(crate) fn companions(&self, enabled: CompanionDevices) -> Vec<DeviceNode> {
+        let patterns = [
+            ("dev", "nvidia-fs", enabled.storage),
+            ("dev/infiniband", "uverbs", enabled.network),
+            ("dev/infiniband", "rdma_cm", enabled.network),
+            ("dev", "gdrdrv", enabled.copy),
+            ("dev/nvidia-caps-imex-channels", "channel0", enabled.channel),
         ];
         let mut found = Vec::new();
-        for (folder, start, _) in places.into_iter().filter(|(.., wanted)| *wanted) {
-            let entries = fs::read_dir(self.root.join(&folder[1..])).into_iter().flatten().flatten();
-            found.extend(entries.filter_map(|entry| {
-                let name = entry.file_name().into_string().ok().filter(|name| name.starts_with(start))?;
-                let there = fs::metadata(entry.path()).ok().filter(|there| there.file_type().is_char_device())?;
-                let (major, minor) = (major(there.rdev()), minor(there.rdev()));
-                Some(node(&format!("{folder}/{name}"), major.try_into().ok()?, minor.try_into().ok()?))
+        for (dir, prefix, _) in patterns.into_iter().filter(|(.., enabled)| *enabled) {
+            let paths = [&self.root, &self.driver_root].into_iter().flat_map(|root| entries(&root.join(dir), prefix));
+            found.extend(paths.filter_map(|path| {
+                let device = fs::metadata(&path).ok().filter(|file| file.file_type().is_char_device())?.rdev();
+                let path = format!("/{dir}/{}", path.file_name()?.to_str()?);
+                Some(node(&path, major(device).try_into().ok()?, minor(device).try_into().ok()?))
             }));
         }
         found
@@ -92,29 +116,78 @@ impl Host {
         if self.library.is_none() || !nix::unistd::geteuid().is_root() {
             return false;
         }
-        let missing = [("nvidia", self.module.is_none()), ("nvidia-uvm", !self.majors.contains_key("nvidia-uvm"))];
+        let missing = [
+            ("nvidia", self.module.is_none()),
+            ("nvidia-uvm", !self.majors.contains_key("nvidia-uvm")),
+            // Vulkan and EGL need it, and a container cannot load it.
+            ("nvidia-modeset", !self.has_modeset()),
+        ];
         // Kernel modules are global, so they are loaded only for the real root.
-        let is_this = self.root == Path::new("/");
-        let loaded = missing.into_iter().filter(|(module, missing)| is_this && *missing && load(module)).count() > 0;
-        if self.module.is_some() {
-            self.create_node(&self.control());
-            let gpus = fs::read_dir(self.root.join("proc/driver/nvidia/gpus")).into_iter().flatten().flatten();
-            let minors = gpus.filter_map(|gpu| field(&gpu.path().join("information"), "Device Minor:"));
-            minors.for_each(|minor| self.create_node(&self.gpu(minor)));
+        let is_real_root = self.root == Path::new("/");
+        let loaded = missing.into_iter().filter(|(module, missing)| is_real_root && *missing && load(module)).count();
+        if loaded > 0 {
+            // The version and the device numbers in `self` are from before the modules were loaded.
+            Self::discover(&self.root, Some(&self.driver_root)).create_nodes();
+        } else {
+            self.create_nodes();
         }
-        loaded
+        loaded > 0
     }
 
-    fn create_node(&self, node: &DeviceNode) {
-        let path = self.root.join(node.path.strip_prefix("/").unwrap_or(&node.path));
+    fn create_nodes(&self) {
+        if self.module.is_some() {
+            let gpus = entries(&self.root.join("proc/driver/nvidia/gpus"), "");
+            let minors = gpus.iter().filter_map(|gpu| field(&gpu.join("information"), "Device Minor:"));
+            let nodes = minors
+                .map(|minor| self.gpu(minor))
+                .chain([self.control()])
+                .chain(self.has_modeset().then(|| self.modeset()));
+            // The administrator can restrict the nodes with module parameters.
+            let parameter = |name| field(&self.root.join(PARAMETERS), name);
+            let (mode, group) = (parameter("DeviceFileMode:").unwrap_or(0o666), parameter("DeviceFileGID:"));
+            nodes.for_each(|node| self.create_node(&node, mode, group));
+            self.uvm().iter().for_each(|node| self.create_node(node, 0o666, None));
+            self.create_mig_nodes();
+        }
+    }
+
+    /// NVML shows an unprivileged process only the MIG instances whose capability devices the process can open.
+    fn create_mig_nodes(&self) {
+        let capabilities = self.root.join(CAPABILITIES);
+        let mut files = Vec::new();
+        for gpu_instance in entries(&capabilities, "gpu").iter().flat_map(|gpu| entries(&gpu.join("mig"), "gi")) {
+            files.extend(entries(&gpu_instance, "ci").iter().map(|instance| instance.join("access")));
+            files.push(gpu_instance.join("access"));
+        }
+        files.push(capabilities.join("mig/monitor"));
+        for file in files {
+            if let Some((node, mode)) = self.capability(&file).zip(field(&file, "DeviceFileMode:")) {
+                self.create_node(&node, mode, None);
+            }
+        }
+    }
+
+    fn node_path(&self, node: &DeviceNode) -> PathBuf {
+        self.root.join(node.path.strip_prefix("/").unwrap_or(&node.path))
+    }
+
+    fn create_node(&self, node: &DeviceNode, mode: u32, group: Option<u32>) {
+        let path = self.node_path(node);
         if path.exists() {
             return;
         }
-        let mode = Mode::from_bits_truncate(0o666);
-        let made = mknod(&path, SFlag::S_IFCHR, mode, makedev(node.major.into(), node.minor.into()));
-        // The umask may have removed permissions.
-        if made.is_err() || fs::set_permissions(&path, Permissions::from_mode(0o666)).is_err() {
-            tracing::debug!(node = %path.display(), "cannot create device node");
+        // Modes are set explicitly, because the umask may remove permissions.
+        let create = || {
+            if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+                fs::create_dir(dir)?;
+                fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+            }
+            mknod(&path, SFlag::S_IFCHR, Mode::empty(), makedev(node.major.into(), node.minor.into()))?;
+            chown(&path, None, group)?;
+            fs::set_permissions(&path, Permissions::from_mode(mode & 0o666))
+        };
+        if let Err(error) = create() {
+            tracing::debug!(node = %path.display(), %error, "cannot create device node");
         }
     }
 }

@@ -12,11 +12,14 @@ mod container_edits;
 mod device_nodes;
 mod discovery;
 mod dra_attributes;
+mod driver_files;
 mod driver_installation;
+mod driver_libraries;
 mod elf;
 mod file_watcher;
 mod health;
 pub mod helper_program;
+mod injection;
 mod inventory;
 mod inventory_refresh;
 mod labels;
@@ -49,7 +52,39 @@ pub struct Edits {
     pub library_folders: Vec<PathBuf>,
 }
 
-/// A character device to be made in the container, readable and writable for all. The host need not have it.
+/// Everything that a container needs to use its allocated devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Injection {
+    pub edits: Edits,
+    /// Created after the mounts. A link replaces a file of the image.
+    pub links: Vec<Link>,
+    /// Supplementary groups: the groups of the host's device nodes that not every user can open.
+    pub groups: Vec<u32>,
+    /// Container paths of the mounts that are writable.
+    pub writable: Vec<PathBuf>,
+    /// Driver settings for this container.
+    pub files: Vec<GeneratedFile>,
+    /// Problems that do not prevent the container from starting.
+    pub warnings: Vec<String>,
+}
+
+/// A symbolic link in the container.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub path: PathBuf,
+    /// Absolute, or relative to the link's directory.
+    pub target: PathBuf,
+}
+
+/// A read-only file in the container. The path can be below `/proc`, where an OCI mount is not allowed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GeneratedFile {
+    pub path: PathBuf,
+    pub contents: String,
+}
+
+/// A character device to create in the container, readable and writable for all. The host need not have it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceNode {
     pub path: PathBuf,
@@ -57,7 +92,8 @@ pub struct DeviceNode {
     pub minor: u32,
 }
 
-/// A host file, directory or socket, bind-mounted read-only with `nosuid` and `nodev`.
+/// A host file, directory or socket, bind-mounted with `nosuid` and `nodev`. It is read-only unless
+/// [`Injection::writable`] lists it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mount {
     pub host: PathBuf,
