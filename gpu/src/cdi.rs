@@ -97,6 +97,8 @@ fn shared(common: &Edits, writable: &[PathBuf]) -> ContainerEdits {
     let dirs = common.library_folders.iter().rev().filter(|dir| dir.parent() == Some(Path::new(LIBRARY_ROOT)));
     let dirs: Vec<String> = dirs.map(|dir| text(dir)).collect();
     let mut env = vec!["NVIDIA_VISIBLE_DEVICES=void".to_owned()];
+    let others = common.env.iter().filter(|(name, _)| name != "NVIDIA_VISIBLE_DEVICES");
+    env.extend(others.map(|(name, value)| format!("{name}={value}")));
     if !dirs.is_empty() {
         env.push(format!("LD_LIBRARY_PATH={}", dirs.join(":")));
     }

@@ -146,7 +146,6 @@ impl Host {
             let parameter = |name| field(&self.root.join(PARAMETERS), name);
             let (mode, group) = (parameter("DeviceFileMode:").unwrap_or(0o666), parameter("DeviceFileGID:"));
             nodes.for_each(|node| self.create_node(&node, mode, group));
-            self.uvm().iter().for_each(|node| self.create_node(node, 0o666, None));
             self.create_mig_nodes();
         }
     }

@@ -45,15 +45,7 @@ impl Host {
     }
 
     pub(crate) fn add_libraries(&self, injection: &mut Injection, capabilities: Capabilities) {
-        let libraries = self.libraries();
-        let has_cuda = libraries.iter().any(|library| library.is_native && library.stem() == "libcuda");
-        if capabilities.compute && !has_cuda {
-            let version = self.driver_version().unwrap_or_default();
-            injection.warnings.push(format!(
-                "libcuda.so.{version} is not installed on the node, so CUDA does not work: install the driver's CUDA library"
-            ));
-        }
-        for library in libraries {
+        for library in self.libraries() {
             if capabilities.includes_library(library.stem()) && (library.is_native || capabilities.compat32) {
                 library.add(injection, capabilities);
             }
@@ -63,7 +55,10 @@ impl Host {
     fn libraries(&self) -> Vec<Library> {
         let version = self.driver_version();
         // Some installations copy the libraries under their sonames.
-        let is_unversioned = self.library_version().is_none();
+        let cuda = format!("libcuda.so.{}", version.as_deref().unwrap_or_default());
+        let dirs = self.driver_library_dirs();
+        let has_versioned_cuda = dirs.keys().any(|dir| resolve(&self.driver_root, &dir.join(&cuda)).is_some());
+        let is_unversioned = self.library_version().is_none() || !has_versioned_cuda;
         let has_version = |suffix: &str| version.as_deref() == Some(suffix);
         let is_driver_file = |(stem, suffix): (&str, &str)| {
             let has_own_version = stem == "libnvidia-nvvm70" || stem.starts_with("libnvidia-egl-");
@@ -71,7 +66,7 @@ impl Host {
             has_version(suffix) || !suffix.is_empty() && (has_own_version || is_copy)
         };
         let mut found: BTreeMap<PathBuf, Library> = BTreeMap::new();
-        for (dir, is_native) in self.driver_library_dirs() {
+        for (dir, is_native) in dirs {
             let Some(host_dir) = resolve(&self.driver_root, &dir) else { continue };
             for entry in entries(&host_dir.host, "lib") {
                 if !library_name(&entry).is_some_and(|(stem, suffix)| is_nvidia_name(stem) || has_version(suffix)) {

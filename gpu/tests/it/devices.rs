@@ -11,7 +11,7 @@ fn names(inventory: &Inventory) -> Vec<(String, usize)> {
     inventory.resources.iter().map(|resource| (resource.name.clone(), resource.units.len())).collect()
 }
 
-fn own(ids: &[&str]) -> Vec<String> {
+fn unit_ids(ids: &[&str]) -> Vec<String> {
     ids.iter().map(|id| (*id).to_owned()).collect()
 }
 
@@ -57,13 +57,16 @@ async fn injects_companion_devices_when_enabled() {
     machine.write("sys/bus/pci/devices/0000:07:00.0/drm/renderD128/dev", "226:128\n");
     let nodes = async |flags: &str, capabilities| -> Vec<(String, u32, u32)> {
         machine.write("etc/gpu.yaml", &format!("flags: {{{flags}}}\n"));
-        let edits = Gpus::look(machine.settings()).await.edits(&own(&["GPU-0"]), capabilities).unwrap();
+        let edits = Gpus::look(machine.settings()).await.edits(&unit_ids(&["GPU-0"]), capabilities).unwrap();
         edits.device_nodes.iter().map(|n| (n.path.display().to_string(), n.major, n.minor)).collect()
     };
-    let usual = nodes("", None).await;
-    assert_eq!(usual.len(), 4, "{usual:?}");
+    let default = nodes("", None).await;
+    assert_eq!(default.len(), 4, "{default:?}");
     let network = nodes("mofedEnabled: true", None).await;
-    assert_eq!(network.iter().find(|node| !usual.contains(node)), Some(&("/dev/infiniband/uverbs0".to_owned(), 1, 3)));
+    assert_eq!(
+        network.iter().find(|node| !default.contains(node)),
+        Some(&("/dev/infiniband/uverbs0".to_owned(), 1, 3))
+    );
     assert_eq!(network.len(), 5, "{network:?}");
     assert!(nodes("gdrcopyEnabled: true", None).await.contains(&("/dev/gdrdrv".to_owned(), 1, 3)));
     // The graphics capability adds the GPU's render node.
@@ -80,9 +83,9 @@ async fn creates_missing_device_nodes() {
     machine.write("proc/driver/nvidia/gpus/0000:07:00.0/information", "Model: \t\t A100\nDevice Minor: \t 3\n");
     assert_eq!(healthy(&Gpus::look(machine.settings()).await, "nvidia.com/gpu"), [true]);
     for (name, minor) in [("dev/nvidiactl", 255), ("dev/nvidia3", 3)] {
-        let made = fs::metadata(machine.path(name)).unwrap();
-        assert!(made.file_type().is_char_device(), "{name}");
-        assert_eq!((made.rdev(), made.mode() & 0o777), (makedev(195, minor), 0o666), "{name}");
+        let node = fs::metadata(machine.path(name)).unwrap();
+        assert!(node.file_type().is_char_device(), "{name}");
+        assert_eq!((node.rdev(), node.mode() & 0o777), (makedev(195, minor), 0o666), "{name}");
     }
 }
 
@@ -97,7 +100,7 @@ async fn container_edits_follow_requested_capabilities() {
     let numa: Vec<_> = inventory.resources[0].units.iter().map(|unit| unit.numa).collect();
     assert_eq!(numa, [Some(0), Some(0), Some(1), Some(1)]);
     assert_eq!(inventory.labels["nvidia.com/gpu.mode"], "compute");
-    let edits = inventory.edits(&own(&["GPU-2"]), None).unwrap();
+    let edits = inventory.edits(&unit_ids(&["GPU-2"]), None).unwrap();
     assert_eq!(edits.env, [("NVIDIA_VISIBLE_DEVICES".to_owned(), "GPU-2".to_owned())]);
     let nodes: Vec<_> = edits.device_nodes.iter().map(|n| (n.path.to_str().unwrap(), n.major, n.minor)).collect();
     let expected = [
@@ -108,17 +111,21 @@ async fn container_edits_follow_requested_capabilities() {
     ];
     assert_eq!(nodes, expected);
     let mounted = |capabilities| -> Vec<String> {
-        let edits = inventory.edits(&own(&["GPU-2"]), capabilities).unwrap();
+        let edits = inventory.injection(&unit_ids(&["GPU-2"]), capabilities).unwrap().edits;
         assert!(edits.mounts.iter().all(|mount| mount.host.exists()));
         edits.mounts.iter().map(|mount| mount.container.display().to_string()).collect()
     };
-    let libraries = "/usr/local/nvidia/lib64";
-    let usual = ["libcuda.so", "libcuda.so.1", "libnvidia-ml.so.1"].map(|name| format!("{libraries}/{name}"));
-    assert_eq!(mounted(None), [&["/usr/bin/nvidia-smi".to_owned()], usual.as_slice()].concat());
-    assert_eq!(mounted(Some("video")), [format!("{libraries}/libnvidia-encode.so.1")]);
-    assert_eq!(mounted(Some("graphics")), [format!("{libraries}/libnvidia-glcore.so.{VERSION}")]);
-    assert_eq!(edits.library_folders, [Path::new(libraries)]);
-    assert!(matches!(inventory.edits(&own(&["GPU-9"]), None), Err(Error::UnknownUnit(id)) if id == "GPU-9"));
+    let library = |name: &str| format!("/usr/lib64/{name}.so.{VERSION}");
+    assert_eq!(mounted(None), ["/usr/bin/nvidia-smi".to_owned(), library("libcuda"), library("libnvidia-ml")]);
+    assert_eq!(mounted(Some("video")), [library("libnvidia-encode")]);
+    assert_eq!(mounted(Some("graphics")), [library("libnvidia-glcore")]);
+    // Earlier releases had only these paths.
+    let libraries = Path::new("/usr/local/nvidia/lib64");
+    for name in ["libcuda.so", "libcuda.so.1", "libnvidia-ml.so.1"] {
+        assert!(edits.mounts.iter().any(|mount| mount.container == libraries.join(name)), "{name}");
+    }
+    assert_eq!(edits.library_folders, [Path::new("/usr/lib64"), libraries]);
+    assert!(matches!(inventory.edits(&unit_ids(&["GPU-9"]), None), Err(Error::UnknownUnit(id)) if id == "GPU-9"));
     let cdi = inventory.cdi(None).unwrap();
     for part in
         [r#""kind": "nvidia.com/gpu""#, r#""name": "all""#, r#""path": "/dev/nvidia3""#, "NVIDIA_VISIBLE_DEVICES=void"]
@@ -130,15 +137,15 @@ async fn container_edits_follow_requested_capabilities() {
 #[tokio::test]
 async fn mig_instances_are_resources_by_strategy() {
     let machine = Machine::new("gpus 2\ngpu1.mig 1g.5gb 1g.5gb 2g.10gb\n");
-    let rights = "proc/driver/nvidia/capabilities/gpu1/mig/gi3";
-    machine.write(&format!("{rights}/access"), "DeviceFileMinor: 30\nDeviceFileMode: 292\n");
-    machine.write(&format!("{rights}/ci0/access"), "DeviceFileMinor: 31\nDeviceFileMode: 292\n");
-    let look = async |strategy: &str| {
+    let capabilities = "proc/driver/nvidia/capabilities/gpu1/mig/gi3";
+    machine.write(&format!("{capabilities}/access"), "DeviceFileMinor: 30\nDeviceFileMode: 292\n");
+    machine.write(&format!("{capabilities}/ci0/access"), "DeviceFileMinor: 31\nDeviceFileMode: 292\n");
+    let discover = async |strategy: &str| {
         machine.write("etc/gpu.yaml", &format!("version: v1\nflags: {{migStrategy: {strategy}}}\n"));
         Gpus::look(machine.settings()).await
     };
-    assert_eq!(names(&look("none").await), [("nvidia.com/gpu".to_owned(), 2)]);
-    let mixed = look("mixed").await;
+    assert_eq!(names(&discover("none").await), [("nvidia.com/gpu".to_owned(), 2)]);
+    let mixed = discover("mixed").await;
     let expected = [("nvidia.com/gpu", 1), ("nvidia.com/mig-1g.5gb", 2), ("nvidia.com/mig-2g.10gb", 1)];
     assert_eq!(names(&mixed), expected.map(|(name, count)| (name.to_owned(), count)));
     assert_eq!(mixed.labels["nvidia.com/mig.strategy"], "mixed");
@@ -159,13 +166,13 @@ async fn mig_instances_are_resources_by_strategy() {
     ] {
         assert_eq!(mixed.labels[&format!("nvidia.com/mig-1g.5gb.{label}")], value, "{label}");
     }
-    let edits = mixed.edits(&own(&["MIG-1-2"]), None).unwrap();
+    let edits = mixed.edits(&unit_ids(&["MIG-1-2"]), None).unwrap();
     let caps: Vec<_> = edits.device_nodes.iter().filter(|node| node.major == 235).map(|node| node.minor).collect();
     assert_eq!(caps, [30, 31]);
-    let single = look("single").await;
+    let single = discover("single").await;
     assert!(single.resources.is_empty() && single.problem.as_ref().unwrap().contains("mixed"), "{:?}", single.problem);
     machine.script("gpus 1\ngpu0.mig 1g.5gb 1g.5gb\n");
-    let single = look("single").await;
+    let single = discover("single").await;
     assert_eq!(names(&single), [("nvidia.com/gpu".to_owned(), 2)]);
     assert_eq!(single.labels["nvidia.com/gpu.product"], "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb");
 }
@@ -188,7 +195,7 @@ async fn time_slicing_follows_config_and_ignores_invalid_file() {
     assert!(now.resources[0].fails_above_one);
     assert_eq!(now.resources[0].units[4].id, "GPU-1::1");
     assert_eq!(now.labels["nvidia.com/gpu.replicas"], "3");
-    assert_eq!(now.edits(&own(&["GPU-1::1"]), None).unwrap().env[0].1, "GPU-1");
+    assert_eq!(now.edits(&unit_ids(&["GPU-1::1"]), None).unwrap().env[0].1, "GPU-1");
     machine.write("etc/gpu.yaml", &shared("three"));
     let now = when(&gpus, |now| now.problem.is_some()).await;
     assert!(now.problem.as_ref().unwrap().contains("gpu.yaml: ") && now.problem.as_ref().unwrap().contains("line 8"));
@@ -240,7 +247,7 @@ async fn metrics_use_dcgm_names() {
     assert_eq!(value("DCGM_FI_DEV_MEMORY_TEMP")[0].1, 70.0);
     assert_eq!(value("DCGM_FI_DEV_ENC_UTIL")[0].1, 7.0);
     let named =
-        |wanted: &str| samples[0].labels.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.as_str());
+        |label: &str| samples[0].labels.iter().find(|(name, _)| *name == label).map(|(_, value)| value.as_str());
     assert_eq!(named("device"), Some("nvidia0"));
     assert_eq!(named("modelName"), Some("NVIDIA A100-SXM4-40GB"));
     assert_eq!(named("DCGM_FI_DRIVER_VERSION"), Some(VERSION));
@@ -275,8 +282,8 @@ async fn exports_all_metrics_of_grafana_dashboard() {
     // MIG instances have separate metrics, with the same identifying labels as in the exporter.
     assert_eq!(of("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE", "MIG-1-1"), Some(0.075));
     assert_eq!(of("DCGM_FI_PROF_PCIE_TX_BYTES", "MIG-1-1"), None);
-    let part = samples.iter().find(|sample| sample.metric == "DCGM_FI_DEV_FB_USED" && sample.device == "MIG-1-1");
-    let labels = &part.unwrap().labels;
+    let instance = samples.iter().find(|sample| sample.metric == "DCGM_FI_DEV_FB_USED" && sample.device == "MIG-1-1");
+    let labels = &instance.unwrap().labels;
     for (name, value) in [("gpu", "1"), ("UUID", "GPU-1"), ("GPU_I_PROFILE", "1g.5gb"), ("GPU_I_ID", "2")] {
         assert!(labels.contains(&(name, value.to_owned())), "{name} in {labels:?}");
     }

@@ -4,5 +4,6 @@
 
 mod devices;
 mod failures;
+mod injection;
 mod speed;
 mod support;
