@@ -16,6 +16,7 @@ mod cgroup;
 mod compat;
 pub mod dir_tree;
 pub mod error;
+mod generated_files;
 pub mod images;
 pub mod open_files;
 mod overlay;
