@@ -9,6 +9,7 @@ mod capabilities;
 mod cdi;
 mod config;
 mod container_edits;
+mod cuda_compat;
 mod device_nodes;
 mod discovery;
 mod dra_attributes;
@@ -24,6 +25,7 @@ mod metrics;
 mod nvml_helper;
 mod nvml_output;
 mod preferred_allocation;
+mod requirements;
 mod vgpu;
 
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ use std::path::{Path, PathBuf};
 pub use inventory::{Driver, Inventory, Resource, Unit};
 pub use inventory_refresh::{Gpus, Settings};
 pub use nvml_output::{Gpu, Instance, Process};
+pub use requirements::{ContainerEnv, UnmetRequirement};
 
 /// Validates a configuration in the format of NVIDIA's device plugin. An error includes `name` and the line number.
 pub fn check(configuration: &str, name: &str) -> Result<(), String> {

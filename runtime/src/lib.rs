@@ -17,6 +17,7 @@ mod compat;
 pub mod dir_tree;
 pub mod error;
 pub mod images;
+mod libraries;
 pub mod open_files;
 mod overlay;
 mod pod;
@@ -36,10 +37,12 @@ pub mod status;
 #[expect(unsafe_code, reason = "the one place for system calls without a safe wrapper")]
 mod sys;
 mod userns_ids;
+mod writable_layer;
 
 pub use compat::*;
 pub use error::RuntimeError;
 pub use images::{Auth, ImageConfig, ImageError, ImageRecord, ImageRef, Images, Progress};
+pub use libraries::link_destination;
 pub use runtime::{Runtime, RuntimeConfig};
 pub use self_test::{try_cgroup, try_overlay};
 pub use session::{Session, SessionControl, SessionExit};
@@ -48,6 +51,7 @@ pub use status::{
     ContainerState, ContainerStats, ContainerStatus, Event, GroupMemory, IoStats, PodPhase, PodStats, PodStatus,
 };
 pub use userns_ids::{UserNamespacesUnavailable, check_user_namespaces};
+pub use writable_layer::LayerEdits;
 
 /// Whether the kernel supports this file system type. May load its module.
 pub fn filesystem_exists(name: &str) -> std::io::Result<bool> {

@@ -7,8 +7,30 @@
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use std::io;
 use std::path::Path;
+
+/// The mount options for an image's `layers`, which are relative to the snapshots directory.
+pub(crate) fn options(layers: &[String], upper: &Path, work: &Path) -> String {
+    let lower: Vec<_> = layers.iter().map(|layer| format!("{layer}/fs")).collect();
+    format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), upper.display(), work.display())
+}
+
+/// Runs `work` in a thread with its own mount namespace, working directory and umask. Its mounts are invisible to the
+/// host, and not even a crash leaves them behind. Blocks.
+pub(crate) fn in_private_mounts<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let isolated = || -> io::Result<T> {
+        let none: Option<&str> = None;
+        unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+        work()
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("mounts".into()).spawn_scoped(scope, isolated)?;
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts an overlay panicked")))
+    })
+}
 
 /// Mounts an overlay. Relative paths in `options` are resolved from the working directory.
 pub(crate) fn mount_overlay(at: &Path, options: &str) -> io::Result<()> {
@@ -26,7 +48,6 @@ pub(crate) fn mount_overlay(at: &Path, options: &str) -> io::Result<()> {
 mod tests {
     use super::*;
     use nix::mount::{MntFlags, umount2};
-    use nix::sched::{CloneFlags, unshare};
     use std::fs;
 
     #[test]

@@ -1,13 +1,15 @@
-//! Mounts images on the host, for image volumes.
+//! Mounts images on the host, for image volumes and to read their files.
 //!
 //! The layers in use are read from the kernel's mount table, so no record can be out of date.
 
 use super::ImageRecord;
 use super::store::{EMPTY, Store, layer_dirs};
+use crate::overlay;
+use crate::sys::fs::{Confine, open_confined};
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sched::{CloneFlags, unshare};
 use std::collections::HashSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -35,6 +37,20 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
     };
     let thread = std::thread::Builder::new().name("image".into()).spawn(work)?;
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts an image failed")))
+}
+
+/// Opens the image's root directory. The mount is in no mount table, and exists while a file in it is open.
+pub(super) fn open_root(store: &Arc<Store>, image: &ImageRecord) -> io::Result<File> {
+    // Any directory will do, because no other thread sees the mount.
+    let at = store.ingest_dir();
+    overlay::in_private_mounts(|| {
+        mount(store, image, &at)?;
+        File::open(&at)
+    })
+}
+
+pub(super) fn open_dir(root: &File, path: &Path) -> io::Result<File> {
+    open_confined(root, path, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::InRoot).map(File::from)
 }
 
 /// An overlay without an upper layer needs at least two lower layers. `None` if the image has no files.

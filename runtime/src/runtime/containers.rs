@@ -12,6 +12,7 @@ use crate::session::{Session, StreamSelection};
 use crate::shim_client;
 use crate::spec::{AttachSpec, ContainerId, ContainerSpec, ExecSpec, PodId, Resources};
 use crate::status::{ContainerState, ContainerStatus, PodPhase};
+use crate::writable_layer::{self, LayerEdits};
 use jiff::Timestamp;
 use rand::RngCore;
 use std::fmt::Write;
@@ -42,6 +43,17 @@ async fn call(pod: &Pod, call: Call) -> Result<Reply> {
 impl Runtime {
     /// Creates the container. Its process then waits to be started.
     pub async fn create_container(&self, pod: &PodId, spec: ContainerSpec) -> Result<ContainerId> {
+        self.create_container_with(pod, spec, &LayerEdits::default()).await
+    }
+
+    /// Like [`create_container`](Self::create_container), with changes to the root file system. They also apply if the
+    /// root file system is read-only, and if the pod's shim is from an older release.
+    pub async fn create_container_with(
+        &self,
+        pod: &PodId,
+        spec: ContainerSpec,
+        edits: &LayerEdits,
+    ) -> Result<ContainerId> {
         let pod = self.inner.pod(pod)?;
         let apparmor = block_in_place::run(|| self.inner.profiles.profile_for(&spec))?;
         let images = &self.inner.images;
@@ -69,10 +81,18 @@ impl Runtime {
             }
             records::write(&dir.record(), &record).map_err(io_error(&dir.record()))
         })?;
+        let prepared = match *edits == LayerEdits::default() {
+            true => Ok(()),
+            false => block_in_place::run(|| writable_layer::prepare(&record, edits, pod.record.first_id)),
+        };
         let state = StateRecord { state: ContainerState::Created, pid: 0, started_at: None, exit: None };
         // Register the container before the shim sends notices about it.
         pod.insert(Entry::new(record, state, lease));
-        if let Err(error) = call(&pod, Call::Create(id.clone())).await {
+        let created = match prepared {
+            Ok(()) => call(&pod, Call::Create(id.clone())).await,
+            Err(error) => Err(RuntimeError::CannotRun(format!("cannot add device files to the container: {error}"))),
+        };
+        if let Err(error) = created {
             self.discard(&pod, &id).await;
             return Err(error);
         }

@@ -5,13 +5,13 @@ use super::diagnostics::Diagnostics;
 use super::fork_job::SpawnedProcess;
 use super::host_dev::HostDevMount;
 use super::idmapped_staging;
-use super::libraries;
 use super::process_setup::Launcher;
 use super::rootfs;
 use super::streams::ChildEnds;
 use super::user_namespace::UserNamespace;
 use crate::bundle::{self, BundleInputs, ProcessPlan, device, user};
 use crate::cgroup::Cgroups;
+use crate::libraries;
 use crate::private_files;
 use crate::protocol::{Failure, FailureKind};
 use crate::records::{self, ContainerDir, ContainerRecord, PodDir, PodRecord};
@@ -72,7 +72,8 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     }
     let owner = plan.users.map(|users| users.first);
     let rootfs = rootfs::mount_overlay(&record, plan.users).map_err(cannot("cannot mount the image"))?;
-    libraries::register(&rootfs, &record.spec, owner).map_err(cannot("cannot update the dynamic loader's cache"))?;
+    libraries::register(&rootfs, &record.spec.library_folders, &record.spec.mounts, &[], owner)
+        .map_err(cannot("cannot update the dynamic loader's cache"))?;
     let mut inputs = gather_inputs(&plan, &record, rootfs)?;
     let process = bundle::plan(&plan.pod.spec, &record.spec, &record.image, &inputs).map_err(cannot("container"))?;
     rootfs::ensure_dir(&inputs.rootfs, &process.cwd, owner).map_err(cannot("cannot create the working directory"))?;

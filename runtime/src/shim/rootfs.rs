@@ -34,12 +34,7 @@ pub(super) fn mount_overlay(record: &ContainerRecord, users: Option<&UserNamespa
     }
     // The mount options must fit in one page, so lower directories are relative to the snapshots directory.
     std::env::set_current_dir(&snapshots)?;
-    let options = format!(
-        "lowerdir={},upperdir={},workdir={}",
-        record.layers.iter().map(|layer| format!("{layer}/fs")).collect::<Vec<_>>().join(":"),
-        subdir("upper").display(),
-        subdir("work").display(),
-    );
+    let options = overlay::options(&record.layers, &subdir("upper"), &subdir("work"));
     let rootfs = subdir("rootfs");
     overlay::mount_overlay(&rootfs, &options)?;
     std::env::set_current_dir("/")?;
@@ -64,7 +59,7 @@ pub(super) fn read_text(rootfs: &Path, path: &str) -> io::Result<String> {
 
 /// Creates a directory and its parents if missing. `owner` is the host ID of the container's root user, if it is not
 /// root.
-pub(super) fn ensure_dir(rootfs: &Path, path: &str, owner: Option<u32>) -> io::Result<()> {
+pub(crate) fn ensure_dir(rootfs: &Path, path: &str, owner: Option<u32>) -> io::Result<()> {
     let root = File::open(rootfs)?;
     let mut done = PathBuf::new();
     for component in Path::new(path).components() {

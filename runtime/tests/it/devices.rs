@@ -1,9 +1,11 @@
-//! Tests of device support: mounted libraries, OCI hooks and the host's `/dev`.
+//! Tests of device support: mounted libraries, edits of the writable layer, OCI hooks and the host's `/dev`.
 
-use crate::support::{Host, can_run, shell};
-use runtime::ContainerSpec;
+use crate::support::{Host, busybox_layer, can_run, docker_archive, log_text, shell, tar_entry, tar_link};
 use runtime::spec::{Hook, HookStage, Mount, MountKind, Propagation};
+use runtime::{ContainerSpec, LayerEdits, PodId, PodSpec};
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 fn bind(source: &Path, destination: impl Into<PathBuf>) -> Mount {
@@ -38,6 +40,119 @@ async fn a_mounted_library_is_found_by_its_name() {
     let known = ContainerSpec { name: "known".into(), library_folders: vec!["/opt/vendor".into()], ..spec };
     let (_, log) = host.run(&pod, known).await;
     assert!(log.contains("liblzma 5"), "{log}");
+    host.close().await;
+}
+
+const VENDOR_IMAGE: &str = "rk.test/vendor:1";
+
+/// Files, and symbolic links with their targets.
+type Layer<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)]);
+
+/// Imports busybox with further layers.
+fn import(host: &Host, layers: &[Layer<'_>]) {
+    let mut tars = vec![busybox_layer()];
+    for (files, links) in layers {
+        let mut tar = tar::Builder::new(Vec::new());
+        files.iter().for_each(|file| tar_entry(&mut tar, file, 0o644, b"image\n"));
+        links.iter().for_each(|(path, target)| tar_link(&mut tar, path, target));
+        tars.push(tar.into_inner().unwrap());
+    }
+    host.runtime.images().import(&docker_archive(VENDOR_IMAGE, &tars)[..]).unwrap();
+}
+
+async fn run_with(host: &Host, pod: &PodId, spec: ContainerSpec, edits: &LayerEdits) -> String {
+    let log = host.log_path(&format!("{pod}.log"));
+    let spec = ContainerSpec { log_path: Some(log.clone()), ..spec };
+    let id = host.runtime.create_container_with(pod, spec, edits).await.unwrap();
+    host.runtime.start_container(&id).await.unwrap();
+    host.wait(&id).await;
+    log_text(&log).replace("stdout F ", "")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn links_and_mounts_replace_entries_of_the_image() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let (driver, outside) = (host.dir.path().join("driver"), host.dir.path().join("outside"));
+    fs::write(&driver, "host\n").unwrap();
+    fs::create_dir(&outside).unwrap();
+    let links = [
+        ("lib", "usr/lib"),
+        ("usr/lib/liba.so.1.2", "dangling"),
+        ("usr/lib/libb.so.1", "other"),
+        ("opt", outside.to_str().unwrap()),
+    ];
+    import(&host, &[(&["usr/lib/liba.so.1", "usr/lib/other"], &links)]);
+    let mut edits = LayerEdits::default();
+    edits.mount_points = vec!["/lib/liba.so.1.2".into(), "/lib/libb.so.1".into()];
+    edits.links =
+        vec![("/lib/liba.so.1".into(), "liba.so.1.2".into()), ("/opt/liba.so".into(), "/lib/liba.so.1".into())];
+    edits.library_dirs = vec!["/opt".into()];
+    let script = "readlink /lib/liba.so.1; cat /opt/liba.so /lib/libb.so.1 /lib/other; \
+                  grep -c /opt/liba.so /etc/ld.so.cache; stat -c %u:%a /usr/lib /etc/ld.so.cache /opt/liba.so";
+    let mounts = edits.mount_points.iter().map(|path| bind(&driver, path)).collect();
+    let spec = ContainerSpec { image: VENDOR_IMAGE.into(), mounts, readonly_rootfs: true, ..shell("main", script) };
+    for (id, own_users) in [("plain", false), ("userns", true)] {
+        if own_users && let Err(reason) = runtime::check_user_namespaces() {
+            skip::because!("{reason}");
+            continue;
+        }
+        let pod = host.pod_with(PodSpec { id: id.into(), hostname: id.into(), own_users, ..PodSpec::default() }).await;
+        let log = run_with(&host, &pod, spec.clone(), &edits).await;
+        assert_eq!(log, "liba.so.1.2\nhost\nhost\nimage\n1\n0:755\n0:644\n0:777\n", "{id}");
+    }
+    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn linked_library_is_found_before_and_after_ldconfig() {
+    let files = ["/lib64/ld-linux-x86-64.so.2", "/lib/x86_64-linux-gnu/libc.so.6", "/usr/bin/xz", "/sbin/ldconfig"]
+        .map(Path::new);
+    let library = Path::new("/lib/x86_64-linux-gnu/liblzma.so.5");
+    if !can_run() {
+        return;
+    }
+    if let Some(missing) = files.iter().chain([&library]).find(|file| !file.exists()) {
+        skip::because!("no {} (Debian package xz-utils)", missing.display());
+        return;
+    }
+    let host = Host::new().await;
+    let pod = host.pod("ldconfig").await;
+    let mut mounts: Vec<Mount> = files.iter().map(|file| bind(file, *file)).collect();
+    mounts.push(bind(library, "/opt/vendor/liblzma.so.5.99"));
+    let mut edits = LayerEdits::default();
+    edits.links = vec![("/opt/vendor/liblzma.so.5".into(), "liblzma.so.5.99".into())];
+    edits.library_dirs = vec!["/opt/vendor".into()];
+    let spec = ContainerSpec { mounts, ..shell("main", "/usr/bin/xz -V && /sbin/ldconfig && /usr/bin/xz -V") };
+    let log = run_with(&host, &pod, spec, &edits).await;
+    assert_eq!(log.matches("liblzma 5").count(), 2, "{log}");
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_is_inspected_as_a_container_sees_it() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let links = [
+        ("usr/local/cuda", "/etc/alternatives/cuda"),
+        ("etc/alternatives/cuda", "../../../usr/local/cuda-13"),
+        ("out", host.dir.path().to_str().unwrap()),
+    ];
+    let upper = ["usr/local/cuda-13/.wh.old", "usr/local/cuda-13/new"];
+    import(&host, &[(&["usr/local/cuda-13/old", "usr/local/cuda-13/kept"], &[]), (&upper, &links)]);
+    let images = host.runtime.images();
+    let names = images.inspect(&images.get(VENDOR_IMAGE).unwrap(), |open_dir| {
+        assert_eq!(open_dir(Path::new("/out")).unwrap_err().kind(), std::io::ErrorKind::NotFound);
+        let dir = open_dir(Path::new("/usr/local/cuda")).unwrap();
+        let entries = fs::read_dir(format!("/proc/self/fd/{}", dir.as_raw_fd())).unwrap();
+        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<BTreeSet<_>>()
+    });
+    assert_eq!(Vec::from_iter(names.unwrap()), ["kept", "new"]);
     host.close().await;
 }
 

@@ -10,6 +10,7 @@ pub(crate) mod cdi;
 pub(crate) mod container_edits;
 pub(crate) mod device_plugins;
 pub(crate) mod dra;
+pub(crate) mod gpu_injection;
 pub(crate) mod gpu_sharing_config;
 pub(crate) mod gpu_usage;
 mod health;
@@ -61,9 +62,8 @@ pub(crate) trait DeviceProvider: Send + Sync {
     /// Returns the container edits for these units. Called once per container, and the result is checkpointed.
     async fn allocate(&self, units: &[String]) -> Result<DeviceEdits, ProviderError>;
 
-    /// Prepares the units before each start of the container, and returns additional edits. `env` has the variables of
-    /// the image and the pod; later entries override earlier ones.
-    async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError>;
+    /// Prepares the units before each start of the container, and returns additional edits.
+    async fn prepare(&self, units: &[String]) -> Result<DeviceEdits, ProviderError>;
 }
 
 /// Why a provider failed.
@@ -433,34 +433,21 @@ impl DeviceManager {
         is_changed
     }
 
-    /// Applies the edits of the container's units to its spec.
-    #[cfg(test)]
+    /// Prepares the container's units and applies their edits, and those of its claims, to its spec. Returns the units
+    /// of the built-in GPU support, which the caller passes to [`gpu_injection`].
     pub(crate) async fn apply_edits(
         &self,
         uid: &str,
         container: &mut ContainerSpec,
-        image: &[String],
-    ) -> Result<(), DeviceError> {
-        self.apply_edits_with_claims(uid, container, image, DeviceEdits::default()).await
-    }
-
-    /// Prepares the container's units and applies their edits, and those of its claims, to its spec. `image` has the
-    /// image's environment variables.
-    pub(crate) async fn apply_edits_with_claims(
-        &self,
-        uid: &str,
-        container: &mut ContainerSpec,
-        image: &[String],
         claimed: DeviceEdits,
-    ) -> Result<(), DeviceError> {
+    ) -> Result<Vec<String>, DeviceError> {
         let allocated = self.lock().allocations.container_allocations(uid, &container.name);
-        let env = [image, &container.env].concat();
         let mut all = claimed;
         for (resource, grant) in allocated {
             let source = self.lock().providers.get(&resource).cloned();
             let edits = grant.edits.unwrap_or_default();
             match source {
-                Some(source) => all.extend(source.prepare(&grant.units, &env).await.map_err(DeviceError::Provider)?),
+                Some(source) => all.extend(source.prepare(&grant.units).await.map_err(DeviceError::Provider)?),
                 None if edits.incomplete => return Err(DeviceError::Unavailable(resource)),
                 None => {}
             }
@@ -470,8 +457,9 @@ impl DeviceManager {
         if !names.is_empty() {
             all.extend(cdi::resolve(&self.cdi_dirs, &names)?);
         }
+        let gpus = std::mem::take(&mut all.gpus);
         all.apply(container);
-        Ok(())
+        Ok(gpus)
     }
 }
 
@@ -601,7 +589,7 @@ mod tests {
         /// The units that a container sees.
         async fn units(&self, pod: &str, container: &str) -> String {
             let mut spec = ContainerSpec { name: container.to_owned(), ..ContainerSpec::default() };
-            self.devices.apply_edits(pod, &mut spec, &[]).await.unwrap();
+            self.devices.apply_edits(pod, &mut spec, DeviceEdits::default()).await.unwrap();
             let told = spec.env.iter().find_map(|variable| variable.strip_prefix("UNITS="));
             assert_eq!(spec.devices.len(), usize::from(told.is_some()));
             told.unwrap_or_default().to_owned()
@@ -716,12 +704,8 @@ mod tests {
             Ok(DeviceEdits { incomplete: true, ..DeviceEdits::default() })
         }
 
-        async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
-            let env = std::collections::BTreeMap::from([(
-                "UNITS".to_owned(),
-                format!("{} {}", units.join(","), env.join(",")),
-            )]);
-            Ok(DeviceEdits { env, ..DeviceEdits::default() })
+        async fn prepare(&self, units: &[String]) -> Result<DeviceEdits, ProviderError> {
+            Ok(DeviceEdits { gpus: units.to_vec(), ..DeviceEdits::default() })
         }
     }
 
@@ -751,11 +735,10 @@ mod tests {
         assert_eq!((code.as_str(), message.contains("needs no device plugin")), ("6", true), "{message}");
         rk.admit(&pod("first", json!({"containers": [container("main", 1)]}))).await.unwrap();
         let equip = async |rk: &TestNode| {
-            let env = vec!["POD=1".to_owned()];
-            let mut spec = ContainerSpec { name: "main".into(), env, ..ContainerSpec::default() };
-            rk.devices.apply_edits("first", &mut spec, &["IMAGE=1".to_owned()]).await.map(|()| spec.env)
+            let mut spec = ContainerSpec { name: "main".into(), ..ContainerSpec::default() };
+            rk.devices.apply_edits("first", &mut spec, DeviceEdits::default()).await
         };
-        assert_eq!(equip(&rk).await.unwrap(), ["POD=1", "UNITS=own IMAGE=1,POD=1"]);
+        assert_eq!(equip(&rk).await.unwrap(), ["own"]);
         // After a restart, the container waits for its provider.
         rk.stop().await;
         let rk = TestNode::start(&root).await;

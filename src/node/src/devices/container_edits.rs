@@ -1,7 +1,6 @@
 //! The changes that devices make to a container's spec, independent of their provider.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use runtime::ContainerSpec;
 use runtime::spec::{Device, Hook, Mount};
@@ -24,7 +23,9 @@ pub(crate) struct DeviceEdits {
     pub(crate) mounts: Vec<Mount>,
     pub(crate) groups: Vec<u32>,
     pub(crate) hooks: Vec<Hook>,
-    pub(crate) library_folders: Vec<PathBuf>,
+    /// Units of the built-in GPU support, whose edits depend on the image ([`super::gpu_injection`]).
+    #[serde(skip)]
+    pub(crate) gpus: Vec<String>,
     pub(crate) annotations: BTreeMap<String, String>,
     /// Qualified names of devices whose edits are in CDI spec files.
     pub(crate) cdi: Vec<String>,
@@ -39,7 +40,7 @@ impl DeviceEdits {
         self.mounts.extend(other.mounts);
         self.groups.extend(other.groups);
         self.hooks.extend(other.hooks);
-        self.library_folders.extend(other.library_folders);
+        self.gpus.extend(other.gpus);
         self.annotations.extend(other.annotations);
         self.cdi.extend(other.cdi);
     }
@@ -74,7 +75,6 @@ impl DeviceEdits {
         }
         container.user.supplementary.extend(self.groups);
         container.hooks.extend(self.hooks);
-        container.library_folders.extend(self.library_folders);
         container.annotations.extend(self.annotations);
     }
 }

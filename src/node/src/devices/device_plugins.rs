@@ -270,7 +270,7 @@ impl DeviceProvider for DevicePlugin {
         Ok(edits(container.ok_or("the device plugin's Allocate response contains no container")?))
     }
 
-    async fn prepare(&self, units: &[String], _env: &[String]) -> Result<DeviceEdits, ProviderError> {
+    async fn prepare(&self, units: &[String]) -> Result<DeviceEdits, ProviderError> {
         if self.options.pre_start_required {
             let request = DeviceIds { ids: units.to_vec() };
             self.call::<EmptyMessage>(LONG_CALL_TIMEOUT, "PreStartContainer", &request).await?;

@@ -28,7 +28,7 @@ use runtime::ContainerSpec;
 use tokio::sync::Notify;
 
 use super::container_edits::DeviceEdits;
-use super::{DeviceError, DeviceManager, nvidia};
+use super::{DeviceError, DeviceManager};
 use crate::config::NodeConfig;
 use crate::plugin_watcher::proto::PluginInfo;
 use checkpoint::{ClaimDevice, DraCheckpoint};
@@ -349,24 +349,24 @@ impl DraManager {
         prepared
     }
 
-    /// Applies the edits of all of the container's devices, from claims and from device plugins. `image` has the
-    /// image's environment variables.
+    /// Applies the edits of all of the container's devices, from claims and from device plugins. Returns the units of
+    /// the built-in GPU support, which the caller passes to [`super::gpu_injection`].
     pub(crate) async fn apply_edits(
         &self,
         pod: &Pod,
         container: &mut ContainerSpec,
-        image: &[String],
-    ) -> Result<(), DeviceError> {
-        let prepared = self.container_devices(pod, &container.name);
-        let units: Vec<String> = prepared.iter().filter_map(|(_, device)| device.unit.clone()).collect();
+    ) -> Result<Vec<String>, DeviceError> {
         let mut edits = DeviceEdits::default();
-        if !units.is_empty() {
-            let env = [image, &container.env].concat();
-            edits = nvidia::gpu_edits(&self.gpus, &units, &env).map_err(DeviceError::Provider)?;
+        for (_, device) in self.container_devices(pod, &container.name) {
+            edits.gpus.extend(device.unit);
+            edits.cdi.extend(device.cdi);
         }
-        edits.cdi.extend(prepared.into_iter().flat_map(|(_, device)| device.cdi));
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        self.devices.apply_edits_with_claims(uid, container, image, edits).await
+        self.devices.apply_edits(uid, container, edits).await
+    }
+
+    pub(crate) fn gpu_inventory(&self) -> Arc<gpu::Inventory> {
+        self.gpus.current()
     }
 
     /// The pod and container of every user of the GPU through a claim.
@@ -514,7 +514,7 @@ mod tests {
 
     async fn env(claims: &DraManager, pod: &Pod) -> Vec<String> {
         let mut container = ContainerSpec { name: "main".to_owned(), ..ContainerSpec::default() };
-        claims.apply_edits(pod, &mut container, &[]).await.unwrap();
+        claims.apply_edits(pod, &mut container).await.unwrap();
         container.env
     }
 

@@ -1,7 +1,7 @@
 //! The built-in device provider for NVIDIA GPUs, based on the `gpu` crate. No device plugin is needed.
 //!
-//! The container edits are computed at each container start, because the driver may have been upgraded since the last
-//! one. `NVIDIA_VISIBLE_DEVICES` is ignored: a pod must request a GPU as a resource.
+//! [`super::gpu_injection`] computes the container edits. `NVIDIA_VISIBLE_DEVICES` is ignored: a pod must request a GPU
+//! as a resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use futures::future::BoxFuture;
 use gpu::{Gpus, Inventory, Sample};
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
-use runtime::spec::{Device, DeviceOverrides, Mount, MountKind, Propagation};
 use serde_json::json;
 
 use super::allocations::DeviceUnit;
@@ -23,8 +22,6 @@ use super::gpu_usage::{self, GpuHolder};
 use super::{DeviceProvider, ProviderError};
 use crate::devices::DeviceContext;
 
-/// Selects the driver components that a container gets.
-const CAPABILITIES: &str = "NVIDIA_DRIVER_CAPABILITIES";
 /// The delay before a failed label update is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A metrics scraper does not wait longer than this.
@@ -126,37 +123,8 @@ impl DeviceProvider for NvidiaProvider {
         Ok(DeviceEdits { incomplete: true, ..DeviceEdits::default() })
     }
 
-    async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
-        gpu_edits(&self.gpus, units, env)
-    }
-}
-
-/// The container edits for these GPUs, given the environment variables of the image and the pod.
-pub(super) fn gpu_edits(gpus: &Gpus, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
-    let said = env.iter().rev().filter_map(|variable| variable.split_once('='));
-    let capabilities = said.clone().find(|(name, _)| *name == CAPABILITIES).map(|(_, value)| value);
-    Ok(edits(gpus.current().edits(units, capabilities)?))
-}
-
-fn edits(said: gpu::Edits) -> DeviceEdits {
-    let devices = said.device_nodes.into_iter().map(|node| Device {
-        host_path: node.path.clone(),
-        container_path: node.path,
-        permissions: "rw".to_owned(),
-        stated: DeviceOverrides { numbers: Some(('c', node.major, node.minor)), ..DeviceOverrides::default() },
-    });
-    let mounts = said.mounts.into_iter().map(|mount| Mount {
-        destination: mount.container,
-        kind: MountKind::Bind { source: mount.host, recursive_readonly: false },
-        readonly: true,
-        propagation: Propagation::Private,
-    });
-    DeviceEdits {
-        env: said.env.into_iter().collect(),
-        devices: devices.collect(),
-        mounts: mounts.collect(),
-        library_folders: said.library_folders,
-        ..DeviceEdits::default()
+    async fn prepare(&self, units: &[String]) -> Result<DeviceEdits, ProviderError> {
+        Ok(DeviceEdits { gpus: units.to_vec(), ..DeviceEdits::default() })
     }
 }
 

@@ -12,10 +12,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use objects::app_armor;
 use runtime::spec::Mount;
-use runtime::{ContainerId, ContainerSpec, ImageRecord, RuntimeError, block_in_place};
+use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
 
 use super::worker::PodWorker;
 use super::{cleanup, hooks};
+use crate::devices::gpu_injection::{self, InjectionError};
 use crate::images::{self, ImageUnavailable};
 use crate::plan::WaitingState;
 use crate::plan::actions::ContainerToStart;
@@ -117,10 +118,12 @@ impl PodWorker {
         let mut wanted = wanted.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
         let ending = self.termination_requested();
         let equipped = tokio::select! {
-            equipped = self.context.claims.apply_edits(pod, &mut wanted, &image.config.env) => equipped,
+            equipped = self.context.claims.apply_edits(pod, &mut wanted) => equipped,
             () = ending => return Err(None),
         };
-        equipped.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
+        let gpus = equipped.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
+        let layer = self.inject_gpus(pod, &gpus, &image, &mut wanted);
+        let layer = layer.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
         if let Some(half_made) = &start.replaces {
             let id = ContainerId::new(half_made.clone());
             let removed =
@@ -137,7 +140,7 @@ impl PodWorker {
         }
         let log = wanted.log_path.clone();
         let pod_id = self.pod_id();
-        let created = self.context.runtime.create_container(&pod_id, wanted.clone());
+        let created = self.context.runtime.create_container_with(&pod_id, wanted.clone(), &layer);
         let id = match self.context.metrics.runtime_operation("create_container", created).await {
             Ok(id) => id,
             Err(error @ RuntimeError::CannotRun(_)) => {
@@ -163,6 +166,28 @@ impl PodWorker {
         self.post_start(pod, container, &id).await;
         self.prune(&container.name, start.attempt).await;
         Ok(())
+    }
+
+    /// Adds the GPUs `units` and their driver to the container, and reports warnings as events.
+    fn inject_gpus(
+        &self,
+        pod: &Arc<Pod>,
+        units: &[String],
+        image: &ImageRecord,
+        container: &mut ContainerSpec,
+    ) -> Result<LayerEdits, InjectionError> {
+        if units.is_empty() {
+            return Ok(LayerEdits::default());
+        }
+        let (inventory, images) = (self.context.claims.gpu_inventory(), self.context.runtime.images());
+        let injected = block_in_place::run(|| {
+            gpu_injection::inject(&inventory, units, (images, image), container, has_user_namespace(pod))
+        })?;
+        if !injected.warnings.is_empty() {
+            let message = injected.warnings.join("; ");
+            self.context.container_event(pod, &container.name, EventType::Warning, "GPUInjection", message);
+        }
+        Ok(injected.layer)
     }
 
     /// Completes the volumes of an adopted pod. Pod termination interrupts the wait.

@@ -7,13 +7,15 @@ use std::path::Path;
 
 use client::Api;
 use k8s_openapi::api::core::v1::{ConfigMap, Node as NodeObject, Pod};
-use kube::api::{Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
+use runtime::images::{FileSource, ImageFile};
+use runtime::{ImageConfig, Runtime};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::nvidia;
 use crate::plugin::{Allocated, Cdi, Mount, Node, Plugin};
-use crate::test_host::{IMAGE, NODE, SERVE, TestHost, container, is_phase, is_ready, on_test_host, shell};
+use crate::test_host::{IMAGE, NODE, SERVE, TestHost, container, is_phase, is_ready, on_test_host, shell, waits_for};
 use crate::waits::listens;
 
 const RESOURCE: &str = "example.com/gpu";
@@ -160,6 +162,58 @@ async fn share_by_label(machine: &TestHost) {
     assert!(message.contains(reason), "{message}");
 }
 
+/// Adds an image with busybox, one more file in `/usr/local/cuda-13`, and the links of NVIDIA's images.
+fn add_cuda_image(runtime: &Runtime, name: &str, requires: &str, (path, source): (&str, FileSource)) -> String {
+    let file = |path: &str, source| ImageFile { path: path.into(), mode: 0o755, source };
+    let files = [
+        file("/bin/busybox", FileSource::Host("/usr/bin/busybox".into())),
+        file("/bin/sh", FileSource::Symlink("busybox".into())),
+        file("/usr/local/cuda", FileSource::Symlink("/etc/alternatives/cuda".into())),
+        file("/etc/alternatives/cuda", FileSource::Symlink("/usr/local/cuda-13".into())),
+        file(&format!("/usr/local/cuda-13/{path}"), source),
+    ];
+    let env = vec!["PATH=/bin".into(), format!("NVIDIA_REQUIRE_CUDA={requires}")];
+    let name = format!("rk.local/{name}:1");
+    let config = ImageConfig { env, ..ImageConfig::default() };
+    runtime.images().add_layer_image(&name.parse().unwrap(), &files, &config).unwrap();
+    name
+}
+
+/// The driver is 570.124.06 with CUDA 12.8. No pod keeps its GPU.
+async fn check_cuda_compatibility(machine: &TestHost, runtime: &Runtime) {
+    let create = |name: &str, image: &str, env: Value| {
+        let mut container = shell("main", "busybox readlink -f /usr/local/nvidia/lib64/libcuda.so.1");
+        container["image"] = json!(image);
+        container["env"] = env;
+        container["securityContext"] = json!({"readOnlyRootFilesystem": true});
+        machine.create(name, with_gpu_limit(container));
+    };
+    // Any ELF file without NVIDIA's note is selected by the version in its name.
+    let library = ("compat/libcuda.so.580.65.06", FileSource::Host("/usr/bin/busybox".into()));
+    create("forward", &add_cuda_image(runtime, "forward", "cuda>=13.0 driver>=570,driver<571", library), json!([]));
+    machine.pod("forward", "the end", is_phase("Succeeded")).await;
+    assert_eq!(machine.log("forward", "main", 0), "/usr/local/cuda-13/compat/libcuda.so.580.65.06\n");
+
+    let outside = machine.path("outside");
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("libcuda.so.580.65.06"), "host").unwrap();
+    let link = ("compat", FileSource::Symlink(outside.to_str().unwrap().into()));
+    let image = add_cuda_image(runtime, "newer", "cuda>=13.0", link);
+    create("unchecked", &image, json!([{"name": "NVIDIA_DISABLE_REQUIRE", "value": "true"}]));
+    machine.pod("unchecked", "the end", is_phase("Succeeded")).await;
+    assert!(machine.log("unchecked", "main", 0).ends_with("/libcuda.so.570.124.06\n"));
+    machine.event("unchecked", "GPUInjection", "compat is a link to a path outside the image").await;
+
+    create("refused", &image, json!([]));
+    let message = machine.pod("refused", "the refusal", waits_for("CreateContainerConfigError")).await;
+    let reason = "requires cuda>=13.0, but this node has CUDA 12.8";
+    assert!(message.contains(reason) && message.contains("NVIDIA_DISABLE_REQUIRE"), "{message}");
+    machine.event("refused", "Failed", reason).await;
+    let pods: Api<Pod> = Api::namespaced(machine.api.client(), "default");
+    pods.delete("refused", &DeleteParams::default()).await.unwrap();
+    machine.gone("refused").await;
+}
+
 /// NVIDIA's driver is a fake, whose `nvidia-smi` lists the devices.
 #[test]
 fn pod_gets_gpu_with_only_the_driver_installed() {
@@ -189,6 +243,7 @@ fn pod_gets_gpu_with_only_the_driver_installed() {
         assert!(nodes.iter().any(|line| line.ends_with("nvidiactl") && line.contains("195, 255")), "{log}");
         assert!(log.lines().any(|line| line == "GPU-0") && log.lines().any(|line| line == "libcuda.so.1"), "{log}");
         assert_eq!(log.lines().last(), Some("1"), "{log}");
+        check_cuda_compatibility(&machine, &rk.runtime).await;
         // GPU metrics are labelled with the pod that uses the GPU.
         machine.create("trains", with_gpu_limit(shell("main", SERVE)));
         machine.pod("trains", "readiness", is_ready).await;

@@ -1,7 +1,7 @@
 //! The built-in DRA driver for GPUs, under the name of NVIDIA's driver: device names, and preparing claims.
 //!
 //! Time-sliced resources are not offered here; they remain extended resources. The container edits are computed at each
-//! container start, as for all GPUs ([`crate::devices::nvidia`]).
+//! container start, as for all GPUs ([`crate::devices::gpu_injection`]).
 
 use gpu::{Gpu, Instance, Inventory};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
