@@ -39,7 +39,9 @@ impl Inventory {
         open_dir: OpenDir<'_>,
         injection: &mut Injection,
     ) {
-        let has_cuda = injection.links.iter().any(|link| link.path.ends_with("libcuda.so.1"));
+        let mounts = injection.edits.mounts.iter().map(|mount| &mount.container);
+        let has_cuda =
+            mounts.chain(injection.links.iter().map(|link| &link.path)).any(|path| path.ends_with("libcuda.so.1"));
         let Some(driver) = self.driver.as_ref().filter(|_| has_cuda) else { return };
         let host = HostDriver { driver, gpus: self.gpus_of(units).collect(), platform: &self.host.platform };
         match host.select(open_dir, &mut injection.warnings) {
@@ -176,14 +178,17 @@ impl CompatDir {
     fn take_precedence(&self, injection: &mut Injection) {
         let searched = Path::new(SEARCHED_FIRST);
         let mut aliases = self.links.clone();
-        injection.links.retain(|link| {
-            let name = link.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let is_replaced = link.path.parent() == Some(searched) && self.file_for(name).is_some();
+        let mut stays = |path: &Path| {
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            let is_replaced = path.parent() == Some(searched) && self.file_for(name).is_some();
             if is_replaced {
                 aliases.insert(name.to_owned());
             }
             !is_replaced
-        });
+        };
+        injection.links.retain(|link| stays(&link.path));
+        // On some hosts, the driver is installed in that directory.
+        injection.edits.mounts.retain(|mount| stays(&mount.container));
         for alias in aliases.difference(&self.files).filter(|name| name.matches('.').count() <= 2) {
             let Some(file) = self.file_for(alias) else { continue };
             injection.links.push(Link { path: self.path.join(alias), target: file.into() });
@@ -242,9 +247,11 @@ mod tests {
         }
 
         fn inject(&self, inventory: &Inventory, env: &[&str]) -> Injection {
-            let names = ["libcuda.so", "libcuda.so.1", "libcuda.so.535.1.2", "libnvidia-ml.so.1"];
+            let names = ["libcuda.so", "libcuda.so.1", "libcuda.so.535.1", "libnvidia-ml.so.1"];
             let link = |name| Link { path: Path::new(SEARCHED_FIRST).join(name), target: Path::new("/lib").join(name) };
             let mut injection = Injection { links: names.map(link).into(), ..Injection::default() };
+            let container = Path::new(SEARCHED_FIRST).join("libcuda.so.535.1.2");
+            injection.edits.mounts.push(crate::Mount { host: container.clone(), container });
             injection.edits.library_folders = vec!["/lib".into(), SEARCHED_FIRST.into()];
             let open_dir = |path: &Path| File::open(self.0.path().join(path.strip_prefix("/").unwrap()));
             inventory.enable_cuda_compat(&["GPU-0".into()], &ContainerEnv::new(env), &open_dir, &mut injection);

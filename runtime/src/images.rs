@@ -370,14 +370,13 @@ impl Images {
 
     /// Calls `read` with a function that opens a directory of the image, as a container would see it: the layers are
     /// merged, and symbolic links resolve inside the image. Blocks.
-    pub fn inspect<T>(
+    pub fn inspect<T: Send>(
         &self,
         image: &ImageRecord,
-        read: impl FnOnce(&dyn Fn(&Path) -> io::Result<std::fs::File>) -> T,
+        read: impl FnOnce(&dyn Fn(&Path) -> io::Result<std::fs::File>) -> T + Send,
     ) -> io::Result<T> {
         let _lease = self.lease(&self.layer_dirs(image));
-        let root = mount::open_root(&self.store, image)?;
-        Ok(read(&|path: &Path| mount::open_dir(&root, path)))
+        mount::with_root(&self.store, image, |root| read(&|path: &Path| mount::open_dir(root, path)))
     }
 
     pub(crate) fn snapshots_dir(&self) -> PathBuf {

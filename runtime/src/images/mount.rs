@@ -39,13 +39,19 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts an image failed")))
 }
 
-/// Opens the image's root directory. The mount is in no mount table, and exists while a file in it is open.
-pub(super) fn open_root(store: &Arc<Store>, image: &ImageRecord) -> io::Result<File> {
-    // Any directory will do, because no other thread sees the mount.
+/// Calls `read` with the image's root directory, in a thread that has the image mounted. The directory must not be used
+/// later: on a detached mount, a confined lookup of `/..` fails with `EAGAIN` on every retry.
+pub(super) fn with_root<T: Send>(
+    store: &Arc<Store>,
+    image: &ImageRecord,
+    read: impl FnOnce(&File) -> T + Send,
+) -> io::Result<T> {
+    // Any permanent directory will do, because no other thread sees the mount.
     let at = store.ingest_dir();
     overlay::in_private_mounts(|| {
         mount(store, image, &at)?;
-        File::open(&at)
+        let root = File::open(&at)?;
+        Ok(read(&root))
     })
 }
 

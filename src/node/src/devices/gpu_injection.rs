@@ -51,7 +51,10 @@ pub(crate) fn inject(
 }
 
 fn apply(injection: Injection, container: &mut ContainerSpec) -> Injected {
-    let Injection { edits, links, groups, warnings, .. } = injection;
+    let Injection { edits, links, groups, writable, files, warnings, .. } = injection;
+    for file in files {
+        container.add_generated_file(&file.path, file.contents);
+    }
     let device = |node: &gpu::DeviceNode, container_path: PathBuf| Device {
         host_path: node.path.clone(),
         container_path,
@@ -73,9 +76,9 @@ fn apply(injection: Injection, container: &mut ContainerSpec) -> Injected {
     layer.mount_points = edits.mounts.iter().map(|mount| mount.container.clone()).collect();
     layer.library_dirs = edits.library_folders;
     let mounts = edits.mounts.into_iter().map(|mount| Mount {
+        readonly: !writable.contains(&mount.container),
         destination: mount.container,
         kind: MountKind::Bind { source: mount.host, recursive_readonly: false },
-        readonly: true,
         propagation: Propagation::Private,
     });
     let env = edits.env.into_iter().collect();

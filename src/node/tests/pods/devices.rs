@@ -197,7 +197,7 @@ async fn check_cuda_compatibility(machine: &TestHost, runtime: &Runtime) {
     let outside = machine.path("outside");
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("libcuda.so.580.65.06"), "host").unwrap();
-    let link = ("compat", FileSource::Symlink(outside.to_str().unwrap().into()));
+    let link = ("compat", FileSource::Symlink(outside));
     let image = add_cuda_image(runtime, "newer", "cuda>=13.0", link);
     create("unchecked", &image, json!([{"name": "NVIDIA_DISABLE_REQUIRE", "value": "true"}]));
     machine.pod("unchecked", "the end", is_phase("Succeeded")).await;
