@@ -66,6 +66,7 @@ fn cannot<E: Error>(what: &'static str) -> impl Fn(E) -> Failure {
 pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     let mut record: ContainerRecord =
         records::read(&plan.dir.record()).map_err(cannot("cannot read the container record"))?;
+    crate::generated_files::add_mounts(&mut record.spec, plan.dir.path()).map_err(cannot("generated files"))?;
     check_sources(&record.spec)?;
     if plan.users.is_some() {
         idmapped_staging::unshare_mounts().map_err(cannot("cannot create a mount namespace"))?;
@@ -213,6 +214,7 @@ fn build(plan: CreateParams<'_>, record: &ContainerRecord, process: ProcessPlan)
     let propagation = binds.map(|m| (bundle::initial_target(m).to_owned(), m.propagation)).collect();
     let launcher = Launcher::new(process, filters, plan.status)
         .with_propagation(propagation)
+        .with_proc_files(crate::generated_files::proc_files(&record.spec))
         .with_host_dev(HostDevMount::from_mounts(&record.spec.mounts));
     let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };

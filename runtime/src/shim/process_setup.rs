@@ -31,6 +31,8 @@ pub(super) struct Launcher {
     /// The requested propagation of each bind mount. libcontainer leaves each like its source.
     propagation: Arc<Vec<(PathBuf, Propagation)>>,
     host_dev: Option<HostDevMount>,
+    /// The generated files that cover files in `/proc`.
+    proc_files: Vec<PathBuf>,
     /// The close-on-exec status pipe. It closes when the program starts, or carries the error text.
     status: RawFd,
 }
@@ -59,7 +61,8 @@ impl Launcher {
         let last_capability = sys::caps::last_capability();
         let propagation = Arc::default();
         let host_dev = None;
-        Self { plan: Arc::new(plan), filters: Arc::new(filters), last_capability, propagation, host_dev, status }
+        let (plan, filters) = (Arc::new(plan), Arc::new(filters));
+        Self { plan, filters, last_capability, propagation, host_dev, proc_files: Vec::new(), status }
     }
 
     pub(super) fn with_propagation(self, mounts: Vec<(PathBuf, Propagation)>) -> Self {
@@ -68,6 +71,18 @@ impl Launcher {
 
     pub(super) fn with_host_dev(self, host_dev: Option<HostDevMount>) -> Self {
         Self { host_dev, ..self }
+    }
+
+    pub(super) fn with_proc_files(self, proc_files: Vec<PathBuf>) -> Self {
+        Self { proc_files, ..self }
+    }
+
+    fn cover_proc_files(&self) -> Result<(), ExecutorValidationError> {
+        self.proc_files.iter().try_for_each(|path| {
+            crate::generated_files::cover_proc_file(path).map_err(|errno| {
+                ExecutorValidationError::ArgValidationError(format!("cannot mount /proc/{}: {errno}", path.display()))
+            })
+        })
     }
 
     fn mount_host_dev(&self) -> Result<(), ExecutorValidationError> {
@@ -205,6 +220,7 @@ impl Executor for Launcher {
     /// Runs inside the container during creation, so that a missing program fails the create call.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
         self.apply_propagation()?;
+        self.cover_proc_files()?;
         self.mount_host_dev()?;
         self.find_program().map(drop).map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
     }
