@@ -24,6 +24,7 @@ mod metrics;
 mod nvml_helper;
 mod nvml_output;
 mod preferred_allocation;
+mod self_test;
 mod vgpu;
 
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ use std::path::{Path, PathBuf};
 pub use inventory::{Driver, Inventory, Resource, Unit};
 pub use inventory_refresh::{Gpus, Settings};
 pub use nvml_output::{Gpu, Instance, Process};
+pub use self_test::SystemLibraries;
 
 /// Validates a configuration in the format of NVIDIA's device plugin. An error includes `name` and the line number.
 pub fn check(configuration: &str, name: &str) -> Result<(), String> {

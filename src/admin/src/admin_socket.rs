@@ -5,6 +5,7 @@
 //! - `DELETE /images?name=NAME[&force]` returns the containers that still use the image
 //! - `GET /containers`, `POST /containers/end` ([`containers::StopRequest`])
 //! - `GET /gpus` returns GPU usage, once the node runs
+//! - `POST /gpus/test?timeout=SECONDS` runs the GPU self-test, until the client disconnects
 //! - `GET /node` upgrades the connection to the kubelet API
 //! - `GET /problem` returns why pods cannot run, or `null`
 
@@ -40,6 +41,7 @@ const IMAGES: &str = "/images";
 const IMPORT: &str = "/images/import";
 const PULL: &str = "/images/pull";
 const GPUS: &str = "/gpus";
+const GPU_TEST: &str = "/gpus/test";
 const CONTAINERS: &str = "/containers";
 const END: &str = "/containers/end";
 const NODE: &str = "/node";
@@ -121,6 +123,7 @@ async fn handle(running: &AdminState, request: Request<Incoming>) -> Response<Fu
         (&Method::POST, PULL) => pull(images, request.into_body()).await.and_then(|records| json(&records)),
         (&Method::DELETE, IMAGES) => remove(runtime, request.uri().query().unwrap_or_default()),
         (&Method::GET, GPUS) => gpus(running.node.get()).await,
+        (&Method::POST, GPU_TEST) => test_gpu(running.node.get(), request.uri().query().unwrap_or_default()).await,
         (&Method::GET, CONTAINERS) => json(&containers::list_pods(runtime)),
         (&Method::POST, END) => end(runtime, request.into_body()).await,
         (&Method::GET, PROBLEM) => started(running.node.get()).and_then(|node| json(&node.problem())),
@@ -149,6 +152,12 @@ fn started(node: Option<&Node>) -> anyhow::Result<&Node> {
 
 async fn gpus(node: Option<&Node>) -> anyhow::Result<Vec<u8>> {
     json(&started(node)?.gpu_uses().await)
+}
+
+async fn test_gpu(node: Option<&Node>, query: &str) -> anyhow::Result<Vec<u8>> {
+    let seconds = query.strip_prefix("timeout=").context("the timeout parameter is missing")?;
+    let timeout = Duration::from_secs(seconds.parse().context("invalid timeout")?);
+    json(&crate::gpu::self_test::execute(started(node)?.clone(), timeout).await?)
 }
 
 /// Hands the connection to the kubelet API.

@@ -2,6 +2,7 @@
 //! Usage ([`top`]) and pending pods ([`pending`]) come from the cluster.
 
 mod pending;
+pub mod self_test;
 pub mod top;
 
 use anyhow::{Context, bail};

@@ -52,5 +52,6 @@ pub use network::self_test::SelfTestMarker;
 pub use node::{ContainerHandle, LookupError, Node, StartError, StartOptions};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
+pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
 pub use volumes::csi::storage_folders;
 pub use volumes::local::inventory::VolumeDirectory as KeptFolder;

@@ -240,6 +240,16 @@ impl Node {
         crate::devices::gpu_usage::current_usage(&self.subsystems.devices).await
     }
 
+    /// The result of the latest GPU discovery.
+    pub fn gpu_inventory(&self) -> Arc<gpu::Inventory> {
+        self.subsystems.devices.gpus.current()
+    }
+
+    /// The number of healthy units of a device resource that are not allocated.
+    pub fn free_devices(&self, resource: &str) -> usize {
+        self.subsystems.devices.devices.free_count(resource)
+    }
+
     /// Cancelled when the node stops.
     pub fn stopping(&self) -> &CancellationToken {
         &self.context.stop

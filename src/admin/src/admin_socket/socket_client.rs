@@ -1,7 +1,10 @@
 //! The client of the admin socket. Each connection carries one request.
 
 use super::containers::{Pod, StopRequest};
-use super::{CONTAINERS, END, FORCE, GPUS, IMAGES, IMPORT, NODE, NODE_API, PROBLEM, PULL, PullRequest, socket_path};
+use super::{
+    CONTAINERS, END, FORCE, GPU_TEST, GPUS, IMAGES, IMPORT, NODE, NODE_API, PROBLEM, PULL, PullRequest, socket_path,
+};
+use crate::gpu::self_test::Report;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use egress::http1;
@@ -16,6 +19,7 @@ use runtime::ImageRecord;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
@@ -46,6 +50,11 @@ impl AdminClient {
 
     pub(crate) async fn gpus(self) -> anyhow::Result<Vec<GpuUse>> {
         self.call(Request::get(GPUS).body(full_body(Bytes::new()))?).await
+    }
+
+    pub(crate) async fn test_gpu(self, timeout: Duration) -> anyhow::Result<Report> {
+        let path = format!("{GPU_TEST}?timeout={}", timeout.as_secs());
+        self.call(Request::post(path).body(full_body(Bytes::new()))?).await
     }
 
     pub(crate) async fn import(self, archive: impl AsyncRead + Send + 'static) -> anyhow::Result<Vec<ImageRecord>> {

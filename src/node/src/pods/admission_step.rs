@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
 use super::admission::uid;
 use super::condition_admission;
 use super::critical_pod_preemption::Victims;
+use super::static_pods::self_test::is_self_test;
 use super::worker::{PodWorker, is_final};
 use crate::plan::PodFailure;
 use crate::status::conditions::PREEMPTING;
@@ -28,8 +29,8 @@ impl PodWorker {
             () = self.termination_requested() => return Ok(()),
         }
         let (ending, pods) = (self.termination_requested(), self.context.pods.clone());
-        // The devices of a finished pod are about to be released.
-        let stays = |pod: &Pod| !pod.status.as_ref().is_some_and(is_final);
+        // The devices of a finished pod or of a self-test are about to be released.
+        let stays = |pod: &Pod| !pod.status.as_ref().is_some_and(is_final) && !is_self_test(pod);
         let lives =
             move |uid: &str| pods.list().iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && stays(pod));
         tokio::select! {
@@ -39,6 +40,9 @@ impl PodWorker {
     }
 
     async fn reserve_resources(&self, pod: &Arc<Pod>) -> Result<Victims, PodFailure> {
+        if is_self_test(pod) {
+            return Ok(Victims::default());
+        }
         let (admission, config) = (&self.context.admission, &self.context.config);
         let node = self.context.node_for_admission();
         let rejection = match admission.admit(config, node.as_deref(), pod) {

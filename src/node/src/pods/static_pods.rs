@@ -9,6 +9,7 @@
 
 mod manifest;
 mod manifest_dir;
+pub(crate) mod self_test;
 mod source_merge;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use objects::pods::is_static_pod_uid;
 use runtime::{Runtime, block_in_place};
 
 use self::manifest_dir::{ManifestDir, PodsByKey, ProblemReport};
+use self::self_test::SelfTestSource;
 use self::source_merge::PodCandidates;
 pub(crate) use self::source_merge::mirrored;
 use crate::context::{Context, deref_to_base};
@@ -51,13 +53,14 @@ pub(crate) struct PodSources {
     /// The pods from the API. They can include pods of other nodes.
     api_pods: Informer<Pod>,
     feed: Feed<Pod>,
+    pub(crate) self_test: SelfTestSource,
 }
 
 impl PodSources {
     /// Also returns the informer of all pods that this node should run.
     pub(crate) fn new(api_pods: Informer<Pod>) -> (Self, Informer<Pod>) {
         let (feed, pods) = Feed::open();
-        (Self { api_pods, feed }, pods)
+        (Self { api_pods, feed, self_test: SelfTestSource::default() }, pods)
     }
 
     /// The API's pod of this name, if it is bound to this node.
@@ -82,23 +85,25 @@ async fn run(context: Arc<StaticPodContext>) {
     let recorder = EventRecorder::new(context.client.clone(), EVENT_SOURCE, node);
     let mut manifest_dir = ManifestDir::new(context.config.static_pods.clone(), node);
     report_manifest_problems(&context, &recorder, block_in_place::run(|| manifest_dir.scan(Timestamp::now())));
-    let mut files = manifest_dir.pods();
+    let mut self_test = context.static_pods.self_test.pod.subscribe();
     let mut state = MergeState::default();
     from_api.synced().await;
     let (mut changes, mut ends) = (from_api.subscribe(), context.workers.removals());
     loop {
         // Read this before the pods, so that a later sync is seen in the next iteration.
         let is_live = from_api.is_synced_from_server();
+        let mut files = manifest_dir.pods();
+        files.extend(self_test.borrow_and_update().clone().map(|pod| (ObjectKey::of(&*pod), pod)));
         state.stop_orphans(&context, &manifest_dir, &files);
         state.merge(&context, &files);
         context.static_pods.feed.complete(is_live);
         tokio::select! {
             alive = local_pod_changed(&context, &mut changes) => if !alive { return },
             Ok(()) = ends.changed() => {}
+            Ok(()) = self_test.changed() => {}
             () = from_api.synced_from_server(), if !is_live => {}
             () = manifest_dir.changed() => {
                 report_manifest_problems(&context, &recorder, block_in_place::run(|| manifest_dir.scan(Timestamp::now())));
-                files = manifest_dir.pods();
             }
         }
     }

@@ -20,6 +20,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::offline;
 use crate::pods::PodContext;
 use crate::pods::static_pods::is_static;
+use crate::pods::static_pods::self_test::is_self_test;
 use crate::status::conditions::{RESIZE, is_own};
 
 /// The conditions that the kubelet owns. Other components write the rest.
@@ -86,7 +87,9 @@ impl StatusReporter {
             watch::channel(ReportedStatus { status: known, revision: revision(pod), ..ReportedStatus::default() });
         let stop = context.stop.child_token();
         let guard = CancellationToken::clone(&stop).drop_guard();
-        let task: BoxFuture<'static, ()> = if is_static(pod) {
+        let task: BoxFuture<'static, ()> = if is_self_test(pod) {
+            Box::pin(report_to_self_test(context.clone(), pod.metadata.uid.clone(), receiver, sender))
+        } else if is_static(pod) {
             Box::pin(mirror_pod::run(context.clone(), pod.clone(), receiver, sender))
         } else {
             Box::pin(run(context.clone(), PodIdentity::from_pod(pod), receiver, sender))
@@ -127,6 +130,23 @@ impl StatusReporter {
             Ok(known) => known,
             // The node is stopping. The rest of the pod's work is done after the restart.
             Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+/// Passes each status to the caller of the self-test. The pod has no object in the API.
+async fn report_to_self_test(
+    context: Arc<PodContext>,
+    uid: Option<String>,
+    mut desired: watch::Receiver<DesiredStatus>,
+    reported: watch::Sender<ReportedStatus>,
+) {
+    loop {
+        let status = desired.borrow_and_update().status.clone();
+        context.static_pods.self_test.set_status(uid.as_deref(), &status);
+        reported.send_modify(|reported| reported.status = status);
+        if desired.changed().await.is_err() {
+            return;
         }
     }
 }

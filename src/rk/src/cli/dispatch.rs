@@ -24,6 +24,7 @@ use backup::{migrate, snapshot};
 use futures::future::LocalBoxFuture;
 use host::{ExitAction, startup_requirements};
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<()> {
     match command {
@@ -96,6 +97,9 @@ pub(super) async fn gpu(args: GpuArgs) -> anyhow::Result<()> {
     match command {
         GpuCommand::Ls { api } => admin::gpu::list_gpus(gpu_config, &data_dir, &api.kubeconfig).await,
         GpuCommand::Top(args) => admin::gpu::top::run(args.into()).await,
+        GpuCommand::Test { state_dir, timeout } => {
+            admin::gpu::self_test::run(gpu_config, &data_dir, &state_dir, Duration::from_secs(timeout)).await
+        }
         GpuCommand::Cdi { output, capabilities } => {
             admin::gpu::write_cdi(gpu_config, &data_dir, output, &capabilities).await
         }

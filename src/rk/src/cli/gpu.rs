@@ -28,6 +28,15 @@ pub(crate) enum GpuCommand {
     },
     /// Show the utilization of each GPU and the pods that use it: for all nodes on a server, for this node on an agent
     Top(TopArgs),
+    /// Check that a pod on this host can use a GPU: run a small CUDA kernel in a pod and show which step fails
+    Test {
+        /// Directory for sockets and mounts
+        #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
+        state_dir: PathBuf,
+        /// Seconds to wait for the test pod to finish
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
+        timeout: u64,
+    },
     /// Generate a CDI specification, which lets other container engines (Podman, Docker) use the GPUs
     Cdi {
         /// File to write, such as /etc/cdi/nvidia.json [default: standard output]
