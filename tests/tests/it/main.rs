@@ -21,6 +21,7 @@ mod dual_stack;
 mod encryption;
 mod etcd;
 mod failover_traffic;
+mod gpu;
 mod high_availability;
 mod images;
 mod install;
