@@ -1,4 +1,5 @@
 //! `rk gpu test`, CUDA compatibility and the OpenMP example, on a server without a GPU and an agent with a fake driver.
+#![expect(clippy::unwrap_used, reason = "a failed step of the setup ends the test")]
 
 mod fake_driver;
 mod program_image;
@@ -87,8 +88,9 @@ fn self_test_reports_a_missing_gpu(machine: &Machine) {
 
 fn self_test_passes(agent: &Machine) {
     let text = check(&mut rk(agent, &["gpu", "test"]), None).unwrap();
+    let driver = format!("ok find the driver version {DRIVER_VERSION}, CUDA up to {CUDA_VERSION}");
     let expected = [
-        &format!("ok find the driver version {DRIVER_VERSION}, CUDA up to {CUDA_VERSION}"),
+        driver.as_str(),
         "ok find a free GPU nvidia.com/gpu: 1 of 1 free",
         "ok start the pod",
         "ok load libcuda CUDA 12.8",
@@ -200,7 +202,10 @@ fn openmp_example_falls_back_to_the_host(kubectl: &Kubectl<'_>, agent: &Machine)
     let program = image.path("/usr/local/bin/offload");
     check(Command::new(example.join("build.sh")).arg(&program), None).unwrap();
     image.add_libraries_of(&program);
-    image.add_host_file("/usr/lib/x86_64-linux-gnu/libgomp-plugin-nvptx.so.1");
+    // These libraries are loaded at run time.
+    for library in ["libgomp-plugin-nvptx.so.1", "libgcc_s.so.1"] {
+        image.add_host_file(&format!("/usr/lib/x86_64-linux-gnu/{library}"));
+    }
     image.import(agent, "rk.local/openmp-offload:1", &[]);
     kubectl.ok(&["apply", "-f", example.join("job.yaml").to_str().unwrap()]);
     kubectl.until(TIMEOUT, &["get", "job", "openmp-offload", "-o=jsonpath={.status.succeeded}"], |count| count == "1");
