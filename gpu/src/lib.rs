@@ -29,6 +29,7 @@ mod nvml_helper;
 mod nvml_output;
 mod preferred_allocation;
 mod requirements;
+mod self_test;
 mod vgpu;
 
 use std::path::{Path, PathBuf};
@@ -37,6 +38,7 @@ pub use inventory::{Driver, Inventory, Resource, Unit};
 pub use inventory_refresh::{Gpus, Settings};
 pub use nvml_output::{Gpu, Instance, Process};
 pub use requirements::{ContainerEnv, UnmetRequirement};
+pub use self_test::SystemLibraries;
 
 /// Validates a configuration in the format of NVIDIA's device plugin. An error includes `name` and the line number.
 pub fn check(configuration: &str, name: &str) -> Result<(), String> {
