@@ -235,11 +235,11 @@ impl Config {
             return Ok(config);
         };
         let keys = [format!("{word}:"), format!("{word}\":")];
-        let says = |line: &str| {
-            let said = line.split('#').next().unwrap_or_default();
-            keys.iter().any(|key| said.contains(key.as_str()))
+        let has_key = |line: &str| {
+            let content = line.split('#').next().unwrap_or_default();
+            keys.iter().any(|key| content.contains(key.as_str()))
         };
-        let line = text.lines().position(says).unwrap_or_default() + 1;
+        let line = text.lines().position(has_key).unwrap_or_default() + 1;
         Err(ConfigError::Meaning { file, what, line })
     }
 
@@ -312,11 +312,11 @@ impl TimeSlicing {
 }
 
 impl ReplicatedResource {
-    /// Whether a device is shared. `place` is its position within the resource, and `index` is `0`, or `0:1` for MIG.
-    pub(crate) fn has(&self, place: usize, index: &str, uuid: &str) -> bool {
+    /// Whether a device is shared. `position` is its position within the resource, and `index` is `0`, or `0:1` for MIG.
+    pub(crate) fn has(&self, position: usize, index: &str, uuid: &str) -> bool {
         match &self.devices {
             Devices::All(All::All) => true,
-            Devices::Count(count) => place < *count as usize,
+            Devices::Count(count) => position < *count as usize,
             Devices::These(list) => list.iter().any(|which| match which {
                 DeviceRef::Index(number) => number.to_string() == index,
                 DeviceRef::Name(name) => name == index || name.eq_ignore_ascii_case(uuid),

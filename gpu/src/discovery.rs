@@ -5,8 +5,10 @@ use crate::driver_installation::{self, Host};
 use crate::health::{self, Health};
 use crate::inventory_refresh::Reading;
 use crate::nvml_helper::{NvmlHelper, Watcher};
-use crate::nvml_output::{Event, Gpu, NvmlError, NvmlOutput};
+use crate::nvml_output::{Event, Gpu, NO_FUNCTION, NO_PERMISSION, NOT_SUPPORTED, NvmlError, NvmlOutput};
+use crate::platform::{FileCheck, Platform, sensors};
 use crate::{Error, Inventory, Settings, metrics};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Instant, SystemTime};
 
@@ -18,7 +20,11 @@ pub(crate) struct GpuDiscovery {
     config: Config,
     /// Why the current configuration file is ignored.
     misconfigured: Option<String>,
-    seen: Option<LastScan>,
+    last_scan: Option<LastScan>,
+    /// NVML's error code for each GPU whose events cannot be watched, by PCI address.
+    unwatched: BTreeMap<String, u32>,
+    /// Why the event watcher did not start.
+    watcher_error: Option<NvmlError>,
     /// Unix time of the first scan.
     since: u64,
 }
@@ -26,7 +32,8 @@ pub(crate) struct GpuDiscovery {
 #[derive(Debug)]
 struct LastScan {
     host: Host,
-    answer: Result<NvmlOutput, NvmlError>,
+    output: Result<NvmlOutput, NvmlError>,
+    files: FileCheck,
     gpus: Vec<Gpu>,
 }
 
@@ -35,31 +42,55 @@ impl GpuDiscovery {
         let helper = NvmlHelper::new(settings.patience);
         let (health, config) = (Health::default(), Config::default());
         let since = SystemTime::UNIX_EPOCH.elapsed().map(|passed| passed.as_secs()).unwrap_or_default();
-        Self { settings, helper, health, config, misconfigured: None, seen: None, since }
+        Self {
+            settings,
+            helper,
+            health,
+            config,
+            misconfigured: None,
+            last_scan: None,
+            unwatched: BTreeMap::new(),
+            watcher_error: None,
+            since,
+        }
     }
 
     /// Rescans the host. Without a driver nothing is started or read.
     pub(crate) async fn scan(&mut self) {
         let root = self.settings.root.clone();
         if !driver_installation::present(&root) {
-            self.seen = None;
+            self.last_scan = None;
             return;
         }
         self.configure();
-        let named = self.config.driver_root().map(Path::to_owned);
-        let look = move || {
-            let host = Host::discover(&root, named.as_deref());
-            if host.prepare() { Host::discover(&root, named.as_deref()) } else { host }
+        let driver_root = self.config.driver_root().map(Path::to_owned);
+        let discover = move || {
+            let host = Host::discover(&root, driver_root.as_deref());
+            if host.platform != Platform::Wsl && host.prepare() {
+                Host::discover(&root, driver_root.as_deref())
+            } else {
+                host
+            }
         };
-        let Ok(host) = tokio::task::spawn_blocking(look).await else { return };
-        let answer = self.helper.query(&host, "inventory").await;
-        let known = self.seen.take().map(|seen| seen.gpus).unwrap_or_default();
-        let mut gpus = match &answer {
-            Ok(answer) => health::retain_lost(&known, answer.gpus.clone()),
+        let Ok(mut host) = tokio::task::spawn_blocking(discover).await else { return };
+        let mode = if host.library.is_some() { "inventory" } else { "cuda-inventory" };
+        let mut output = self.helper.query(&host, mode).await;
+        // This may assign a UUID, which is needed to recognize the GPU.
+        if let Ok(output) = &mut output {
+            host.identify(&mut output.gpus);
+        }
+        let known = self.last_scan.take().map(|last_scan| last_scan.gpus).unwrap_or_default();
+        let mut gpus = match &output {
+            Ok(output) => health::retain_lost(&known, output.gpus.clone()),
             Err(_) => known,
         };
-        gpus.iter_mut().for_each(|gpu| host.add_pci_info(gpu));
-        self.seen = Some(LastScan { host, answer, gpus });
+        let inspect = move || {
+            host.identify(&mut gpus);
+            gpus.iter_mut().for_each(|gpu| host.add_pci_info(gpu));
+            let files = if gpus.is_empty() { FileCheck::default() } else { host.check_files() };
+            LastScan { host, output, files, gpus }
+        };
+        self.last_scan = tokio::task::spawn_blocking(inspect).await.ok();
     }
 
     /// Reloads the configuration. If the file is invalid, logs a warning and keeps the previous configuration.
@@ -82,39 +113,47 @@ impl GpuDiscovery {
 
     /// The result of the last scan, updated with the events since.
     pub(crate) fn inventory(&self) -> Inventory {
-        let Some(seen) = &self.seen else { return Inventory { is_settled: true, ..Inventory::default() } };
-        let mut gpus = seen.gpus.clone();
+        let Some(last_scan) = &self.last_scan else { return Inventory { is_settled: true, ..Inventory::default() } };
+        let mut gpus = last_scan.gpus.clone();
         self.health.mark_unhealthy(&mut gpus, Instant::now());
-        if let Err(refusal) = &seen.answer {
-            for gpu in &mut gpus {
-                gpu.ill = Some(refusal.to_string());
-                gpu.instances.iter_mut().for_each(|instance| instance.ill.clone_from(&gpu.ill));
+        let mut warnings: Vec<String> =
+            self.watcher_error.iter().map(|error| format!("cannot watch the GPUs for XID errors: {error}")).collect();
+        for gpu in gpus.iter_mut().filter(|gpu| gpu.ill.is_none()) {
+            let Some(code) = self.unwatched.get(&gpu.bus) else { continue };
+            let reason = format!("cannot be watched for XID errors (NVML error {code})");
+            if is_unsupported(*code) {
+                warnings.push(format!("GPU {} {reason}", gpu.index));
+            } else {
+                gpu.mark_unhealthy(&reason);
             }
         }
-        let mut inventory = Inventory::build(seen.host.clone(), &seen.answer, gpus, &self.config, self.since);
-        let lacking = self.lacks_channel().then(|| {
+        let LastScan { host, output, files, .. } = last_scan;
+        let mut inventory = Inventory::build(host.clone(), output, files, gpus, &self.config, self.since);
+        inventory.warnings.extend(warnings);
+        let channel_error = self.lacks_channel().then(|| {
             // NVIDIA's device plugin refuses to start in this case.
             inventory.resources.iter_mut().flat_map(|one| &mut one.units).for_each(|unit| unit.healthy = false);
             "imex.required is true, but /dev/nvidia-caps-imex-channels/channel0 is missing: no GPU is allocatable"
                 .to_owned()
         });
-        let idle = self.config.ignored_setting_warning().map(str::to_owned);
-        let problems = [inventory.problem.take(), self.misconfigured.clone(), lacking, idle];
+        let ignored_setting = self.config.ignored_setting_warning().map(str::to_owned);
+        let problems = [inventory.problem.take(), self.misconfigured.clone(), channel_error, ignored_setting];
         let problems: Vec<String> = problems.into_iter().flatten().collect();
         inventory.problem = (!problems.is_empty()).then(|| problems.join("; "));
         inventory
     }
 
-    /// Whether to retry later: an installed library did not respond, or the IMEX channel is missing.
+    /// Whether to retry later: an installed library did not respond, the event watcher did not start, or the IMEX
+    /// channel is missing.
     pub(crate) fn needs_retry(&self) -> bool {
-        let is_silent = self.seen.as_ref().is_some_and(|seen| seen.answer.is_err() && seen.host.library.is_some());
-        (is_silent && crate::nvml_helper::IS_SUPPORTED) || self.lacks_channel()
+        let is_unresponsive = |scan: &LastScan| scan.output.is_err() && scan.host.inventory_library().is_some();
+        self.last_scan.as_ref().is_some_and(is_unresponsive) || self.watcher_error.is_some() || self.lacks_channel()
     }
 
     fn lacks_channel(&self) -> bool {
         let wanted = CompanionDevices { channel: true, ..CompanionDevices::default() };
-        let lacks = |seen: &LastScan| seen.host.companions(wanted).is_empty();
-        self.config.needs_channel() && self.seen.as_ref().is_some_and(lacks)
+        let lacks = |last_scan: &LastScan| last_scan.host.companions(wanted).is_empty();
+        self.config.needs_channel() && self.last_scan.as_ref().is_some_and(lacks)
     }
 
     /// Returns true if a rescan is needed.
@@ -122,22 +161,41 @@ impl GpuDiscovery {
         event.xid.is_none() || self.health.record_event(event, Instant::now())
     }
 
-    /// Watches the healthy devices. Unhealthy devices are released, because an open device cannot be reset.
-    pub(crate) async fn watch(&mut self, inventory: &Inventory, running: Option<Watcher>) -> Option<Watcher> {
-        let well = inventory.gpus.iter().filter(|gpu| gpu.ill.is_none());
-        let buses: Vec<String> = well.map(|gpu| gpu.bus.clone()).collect();
+    /// Watches the healthy devices that have events. Unhealthy devices are released, because an open device cannot be
+    /// reset. A device that is unhealthy only because watching it failed is tried again.
+    pub(crate) async fn watch(&mut self, running: Option<Watcher>) -> Option<Watcher> {
+        let buses = self.buses_to_watch();
         if running.as_ref().is_some_and(|watcher| watcher.buses == buses) {
             return running;
         }
         self.stop_watcher(running).await;
-        let seen = self.seen.as_ref().filter(|_| !buses.is_empty())?;
-        match self.helper.watch(&seen.host, buses).await {
-            Ok(watcher) => Some(watcher),
-            Err(refusal) => {
-                tracing::warn!(error = %refusal, "cannot watch GPUs for errors");
-                None
+        self.watcher_error = None;
+        let last_scan = self.last_scan.as_ref().filter(|_| !buses.is_empty())?;
+        match self.helper.watch(&last_scan.host, buses.clone()).await {
+            Ok(mut watcher) => {
+                self.unwatched.retain(|bus, _| !buses.contains(bus));
+                self.unwatched.extend(watcher.unwatched.drain(..));
+                if !watcher.buses.is_empty() {
+                    return Some(watcher);
+                }
+                self.helper.stop_watcher(watcher).await;
             }
+            Err(error) if is_unsupported(error.code) => {
+                self.unwatched.extend(buses.into_iter().map(|bus| (bus, error.code)));
+            }
+            // NVIDIA's device plugin also keeps the GPUs in this case.
+            Err(error) => self.watcher_error = Some(error),
         }
+        None
+    }
+
+    fn buses_to_watch(&self) -> Vec<String> {
+        let Some(last_scan) = self.last_scan.as_ref().filter(|scan| scan.output.is_ok()) else { return Vec::new() };
+        let mut gpus = last_scan.gpus.clone();
+        self.health.mark_unhealthy(&mut gpus, Instant::now());
+        gpus.retain(|gpu| gpu.ill.is_none() && last_scan.host.has_events(gpu));
+        gpus.retain(|gpu| !self.unwatched.get(&gpu.bus).is_some_and(|code| is_unsupported(*code)));
+        gpus.into_iter().map(|gpu| gpu.bus).collect()
     }
 
     /// Stops the event watcher process, if there is one.
@@ -148,15 +206,35 @@ impl GpuDiscovery {
     }
 
     pub(crate) async fn read(&mut self) -> Result<Reading, Error> {
-        let seen = self.seen.as_ref().ok_or(Error::NoDriver)?;
-        let answer =
-            self.helper.query(&seen.host, "samples").await.map_err(|refusal| Error::Driver(refusal.to_string()))?;
-        let mut gpus = answer.gpus;
-        gpus.retain(|gpu| !gpu.uuid.is_empty());
+        let last_scan = self.last_scan.as_ref().ok_or(Error::NoDriver)?;
+        let host = &last_scan.host;
+        let output =
+            if host.library.is_some() { self.helper.query(host, "samples").await } else { last_scan.output.clone() };
+        let NvmlOutput { driver, mut gpus, .. } = output.map_err(|error| Error::Driver(error.to_string()))?;
         for gpu in &mut gpus {
-            gpu.minor = seen.gpus.iter().find(|known| known.uuid == gpu.uuid).map_or(gpu.index, |known| known.minor);
+            let is_same = |known: &&Gpu| {
+                known.uuid == gpu.uuid || (gpu.uuid.is_empty() && known.is_integrated && known.index == gpu.index)
+            };
+            if let Some(known) = last_scan.gpus.iter().find(is_same) {
+                (gpu.uuid, gpu.minor) = (known.uuid.clone(), known.minor);
+                (gpu.is_integrated, gpu.has_unified_memory) = (known.is_integrated, known.has_unified_memory);
+            }
         }
+        gpus.retain(|gpu| !gpu.uuid.is_empty());
+        let root = host.root.clone();
+        // Power sensors are read over I2C, which is slow.
+        let read_sensors = move || {
+            gpus.iter_mut().for_each(|gpu| sensors::complete(&root, gpu));
+            gpus
+        };
+        let gpus = tokio::task::spawn_blocking(read_sensors).await.map_err(|error| Error::Driver(error.to_string()))?;
         let loads = gpus.iter().flat_map(metrics::loads).collect();
-        Ok(Reading { samples: metrics::samples(&gpus, &answer.driver, &self.health), loads })
+        Ok(Reading { samples: metrics::samples(host, &gpus, &driver, &self.health), loads })
     }
+}
+
+/// Whether this error means that the GPU has no events for the unprivileged helper. Such a GPU stays allocatable and is
+/// not tried again. Any other error makes it unhealthy, as in NVIDIA's device plugin.
+fn is_unsupported(code: u32) -> bool {
+    [NOT_SUPPORTED, NO_PERMISSION, NO_FUNCTION].contains(&code)
 }

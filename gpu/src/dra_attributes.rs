@@ -16,12 +16,33 @@ impl Gpu {
             "hopper" => "Hopper",
             "blackwell" => "Blackwell",
             "rubin" => "Rubin",
+            // Thor, for which GPU Feature Discovery has no family.
+            _ if self.compute.0 == 11 => "Blackwell",
             _ => "Unknown",
         }
     }
 
-    /// The product line, by the name.
+    /// The product line as NVML reports it, or else according to the name.
     pub fn brand(&self) -> &'static str {
+        /// The names of `nvmlBrandType_t`, starting at 1.
+        const BRANDS: [&str; 16] = [
+            "Quadro",
+            "Tesla",
+            "NVS",
+            "Grid",
+            "GeForce",
+            "Titan",
+            "NvidiaVApps",
+            "NvidiaVPC",
+            "NvidiaVCS",
+            "NvidiaVWS",
+            "NvidiaCloudGaming",
+            "QuadroRTX",
+            "NvidiaRTX",
+            "Nvidia",
+            "GeForceRTX",
+            "TitanRTX",
+        ];
         const LINES: [(&str, &str); 5] = [
             ("GeForce", "GeForce"),
             ("Quadro", "Quadro"),
@@ -29,6 +50,9 @@ impl Gpu {
             ("TITAN", "Titan"),
             (" RTX ", "NvidiaRTX"),
         ];
+        if let Some((_, brand)) = (1..).zip(BRANDS).find(|(id, _)| *id == self.brand_id) {
+            return brand;
+        }
         LINES.iter().find(|(word, _)| self.name.contains(word)).map_or("Nvidia", |(_, brand)| brand)
     }
 }
@@ -50,5 +74,11 @@ mod tests {
         assert_eq!(brand("NVIDIA GeForce RTX 4090"), "GeForce");
         assert_eq!(brand("NVIDIA RTX A6000"), "NvidiaRTX");
         assert_eq!(brand("NVIDIA A100-SXM4-40GB"), "Nvidia");
+    }
+
+    #[test]
+    fn brand_from_nvml_overrides_the_name() {
+        let brand = |brand_id| Gpu { name: "Tesla T4".into(), brand_id, ..Gpu::default() }.brand();
+        assert_eq!([1, 14, 16, 99].map(brand), ["Quadro", "Nvidia", "TitanRTX", "Tesla"]);
     }
 }

@@ -4,6 +4,7 @@
 
 use crate::elf::{self, Kind};
 use crate::nvml_output::Gpu;
+use crate::platform::{Platform, WSL_LIBRARY_DIR};
 use crate::vgpu;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +18,10 @@ const LIBRARY_DIRS: &[&str] = &[
     "usr/lib/x86_64-linux-gnu/nvidia/current",
     "usr/lib/aarch64-linux-gnu",
     "usr/lib/aarch64-linux-gnu/nvidia",
+    "usr/lib/aarch64-linux-gnu/nvidia/current",
     "usr/lib/aarch64-linux-gnu/tegra",
+    "usr/lib/powerpc64le-linux-gnu",
+    "usr/lib/powerpc64le-linux-gnu/nvidia/current",
     "usr/lib/i386-linux-gnu",
     "usr/lib64",
     "usr/lib64/nvidia",
@@ -36,6 +40,7 @@ const GLIBC_LOADER: &str = "lib/ld-linux-aarch64.so.1";
 const GLIBC_LOADER: &str = "lib64/ld64.so.2";
 
 const NVML: &str = "libnvidia-ml.so.1";
+const CUDA: &str = "libcuda.so.1";
 
 /// Possible driver roots, relative to the host's root.
 const ROOTS: [&str; 2] = ["", "run/nvidia/driver"];
@@ -44,33 +49,43 @@ const ROOTS: [&str; 2] = ["", "run/nvidia/driver"];
 pub(crate) struct Host {
     /// The host's root directory.
     pub(crate) root: PathBuf,
+    pub(crate) platform: Platform,
     /// The root of the driver's files.
     pub(crate) driver_root: PathBuf,
     /// Version of the loaded module.
     pub(crate) module: Option<String>,
     /// The management library, for this architecture.
     pub(crate) library: Option<PathBuf>,
+    /// The CUDA driver library, for this architecture.
+    pub(crate) libcuda: Option<PathBuf>,
     /// Directories with driver libraries, and whether each is for the native architecture.
     pub(crate) library_dirs: Vec<(PathBuf, bool)>,
     /// Character device majors by driver name.
     pub(crate) majors: BTreeMap<String, u32>,
     /// The DMI product name.
-    pub(crate) machine: String,
+    pub(crate) product_name: String,
+    /// The minor numbers of the GPUs that are not integrated.
+    pub(crate) discrete_minors: Vec<u32>,
 }
 
-/// Whether the host has the NVIDIA kernel module or an NVIDIA card.
+/// Whether the host has the NVIDIA kernel module or an NVIDIA GPU.
 pub(crate) fn present(root: &Path) -> bool {
-    root.join("proc/driver/nvidia/version").exists() || root.join("dev/nvidiactl").exists() || card(root)
+    root.join("proc/driver/nvidia/version").exists()
+        || root.join("dev/nvidiactl").exists()
+        || Platform::detect(root) != Platform::Discrete
+        || card(root)
 }
 
-/// Whether there is an NVIDIA display controller on the PCI bus.
+/// Whether there is an NVIDIA display controller on the PCI bus that is not reserved for a virtual machine.
 fn card(root: &Path) -> bool {
     let devices = fs::read_dir(root.join("sys/bus/pci/devices")).into_iter().flatten().flatten();
     devices.into_iter().any(|device| {
         let starts = |file: &str, text: &str| {
             fs::read_to_string(device.path().join(file)).is_ok_and(|value| value.starts_with(text))
         };
-        starts("vendor", "0x10de") && starts("class", "0x03")
+        starts("vendor", "0x10de")
+            && starts("class", "0x03")
+            && !fs::read_link(device.path().join("driver")).is_ok_and(|driver| driver.ends_with("vfio-pci"))
     })
 }
 
@@ -79,40 +94,69 @@ impl Host {
     pub(crate) fn discover(root: &Path, named: Option<&Path>) -> Self {
         let module = fs::read_to_string(root.join("proc/driver/nvidia/version")).ok().and_then(|text| version(&text));
         let majors = majors(&fs::read_to_string(root.join("proc/devices")).unwrap_or_default());
-        let machine =
+        let product_name =
             fs::read_to_string(root.join("sys/class/dmi/id/product_name")).unwrap_or_default().trim().to_owned();
         let (root, driver_root) = (root.to_owned(), root.to_owned());
-        let mut host = Self { root, driver_root, module, majors, machine, ..Self::default() };
+        let platform = Platform::detect(&root);
+        let host = Self { root, platform, driver_root, module, majors, product_name, ..Self::default() };
         let named = named.map(|path| path.strip_prefix("/").unwrap_or(path));
         let roots: Vec<PathBuf> =
             named.into_iter().chain(ROOTS.map(Path::new)).map(|below| host.root.join(below)).collect();
         for driver_root in roots {
-            let folders = library_dirs(&driver_root);
-            if let Some((folder, _)) = folders.iter().find(|(folder, native)| *native && folder.join(NVML).exists()) {
-                host.library = Some(folder.join(NVML));
-                host.library_dirs = folders;
-                host.driver_root = driver_root;
-                break;
+            let dirs = library_dirs(&driver_root, platform);
+            let find = |name: &str| {
+                dirs.iter().filter(|(_, native)| *native).map(|(dir, _)| dir.join(name)).find(|file| file.exists())
+            };
+            let (library, libcuda) = (find(NVML), find(CUDA));
+            // JetPack 4 and 5 have no NVML.
+            if library.is_some() || (libcuda.is_some() && platform == Platform::Tegra) {
+                return Self { driver_root, library, libcuda, library_dirs: dirs, ..host };
             }
         }
         host
     }
 
-    /// The version in the library's file name.
+    /// The library that lists the GPUs: NVML, or libcuda on a Tegra board without NVML.
+    pub(crate) fn inventory_library(&self) -> Option<&Path> {
+        self.library.as_deref().or(self.libcuda.as_deref())
+    }
+
+    /// The version in the management library's file name.
     pub(crate) fn library_version(&self) -> Option<String> {
-        let file = fs::canonicalize(self.library.as_ref()?).ok()?;
-        let (_, version) = file.file_name()?.to_str()?.split_once(".so.")?;
-        version.contains('.').then(|| version.to_owned())
+        file_version(self.library.as_ref()?)
+    }
+
+    /// Why the ordinary driver's libcuda is unusable. A second libcuda of another version, such as a forward
+    /// compatibility package on the host, does no harm.
+    pub(crate) fn check_libcuda(&self) -> Option<String> {
+        let expected = self.module.clone().or_else(|| self.library_version());
+        let is_usable = |dir: &PathBuf| {
+            let has_version = |version: &String| dir.join(format!("libcuda.so.{version}")).exists();
+            expected.as_ref().is_some_and(has_version)
+                || (dir.join(CUDA).exists() && (expected.is_none() || file_version(&dir.join(CUDA)).is_none()))
+        };
+        if self.library_dirs.iter().any(|(dir, native)| *native && is_usable(dir)) {
+            return None;
+        }
+        Some(match (self.libcuda.as_deref().and_then(file_version), expected) {
+            (Some(found), Some(expected)) => {
+                format!("libcuda has version {found}, but the driver has {expected}: install the matching libcuda")
+            }
+            _ => format!("{CUDA} was not found: install the driver's CUDA library"),
+        })
     }
 
     /// Adds the device's PCI information from sysfs.
     pub(crate) fn add_pci_info(&self, gpu: &mut Gpu) {
-        let folder = self.pci(gpu);
-        let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default().trim().to_owned();
+        if gpu.bus.is_empty() || gpu.is_integrated {
+            return;
+        }
+        let dir = self.pci(gpu);
+        let read = |file: &str| fs::read_to_string(dir.join(file)).unwrap_or_default().trim().to_owned();
         // The value is -1 on a host with a single NUMA node.
         gpu.numa = read("numa_node").parse().ok();
         gpu.class = u32::from_str_radix(read("class").trim_start_matches("0x"), 16).unwrap_or_default();
-        gpu.hypervisor = vgpu::hypervisor(&fs::read(folder.join("config")).unwrap_or_default());
+        gpu.hypervisor = vgpu::hypervisor(&fs::read(dir.join("config")).unwrap_or_default());
     }
 
     /// The device's sysfs directory.
@@ -137,6 +181,13 @@ impl Host {
     }
 }
 
+/// The driver version in the name of the file that `library` links to. The `1.1` of Tegra's and WSL's libcuda is none.
+fn file_version(library: &Path) -> Option<String> {
+    let file = fs::canonicalize(library).ok()?;
+    let (_, version) = file.file_name()?.to_str()?.split_once(".so.")?;
+    (version.contains('.') && !version.starts_with("1.")).then(|| version.to_owned())
+}
+
 fn is_musl(loader: &Path) -> bool {
     loader.to_string_lossy().contains("ld-musl")
 }
@@ -159,20 +210,25 @@ fn majors(text: &str) -> BTreeMap<String, u32> {
 
 /// Directories with NVML or CUDA, and whether each is native. `ld.so.cache` comes first; every version of its format
 /// stores the paths as NUL-terminated strings.
-fn library_dirs(root: &Path) -> Vec<(PathBuf, bool)> {
+fn library_dirs(root: &Path, platform: Platform) -> Vec<(PathBuf, bool)> {
     let cache = fs::read(root.join("etc/ld.so.cache")).unwrap_or_default();
-    let ours = |path: &&str| path.starts_with('/') && [NVML, "libcuda.so.1"].iter().any(|name| path.ends_with(name));
+    let ours = |path: &&str| path.starts_with('/') && [NVML, CUDA].iter().any(|name| path.ends_with(name));
     let cached = cache.split(|byte| *byte == 0).filter_map(|text| std::str::from_utf8(text).ok()).filter(ours);
     let cached = cached.filter_map(|path| Path::new(path.trim_start_matches('/')).parent());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for folder in cached.chain(LIBRARY_DIRS.iter().map(Path::new)) {
-        let folder = root.join(folder);
-        let kind = elf::kind(&folder.join(NVML)).or_else(|| elf::kind(&folder.join("libcuda.so.1")));
+    // On WSL, the libraries of a Linux driver package do not work.
+    let candidates: Vec<&Path> = match platform {
+        Platform::Wsl => vec![Path::new(WSL_LIBRARY_DIR)],
+        Platform::Discrete | Platform::Tegra => cached.chain(LIBRARY_DIRS.iter().map(Path::new)).collect(),
+    };
+    for dir in candidates {
+        let dir = root.join(dir);
+        let kind = elf::kind(&dir.join(NVML)).or_else(|| elf::kind(&dir.join(CUDA)));
         let Some(kind) = kind.filter(|kind| *kind != Kind::Foreign) else { continue };
         // `/lib64` and `/usr/lib64` are often the same directory.
-        if seen.insert(fs::canonicalize(&folder).unwrap_or_else(|_| folder.clone())) {
-            found.push((folder, kind == Kind::Native));
+        if seen.insert(fs::canonicalize(&dir).unwrap_or_else(|_| dir.clone())) {
+            found.push((dir, kind == Kind::Native));
         }
     }
     found
@@ -194,13 +250,14 @@ mod tests {
     }
 
     /// The distribution, the directory of the driver's libraries, and the configured driver root.
-    const MACHINES: &[(&str, &str, Option<&str>)] = &[
+    const LAYOUTS: &[(&str, &str, Option<&str>)] = &[
         ("Debian, Ubuntu", "usr/lib/x86_64-linux-gnu", None),
         ("Debian's alternatives", "usr/lib/x86_64-linux-gnu/nvidia/current", None),
         ("RHEL, Fedora, openSUSE", "usr/lib64", None),
         ("Arch", "usr/lib", None),
         ("NixOS", "run/opengl-driver/lib", None),
         ("Arm servers", "usr/lib/aarch64-linux-gnu", None),
+        ("POWER servers", "usr/lib/powerpc64le-linux-gnu", None),
         ("Jetson", "usr/lib/aarch64-linux-gnu/nvidia", None),
         ("Jetson, formerly", "usr/lib/aarch64-linux-gnu/tegra", None),
         ("a driver container on Ubuntu", "run/nvidia/driver/usr/lib/x86_64-linux-gnu", None),
@@ -213,19 +270,19 @@ mod tests {
     fn the_drivers_library_is_found_where_distributions_have_it() {
         let mut program = [0; 64];
         fs::File::open("/proc/self/exe").and_then(|mut own| own.read_exact(&mut program)).unwrap();
-        for (name, folder, named) in MACHINES {
+        for (name, dir, named) in LAYOUTS {
             let machine = tempfile::tempdir().unwrap();
             assert_eq!(Host::discover(machine.path(), None).library, None);
-            let library = machine.path().join(folder).join(NVML);
-            fs::create_dir_all(machine.path().join(folder)).unwrap();
+            let library = machine.path().join(dir).join(NVML);
+            fs::create_dir_all(machine.path().join(dir)).unwrap();
             fs::create_dir_all(machine.path().join("etc")).unwrap();
             fs::write(&library, program).unwrap();
             let cache = format!("glibc-ld.so.cache1.1\0{NVML}\0/opt/odd/{NVML}\0");
             fs::write(machine.path().join("etc/ld.so.cache"), cache).unwrap();
             let host = Host::discover(machine.path(), named.map(Path::new));
             assert_eq!(host.library, Some(library), "{name}");
-            assert_eq!(host.library_dirs, [(machine.path().join(folder), true)], "{name}");
-            let is_elsewhere = folder.starts_with("run/nvidia") || named.is_some();
+            assert_eq!(host.library_dirs, [(machine.path().join(dir), true)], "{name}");
+            let is_elsewhere = dir.starts_with("run/nvidia") || named.is_some();
             assert_eq!(host.driver_root != host.root, is_elsewhere, "{name}");
         }
     }

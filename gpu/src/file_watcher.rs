@@ -24,11 +24,11 @@ impl FileWatcher {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         // Every user of a device, rk included, triggers `IN_CLOSE_WRITE` on its node, so only regular files are watched
         // for it: they are still empty when created.
-        let comes = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_DELETE;
-        for (paths, what) in [(nodes, comes), (files, comes | AddWatchFlags::IN_CLOSE_WRITE)] {
-            for folder in paths.iter().filter_map(|path| path.parent()) {
-                if let Err(error) = inotify.add_watch(folder, what) {
-                    tracing::debug!(folder = %folder.display(), %error, "cannot watch directory");
+        let added_or_removed = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_DELETE;
+        for (paths, mask) in [(nodes, added_or_removed), (files, added_or_removed | AddWatchFlags::IN_CLOSE_WRITE)] {
+            for dir in paths.iter().filter_map(|path| path.parent()) {
+                if let Err(error) = inotify.add_watch(dir, mask) {
+                    tracing::debug!(dir = %dir.display(), %error, "cannot watch directory");
                 }
             }
         }

@@ -29,7 +29,7 @@ pub(crate) struct Health {
 struct XidBackoff {
     xid: u64,
     until: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Health {
@@ -42,11 +42,11 @@ impl Health {
         }
         let key = (event.bus.clone(), event.instance);
         let before = self.errors.get(&key).copied();
-        if before.is_some_and(|trouble| now < trouble.until) {
+        if before.is_some_and(|error| now < error.until) {
             return false;
         }
-        let pause = before.map_or(INITIAL_BACKOFF, |trouble| (trouble.pause * 2).min(MAX_BACKOFF));
-        self.errors.insert(key, XidBackoff { xid, until: now + pause, pause });
+        let backoff = before.map_or(INITIAL_BACKOFF, |error| (error.backoff * 2).min(MAX_BACKOFF));
+        self.errors.insert(key, XidBackoff { xid, until: now + backoff, backoff });
         true
     }
 
@@ -58,8 +58,8 @@ impl Health {
     /// Marks unhealthy devices and instances, with the reason.
     pub(crate) fn mark_unhealthy(&self, gpus: &mut [Gpu], now: Instant) {
         let xid = |bus: &str, instance: Option<u32>| {
-            let trouble = self.errors.get(&(bus.to_owned(), instance)).filter(|trouble| now < trouble.until);
-            trouble.map(|trouble| format!("XID {}: see `dmesg`", trouble.xid))
+            let error = self.errors.get(&(bus.to_owned(), instance)).filter(|error| now < error.until);
+            error.map(|error| format!("XID {}: see `dmesg`", error.xid))
         };
         for gpu in gpus {
             gpu.ill = driver_reported_problem(gpu).or_else(|| xid(&gpu.bus, None));
@@ -67,6 +67,14 @@ impl Health {
                 instance.ill = gpu.ill.clone().or_else(|| xid(&gpu.bus, Some(instance.gpu_instance)));
             }
         }
+    }
+}
+
+impl Gpu {
+    /// Marks the GPU and its MIG instances as unhealthy. Replaces an earlier reason.
+    pub(crate) fn mark_unhealthy(&mut self, reason: &str) {
+        self.ill = Some(reason.to_owned());
+        self.instances.iter_mut().for_each(|instance| instance.ill = Some(reason.to_owned()));
     }
 }
 
@@ -94,8 +102,8 @@ pub(crate) fn retain_lost(known: &[Gpu], mut found: Vec<Gpu>) -> Vec<Gpu> {
             continue;
         }
         // An unresponsive device has an index but no UUID.
-        let nameless = found.iter().position(|gpu| gpu.uuid.is_empty() && gpu.index == old.index);
-        let lost = nameless.and_then(|place| found.remove(place).lost).or(Some(LOST));
+        let unidentified = found.iter().position(|gpu| gpu.uuid.is_empty() && gpu.index == old.index);
+        let lost = unidentified.and_then(|position| found.remove(position).lost).or(Some(LOST));
         found.push(Gpu { lost, ..old.clone() });
     }
     found.sort_by_key(|gpu| gpu.index);
@@ -145,8 +153,8 @@ mod tests {
     #[test]
     fn a_vanished_device_stays_as_a_lost_one() {
         let known = [gpu(0, "a"), gpu(1, "b")];
-        let silent = Gpu { index: 1, lost: Some(16), ..Gpu::default() };
-        let found = retain_lost(&known, vec![gpu(0, "a"), silent]);
+        let unresponsive = Gpu { index: 1, lost: Some(16), ..Gpu::default() };
+        let found = retain_lost(&known, vec![gpu(0, "a"), unresponsive]);
         assert_eq!(
             found.iter().map(|gpu| (gpu.uuid.as_str(), gpu.lost)).collect::<Vec<_>>(),
             [("a", None), ("b", Some(16))]

@@ -2,13 +2,15 @@
 
 use crate::config::{CompanionDevices, Config, MigStrategy};
 use crate::driver_installation::Host;
-use crate::nvml_helper;
 use crate::nvml_output::{Gpu, NO_FUNCTION, NvmlError, NvmlOutput, VERSION_MISMATCH};
+use crate::platform::{FileCheck, Platform};
 use crate::{labels, preferred_allocation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) const GPU: &str = "nvidia.com/gpu";
+
+const NO_UVM: &str = "the kernel module nvidia-uvm is not loaded, and CUDA needs it: `modprobe nvidia-uvm`";
 
 /// The GPUs of the machine at one moment. Empty without a driver.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -17,6 +19,8 @@ pub struct Inventory {
     pub driver: Option<Driver>,
     /// A human-readable explanation of missing or unusable GPUs.
     pub problem: Option<String>,
+    /// Problems that leave the GPUs usable, such as a malformed line in JetPack's CSV files.
+    pub warnings: Vec<String>,
     pub resources: Vec<Resource>,
     /// Labels for the node, as GPU feature discovery has them.
     pub labels: BTreeMap<String, String>,
@@ -66,30 +70,43 @@ pub(crate) struct Device {
 }
 
 impl Inventory {
-    /// `gpus` already carry their health. `answer` describes the driver. `since` is the timestamp label.
+    /// `gpus` already carry their health. `output` describes the driver. `since` is the timestamp label.
     pub(crate) fn build(
         host: Host,
-        answer: &Result<NvmlOutput, NvmlError>,
-        gpus: Vec<Gpu>,
+        output: &Result<NvmlOutput, NvmlError>,
+        files: &FileCheck,
+        mut gpus: Vec<Gpu>,
         config: &Config,
         since: u64,
     ) -> Self {
         let library = host.library_version();
-        let said = answer.as_ref().ok();
-        let version = host.module.clone().or_else(|| said.map(|answer| answer.driver.clone())).unwrap_or_default();
-        let driver = Driver { version, library, cuda: said.and_then(|answer| answer.cuda) };
-        let installed = host.module.is_some() || host.library.is_some();
-        let (devices, refused) = devices(&gpus, config.mig_strategy());
+        let reported = output.as_ref().ok();
+        let version = host.module.clone().or_else(|| reported.map(|output| output.driver.clone())).unwrap_or_default();
+        let driver = Driver { version, library, cuda: reported.and_then(|output| output.cuda) };
+        let has_library = host.inventory_library().is_some();
+        let installed = host.module.is_some() || has_library;
+        let host_problem = problem(&host, output.as_ref().err()).or_else(|| files.error.clone());
+        // An integrated GPU works without the module, and WSL has no kernel modules.
+        let lacks_uvm =
+            |gpu: &Gpu| host.platform != Platform::Wsl && !gpu.is_integrated && !host.majors.contains_key("nvidia-uvm");
+        for gpu in &mut gpus {
+            if let Some(reason) = host_problem.as_deref().or(lacks_uvm(gpu).then_some(NO_UVM)) {
+                gpu.mark_unhealthy(reason);
+            }
+        }
+        let host_problem = host_problem.or_else(|| gpus.iter().any(lacks_uvm).then(|| NO_UVM.to_owned()));
+        let (devices, mig_error) = devices(&gpus, config.mig_strategy());
         let resources = share(devices, config);
         // GPUs are remembered without the driver library, because pods may hold them, but they are not allocatable.
-        let described = !gpus.is_empty() && host.library.is_some();
+        let described = !gpus.is_empty() && has_library;
         let labels =
             if described { labels::node_labels(&host, &driver, &gpus, config, since) } else { BTreeMap::new() };
-        let problem = problem(&host, answer.as_ref().err()).or(refused);
-        let is_settled = answer.is_ok() || host.library.is_none() || !nvml_helper::IS_SUPPORTED;
+        let problem = host_problem.or(mig_error);
+        let is_settled = output.is_ok() || !has_library;
         let driver = installed.then_some(driver);
         let (companions, is_packed) = (config.companions(), config.is_packed());
-        Self { driver, problem, resources, labels, gpus, is_settled, host: Arc::new(host), companions, is_packed }
+        let (host, warnings) = (Arc::new(host), files.warnings.clone());
+        Self { driver, problem, warnings, resources, labels, gpus, is_settled, host, companions, is_packed }
     }
 
     /// Selects the best `count` of the `free` units by topology (NVLink, then PCIe and NUMA distance), including all of
@@ -109,42 +126,39 @@ pub(crate) fn mismatch(host: &Host) -> Option<String> {
     (*module != library).then_some(text)
 }
 
-fn problem(host: &Host, refusal: Option<&NvmlError>) -> Option<String> {
-    if !nvml_helper::IS_SUPPORTED {
-        return Some(nvml_helper::UNSUPPORTED.into());
-    }
+/// Why the driver cannot be queried.
+fn problem(host: &Host, error: Option<&NvmlError>) -> Option<String> {
     if let Some(mismatch) = mismatch(host) {
         return Some(mismatch);
     }
-    match refusal {
-        _ if host.library.is_none() => {
-            Some("an NVIDIA GPU is present, but its driver is not installed: libnvidia-ml.so.1 was not found".into())
+    match error {
+        _ if host.inventory_library().is_none() => {
+            let library = if host.platform == Platform::Tegra { "libcuda.so.1" } else { "libnvidia-ml.so.1" };
+            Some(format!("an NVIDIA GPU is present, but its driver is not installed: {library} was not found"))
         }
-        Some(refusal) if refusal.code == VERSION_MISMATCH => {
+        Some(error) if error.code == VERSION_MISMATCH => {
             Some("the driver's kernel module and library versions differ: restart the machine".into())
         }
-        Some(refusal) if refusal.code == NO_FUNCTION => {
-            Some(format!("the driver's library lacks {}: reinstall the driver", refusal.function))
+        Some(error) if error.code == NO_FUNCTION => {
+            Some(format!("the driver's library lacks {}: reinstall the driver", error.function))
         }
-        Some(refusal) => Some(refusal.to_string()),
-        None if !host.majors.contains_key("nvidia-uvm") => {
-            Some("the kernel module nvidia-uvm is not loaded, and CUDA needs it: `modprobe nvidia-uvm`".into())
-        }
+        Some(error) => Some(error.to_string()),
         None => None,
     }
 }
 
 /// The allocatable devices, and why some are omitted.
 fn devices(gpus: &[Gpu], strategy: MigStrategy) -> (Vec<Device>, Option<String>) {
-    let sliced = |gpu: &Gpu| strategy != MigStrategy::None && gpu.mig == Some(true);
+    let is_partitioned = |gpu: &Gpu| strategy != MigStrategy::None && gpu.mig == Some(true);
     let whole = |gpu: &Gpu| Device {
         resource: GPU.into(),
         index: gpu.index.to_string(),
         unit: unit(&gpu.uuid, gpu.ill.is_none(), gpu.numa),
     };
-    let mut found: Vec<Device> = gpus.iter().filter(|gpu| !gpu.uuid.is_empty() && !sliced(gpu)).map(whole).collect();
+    let mut found: Vec<Device> =
+        gpus.iter().filter(|gpu| !gpu.uuid.is_empty() && !is_partitioned(gpu)).map(whole).collect();
     let mut profiles: Vec<&str> = Vec::new();
-    for gpu in gpus.iter().filter(|gpu| sliced(gpu)) {
+    for gpu in gpus.iter().filter(|gpu| is_partitioned(gpu)) {
         for instance in &gpu.instances {
             profiles.push(&instance.profile);
             let resource = match strategy {
@@ -155,9 +169,9 @@ fn devices(gpus: &[Gpu], strategy: MigStrategy) -> (Vec<Device>, Option<String>)
             found.push(Device { resource, index, unit: unit(&instance.uuid, instance.ill.is_none(), gpu.numa) });
         }
     }
-    let alike = profiles.windows(2).all(|two| two[0] == two[1]);
-    let uniform = gpus.iter().all(|gpu| sliced(gpu) && !gpu.instances.is_empty());
-    if strategy == MigStrategy::Single && gpus.iter().any(sliced) && !(alike && uniform) {
+    let same_profile = profiles.windows(2).all(|two| two[0] == two[1]);
+    let uniform = gpus.iter().all(|gpu| is_partitioned(gpu) && !gpu.instances.is_empty());
+    if strategy == MigStrategy::Single && gpus.iter().any(is_partitioned) && !(same_profile && uniform) {
         let reason = "migStrategy is single, but not all GPUs have identical MIG instances: use mixed";
         return (Vec::new(), Some(reason.into()));
     }
@@ -172,13 +186,13 @@ fn unit(uuid: &str, healthy: bool, numa: Option<u32>) -> Unit {
 fn share(devices: Vec<Device>, config: &Config) -> Vec<Resource> {
     let slicing = config.time_slicing();
     let mut resources: Vec<Resource> = Vec::new();
-    let mut places: BTreeMap<String, usize> = BTreeMap::new();
+    let mut positions: BTreeMap<String, usize> = BTreeMap::new();
     for device in devices {
-        let place = places.entry(device.resource.clone()).or_default();
+        let position = positions.entry(device.resource.clone()).or_default();
         let shared = slicing
             .replicated_resource(&device.resource)
-            .filter(|shared| shared.has(*place, &device.index, &device.unit.device));
-        *place += 1;
+            .filter(|shared| shared.has(*position, &device.index, &device.unit.device));
+        *position += 1;
         let name = shared.map_or_else(|| device.resource.clone(), |shared| slicing.name(shared));
         let units = match shared {
             None => vec![device.unit],

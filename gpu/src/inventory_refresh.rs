@@ -3,6 +3,7 @@
 use crate::discovery::GpuDiscovery;
 use crate::file_watcher::FileWatcher;
 use crate::nvml_helper::Watcher;
+use crate::platform::CSV_FILES;
 use crate::{Error, Inventory, Load, Sample};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -60,9 +61,9 @@ impl Gpus {
 
     /// Runs discovery once, without watching.
     pub async fn look(settings: Settings) -> Inventory {
-        let mut machine = GpuDiscovery::new(settings);
-        machine.scan().await;
-        machine.inventory()
+        let mut discovery = GpuDiscovery::new(settings);
+        discovery.scan().await;
+        discovery.inventory()
     }
 
     /// Empty without a driver, and until the driver has responded for the first time (see `changes`).
@@ -94,48 +95,53 @@ impl Gpus {
     }
 }
 
-async fn run(mut machine: GpuDiscovery, publish: watch::Sender<Arc<Inventory>>, mut inbox: mpsc::Receiver<Request>) {
-    // A hot-plugged GPU's device nodes are created by the kernel and by its first user.
-    let nodes = ["dev/nvidia", "dev/dri/card"].map(|start| machine.settings.root.join(start));
-    let configs = [machine.settings.config.clone(), machine.settings.assigned.clone()];
-    let files: Vec<_> = configs.iter().flatten().map(PathBuf::as_path).collect();
+async fn run(mut discovery: GpuDiscovery, publish: watch::Sender<Arc<Inventory>>, mut inbox: mpsc::Receiver<Request>) {
+    // A hot-plugged GPU's device nodes are created by the kernel and by its first user. Installing or upgrading a
+    // driver package replaces the loader's cache.
+    let root = &discovery.settings.root;
+    let nodes =
+        ["dev/nvidia", "dev/nvhost", "dev/dxg", "dev/dri/card", "etc/ld.so.cache"].map(|start| root.join(start));
+    let configs = [discovery.settings.config.clone(), discovery.settings.assigned.clone()];
+    let files: Vec<_> = configs.into_iter().flatten().chain(CSV_FILES.map(|file| root.join(file))).collect();
+    let files: Vec<_> = files.iter().map(PathBuf::as_path).collect();
     let mut files = match FileWatcher::watch(&nodes.each_ref().map(PathBuf::as_path), &files) {
         Ok(files) => files,
         Err(error) => return tracing::warn!(%error, "cannot watch GPUs: inotify failed to start"),
     };
     let mut watcher = None;
-    let mut pause = INITIAL_BACKOFF;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let begun = Instant::now();
-        machine.scan().await;
+        let started = Instant::now();
+        discovery.scan().await;
         // Publish before starting the event watcher, which can be slow.
-        publish_if_changed(&publish, machine.inventory());
+        publish_if_changed(&publish, discovery.inventory());
+        watcher = discovery.watch(watcher).await;
+        publish_if_changed(&publish, discovery.inventory());
         let inventory = publish.borrow().clone();
-        watcher = machine.watch(&inventory, watcher).await;
-        let well =
+        let all_healthy =
             inventory.gpus.iter().all(|gpu| gpu.ill.is_none() && gpu.instances.iter().all(|mig| mig.ill.is_none()));
-        let fine = well && !machine.needs_retry() && (watcher.is_some() || inventory.gpus.is_empty());
-        let next = (!fine).then(|| Instant::now() + pause);
-        if !wait(&mut machine, &mut watcher, &mut files, &publish, &mut inbox, next, pause).await {
+        let is_stable = all_healthy && !discovery.needs_retry();
+        let next = (!is_stable).then(|| Instant::now() + backoff);
+        if !wait(&mut discovery, &mut watcher, &mut files, &publish, &mut inbox, next, backoff).await {
             return;
         }
-        pause = if begun.elapsed() > MAX_BACKOFF + INITIAL_BACKOFF {
+        backoff = if started.elapsed() > MAX_BACKOFF + INITIAL_BACKOFF {
             INITIAL_BACKOFF
         } else {
-            (pause * 2).min(MAX_BACKOFF)
+            (backoff * 2).min(MAX_BACKOFF)
         };
     }
 }
 
 /// Waits until a rescan is due. Returns false when all handles are dropped.
 async fn wait(
-    machine: &mut GpuDiscovery,
+    discovery: &mut GpuDiscovery,
     watcher: &mut Option<Watcher>,
     files: &mut FileWatcher,
     publish: &watch::Sender<Arc<Inventory>>,
     inbox: &mut mpsc::Receiver<Request>,
     mut next: Option<Instant>,
-    pause: Duration,
+    backoff: Duration,
 ) -> bool {
     loop {
         let time = async {
@@ -150,24 +156,24 @@ async fn wait(
                 None => std::future::pending().await,
             }
         };
-        let soon = Instant::now() + pause;
+        let soon = Instant::now() + backoff;
         tokio::select! {
             request = inbox.recv() => match request {
                 // The requester may have been cancelled.
                 Some(reply) if reply.is_closed() => {}
-                Some(reply) => drop(reply.send(machine.read().await)),
+                Some(reply) => drop(reply.send(discovery.read().await)),
                 None => return false,
             },
             () = files.changed() => return true,
             () = time => return true,
             event = event => match event {
                 // Publish now: a failing device can delay the next scan.
-                Some(event) => if machine.record_event(&event) {
-                    publish_if_changed(publish, machine.inventory());
+                Some(event) => if discovery.record_event(&event) {
+                    publish_if_changed(publish, discovery.inventory());
                     next = Some(next.map_or(soon, |next| next.min(soon)));
                 },
                 None => {
-                    machine.stop_watcher(watcher.take()).await;
+                    discovery.stop_watcher(watcher.take()).await;
                     next = Some(next.map_or(soon, |next| next.min(soon)));
                 }
             },
@@ -179,6 +185,9 @@ fn publish_if_changed(publish: &watch::Sender<Arc<Inventory>>, new: Inventory) {
     publish.send_if_modified(|old| {
         if **old == new {
             return false;
+        }
+        for warning in new.warnings.iter().filter(|warning| !old.warnings.contains(warning)) {
+            tracing::warn!(warning, "found a problem that leaves the GPUs usable");
         }
         for gpu in &new.gpus {
             let before = old.gpus.iter().find(|other| other.uuid == gpu.uuid).and_then(|gpu| gpu.ill.as_ref());

@@ -4,6 +4,7 @@ use crate::config::{Config, MigStrategy};
 use crate::driver_installation::Host;
 use crate::inventory::{Driver, GPU};
 use crate::nvml_output::{Gpu, Instance};
+use crate::platform::Platform;
 use std::collections::BTreeMap;
 
 type Labels = BTreeMap<String, String>;
@@ -14,12 +15,12 @@ pub(crate) fn node_labels(host: &Host, driver: &Driver, gpus: &[Gpu], config: &C
     let mut set = |key: &str, value: String| {
         labels.insert(format!("nvidia.com/{key}"), value);
     };
-    versions(driver, &mut set);
+    versions(host, driver, &mut set);
     vgpu_and_clique(gpus, &mut set);
     if config.is_timestamped() {
         set("gfd.timestamp", since.to_string());
     }
-    set("gpu.machine", sanitize(if host.machine.is_empty() { "unknown" } else { &host.machine }));
+    set("gpu.machine", sanitize(if host.product_name.is_empty() { "unknown" } else { &host.product_name }));
     set("gpu.mode", mode(gpus).into());
     set("mig.capable", gpus.iter().any(|gpu| gpu.mig.is_some()).to_string());
     set("mps.capable", "false".into());
@@ -27,16 +28,20 @@ pub(crate) fn node_labels(host: &Host, driver: &Driver, gpus: &[Gpu], config: &C
         set("mig.strategy", if config.mig_strategy() == MigStrategy::Single { "single" } else { "mixed" }.into());
     }
     // With several models, the labels describe the last GPU that is not in MIG mode.
-    let (sliced, whole): (Vec<&Gpu>, Vec<&Gpu>) = gpus.iter().partition(|gpu| gpu.mig == Some(true));
-    for gpu in sliced.iter().chain(&whole) {
+    let (partitioned, whole): (Vec<&Gpu>, Vec<&Gpu>) = gpus.iter().partition(|gpu| gpu.mig == Some(true));
+    for gpu in partitioned.iter().chain(&whole) {
         let count = gpus.iter().filter(|other| other.name == gpu.name).count();
-        resource(&mut labels, GPU, &[&gpu.name], count, Some(config).filter(|_| gpu.mig != Some(true)));
+        // On Tegra, GPU Feature Discovery gets the name from CUDA, which omits this suffix.
+        let product = gpu.name.trim_end_matches(" (nvgpu)");
+        resource(&mut labels, GPU, &[product], count, Some(config).filter(|_| gpu.mig != Some(true)));
         card(&mut labels, gpu);
     }
     match config.mig_strategy() {
         MigStrategy::None => {}
-        MigStrategy::Mixed => instances(&mut labels, &sliced, config, |profile| format!("nvidia.com/mig-{profile}")),
-        MigStrategy::Single => single(&mut labels, &sliced, &whole, config),
+        MigStrategy::Mixed => {
+            instances(&mut labels, &partitioned, config, |profile| format!("nvidia.com/mig-{profile}"))
+        }
+        MigStrategy::Single => single(&mut labels, &partitioned, &whole, config),
     }
     labels.values_mut().for_each(|value| *value = truncate_value(value));
     labels
@@ -57,13 +62,15 @@ fn vgpu_and_clique(gpus: &[Gpu], set: &mut impl FnMut(&str, String)) {
     }
 }
 
-fn versions(driver: &Driver, set: &mut impl FnMut(&str, String)) {
-    let parts: Vec<&str> = driver.version.split('.').collect();
-    let part = |place: usize| parts.get(place).copied().unwrap_or_default().to_owned();
-    set("cuda.driver-version.full", driver.version.clone());
-    for (place, new, old) in [(0, "major", "major"), (1, "minor", "minor"), (2, "revision", "rev")] {
-        set(&format!("cuda.driver-version.{new}"), part(place));
-        set(&format!("cuda.driver.{old}"), part(place));
+fn versions(host: &Host, driver: &Driver, set: &mut impl FnMut(&str, String)) {
+    let is_unknown = host.platform == Platform::Tegra && driver.version.is_empty();
+    let version = if is_unknown { "unknown.unknown.unknown" } else { &driver.version };
+    let parts: Vec<&str> = version.split('.').collect();
+    let part = |position: usize| parts.get(position).copied().unwrap_or_default().to_owned();
+    set("cuda.driver-version.full", version.to_owned());
+    for (position, new, old) in [(0, "major", "major"), (1, "minor", "minor"), (2, "revision", "rev")] {
+        set(&format!("cuda.driver-version.{new}"), part(position));
+        set(&format!("cuda.driver.{old}"), part(position));
     }
     if let Some((major, minor)) = driver.cuda {
         set("cuda.runtime-version.full", format!("{major}.{minor}"));
@@ -91,7 +98,8 @@ fn resource(labels: &mut Labels, name: &str, product: &[&str], count: usize, con
 }
 
 fn card(labels: &mut Labels, gpu: &Gpu) {
-    if gpu.memory > 0 {
+    // GPU Feature Discovery reports unified memory only on Tegra.
+    if gpu.memory > 0 && (gpu.is_integrated || !gpu.has_unified_memory) {
         labels.insert(format!("{GPU}.memory"), (gpu.memory >> 20).to_string());
     }
     if gpu.compute.0 > 0 {
@@ -102,9 +110,9 @@ fn card(labels: &mut Labels, gpu: &Gpu) {
 }
 
 /// One set of labels for each profile.
-fn instances(labels: &mut Labels, sliced: &[&Gpu], config: &Config, name: impl Fn(&str) -> String) {
+fn instances(labels: &mut Labels, partitioned: &[&Gpu], config: &Config, name: impl Fn(&str) -> String) {
     let all: Vec<(&Gpu, &Instance)> =
-        sliced.iter().flat_map(|gpu| gpu.instances.iter().map(move |instance| (*gpu, instance))).collect();
+        partitioned.iter().flat_map(|gpu| gpu.instances.iter().map(move |instance| (*gpu, instance))).collect();
     for (gpu, instance) in &all {
         let profile = instance.profile.replace('+', ".");
         let name = name(&profile);
@@ -127,13 +135,13 @@ fn instances(labels: &mut Labels, sliced: &[&Gpu], config: &Config, name: impl F
     }
 }
 
-fn single(labels: &mut Labels, sliced: &[&Gpu], whole: &[&Gpu], config: &Config) {
-    let Some(first) = sliced.first() else { return };
-    let mut profiles = sliced.iter().flat_map(|gpu| &gpu.instances).map(|instance| &instance.profile);
+fn single(labels: &mut Labels, partitioned: &[&Gpu], whole: &[&Gpu], config: &Config) {
+    let Some(first) = partitioned.first() else { return };
+    let mut profiles = partitioned.iter().flat_map(|gpu| &gpu.instances).map(|instance| &instance.profile);
     let profile = profiles.next();
-    let alike = profiles.all(|other| Some(other) == profile);
-    if whole.is_empty() && alike && sliced.iter().all(|gpu| !gpu.instances.is_empty()) {
-        return instances(labels, sliced, config, |_| GPU.into());
+    let same_profile = profiles.all(|other| Some(other) == profile);
+    if whole.is_empty() && same_profile && partitioned.iter().all(|gpu| !gpu.instances.is_empty()) {
+        return instances(labels, partitioned, config, |_| GPU.into());
     }
     resource(labels, GPU, &[&first.name, "MIG", "INVALID"], 0, None);
     labels.insert(format!("{GPU}.memory"), "0".into());

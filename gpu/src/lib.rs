@@ -3,7 +3,7 @@
 //! The node's device manager calls this crate, which knows nothing about Kubernetes. [`Gpus`] watches the host and
 //! publishes an [`Inventory`], which answers all other queries without I/O. rk is statically linked and cannot load
 //! NVML, so a small helper program (`nvml_helper`) does. Nothing is started on a host without the NVIDIA driver.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod capabilities;
 mod cdi;
@@ -23,7 +23,9 @@ mod labels;
 mod metrics;
 mod nvml_helper;
 mod nvml_output;
+mod platform;
 mod preferred_allocation;
+mod sys;
 mod vgpu;
 
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
 //! GPU metrics with the names and labels of the DCGM exporter, which dashboards expect. No I/O.
 
+use crate::driver_installation::Host;
 use crate::health::Health;
 use crate::nvml_output::{Gpu, Measurements};
 use crate::{Load, Sample};
@@ -18,8 +19,8 @@ const METRICS: &[Metric] = &[
         it.millijoules.map(to_f64)
     }),
     ("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", "Total number of PCIe retries.", true, |it| named(it, "pcie-replays")),
-    ("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %).", false, |it| it.busy.map(|busy| to_f64(busy.0))),
-    ("DCGM_FI_DEV_MEM_COPY_UTIL", "Memory utilization (in %).", false, |it| it.busy.map(|busy| to_f64(busy.1))),
+    ("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %).", false, |it| it.utilization.map(to_f64)),
+    ("DCGM_FI_DEV_MEM_COPY_UTIL", "Memory utilization (in %).", false, |it| it.memory_utilization.map(to_f64)),
     ("DCGM_FI_DEV_ENC_UTIL", "Encoder utilization (in %).", false, |it| named(it, "encoder")),
     ("DCGM_FI_DEV_DEC_UTIL", "Decoder utilization (in %).", false, |it| named(it, "decoder")),
     ("DCGM_FI_DEV_FB_FREE", "Framebuffer memory free (in MiB).", false, |it| {
@@ -59,21 +60,21 @@ const MIB: f64 = 1_048_576.0;
 
 /// The load of the GPU, followed by the load of each MIG instance.
 pub(crate) fn loads(gpu: &Gpu) -> Vec<Load> {
-    let instances = gpu.instances.iter().map(|instance| load(&instance.uuid, &instance.figures));
-    std::iter::once(load(&gpu.uuid, &gpu.figures)).chain(instances).collect()
+    let instances = gpu.instances.iter().map(|instance| load(&instance.uuid, &instance.measurements));
+    std::iter::once(load(&gpu.uuid, &gpu.measurements)).chain(instances).collect()
 }
 
-fn load(uuid: &str, figures: &Measurements) -> Load {
-    let mut processes = figures.processes.clone();
+fn load(uuid: &str, measurements: &Measurements) -> Load {
+    let mut processes = measurements.processes.clone();
     // A process with both compute and graphics contexts is reported twice.
     processes.sort_by_key(|process| (process.id, process.instance));
     processes.dedup_by_key(|process| (process.id, process.instance));
     Load {
         uuid: uuid.to_owned(),
-        busy: figures.busy.map(|busy| busy.0),
-        memory_used: figures.memory.map(|memory| memory.0),
-        milliwatts: figures.milliwatts,
-        celsius: figures.celsius,
+        busy: measurements.utilization,
+        memory_used: measurements.memory.map(|memory| memory.0),
+        milliwatts: measurements.milliwatts,
+        celsius: measurements.celsius,
         processes,
     }
 }
@@ -81,7 +82,7 @@ fn load(uuid: &str, figures: &Measurements) -> Load {
 /// A GPU or a MIG instance.
 struct Subject<'a> {
     device: &'a str,
-    figures: &'a Measurements,
+    measurements: &'a Measurements,
     labels: Vec<(&'static str, String)>,
 }
 
@@ -92,15 +93,16 @@ impl Subject<'_> {
 }
 
 /// Samples grouped by metric, as Prometheus requires.
-pub(crate) fn samples(gpus: &[Gpu], driver: &str, health: &Health) -> Vec<Sample> {
+pub(crate) fn samples(host: &Host, gpus: &[Gpu], driver: &str, health: &Health) -> Vec<Sample> {
     let subjects: Vec<Subject<'_>> = gpus.iter().flat_map(|gpu| subjects(gpu, driver)).collect();
     let mut samples = Vec::new();
     for &(metric, help, counter, value) in METRICS {
-        let of =
-            |subject: &Subject<'_>| value(subject.figures).map(|value| subject.sample(metric, help, counter, value));
+        let of = |subject: &Subject<'_>| {
+            value(subject.measurements).map(|value| subject.sample(metric, help, counter, value))
+        };
         samples.extend(subjects.iter().filter_map(of));
     }
-    samples.extend(gpus.iter().map(|gpu| {
+    samples.extend(gpus.iter().filter(|gpu| host.has_events(gpu)).map(|gpu| {
         let (metric, help) = ("DCGM_FI_DEV_XID_ERRORS", "Value of the last XID error encountered.");
         whole_gpu(gpu, driver).sample(metric, help, false, to_f64(health.last_xid(&gpu.bus)))
     }));
@@ -112,7 +114,7 @@ fn subjects<'a>(gpu: &'a Gpu, driver: &str) -> Vec<Subject<'a>> {
     let instances = gpu.instances.iter().map(|instance| {
         let own = [("GPU_I_PROFILE", instance.profile.clone()), ("GPU_I_ID", instance.gpu_instance.to_string())];
         let labels = all.labels.iter().cloned().chain(own).collect();
-        Subject { device: &instance.uuid, figures: &instance.figures, labels }
+        Subject { device: &instance.uuid, measurements: &instance.measurements, labels }
     });
     let instances: Vec<_> = instances.collect();
     std::iter::once(all).chain(instances).collect()
@@ -127,11 +129,11 @@ fn whole_gpu<'a>(gpu: &'a Gpu, driver: &str) -> Subject<'a> {
         ("modelName", gpu.name.clone()),
         ("DCGM_FI_DRIVER_VERSION", driver.to_owned()),
     ];
-    Subject { device: &gpu.uuid, figures: &gpu.figures, labels }
+    Subject { device: &gpu.uuid, measurements: &gpu.measurements, labels }
 }
 
-fn named(figures: &Measurements, word: &str) -> Option<f64> {
-    figures.named.iter().find(|(known, _)| known == word).map(|(_, value)| *value)
+fn named(measurements: &Measurements, key: &str) -> Option<f64> {
+    measurements.named.iter().find(|(known, _)| known == key).map(|(_, value)| *value)
 }
 
 /// Metrics are floats; none of these comes near 2^53.

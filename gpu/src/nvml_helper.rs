@@ -1,4 +1,4 @@
-//! Runs the embedded helper program `query`, which loads NVML on behalf of the statically linked rk.
+//! Runs the embedded helper program, which loads NVML or libcuda on behalf of the statically linked rk.
 //!
 //! The helper is held in memory and started by the host's dynamic loader, which finds the host's libc. It has no
 //! privileges beyond access to the device nodes, receives only a socket, and exits when the socket closes. A hung
@@ -7,21 +7,17 @@
 use crate::driver_installation::Host;
 use crate::helper_program::PROGRAM;
 use crate::nvml_output::{self, Event, NvmlError, NvmlOutput};
+use crate::sys;
 use nix::sys::memfd::{MemFdCreateFlag, memfd_create};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream as Socket;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-/// Whether the helper exists for this architecture.
-pub(crate) const IS_SUPPORTED: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
-pub(crate) const UNSUPPORTED: &str = "rk supports GPUs only on amd64 and arm64";
 
 /// Larger than the output for any machine.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
@@ -33,31 +29,31 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct NvmlHelper {
-    patience: Duration,
+    query_timeout: Duration,
     /// Killed processes that still hang in the driver.
     stuck: Vec<Child>,
 }
 
 impl NvmlHelper {
-    pub(crate) fn new(patience: Duration) -> Self {
-        Self { patience, stuck: Vec::new() }
+    pub(crate) fn new(query_timeout: Duration) -> Self {
+        Self { query_timeout, stuck: Vec::new() }
     }
 
-    /// `inventory` or `samples`.
-    pub(crate) async fn query(&mut self, host: &Host, question: &str) -> Result<NvmlOutput, NvmlError> {
-        let (child, socket) = self.start(host, &[question])?;
+    /// Runs the mode `inventory`, `samples` or, on a host without NVML, `cuda-inventory`.
+    pub(crate) async fn query(&mut self, host: &Host, mode: &str) -> Result<NvmlOutput, NvmlError> {
+        let (child, socket) = self.start(host, &[mode])?;
         let mut text = Vec::new();
-        let answered = timeout(self.patience, socket.take(MAX_OUTPUT_BYTES).read_to_end(&mut text)).await;
-        self.end(child).await;
-        match answered {
+        let result = timeout(self.query_timeout, socket.take(MAX_OUTPUT_BYTES).read_to_end(&mut text)).await;
+        self.kill(child).await;
+        match result {
             Ok(Ok(_)) => nvml_output::read(&String::from_utf8_lossy(&text)),
             Ok(Err(error)) => Err(helper_error(error.to_string())),
-            Err(_) => Err(helper_error(format!("no response within {:?}", self.patience))),
+            Err(_) => Err(helper_error(format!("no response within {:?}", self.query_timeout))),
         }
     }
 
     /// Kills the process, and tracks it if it does not exit.
-    async fn end(&mut self, mut child: Child) {
+    async fn kill(&mut self, mut child: Child) {
         if child.start_kill().is_err() || timeout(KILL_TIMEOUT, child.wait()).await.is_err() {
             tracing::debug!(pid = child.id(), "the NVML helper did not exit after being killed");
         }
@@ -69,25 +65,29 @@ impl NvmlHelper {
 
     /// Stops an event watcher process.
     pub(crate) async fn stop_watcher(&mut self, watcher: Watcher) {
-        self.end(watcher.child).await;
+        self.kill(watcher.child).await;
     }
 
     /// Starts an event watcher process for these devices.
     pub(crate) async fn watch(&mut self, host: &Host, buses: Vec<String>) -> Result<Watcher, NvmlError> {
         let arguments: Vec<&str> = std::iter::once("watch").chain(buses.iter().map(String::as_str)).collect();
         let (child, socket) = self.start(host, &arguments)?;
-        let mut watcher = Watcher { buses, lines: BufReader::new(socket).lines(), child };
+        let mut watcher = Watcher { buses, unwatched: Vec::new(), lines: BufReader::new(socket).lines(), child };
         let mut last = String::new();
         let ready = async {
             while let Some(line) = watcher.lines.next_line().await.ok().flatten() {
                 if line == "end" {
                     return true;
                 }
+                if let Some((bus, code)) = nvml_output::unwatched(&line) {
+                    watcher.buses.retain(|watched| *watched != bus);
+                    watcher.unwatched.push((bus, code));
+                }
                 last = line;
             }
             false
         };
-        let refused = match timeout(self.patience, ready).await {
+        let error = match timeout(self.query_timeout, ready).await {
             Ok(true) => return Ok(watcher),
             Ok(false) => nvml_output::read(&last)
                 .err()
@@ -95,22 +95,20 @@ impl NvmlHelper {
             Err(_) => helper_error("timed out starting the event watcher".into()),
         };
         self.stop_watcher(watcher).await;
-        Err(refused)
+        Err(error)
     }
 
     fn start(&mut self, host: &Host, arguments: &[&str]) -> Result<(Child, UnixStream), NvmlError> {
-        if !IS_SUPPORTED {
-            return Err(helper_error(UNSUPPORTED.into()));
-        }
         self.stuck.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         if !self.stuck.is_empty() {
             let text = "the driver hangs in the kernel: see `dmesg`, and restart the machine";
             return Err(helper_error(text.into()));
         }
-        let library = host.library.as_ref().ok_or_else(|| helper_error("libnvidia-ml.so.1 is not installed".into()))?;
+        let library =
+            host.inventory_library().ok_or_else(|| helper_error("libnvidia-ml.so.1 is not installed".into()))?;
         let loader = host.loader().ok_or_else(|| helper_error("cannot load NVML: glibc is not installed".into()))?;
         let prepare = || -> io::Result<(Command, Socket)> {
-            let mut program = File::from(memfd_create(c"rk-gpu-ask", MemFdCreateFlag::MFD_CLOEXEC)?);
+            let mut program = File::from(memfd_create(c"rk-gpu-helper", MemFdCreateFlag::MFD_CLOEXEC)?);
             program.write_all(PROGRAM)?;
             let (ours, theirs) = Socket::pair()?;
             ours.set_nonblocking(true)?;
@@ -121,8 +119,8 @@ impl NvmlHelper {
             command.args(["/proc/self/fd/0".as_ref(), library.as_os_str()]).args(arguments);
             command.env_clear().current_dir("/").kill_on_drop(true);
             command.stdin(program).stdout(OwnedFd::from(theirs.try_clone()?)).stderr(OwnedFd::from(theirs));
-            if let Some((user, group)) = identity(host) {
-                command.uid(user).gid(group);
+            if let Some(groups) = host.helper_groups().filter(|_| nix::unistd::geteuid().is_root()) {
+                sys::run_as(&mut command, NOBODY, NOBODY, &groups);
             }
             Ok((command, ours))
         };
@@ -135,25 +133,17 @@ impl NvmlHelper {
     }
 }
 
-/// An unprivileged user and group that can open the device nodes. `None` keeps the current identity.
-fn identity(host: &Host) -> Option<(u32, u32)> {
-    if !nix::unistd::geteuid().is_root() {
-        return None;
-    }
-    match fs::metadata(host.root.join("dev/nvidiactl")).map(|node| (node.mode(), node.gid())) {
-        Ok((mode, group)) if mode & 0o006 != 0o006 => (mode & 0o060 == 0o060 && group != 0).then_some((NOBODY, group)),
-        _ => Some((NOBODY, NOBODY)),
-    }
-}
-
 fn helper_error(text: String) -> NvmlError {
-    NvmlError { code: 0, function: "ask".into(), text }
+    NvmlError { code: 0, function: "helper".into(), text }
 }
 
-/// A running `ask … watch`; ends when dropped.
+/// A helper in `watch` mode. It is killed when dropped.
 #[derive(Debug)]
 pub(crate) struct Watcher {
+    /// The GPUs whose events it receives.
     pub(crate) buses: Vec<String>,
+    /// The other requested GPUs, with NVML's error code.
+    pub(crate) unwatched: Vec<(String, u32)>,
     lines: tokio::io::Lines<BufReader<UnixStream>>,
     child: Child,
 }

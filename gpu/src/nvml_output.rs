@@ -14,12 +14,18 @@ pub struct Gpu {
     pub uuid: String,
     /// Such as `NVIDIA A100-SXM4-40GB`.
     pub name: String,
-    /// Such as `00000000:07:00.0`.
+    /// Such as `00000000:07:00.0`; empty if the driver reports no PCI address.
     pub bus: String,
-    /// The N of `/dev/nvidiaN`.
+    /// The N of `/dev/nvidiaN`, or the index on platforms without such nodes.
     pub minor: u32,
-    /// Bytes.
+    /// Bytes. With unified memory, this is the host's memory.
     pub memory: u64,
+    /// The GPU has no memory of its own and shares the host's.
+    pub has_unified_memory: bool,
+    /// The GPU is part of a Tegra system on a chip.
+    pub is_integrated: bool,
+    /// NVML's `nvmlBrandType_t`; 0 if unknown.
+    pub(crate) brand_id: u32,
     pub compute: (u32, u32),
     pub numa: Option<u32>,
     /// The PCI class: 0x030000 with a display connector, 0x030200 without.
@@ -45,7 +51,7 @@ pub struct Gpu {
     pub(crate) clique: Option<String>,
     /// Version and branch of the hypervisor's driver, for a vGPU.
     pub(crate) hypervisor: Option<(String, String)>,
-    pub(crate) figures: Measurements,
+    pub(crate) measurements: Measurements,
 }
 
 /// A MIG instance.
@@ -62,13 +68,15 @@ pub struct Instance {
     pub ill: Option<String>,
     /// MiB, multiprocessors, slices (GPU, compute), engines (copy, decoder, encoder, JPEG, optical flow).
     pub(crate) attributes: Vec<u64>,
-    pub(crate) figures: Measurements,
+    pub(crate) measurements: Measurements,
 }
 
 /// Raw measurements, in the driver's units.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Measurements {
-    pub(crate) busy: Option<(u64, u64)>,
+    /// Percent of time.
+    pub(crate) utilization: Option<u64>,
+    pub(crate) memory_utilization: Option<u64>,
     /// Bytes: used, free.
     pub(crate) memory: Option<(u64, u64)>,
     pub(crate) milliwatts: Option<u64>,
@@ -107,6 +115,12 @@ pub(crate) struct NvmlError {
     pub(crate) text: String,
 }
 
+/// NVML: the device does not support the call.
+pub(crate) const NOT_SUPPORTED: u32 = 3;
+
+/// NVML: the call needs privileges.
+pub(crate) const NO_PERMISSION: u32 = 4;
+
 /// NVML: the library and the kernel's module are of different versions.
 pub(crate) const VERSION_MISMATCH: u32 = 18;
 
@@ -122,29 +136,29 @@ pub(crate) struct Event {
 }
 
 pub(crate) fn read(text: &str) -> Result<NvmlOutput, NvmlError> {
-    let mut answer = NvmlOutput::default();
+    let mut output = NvmlOutput::default();
     for line in text.lines() {
-        let (word, value) = line.split_once(' ').unwrap_or((line, ""));
-        match word {
-            "end" => return Ok(answer),
+        let (key, value) = line.split_once(' ').unwrap_or((line, ""));
+        match key {
+            "end" => return Ok(output),
             "failed" => return Err(parse_error(value)),
-            "driver" => value.clone_into(&mut answer.driver),
-            "cuda" => answer.cuda = value.parse().ok().map(|version: u32| (version / 1000, version % 1000 / 10)),
-            "gpu" => answer.gpus.push(Gpu { index: number(value), ..Gpu::default() }),
+            "driver" => value.clone_into(&mut output.driver),
+            "cuda" => output.cuda = value.parse().ok().map(|version: u32| (version / 1000, version % 1000 / 10)),
+            "gpu" => output.gpus.push(Gpu { index: number(value), minor: number(value), ..Gpu::default() }),
             _ => {
-                if let Some(gpu) = answer.gpus.last_mut() {
-                    describe(gpu, word, value);
+                if let Some(gpu) = output.gpus.last_mut() {
+                    describe(gpu, key, value);
                 }
             }
         }
     }
     let text = match text.lines().next_back() {
-        Some(last) if answer != NvmlOutput::default() => format!("the NVML helper exited after {last:?}: see `dmesg`"),
+        Some(last) if output != NvmlOutput::default() => format!("the NVML helper exited after {last:?}: see `dmesg`"),
         // The dynamic loader's error message.
         Some(last) => last.to_owned(),
         None => "the NVML helper exited without output: see `dmesg`".to_owned(),
     };
-    Err(NvmlError { code: 0, function: "ask".into(), text })
+    Err(NvmlError { code: 0, function: "helper".into(), text })
 }
 
 fn parse_error(value: &str) -> NvmlError {
@@ -153,26 +167,28 @@ fn parse_error(value: &str) -> NvmlError {
     NvmlError { code: number(&next()), function: next(), text: next() }
 }
 
-fn describe(gpu: &mut Gpu, word: &str, value: &str) {
+fn describe(gpu: &mut Gpu, key: &str, value: &str) {
     if let Some(instance) = gpu.instances.last_mut() {
-        match word {
+        match key {
             "uuid" => value.clone_into(&mut instance.uuid),
             "name" => value.rsplit("MIG ").next().unwrap_or_default().clone_into(&mut instance.profile),
             "gpu-instance" => instance.gpu_instance = number(value),
             "compute-instance" => instance.compute_instance = number(value),
             "attributes" => instance.attributes = numbers(value),
             "mig" => gpu.instances.push(Instance { index: number(value), ..Instance::default() }),
-            _ => measure(&mut instance.figures, word, value),
+            _ => measure(&mut instance.measurements, key, value),
         }
         return;
     }
-    match word {
+    match key {
         "uuid" => value.clone_into(&mut gpu.uuid),
         "name" => value.clone_into(&mut gpu.name),
         "bus" => value.clone_into(&mut gpu.bus),
         "minor" => gpu.minor = number(value),
         "memory" => gpu.memory = number(value),
         "compute" => gpu.compute = pair(value).unwrap_or_default(),
+        "brand" => gpu.brand_id = number(value),
+        "integrated" => gpu.is_integrated = value == "1",
         "lost" => gpu.lost = Some(number(value)),
         "remapped" => {
             gpu.remaps = true;
@@ -185,30 +201,30 @@ fn describe(gpu: &mut Gpu, word: &str, value: &str) {
         "mig-mode" => gpu.mig = Some(value == "1"),
         "mig" => gpu.instances.push(Instance { index: number(value), ..Instance::default() }),
         "fabric" => gpu.clique = clique(value),
-        _ => measure(&mut gpu.figures, word, value),
+        _ => measure(&mut gpu.measurements, key, value),
     }
 }
 
-fn measure(figures: &mut Measurements, word: &str, value: &str) {
-    match word {
-        "busy" => figures.busy = pair(value),
-        "used" => figures.memory = pair(value),
-        "milliwatts" => figures.milliwatts = value.parse().ok(),
-        "celsius" => figures.celsius = value.parse().ok(),
-        "sm-clock" => figures.sm_clock = value.parse().ok(),
-        "memory-clock" => figures.memory_clock = value.parse().ok(),
-        "millijoules" => figures.millijoules = value.parse().ok(),
-        "process" => figures.processes.extend(process(value)),
-        "metric" => figures.named.extend(metric(value)),
+fn measure(measurements: &mut Measurements, key: &str, value: &str) {
+    match key {
+        "busy" => (measurements.utilization, measurements.memory_utilization) = pair(value).unzip(),
+        "used" => measurements.memory = pair(value),
+        "milliwatts" => measurements.milliwatts = value.parse().ok(),
+        "celsius" => measurements.celsius = value.parse().ok(),
+        "sm-clock" => measurements.sm_clock = value.parse().ok(),
+        "memory-clock" => measurements.memory_clock = value.parse().ok(),
+        "millijoules" => measurements.millijoules = value.parse().ok(),
+        "process" => measurements.processes.extend(process(value)),
+        "metric" => measurements.named.extend(metric(value)),
         _ => {}
     }
 }
 
 /// `WORD NUMBER`.
 fn metric(value: &str) -> Option<(String, f64)> {
-    let (word, number) = value.split_once(' ')?;
+    let (key, number) = value.split_once(' ')?;
     let number: f64 = number.parse().ok()?;
-    number.is_finite().then(|| (word.to_owned(), number))
+    number.is_finite().then(|| (key.to_owned(), number))
 }
 
 /// Converts `CLUSTER CLIQUE` to `UUID.CLIQUE`. An all-zero cluster means that the GPUs are linked only within this
@@ -239,6 +255,12 @@ pub(crate) fn event(line: &str) -> Option<Event> {
     Some(Event { xid: (kind == 8).then_some(data), bus, instance })
 }
 
+/// `unwatched BUS CODE`: the helper cannot receive the events of this GPU.
+pub(crate) fn unwatched(line: &str) -> Option<(String, u32)> {
+    let (bus, code) = line.strip_prefix("unwatched ")?.split_once(' ')?;
+    Some((bus.to_owned(), number(code)))
+}
+
 fn number<T: FromStr + Default>(value: &str) -> T {
     value.parse().unwrap_or_default()
 }
@@ -258,22 +280,22 @@ mod tests {
 
     #[test]
     fn rejects_truncated_output() {
-        let refusal = read("driver 570.1\ngpu 0\n").unwrap_err();
-        assert_eq!((refusal.code, refusal.text.as_str()), (0, "the NVML helper exited after \"gpu 0\": see `dmesg`"));
+        let error = read("driver 570.1\ngpu 0\n").unwrap_err();
+        assert_eq!((error.code, error.text.as_str()), (0, "the NVML helper exited after \"gpu 0\": see `dmesg`"));
         assert_eq!(read("no such library\n").unwrap_err().text, "no such library");
-        let refusal = read("failed 18 nvmlInit Driver/library version mismatch\n").unwrap_err();
-        assert_eq!((refusal.code, refusal.text.as_str()), (VERSION_MISMATCH, "Driver/library version mismatch"));
+        let error = read("failed 18 nvmlInit Driver/library version mismatch\n").unwrap_err();
+        assert_eq!((error.code, error.text.as_str()), (VERSION_MISMATCH, "Driver/library version mismatch"));
     }
 
     #[test]
     fn keys_after_mig_line_apply_to_instance() {
         let text = "gpu 0\nuuid GPU-a\nmig-mode 1\nmig 0\nuuid MIG-a\nname NVIDIA A100-SXM4-40GB MIG 1g.5gb\nmig 2\n\
                     uuid MIG-b\ngpu 1\nuuid GPU-b\nend\n";
-        let answer = read(text).unwrap();
-        let ids: Vec<_> = answer.gpus[0].instances.iter().map(|mig| (mig.index, mig.uuid.as_str())).collect();
+        let output = read(text).unwrap();
+        let ids: Vec<_> = output.gpus[0].instances.iter().map(|mig| (mig.index, mig.uuid.as_str())).collect();
         assert_eq!(ids, [(0, "MIG-a"), (2, "MIG-b")]);
-        assert_eq!(answer.gpus[0].instances[0].profile, "1g.5gb");
-        assert_eq!(answer.gpus[1].uuid, "GPU-b");
+        assert_eq!(output.gpus[0].instances[0].profile, "1g.5gb");
+        assert_eq!(output.gpus[1].uuid, "GPU-b");
     }
 
     #[test]

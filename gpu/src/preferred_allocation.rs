@@ -31,17 +31,20 @@ pub(crate) fn choose(
         *used.entry(&unit.device).or_default() += i64::from(!free.contains(&unit.id));
     }
     let mut seen: HashMap<&str, i64> = HashMap::new();
-    let mut places = Vec::with_capacity(candidates.len());
+    let mut positions = Vec::with_capacity(candidates.len());
     for unit in &candidates {
         let before = seen.entry(&unit.device).or_default();
         *before += 1;
-        places.push(*before);
+        positions.push(*before);
     }
     if wanted > seen.len() {
         // More units than devices are requested: every device is used, so only spread them evenly.
-        let mut even: Vec<(i64, &Unit)> =
-            places.iter().zip(&candidates).map(|(place, unit)| (place + used[unit.device.as_str()], *unit)).collect();
-        even.sort_by_key(|(place, _)| *place);
+        let mut even: Vec<(i64, &Unit)> = positions
+            .iter()
+            .zip(&candidates)
+            .map(|(position, unit)| (position + used[unit.device.as_str()], *unit))
+            .collect();
+        even.sort_by_key(|(position, _)| *position);
         return base
             .into_iter()
             .chain(even.into_iter().map(|(_, unit)| unit))
@@ -50,8 +53,8 @@ pub(crate) fn choose(
             .collect();
     }
     // Replicas of a device are equivalent, so consider only the first.
-    let mut place = places.iter();
-    candidates.retain(|_| place.next() == Some(&1));
+    let mut position = positions.iter();
+    candidates.retain(|_| position.next() == Some(&1));
     let in_use = if is_packed { -IN_USE } else { IN_USE };
     let load: Vec<i64> = candidates.iter().map(|unit| used[unit.device.as_str()] * in_use).collect();
     let grow = |first: Option<usize>| {
@@ -59,17 +62,17 @@ pub(crate) fn choose(
         let mut left: Vec<usize> = (0..candidates.len()).collect();
         let mut total = 0;
         for step in 0..wanted {
-            let worth = |place: &usize| {
-                let pairs: i64 = chosen.iter().map(|other| pair_score(gpus, candidates[*place], other)).sum();
-                pairs + load[*place]
+            let score = |position: &usize| {
+                let pairs: i64 = chosen.iter().map(|other| pair_score(gpus, candidates[*position], other)).sum();
+                pairs + load[*position]
             };
             let forced = first.filter(|_| step == 0);
             // Break ties by order to keep the result deterministic.
-            let best = forced.or_else(|| left.iter().copied().rev().max_by_key(worth));
+            let best = forced.or_else(|| left.iter().copied().rev().max_by_key(score));
             let Some(best) = best else { break };
-            total += worth(&best);
+            total += score(&best);
             chosen.push(candidates[best]);
-            left.retain(|place| *place != best);
+            left.retain(|position| *position != best);
         }
         (total, chosen)
     };
