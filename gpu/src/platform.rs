@@ -239,7 +239,7 @@ pub(crate) mod tests {
     #[test]
     fn helper_gets_the_groups_of_the_device_nodes() {
         if !nix::unistd::geteuid().is_root() {
-            skip::because!("needs root");
+            skip::because!("not root");
             return;
         }
         let root = Root::new();

@@ -12,6 +12,8 @@
  *     gpu0.ecc 2          uncorrectable memory errors
  *     gpu0.remapping-failed 1    row remapping has failed
  *     gpu0.clique 3       the clique ID in a multi-node NVLink fabric
+ *     gpu0.name NAME      the product name
+ *     gpu0.memory 3       the memory calls fail with this code; likewise gpu0.pci, gpu0.utilization and gpu0.events
  *     gpm yes             the GPUs support performance metrics (GPM)
  *     crash nvmlInit_v2   this call terminates the process
  *     hang nvmlInit_v2    this call does not return
@@ -122,7 +124,7 @@ int nvmlDeviceGetHandleByIndex_v2(u32 index, device *handle) { called(__func__);
 int nvmlDeviceGetPciInfo_v3(device handle, struct pci *pci) { called(__func__);
     *pci = (struct pci){.bus = 7 + gpu_of(handle)};
     snprintf(pci->text, sizeof pci->text, "00000000:%02X:00.0", pci->bus);
-    return 0;
+    return (int)number(of(gpu_of(handle), "pci"), 0);
 }
 
 int nvmlDeviceGetHandleByPciBusId_v2(const char *bus, device *handle) { called(__func__);
@@ -139,7 +141,7 @@ int nvmlDeviceGetName(device handle, char *name, u32 length) { called(__func__);
     char profile[64];
     if (instance_of(handle) && word(of(gpu_of(handle), "mig"), instance_of(handle) - 1, profile))
         snprintf(name, length, "NVIDIA A100-SXM4-40GB MIG %s", profile);
-    else snprintf(name, length, "NVIDIA A100-SXM4-40GB");
+    else snprintf(name, length, "%s", of(gpu_of(handle), "name") ?: "NVIDIA A100-SXM4-40GB");
     return 0;
 }
 
@@ -147,9 +149,8 @@ int nvmlDeviceGetMinorNumber(device handle, u32 *minor) { called(__func__); retu
 int nvmlDeviceGetCudaComputeCapability(device handle, int *major, int *minor) { called(__func__); return (void)handle, *major = 8, *minor = 0, 0; }
 
 int nvmlDeviceGetMemoryInfo(device handle, struct memory *memory) { called(__func__);
-    (void)handle;
     *memory = (struct memory){.total = 40ull << 30, .free = 30ull << 30, .used = 10ull << 30};
-    return 0;
+    return (int)number(of(gpu_of(handle), "memory"), 0);
 }
 
 int nvmlDeviceGetTopologyCommonAncestor(device one, device other, u32 *way) { called(__func__);
@@ -168,7 +169,7 @@ int nvmlDeviceGetNvLinkRemotePciInfo_v2(device handle, u32 link, struct pci *pci
 }
 
 int nvmlDeviceGetUtilizationRates(device handle, struct utilization *busy) { called(__func__);
-    return *busy = (struct utilization){.gpu = 90 + gpu_of(handle), .memory = 40}, 0;
+    return *busy = (struct utilization){.gpu = 90 + gpu_of(handle), .memory = 40}, (int)number(of(gpu_of(handle), "utilization"), 0);
 }
 
 int nvmlDeviceGetPowerUsage(device handle, u32 *milliwatts) { called(__func__); return (void)handle, *milliwatts = 250500, 0; }
@@ -184,7 +185,7 @@ int nvmlDeviceGetDecoderUtilization(device handle, u32 *busy, u32 *period) { cal
 int nvmlDeviceGetPcieReplayCounter(device handle, u32 *count) { called(__func__); return (void)handle, *count = 3, 0; }
 
 int nvmlEventSetCreate(void **set) { called(__func__); return *set = "set", 0; }
-int nvmlDeviceGetSupportedEventTypes(device handle, u64 *types) { called(__func__); return (void)handle, *types = 0x1ff, 0; }
+int nvmlDeviceGetSupportedEventTypes(device handle, u64 *types) { called(__func__); return *types = 0x1ff, (int)number(of(gpu_of(handle), "events"), 0); }
 int nvmlDeviceRegisterEvents(device handle, u64 types, void *set) { called(__func__); return (void)handle, (void)set, types & ~0x1ffull ? 2 : 0; }
 
 /* An old library has no MIG support: it writes only the first three members. */
@@ -224,7 +225,7 @@ int nvmlDeviceGetComputeRunningProcesses_v3(device handle, u32 *count, struct pr
 int nvmlEventSetWait_v2(void *set, struct event *event, u32 timeout) { called(__func__); return (void)set, (void)timeout, next(event, 0); }
 
 int nvmlDeviceGetMemoryInfo_v2(device handle, struct memory2 *memory) { called(__func__);
-    (void)handle;
+    if (of(gpu_of(handle), "memory")) return (int)number(of(gpu_of(handle), "memory"), 0);
     if (memory->version != (sizeof *memory | 2 << 24)) return 25;
     memory->total = 40ull << 30, memory->reserved = 1ull << 30, memory->free = 30ull << 30, memory->used = 9ull << 30;
     return 0;

@@ -184,17 +184,17 @@ const CALLS: [&str; 20] = [
 #[tokio::test]
 async fn nvml_crash_or_hang_is_reported_and_blocks_allocation() {
     let machine = Machine::new("");
-    let hasty = Settings { patience: Duration::from_millis(200), ..machine.settings() };
+    let short_timeout = Settings { patience: Duration::from_millis(200), ..machine.settings() };
     for call in CALLS {
-        for (trouble, settings, told) in [
+        for (failure, settings, messages) in [
             ("crash", machine.settings(), ["exited without output", "exited after"]),
-            ("hang", hasty.clone(), ["no response within", "no response within"]),
+            ("hang", short_timeout.clone(), ["no response within", "no response within"]),
         ] {
-            machine.script(&format!("gpus 2\ngpu0.mig 1g.5gb\n{trouble} {call}\n"));
+            machine.script(&format!("gpus 2\ngpu0.mig 1g.5gb\n{failure} {call}\n"));
             let now = Gpus::look(settings).await;
             let problem = now.problem.unwrap_or_default();
-            assert!(told.iter().any(|words| problem.contains(words)), "{trouble} {call}: {problem}");
-            assert!(now.resources.is_empty() && !now.is_settled, "{trouble} {call}");
+            assert!(messages.iter().any(|words| problem.contains(words)), "{failure} {call}: {problem}");
+            assert!(now.resources.is_empty() && !now.is_settled, "{failure} {call}");
         }
     }
     machine.script("gpus 2\n");
@@ -205,11 +205,44 @@ async fn nvml_crash_or_hang_is_reported_and_blocks_allocation() {
 async fn gpus_are_available_when_watcher_fails_to_start() {
     let machine = Machine::new("gpus 1\nhang nvmlEventSetCreate\n");
     let gpus = Gpus::watch(Settings { patience: Duration::from_secs(1), ..machine.settings() });
-    when(&gpus, |now| healthy(now, GPU) == [true]).await;
+    when(&gpus, |now| healthy(now, GPU) == [true] && !now.warnings.is_empty()).await;
     // The process that hung was ended; another one takes its place.
     machine.script("gpus 1\n");
     machine.events().await.send("8 79 0 -1");
     when(&gpus, |now| healthy(now, GPU) == [false]).await;
+}
+
+#[tokio::test]
+async fn gpu_that_cannot_be_watched_is_unhealthy_unless_it_has_no_events() {
+    let machine = Machine::new("gpus 3\ngpu1.events 999\ngpu2.events 3\n");
+    let gpus = Gpus::watch(machine.settings());
+    let now = when(&gpus, |now| healthy(now, GPU) == [true, false, true]).await;
+    assert!(now.gpus[1].ill.as_ref().unwrap().contains("NVML error 999"));
+    assert_eq!(now.warnings, ["GPU 2 cannot be watched for XID errors (NVML error 3)"]);
+    machine.script("gpus 3\n");
+    // Only the GPU with the unexpected error is tried again.
+    assert_eq!(when(&gpus, |now| healthy(now, GPU) == [true; 3]).await.warnings, now.warnings);
+}
+
+#[tokio::test]
+async fn gpus_are_not_allocatable_without_what_cuda_needs() {
+    let machine = Machine::new("gpus 1\n");
+    let problem = async || {
+        let inventory = Gpus::look(machine.settings()).await;
+        assert_eq!(healthy(&inventory, GPU), [inventory.problem.is_none()]);
+        inventory.problem.unwrap_or_default()
+    };
+    let [current, other, link] =
+        [VERSION, "535.54.03", "1"].map(|version| machine.path(&format!("usr/lib64/libcuda.so.{version}")));
+    fs::rename(&current, &other).unwrap();
+    fs::remove_file(&link).unwrap();
+    assert!(problem().await.contains("libcuda.so.1 was not found"));
+    symlink(&other, &link).unwrap();
+    assert!(problem().await.contains(&format!("libcuda has version 535.54.03, but the driver has {VERSION}")));
+    fs::copy(&other, &current).unwrap();
+    assert_eq!(problem().await, "");
+    machine.write("proc/devices", "Character devices:\n195 nvidia\n");
+    assert!(problem().await.contains("modprobe nvidia-uvm"));
 }
 
 #[tokio::test]

@@ -4,5 +4,6 @@
 
 mod devices;
 mod failures;
+mod platforms;
 mod speed;
 mod support;

@@ -13,26 +13,26 @@ async fn discovery_takes_under_50_ms_and_allocation_under_20() {
     let machine = Machine::new("gpus 2\n");
     let (mut found, mut given) = (Duration::MAX, Duration::MAX);
     for _ in 0..20 {
-        let begun = Instant::now();
+        let started = Instant::now();
         let inventory = Gpus::look(machine.settings()).await;
-        found = found.min(begun.elapsed());
-        let begun = Instant::now();
+        found = found.min(started.elapsed());
+        let started = Instant::now();
         let free: Vec<String> = inventory.resources[0].units.iter().map(|unit| unit.id.clone()).collect();
         let units = inventory.prefer("nvidia.com/gpu", &free, &[], 1);
         inventory.edits(&units, None).unwrap();
-        given = given.min(begun.elapsed());
+        given = given.min(started.elapsed());
     }
     assert!(found <= Duration::from_millis(50) && given <= Duration::from_millis(20), "{found:?}, {given:?}");
 }
 
 /// A field of the `/proc` status of the process that waits for the driver's events.
 fn watching(machine: &Machine, field: &str) -> u64 {
-    let place = machine.path("").display().to_string();
+    let root = machine.path("").display().to_string();
     let processes = fs::read_dir("/proc").unwrap().flatten();
     let status = processes.filter_map(|process| {
         let words = fs::read(process.path().join("cmdline")).ok()?;
         let words: Vec<_> = words.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
-        let is_it = words.iter().any(|word| word == "watch") && words.iter().any(|word| word.starts_with(&place));
+        let is_it = words.iter().any(|word| word == "watch") && words.iter().any(|word| word.starts_with(&root));
         is_it.then(|| fs::read_to_string(process.path().join("status")).ok())?
     });
     let status = status.last().expect("nobody watches the driver");
@@ -48,7 +48,7 @@ async fn event_watcher_is_small_and_idle() {
     let kilobytes = watching(&machine, "VmRSS:");
     assert!(kilobytes <= 8 << 10, "{kilobytes}");
     // The watcher may still be initializing at first.
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut woken = watching(&machine, "voluntary_ctxt_switches:");
     loop {
         gpus.samples().await.unwrap();
@@ -56,6 +56,6 @@ async fn event_watcher_is_small_and_idle() {
         if woken == before {
             return;
         }
-        assert!(begun.elapsed() < DEADLINE, "it never rests");
+        assert!(started.elapsed() < DEADLINE, "it never rests");
     }
 }

@@ -17,7 +17,7 @@ const LIBRARIES: &str = "usr/lib64";
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Machine {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Machine {
@@ -36,9 +36,9 @@ impl Machine {
     }
 
     fn with(script: &str, defines: &[&str]) -> Self {
-        let machine = Self { folder: tempfile::tempdir().unwrap() };
+        let machine = Self { dir: tempfile::tempdir().unwrap() };
         // The NVML helper runs as `nobody`.
-        fs::set_permissions(machine.folder.path(), Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(machine.dir.path(), Permissions::from_mode(0o755)).unwrap();
         machine.write(
             "proc/driver/nvidia/version",
             &format!("NVRM version: NVIDIA UNIX x86_64 Kernel Module  {VERSION}  Tue\n"),
@@ -50,8 +50,8 @@ impl Machine {
         machine.write("dev/nvidiactl", "");
         fs::set_permissions(machine.path("dev/nvidiactl"), Permissions::from_mode(0o666)).unwrap();
         machine.write("sys/class/dmi/id/product_name", "Edge Box 3000\n");
-        for folder in ["lib", "lib64"] {
-            symlink(Path::new("/").join(folder), machine.path(folder)).unwrap();
+        for dir in ["lib", "lib64"] {
+            symlink(Path::new("/").join(dir), machine.path(dir)).unwrap();
         }
         machine.write("usr/bin/nvidia-smi", "#!/bin/sh\n");
         machine.script(script);
@@ -77,7 +77,7 @@ impl Machine {
     }
 
     pub(crate) fn path(&self, below: &str) -> PathBuf {
-        self.folder.path().join(below)
+        self.dir.path().join(below)
     }
 
     /// Creates or replaces a file atomically.

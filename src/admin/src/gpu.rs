@@ -48,12 +48,20 @@ fn list(inventory: &Inventory) -> String {
     let Some(driver) = &inventory.driver else {
         return format!("{}\n", inventory.problem.as_deref().unwrap_or("no NVIDIA driver or GPU found"));
     };
-    let known = |version: &str| if version.is_empty() { "not loaded".to_owned() } else { version.to_owned() };
+    let version = match driver.version.as_str() {
+        "" if inventory.gpus.is_empty() => "not loaded",
+        // JetPack 4 and 5 report no version.
+        "" => "of unknown version",
+        version => version,
+    };
     let library = driver.library.as_deref().unwrap_or("of unknown version");
     let cuda = driver.cuda.map(|(major, minor)| format!(", CUDA up to {major}.{minor}")).unwrap_or_default();
-    let mut text = format!("driver {}, library {library}{cuda}\n", known(&driver.version));
+    let mut text = format!("driver {version}, library {library}{cuda}\n");
     if let Some(problem) = &inventory.problem {
         text.push_str(&format!("problem: {problem}\n"));
+    }
+    for warning in &inventory.warnings {
+        text.push_str(&format!("warning: {warning}\n"));
     }
     if !inventory.gpus.is_empty() {
         let mut rows = vec![["GPU", "NAME", "MEMORY", "UUID", "STATE"].map(str::to_owned)];
@@ -70,7 +78,12 @@ fn list(inventory: &Inventory) -> String {
 /// Returns a table row for the GPU and one for each MIG instance.
 fn gpu_rows(gpu: &Gpu) -> Vec<[String; 5]> {
     let state = |ill: &Option<String>| ill.clone().unwrap_or_else(|| "ok".to_owned());
-    let memory = format!("{} MiB", gpu.memory >> 20);
+    let memory = match (gpu.memory >> 20, gpu.has_unified_memory) {
+        (0, false) => "unknown".to_owned(),
+        (0, true) => "unified".to_owned(),
+        (mebibytes, false) => format!("{mebibytes} MiB"),
+        (mebibytes, true) => format!("{mebibytes} MiB unified"),
+    };
     let whole = [gpu.index.to_string(), gpu.name.clone(), memory, gpu.uuid.clone(), state(&gpu.ill)];
     let instances = gpu.instances.iter().map(|mig| {
         [
@@ -88,6 +101,19 @@ fn gpu_rows(gpu: &Gpu) -> Vec<[String; 5]> {
 mod tests {
     use super::*;
     use gpu::Driver;
+
+    #[test]
+    fn unified_memory_is_never_shown_as_zero() {
+        let memory = |bytes: u64, is_unified: bool| {
+            let mut gpu = Gpu::default();
+            (gpu.memory, gpu.has_unified_memory) = (bytes, is_unified);
+            gpu_rows(&gpu)[0][2].clone()
+        };
+        assert_eq!(
+            [memory(8 << 30, true), memory(0, true), memory(0, false)],
+            ["8192 MiB unified", "unified", "unknown"]
+        );
+    }
 
     #[test]
     fn detects_a_driver_upgrade_without_reboot() {

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod extended_resources;
+mod gpu_condition;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod machine;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Api, EventType, Subscription, format_error};
+use gpu::Gpus;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, Node as NodeObject, NodeCondition, NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures,
@@ -57,6 +59,7 @@ pub(crate) struct NodeStatusContext {
     pub(crate) health: watch::Sender<NodeHealth>,
     pub(crate) puller: Arc<ImagePuller>,
     pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) gpus: Gpus,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) network_context: Arc<NetworkContext>,
 }
@@ -82,6 +85,7 @@ async fn run(context: Arc<NodeStatusContext>) {
     let mut images = context.puller.changes();
     let mut nodes = context.node.subscribe();
     let mut devices = context.devices.changes();
+    let mut gpus = context.gpus.changes();
     let mut in_use = context.csi.in_use_changes();
     let (mut ip, mut second) = (context.ip.subscribe(), context.dual_stack.subscribe());
     let mut written: Option<NodeStatus> = None;
@@ -95,6 +99,7 @@ async fn run(context: Arc<NodeStatusContext>) {
         let current = *health.borrow_and_update();
         images.mark_unchanged();
         devices.mark_unchanged();
+        gpus.mark_unchanged();
         in_use.mark_unchanged();
         ip.mark_unchanged();
         second.mark_unchanged();
@@ -102,7 +107,7 @@ async fn run(context: Arc<NodeStatusContext>) {
         let refresh = context.config.timing.status_refresh;
         // Conditions that were the same before the restart cause no events.
         let stored = context.own_node().filter(|_| written.is_none());
-        let wait = match write(&context, &api, &status).await {
+        let wait = match write(&context, &api, &status, written.as_ref()).await {
             Ok(()) => {
                 let former = written.as_ref().or_else(|| stored.as_ref()?.status.as_ref());
                 record_condition_events(&context, former, &status);
@@ -120,6 +125,7 @@ async fn run(context: Arc<NodeStatusContext>) {
             Ok(()) = health.changed() => {}
             () = either_changed(&mut images, &mut in_use) => {}
             () = rate_limited_change(&mut devices, last) => {}
+            () = rate_limited_change(&mut gpus, last) => {}
             () = either_changed(&mut ip, &mut second) => {}
             () = stored_status_diverges(&context, &mut nodes, written.as_ref()) => {}
         }
@@ -135,7 +141,7 @@ async fn either_changed<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::R
 }
 
 /// Resolves after a change, but no earlier than the minimum interval after `last`.
-async fn rate_limited_change(changes: &mut watch::Receiver<()>, last: Instant) {
+async fn rate_limited_change<T>(changes: &mut watch::Receiver<T>, last: Instant) {
     match changes.changed().await {
         Ok(()) => tokio::time::sleep_until(last + MIN_DEVICE_UPDATE_INTERVAL).await,
         Err(_) => std::future::pending().await,
@@ -180,13 +186,26 @@ fn differ(written: &NodeStatus, stored: &NodeStatus) -> bool {
 }
 
 /// Writes the status with the current heartbeat times. A change of those alone does not cause a write.
-async fn write(context: &NodeStatusContext, api: &Api<NodeObject>, status: &NodeStatus) -> Result<(), kube::Error> {
+async fn write(
+    context: &NodeStatusContext,
+    api: &Api<NodeObject>,
+    status: &NodeStatus,
+    previous: Option<&NodeStatus>,
+) -> Result<(), kube::Error> {
     let mut patch = json!({"status": status});
     // Replace the list, because it is merged by type and two addresses may have the same type.
     if let Some(addresses) = patch.pointer_mut("/status/addresses").and_then(Value::as_array_mut) {
         addresses.insert(0, json!({"$patch": "replace"}));
     }
     let stored = context.own_node().and_then(|node| node.status.clone()).unwrap_or_default();
+    // Conditions are merged by type, so omitting one does not remove it.
+    let had_gpu_condition = gpu_condition::find(&stored).or_else(|| gpu_condition::find(previous?)).is_some();
+    if had_gpu_condition
+        && gpu_condition::find(status).is_none()
+        && let Some(conditions) = patch.pointer_mut("/status/conditions").and_then(Value::as_array_mut)
+    {
+        conditions.push(json!({"type": gpu_condition::TYPE, "$patch": "delete"}));
+    }
     for (name, amount) in extended_resource_changes(&context.devices, &stored) {
         patch["status"]["allocatable"][name] = json!(amount);
     }
@@ -312,12 +331,17 @@ fn conditions(
         }
         None => {}
     }
+    let gpus = gpu_condition::compute(&context.gpus.current(), known(gpu_condition::TYPE));
+    all.extend(gpus.map(|gpus| make(gpu_condition::TYPE, gpus.is_unavailable, &gpus.reason, &gpus.message)));
     all
 }
 
 /// Records events for changed conditions, which `kubectl describe node` shows.
 fn record_condition_events(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
     address::report_conflict(context, old, new);
+    if let Some((kind, reason, message)) = gpu_condition::event(old, new) {
+        context.node_event(kind, reason, message);
+    }
     let state = |status: &NodeStatus, kind: &str| {
         let found = status.conditions.iter().flatten().find(|c| c.type_ == kind);
         found.map(|c| c.status.clone())

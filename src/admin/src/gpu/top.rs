@@ -111,14 +111,14 @@ fn has_gpus(node: &Node) -> bool {
 }
 
 async fn query_node(client: &Client, node: String) -> NodeGpuUsage {
-    let ask = async {
+    let request_usage = async {
         let request = Request::get(format!("/api/v1/nodes/{node}/proxy/gpus")).body(Vec::new())?;
         anyhow::Ok(client.request::<Vec<GpuUse>>(request).await?)
     };
-    let answer = tokio::time::timeout(QUERY_TIMEOUT, ask)
+    let result = tokio::time::timeout(QUERY_TIMEOUT, request_usage)
         .await
         .unwrap_or_else(|_| Err(anyhow!("the node did not respond in time")));
-    match answer {
+    match result {
         Ok(gpus) => NodeGpuUsage { node, error: None, gpus },
         Err(error) => NodeGpuUsage { node, error: Some(format!("{error:#}")), gpus: Vec::new() },
     }
@@ -162,11 +162,19 @@ fn row(node: &str, gpu: &GpuUse) -> [String; 9] {
         gpu.name.clone(),
         or_dash(gpu.utilization_percent.map(|busy| format!("{busy} %"))),
         or_dash(memory),
-        or_dash(gpu.power_milliwatts.map(|milliwatts| format!("{} W", milliwatts / 1000))),
+        or_dash(gpu.power_milliwatts.map(format_power)),
         or_dash(gpu.temperature_celsius.map(|celsius| format!("{celsius} °C"))),
         or_dash(summarize_names(gpu.holders.iter().map(holder))),
         or_dash(summarize_names(gpu.processes.iter().map(process))),
     ]
+}
+
+/// An integrated GPU often draws less than one watt.
+fn format_power(milliwatts: u64) -> String {
+    match milliwatts / 1000 {
+        watts @ ..10 => format!("{watts}.{} W", milliwatts % 1000 / 100),
+        watts => format!("{watts} W"),
+    }
 }
 
 /// The first few names and a count of the rest. `None` if there are no names.
@@ -219,6 +227,11 @@ mod tests {
         }]);
         assert_eq!(text.lines().count(), 3, "titles, the GPU, and what is wrong with it: {text}");
         assert!(!text.contains('\x1b') && text.contains("edge9 (7)"), "{text}");
+    }
+
+    #[test]
+    fn low_power_has_one_decimal() {
+        assert_eq!([480, 3200, 250_500].map(format_power), ["0.4 W", "3.2 W", "250 W"]);
     }
 
     #[test]

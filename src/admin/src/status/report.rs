@@ -136,6 +136,10 @@ fn node_findings(node: &Node) -> Vec<Finding> {
                 let next = "on that host: df -h; rk images ls and rk volume ls show what uses the space".to_owned();
                 Finding::new(format!("node {name} has disk pressure: {message}"), next)
             }
+            "GPUUnavailable" => Finding::new(
+                format!("node {name} has an unusable GPU: {message}"),
+                "on that host: rk gpu ls".to_owned(),
+            ),
             kind => {
                 Finding::new(format!("node {name} has {kind}: {message}"), format!("rk kubectl describe node {name}"))
             }
@@ -263,6 +267,16 @@ mod tests {
 
     fn told(facts: &ClusterStatus) -> Report {
         build_report(facts, SignedDuration::from_hours(720), "2026-06-01T00:00:00Z".parse().unwrap())
+    }
+
+    #[test]
+    fn only_an_unusable_gpu_is_a_finding() {
+        let findings = |status: &str| {
+            let conditions = json!([{"type": "GPUUnavailable", "status": status, "message": "no libcuda"}]);
+            let node = json!({"metadata": {"name": "one"}, "status": {"conditions": conditions}});
+            node_findings(&serde_json::from_value(node).unwrap()).len()
+        };
+        assert_eq!((findings("True"), findings("False")), (1, 0));
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub struct GpuUse {
     /// The index as in `nvidia-smi`: `0`, or `0:1` for a MIG instance.
     pub index: String,
     pub uuid: String,
+    /// The product name, followed by `, unified memory` if the memory values are those of the host.
     pub name: String,
     /// Why the GPU is unhealthy and not allocated to pods.
     pub ill: Option<String>,
@@ -108,7 +109,7 @@ fn rows(
         rows.push(GpuUse {
             index: gpu.index.to_string(),
             uuid: gpu.uuid.clone(),
-            name: gpu.name.clone(),
+            name: if gpu.has_unified_memory { format!("{}, unified memory", gpu.name) } else { gpu.name.clone() },
             ill: gpu.ill.clone(),
             utilization_percent: load.busy,
             memory_used_bytes: load.memory_used,
@@ -161,6 +162,14 @@ mod tests {
         assert_eq!(pod_uid_from_cgroup("0::/rk/kubepods/besteffort/pod4f-1/main-0\n"), Some("4f-1"));
         assert_eq!(pod_uid_from_cgroup("5:cpu:/rk/kubepods/pod4f-1\n1:name=x:/\n"), Some("4f-1"));
         assert_eq!(pod_uid_from_cgroup("0::/system.slice/kubepods.slice\n"), None);
+    }
+
+    #[test]
+    fn unified_memory_is_named() {
+        let mut gpu = Gpu::default();
+        (gpu.name, gpu.memory, gpu.has_unified_memory) = ("NVIDIA GB10".into(), 120 << 30, true);
+        let rows = rows(&[gpu], &[], &|_| Vec::new(), &|_| GpuProcess::default());
+        assert_eq!((rows[0].name.as_str(), rows[0].memory_bytes), ("NVIDIA GB10, unified memory", Some(120 << 30)));
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Subsystems {
                 claims: devices.claims.clone(),
             }),
             eviction: eviction_context(&pods),
-            node_status: node_status_context(&pods),
+            node_status: node_status_context(&pods, &devices),
             heartbeat: Arc::new(HeartbeatContext {
                 base: base.clone(),
                 lease_fresh: lease_fresh.clone(),
@@ -285,7 +285,7 @@ fn eviction_context(pods: &PodContext) -> Arc<EvictionContext> {
     })
 }
 
-fn node_status_context(pods: &PodContext) -> Arc<NodeStatusContext> {
+fn node_status_context(pods: &PodContext, devices: &DeviceContext) -> Arc<NodeStatusContext> {
     Arc::new(NodeStatusContext {
         base: pods.base.clone(),
         runtime: pods.runtime.clone(),
@@ -294,6 +294,7 @@ fn node_status_context(pods: &PodContext) -> Arc<NodeStatusContext> {
         health: pods.health.clone(),
         puller: pods.puller.clone(),
         devices: pods.devices.clone(),
+        gpus: devices.gpus.clone(),
         csi: pods.csi.clone(),
         network_context: pods.network_context.clone(),
     })

@@ -183,7 +183,7 @@ fn device(unit: &GpuDevice<'_>, (driver, cuda): (&str, Option<(u32, u32)>), in_u
         ("minor".to_owned(), number(gpu.minor)),
     ]);
     let versions = [
-        ("cudaComputeCapability", Some(format!("{}.{}", gpu.compute.0, gpu.compute.1))),
+        ("cudaComputeCapability", (gpu.compute.0 > 0).then(|| format!("{}.{}", gpu.compute.0, gpu.compute.1))),
         ("driverVersion", Some(driver.to_owned())),
         ("cudaDriverVersion", cuda.map(|(major, minor)| format!("{major}.{minor}"))),
     ];
@@ -192,7 +192,7 @@ fn device(unit: &GpuDevice<'_>, (driver, cuda): (&str, Option<(u32, u32)>), in_u
     let memory = match unit.instance {
         None => {
             attributes.insert("index".to_owned(), number(gpu.index));
-            Some(gpu.memory)
+            (gpu.memory > 0).then_some(gpu.memory)
         }
         Some(instance) => {
             attributes.insert("index".to_owned(), number(instance.index));
