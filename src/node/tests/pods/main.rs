@@ -7,6 +7,7 @@
 mod configuration;
 mod crash_recovery;
 mod devices;
+mod gpu_condition;
 mod lifecycle;
 mod limits;
 #[expect(dead_code, reason = "the rest is for the tests of the GPUs' own crate")]
