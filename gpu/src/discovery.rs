@@ -120,11 +120,10 @@ impl GpuDiscovery {
             self.watcher_error.iter().map(|error| format!("cannot watch the GPUs for XID errors: {error}")).collect();
         for gpu in gpus.iter_mut().filter(|gpu| gpu.ill.is_none()) {
             let Some(code) = self.unwatched.get(&gpu.bus) else { continue };
-            let reason = format!("cannot be watched for XID errors (NVML error {code})");
             if is_unsupported(*code) {
-                warnings.push(format!("GPU {} {reason}", gpu.index));
+                warnings.push(format!("GPU {} {}", gpu.index, health::unwatched_reason(*code)));
             } else {
-                gpu.mark_unhealthy(&reason);
+                gpu.mark_unwatched(*code);
             }
         }
         let LastScan { host, output, files, .. } = last_scan;

@@ -76,6 +76,18 @@ impl Gpu {
         self.ill = Some(reason.to_owned());
         self.instances.iter_mut().for_each(|instance| instance.ill = Some(reason.to_owned()));
     }
+
+    /// Marks the GPU as unhealthy because registering for its events failed with this NVML error.
+    pub(crate) fn mark_unwatched(&mut self, code: u32) {
+        if matches!(code, LOST | RESET_REQUIRED) {
+            self.lost = Some(code);
+        }
+        self.mark_unhealthy(&driver_reported_problem(self).unwrap_or_else(|| unwatched_reason(code)));
+    }
+}
+
+pub(crate) fn unwatched_reason(code: u32) -> String {
+    format!("cannot be watched for XID errors (NVML error {code})")
 }
 
 fn driver_reported_problem(gpu: &Gpu) -> Option<String> {

@@ -148,7 +148,7 @@ impl Listed {
             Kind::File | Kind::Symlink if !metadata.is_file() => return Err("not a regular file"),
             _ if metadata.mode() & 0o004 == 0 => return Err("not readable by all users"),
             _ if file.starts_with("/proc") => return Err("a path in /proc"),
-            // The path in the container is the listed one, such as `/usr/local/cuda` for a link to a versioned name.
+            // The listed path is a link, such as `/usr/local/cuda`.
             Kind::Directory if file != path => {
                 self.links.insert(path.to_owned(), file.clone());
             }

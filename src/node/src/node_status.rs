@@ -124,8 +124,7 @@ async fn run(context: Arc<NodeStatusContext>) {
             () = tokio::time::sleep(wait) => {}
             Ok(()) = health.changed() => {}
             () = either_changed(&mut images, &mut in_use) => {}
-            () = rate_limited_change(&mut devices, last) => {}
-            () = rate_limited_change(&mut gpus, last) => {}
+            () = rate_limited_change(&mut devices, &mut gpus, last) => {}
             () = either_changed(&mut ip, &mut second) => {}
             () = stored_status_diverges(&context, &mut nodes, written.as_ref()) => {}
         }
@@ -141,11 +140,9 @@ async fn either_changed<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::R
 }
 
 /// Resolves after a change, but no earlier than the minimum interval after `last`.
-async fn rate_limited_change<T>(changes: &mut watch::Receiver<T>, last: Instant) {
-    match changes.changed().await {
-        Ok(()) => tokio::time::sleep_until(last + MIN_DEVICE_UPDATE_INTERVAL).await,
-        Err(_) => std::future::pending().await,
-    }
+async fn rate_limited_change<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::Receiver<B>, last: Instant) {
+    either_changed(one, other).await;
+    tokio::time::sleep_until(last + MIN_DEVICE_UPDATE_INTERVAL).await;
 }
 
 /// Logs a failed write. Deletion of the Node is logged once; as with upstream's kubelet, the node registers again at
@@ -368,18 +365,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn device_updates_are_rate_limited() {
         let (devices, mut changes) = watch::channel(());
+        let (_sender, mut gpus) = watch::channel(());
         let begun = Instant::now();
         let mut last = begun;
         for _ in 0..4 {
             devices.send_replace(());
-            rate_limited_change(&mut changes, last).await;
+            rate_limited_change(&mut changes, &mut gpus, last).await;
             last = Instant::now();
         }
         assert!(begun.elapsed() >= MIN_DEVICE_UPDATE_INTERVAL * 4);
         tokio::time::advance(MIN_DEVICE_UPDATE_INTERVAL).await;
         devices.send_replace(());
         let begun = Instant::now();
-        rate_limited_change(&mut changes, last).await;
+        rate_limited_change(&mut changes, &mut gpus, last).await;
         assert!(begun.elapsed() < MIN_DEVICE_UPDATE_INTERVAL, "the first news after a while is told at once");
     }
 

@@ -172,7 +172,7 @@ fn row(node: &str, gpu: &GpuUse) -> [String; 9] {
 /// An integrated GPU often draws less than one watt.
 fn format_power(milliwatts: u64) -> String {
     match milliwatts / 1000 {
-        watts @ ..10 => format!("{watts}.{} W", milliwatts % 1000 / 100),
+        watts @ 0..10 => format!("{watts}.{} W", milliwatts % 1000 / 100),
         watts => format!("{watts} W"),
     }
 }
