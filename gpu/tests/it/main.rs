@@ -5,5 +5,6 @@
 mod devices;
 mod failures;
 mod injection;
+mod platforms;
 mod speed;
 mod support;
