@@ -37,7 +37,17 @@ impl Inventory {
         }
         let mut injection = Injection::default();
         injection.edits.env.push(("NVIDIA_VISIBLE_DEVICES".to_owned(), visible.join(",")));
-        self.add_discrete_driver(&mut injection, &devices, capabilities);
+        let gpus: Vec<&Gpu> = devices.iter().map(|(gpu, _)| *gpu).collect();
+        match self.host.platform_files(&gpus) {
+            Some(files) => {
+                injection.edits.device_nodes = files.device_nodes;
+                injection.edits.mounts = files.mounts;
+                injection.edits.env.extend(files.env);
+                (injection.links, injection.groups, injection.warnings) = (files.links, files.groups, files.warnings);
+                injection.index_libraries();
+            }
+            None => self.add_discrete_driver(&mut injection, &devices, capabilities),
+        }
         injection.edits.device_nodes.extend(self.host.companions(self.companions));
         if self.companions.storage {
             self.host.add_storage_files(&mut injection);

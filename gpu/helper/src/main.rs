@@ -5,11 +5,14 @@
 //! | `LIBRARY inventory` | NVML | the GPUs and MIG instances |
 //! | `LIBRARY samples` | NVML | their metrics |
 //! | `LIBRARY watch BUS...` | NVML | a line for each event of these GPUs, until rk closes the socket |
+//! | `LIBRARY cuda-inventory` | libcuda | the GPUs of a host without NVML |
+//! | `LIBRARY cuda-test` | libcuda | a `passed` line for each step of the self-test |
 //!
 //! Each line has a key and a value. A value that the driver does not report has no line. `gpu` and `mig` start a device,
 //! and the following lines describe it. The last line is `end`, or `failed CODE FUNCTION TEXT`. The `gpu` crate's build
 //! script builds this program, and `gpu/src/nvml_output.rs` parses the output.
 
+mod cuda;
 mod glibc;
 mod nvml;
 mod output;
@@ -30,6 +33,8 @@ fn main() {
         Some(("inventory", [])) => nvml::inventory::run(&library),
         Some(("samples", [])) => nvml::samples::run(&library),
         Some(("watch", buses)) => nvml::events::watch(&library, buses),
+        Some(("cuda-inventory", [])) => cuda::inventory(&library),
+        Some(("cuda-test", [])) => cuda::self_test(&library),
         _ => Err(Failure { code: 0, function: "main", text: format!("unknown command {arguments:?}") }),
     };
     match &result {

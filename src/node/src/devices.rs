@@ -411,6 +411,11 @@ impl DeviceManager {
         self.lock().allocations.in_use(|owner| !owner.starts_with(CLAIM_PREFIX))
     }
 
+    /// The number of healthy units that are not allocated.
+    pub(crate) fn free_count(&self, resource: &str) -> usize {
+        self.lock().allocations.free(resource).len()
+    }
+
     /// Releases the pod's units.
     pub(crate) fn release(&self, uid: &str) {
         self.retain(|known| known != uid);
