@@ -39,11 +39,14 @@ pub(crate) fn add_mounts(spec: &mut ContainerSpec, dir: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// The staged files, relative to `/proc`. Volumes never count: a pod could use them to uncover masked paths.
-pub(crate) fn proc_files(spec: &ContainerSpec) -> Vec<PathBuf> {
+/// The files that [`add_mounts`] staged from `dir`, relative to `/proc`. A volume at the same path does not count.
+pub(crate) fn proc_files(spec: &ContainerSpec, dir: &Path) -> Vec<PathBuf> {
     let paths = spec.annotations.keys().filter_map(|name| name.strip_prefix(ANNOTATION_PREFIX)?.strip_prefix("/proc/"));
-    let is_staged =
-        |path: &&str| spec.mounts.iter().any(|mount| mount.destination == Path::new(STAGED_PROC).join(path));
+    let is_generated =
+        |mount: &Mount| matches!(&mount.kind, MountKind::Bind { source, .. } if source.parent() == Some(dir));
+    let is_staged = |path: &&str| {
+        spec.mounts.iter().any(|mount| is_generated(mount) && mount.destination == Path::new(STAGED_PROC).join(path))
+    };
     paths.filter(is_staged).map(PathBuf::from).collect()
 }
 
@@ -76,6 +79,18 @@ mod tests {
         };
         let mounts: Vec<_> = spec.mounts.iter().filter_map(describe).collect();
         assert_eq!(mounts, ["/etc/a.conf true a", "/dev/.proc/driver/b true b"]);
-        assert_eq!(proc_files(&spec), [Path::new("driver/b")]);
+        assert_eq!(proc_files(&spec, dir.path()), [Path::new("driver/b")]);
+    }
+
+    #[test]
+    fn volume_at_the_staging_path_does_not_cover_proc() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spec = ContainerSpec::default();
+        spec.add_generated_file(Path::new("/proc/driver/b"), "b".into());
+        let kind = MountKind::Bind { source: "/volume".into(), recursive_readonly: false };
+        let destination = "/dev/.proc/driver/b".into();
+        spec.mounts.push(Mount { destination, kind, readonly: false, propagation: Propagation::Private });
+        add_mounts(&mut spec, dir.path()).unwrap();
+        assert!(proc_files(&spec, dir.path()).is_empty());
     }
 }

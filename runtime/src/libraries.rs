@@ -12,6 +12,7 @@ use crate::sys::fs::{Confine, open_confined};
 use cache::Library;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::fchown;
 use std::path::{Component, Path, PathBuf};
 
@@ -22,6 +23,8 @@ const LD_SO_CONF: &str = "etc/ld.so.conf.d/00-rk-devices.conf";
 const MAIN_CONF: &str = "etc/ld.so.conf";
 /// The longest chain of links that is followed to find a library's file.
 const MAX_LINKS: usize = 8;
+/// The most entries that are read from a mounted directory, which may be a pod's volume.
+const MAX_ENTRIES: usize = 4096;
 
 /// Registers the `mounts` and the `links` (path, target) that are in `dirs`. Earlier directories take precedence.
 /// `owner` is the host ID of the container's root user, if it is not root.
@@ -49,20 +52,22 @@ pub(crate) fn register(
 
 /// The libraries that mounts and links place in a directory, under their names there.
 fn libraries_in(dir: &Path, mounts: &[Mount], links: &[(PathBuf, PathBuf)]) -> Vec<Library> {
-    let mut found = Vec::new();
+    let (mut found, host) = (Vec::new(), Path::new("/"));
     for mount in mounts {
         let MountKind::Bind { source, .. } = &mount.kind else { continue };
         if mount.destination.parent() == Some(dir) {
-            found.extend(library(&mount.destination, Some(source.as_path())));
+            found.extend(library(&mount.destination, || is_32_bit(host, source)));
         }
         if mount.destination == dir {
-            for file in fs::read_dir(source).into_iter().flatten().flatten() {
-                found.extend(library(&dir.join(file.file_name()), Some(file.path().as_path())));
+            for file in fs::read_dir(source).into_iter().flatten().take(MAX_ENTRIES).flatten() {
+                let name = PathBuf::from(file.file_name());
+                found.extend(library(&dir.join(&name), || is_32_bit(source, &name)));
             }
         }
     }
-    let links_here = links.iter().filter(|(path, _)| path.parent() == Some(dir));
-    found.extend(links_here.filter_map(|(path, _)| library(path, host_file(path, mounts, links))));
+    for (path, _) in links.iter().filter(|(path, _)| path.parent() == Some(dir)) {
+        found.extend(library(path, || host_file(path, mounts, links).is_some_and(|file| is_32_bit(host, file))));
+    }
     found
 }
 
@@ -94,14 +99,26 @@ pub fn link_destination(path: &Path, target: &Path) -> PathBuf {
     destination
 }
 
-/// Without a `source`, the library is assumed to have the host's architecture.
-fn library(path: &Path, source: Option<&Path>) -> Option<Library> {
+fn library(path: &Path, is_32_bit: impl FnOnce() -> bool) -> Option<Library> {
     let name = path.file_name()?.to_str().filter(|name| name.contains(".so"))?.to_owned();
+    Some(Library { name, path: path.to_str()?.to_owned(), is_32_bit: is_32_bit() })
+}
+
+/// A library that cannot be read is assumed to have the host's architecture.
+fn is_32_bit(root: &Path, path: &Path) -> bool {
     // The fifth byte of an ELF file is its class: 32 or 64 bits.
     let mut head = [0; 5];
-    let file = source.and_then(|source| File::open(source).ok());
-    let is_32_bit = file.is_some_and(|mut file| file.read_exact(&mut head).is_ok()) && head[4] == 1;
-    Some(Library { name, path: path.to_str()?.to_owned(), is_32_bit })
+    open_regular_file(root, path).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head[4] == 1
+}
+
+/// Resolves `path` inside `root`. The file may be in a pod's volume, so its type is checked before it is opened:
+/// opening a FIFO blocks, and opening a device can have side effects.
+fn open_regular_file(root: &Path, path: &Path) -> io::Result<File> {
+    let handle = File::from(open_confined(File::open(root)?, path, libc::O_PATH, 0, Confine::InRoot)?);
+    if !handle.metadata()?.is_file() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
 fn read(root: &File) -> io::Result<Vec<u8>> {
@@ -164,6 +181,22 @@ mod tests {
         let found = libraries_in(Path::new("/opt"), &mounts, &links);
         let found: Vec<_> = found.iter().map(|library| (library.name.as_str(), library.is_32_bit)).collect();
         assert_eq!(found, [("liba.so", true), ("liba.so.1", true), ("libb.so", false)]);
+    }
+
+    #[test]
+    fn volume_cannot_block_the_search_or_redirect_it_to_the_host() {
+        let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let fifo = volume.path().join("libfifo.so");
+        nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::from_bits_truncate(0o600)).unwrap();
+        fs::write(outside.path(), b"\x7fELF\x01").unwrap();
+        fs::write(volume.path().join("inside"), b"\x7fELF\x01").unwrap();
+        std::os::unix::fs::symlink(outside.path(), volume.path().join("liboutside.so")).unwrap();
+        std::os::unix::fs::symlink("inside", volume.path().join("libinside.so")).unwrap();
+        let mounts = [bind(volume.path(), "/opt"), bind(&fifo, "/opt/libsubpath.so")];
+        let found = libraries_in(Path::new("/opt"), &mounts, &[]);
+        let read: Vec<_> =
+            found.iter().filter(|library| library.is_32_bit).map(|library| library.name.as_str()).collect();
+        assert_eq!(read, ["libinside.so"]);
     }
 
     #[test]

@@ -24,6 +24,8 @@ use std::path::{Path, PathBuf};
 
 /// The kernel's limit for the symbolic links in one path.
 const MAX_LINKS: usize = 40;
+/// The most components of a path, including those of its links' targets. It bounds the work that an image can cause.
+const MAX_COMPONENTS: usize = 128;
 /// Other file systems cover these directories of the image.
 const KERNEL_DIRS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
@@ -148,7 +150,8 @@ fn open_dir(root: &File, resolved: &Path) -> io::Result<OwnedFd> {
 fn create_dirs(root: &File, path: &Path) -> io::Result<PathBuf> {
     let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
     let (mut pending, mut resolved, mut links) = (reversed(path), PathBuf::new(), 0);
-    while let Some(name) = pending.pop() {
+    for _ in 0..=MAX_COMPONENTS {
+        let Some(name) = pending.pop() else { return Ok(resolved) };
         if name == "/" {
             resolved.clear();
         } else if name == ".." {
@@ -172,7 +175,7 @@ fn create_dirs(root: &File, path: &Path) -> io::Result<PathBuf> {
             resolved.push(name);
         }
     }
-    Ok(resolved)
+    Err(Errno::ENAMETOOLONG.into())
 }
 
 /// Gives the files below `top` the owners that the shim's idmapped mount gives to the image's files.
@@ -226,6 +229,14 @@ mod tests {
         symlink("lib", root.path().join("alias")).unwrap();
         link(root.path(), "/alias/liba.so", "/lib/liba.so").unwrap();
         assert_eq!(fs::read_to_string(root.path().join("lib/liba.so")).unwrap(), "library");
+    }
+
+    #[test]
+    fn link_with_too_many_components_is_rejected() {
+        let root = tempfile::tempdir().unwrap();
+        symlink("a/../".repeat(MAX_COMPONENTS), root.path().join("long")).unwrap();
+        let error = link(root.path(), "/long/a.so", "target").unwrap_err();
+        assert_eq!(error.kind(), io::Error::from(Errno::ENAMETOOLONG).kind());
     }
 
     #[test]

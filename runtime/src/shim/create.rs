@@ -214,7 +214,7 @@ fn build(plan: CreateParams<'_>, record: &ContainerRecord, process: ProcessPlan)
     let propagation = binds.map(|m| (bundle::initial_target(m).to_owned(), m.propagation)).collect();
     let launcher = Launcher::new(process, filters, plan.status)
         .with_propagation(propagation)
-        .with_proc_files(crate::generated_files::proc_files(&record.spec))
+        .with_proc_files(crate::generated_files::proc_files(&record.spec, plan.dir.path()))
         .with_host_dev(HostDevMount::from_mounts(&record.spec.mounts));
     let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };
