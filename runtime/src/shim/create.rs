@@ -67,6 +67,8 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     let mut record: ContainerRecord =
         records::read(&plan.dir.record()).map_err(cannot("cannot read the container record"))?;
     crate::generated_files::add_mounts(&mut record.spec, plan.dir.path()).map_err(cannot("generated files"))?;
+    // With a user namespace, the sources of the mounts are rewritten below.
+    let proc_files = crate::generated_files::proc_files(&record.spec, plan.dir.path());
     check_sources(&record.spec)?;
     if plan.users.is_some() {
         idmapped_staging::unshare_mounts().map_err(cannot("cannot create a mount namespace"))?;
@@ -85,7 +87,7 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     }
     write_bundle(&plan, &record, &process, &inputs)?;
     limit(&plan, &record, &inputs)?;
-    build(plan, &record, process)
+    build(plan, &record, process, proc_files)
 }
 
 fn check_sources(spec: &ContainerSpec) -> Result<(), Failure> {
@@ -203,7 +205,12 @@ fn limit(plan: &CreateParams<'_>, record: &ContainerRecord, inputs: &BundleInput
     }
 }
 
-fn build(plan: CreateParams<'_>, record: &ContainerRecord, process: ProcessPlan) -> Result<SpawnedProcess, Failure> {
+fn build(
+    plan: CreateParams<'_>,
+    record: &ContainerRecord,
+    process: ProcessPlan,
+    proc_files: Vec<PathBuf>,
+) -> Result<SpawnedProcess, Failure> {
     let root = plan.users.map_or(0, |users| users.first);
     plan.stdio
         .chown(root + process.user.uid, root)
@@ -214,7 +221,7 @@ fn build(plan: CreateParams<'_>, record: &ContainerRecord, process: ProcessPlan)
     let propagation = binds.map(|m| (bundle::initial_target(m).to_owned(), m.propagation)).collect();
     let launcher = Launcher::new(process, filters, plan.status)
         .with_propagation(propagation)
-        .with_proc_files(crate::generated_files::proc_files(&record.spec, plan.dir.path()))
+        .with_proc_files(proc_files)
         .with_host_dev(HostDevMount::from_mounts(&record.spec.mounts));
     let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };
