@@ -4,6 +4,7 @@
 
 use crate::injection::LIBRARY_ROOT;
 use crate::inventory::Inventory;
+use crate::platform::Platform;
 use crate::{Edits, Error};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -59,6 +60,12 @@ impl Inventory {
     /// `0:1` for MIG) and by UUID; `all` selects every device.
     pub fn cdi(&self, capabilities: Option<&str>) -> Result<String, Error> {
         let common = self.injection(&[], capabilities)?;
+        // Without the platform's files, the devices in the specification would be empty or unusable.
+        if self.host.platform != Platform::Discrete
+            && let Some(error) = self.host.check_files().error
+        {
+            return Err(Error::Driver(error));
+        }
         let (writable, common) = (common.writable.clone(), common.into_mounts());
         let mut names: Vec<(String, String)> = Vec::new();
         for gpu in self.gpus.iter().filter(|gpu| !gpu.uuid.is_empty()) {
@@ -123,4 +130,31 @@ fn nodes(edits: &Edits) -> Vec<Node> {
 
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Driver;
+    use crate::platform::CSV_FILES;
+    use crate::platform::tests::{Root, gpu};
+    use std::sync::Arc;
+
+    #[test]
+    fn jetson_needs_its_csv_files() {
+        let root = Root::new();
+        root.write("etc/nv_tegra_release", "");
+        let (mut host, mut gpus) = (root.host(), vec![gpu("Orin (nvgpu)", 0)]);
+        host.identify(&mut gpus);
+        let inventory =
+            Inventory { driver: Some(Driver::default()), gpus, host: Arc::new(host), ..Inventory::default() };
+        assert!(inventory.cdi(None).unwrap_err().to_string().contains("no entries in devices.csv"));
+        root.device("dev/nvgpu/igpu0/ctrl");
+        root.write("usr/lib/nvidia/libcuda.so.1.1", "");
+        root.write(CSV_FILES[0], "dev, /dev/nvgpu/igpu0/ctrl\nlib, /usr/lib/nvidia/libcuda.so.1.1\n");
+        let specification = inventory.cdi(None).unwrap();
+        for expected in ["/dev/nvgpu/igpu0/ctrl", "/usr/local/nvidia/lib64/libcuda.so.1.1", "LD_LIBRARY_PATH="] {
+            assert!(specification.contains(expected), "{expected}: {specification}");
+        }
+    }
 }

@@ -43,7 +43,7 @@ impl Inventory {
                 injection.edits.device_nodes = files.device_nodes;
                 injection.edits.mounts = files.mounts;
                 injection.edits.env.extend(files.env);
-                (injection.links, injection.groups, injection.warnings) = (files.links, files.groups, files.warnings);
+                (injection.links, injection.warnings) = (files.links, files.warnings);
                 injection.index_libraries();
             }
             None => self.add_discrete_driver(&mut injection, &devices, capabilities),

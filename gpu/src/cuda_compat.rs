@@ -6,6 +6,7 @@
 
 mod note;
 
+use crate::injection::{LIBRARIES, file_name};
 use crate::platform::Platform;
 use crate::requirements::{ContainerEnv, Version};
 use crate::{Driver, Gpu, Injection, Inventory, Link};
@@ -20,8 +21,6 @@ use std::path::{Path, PathBuf};
 
 const COMPAT: &str = "/usr/local/cuda/compat";
 const COMPAT_ORIN: &str = "/usr/local/cuda/compat_orin";
-/// CUDA images have this directory in `LD_LIBRARY_PATH`, which takes precedence over the loader's cache.
-const SEARCHED_FIRST: &str = "/usr/local/nvidia/lib64";
 const LIBCUDA: &str = "libcuda.so.";
 /// NVIDIA's packages have about 15 entries.
 const MAX_ENTRIES: usize = 256;
@@ -173,13 +172,13 @@ impl CompatDir {
         }
     }
 
-    /// Puts the libraries first in the loader's cache, and replaces the host's in [`SEARCHED_FIRST`]. No link to the
+    /// Puts the libraries first in the loader's cache, and replaces the host's in [`LIBRARIES`]. No link to the
     /// host's version may stay there, because `ldconfig` would point the soname at it.
     fn take_precedence(&self, injection: &mut Injection) {
-        let searched = Path::new(SEARCHED_FIRST);
+        let searched = Path::new(LIBRARIES);
         let mut aliases = self.links.clone();
         let mut stays = |path: &Path| {
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            let name = file_name(path);
             let is_replaced = path.parent() == Some(searched) && self.file_for(name).is_some();
             if is_replaced {
                 aliases.insert(name.to_owned());
@@ -248,11 +247,11 @@ mod tests {
 
         fn inject(&self, inventory: &Inventory, env: &[&str]) -> Injection {
             let names = ["libcuda.so", "libcuda.so.1", "libcuda.so.535.1", "libnvidia-ml.so.1"];
-            let link = |name| Link { path: Path::new(SEARCHED_FIRST).join(name), target: Path::new("/lib").join(name) };
+            let link = |name| Link { path: Path::new(LIBRARIES).join(name), target: Path::new("/lib").join(name) };
             let mut injection = Injection { links: names.map(link).into(), ..Injection::default() };
-            let container = Path::new(SEARCHED_FIRST).join("libcuda.so.535.1.2");
+            let container = Path::new(LIBRARIES).join("libcuda.so.535.1.2");
             injection.edits.mounts.push(crate::Mount { host: container.clone(), container });
-            injection.edits.library_folders = vec!["/lib".into(), SEARCHED_FIRST.into()];
+            injection.edits.library_folders = vec!["/lib".into(), LIBRARIES.into()];
             let open_dir = |path: &Path| File::open(self.0.path().join(path.strip_prefix("/").unwrap()));
             inventory.enable_cuda_compat(&["GPU-0".into()], &ContainerEnv::new(env), &open_dir, &mut injection);
             injection
@@ -327,7 +326,7 @@ mod tests {
         symlink("/elsewhere", image.path("usr/local/cuda/compat/libnvidia-nvvm.so.4")).unwrap();
         let injection = image.inject(&discrete("535.1.2", 2), &[]);
         let searched = injection.links.iter().filter_map(|link| {
-            Some(format!("{} {}", link.path.strip_prefix(SEARCHED_FIRST).ok()?.display(), link.target.display()))
+            Some(format!("{} {}", link.path.strip_prefix(LIBRARIES).ok()?.display(), link.target.display()))
         });
         let expected = [
             "libnvidia-ml.so.1 /lib/libnvidia-ml.so.1",
@@ -338,7 +337,7 @@ mod tests {
             "libnvidia-nvvm.so.575.57.08 /usr/local/cuda/compat/libnvidia-nvvm.so.575.57.08",
         ];
         assert_eq!(searched.collect::<Vec<_>>(), expected);
-        assert_eq!(injection.edits.library_folders, [COMPAT, SEARCHED_FIRST, "/lib"].map(PathBuf::from));
+        assert_eq!(injection.edits.library_folders, [COMPAT, LIBRARIES, "/lib"].map(PathBuf::from));
         assert!(injection.warnings.is_empty() && injection.edits.mounts.is_empty());
     }
 

@@ -6,11 +6,13 @@
 use crate::config::CompanionDevices;
 use crate::driver_files::entries;
 use crate::driver_installation::Host;
+use crate::host_paths::under;
 use crate::nvml_output::{Gpu, Instance};
+use crate::platform::{device_node, required_group};
 use crate::{DeviceNode, Link};
-use nix::sys::stat::{Mode, SFlag, major, makedev, minor, mknod};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -85,8 +87,7 @@ impl Host {
 
     /// The groups of the host's `nodes` that not every user can open, except root's group.
     pub(crate) fn device_groups(&self, nodes: &[DeviceNode]) -> Vec<u32> {
-        let found = nodes.iter().filter_map(|node| fs::metadata(self.node_path(node)).ok());
-        found.filter(|node| node.gid() != 0 && node.mode() & 0o006 != 0o006).map(|node| node.gid()).collect()
+        nodes.iter().filter_map(|node| required_group(&fs::metadata(under(&self.root, &node.path)).ok()?)).collect()
     }
 
     /// The enabled devices of other drivers that exist on this host. A driver container has its own `/dev`.
@@ -100,12 +101,10 @@ impl Host {
         ];
         let mut found = Vec::new();
         for (dir, prefix, _) in patterns.into_iter().filter(|(.., enabled)| *enabled) {
-            let paths = [&self.root, &self.driver_root].into_iter().flat_map(|root| entries(&root.join(dir), prefix));
-            found.extend(paths.filter_map(|path| {
-                let device = fs::metadata(&path).ok().filter(|file| file.file_type().is_char_device())?.rdev();
-                let path = format!("/{dir}/{}", path.file_name()?.to_str()?);
-                Some(node(&path, major(device).try_into().ok()?, minor(device).try_into().ok()?))
-            }));
+            for root in [&self.root, &self.driver_root] {
+                let device = |path: &PathBuf| device_node(root, &Path::new("/").join(dir).join(path.file_name()?));
+                found.extend(entries(&root.join(dir), prefix).iter().filter_map(device));
+            }
         }
         found
     }
@@ -166,12 +165,8 @@ impl Host {
         }
     }
 
-    fn node_path(&self, node: &DeviceNode) -> PathBuf {
-        self.root.join(node.path.strip_prefix("/").unwrap_or(&node.path))
-    }
-
     fn create_node(&self, node: &DeviceNode, mode: u32, group: Option<u32>) {
-        let path = self.node_path(node);
+        let path = under(&self.root, &node.path);
         if path.exists() {
             return;
         }

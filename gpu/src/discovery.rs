@@ -150,8 +150,8 @@ impl GpuDiscovery {
     }
 
     fn lacks_channel(&self) -> bool {
-        let wanted = CompanionDevices { channel: true, ..CompanionDevices::default() };
-        let lacks = |last_scan: &LastScan| last_scan.host.companions(wanted).is_empty();
+        let required = CompanionDevices { channel: true, ..CompanionDevices::default() };
+        let lacks = |last_scan: &LastScan| last_scan.host.companions(required).is_empty();
         self.config.needs_channel() && self.last_scan.as_ref().is_some_and(lacks)
     }
 

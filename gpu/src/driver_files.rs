@@ -3,11 +3,12 @@
 
 use crate::capabilities::Capabilities;
 use crate::driver_installation::Host;
-use crate::injection::{MAX_LINKS, file_name};
+use crate::host_paths::{self, under};
+use crate::injection::file_name;
 use crate::{Injection, elf};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 const UTILITY_PROGRAMS: &[&str] =
     &["nvidia-smi", "nvidia-debugdump", "nvidia-persistenced", "nv-fabricmanager", "nvidia-imex", "nvidia-imex-ctl"];
@@ -194,31 +195,9 @@ impl Host {
 /// Follows the links in `path` as a process with the root directory `root` would, because a driver container's absolute
 /// links refer to its own files. If that finds nothing, follows the links as the host does.
 pub(crate) fn resolve(root: &Path, path: &Path) -> Option<RootedFile> {
-    let on_host = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
-    let inside_root = || {
-        let (mut resolved, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
-        while links <= MAX_LINKS {
-            let mut components = rest.components();
-            let Some(component) = components.next() else {
-                return Some(RootedFile { host: on_host(&resolved), path: resolved });
-            };
-            let mut next = components.as_path().to_owned();
-            match component {
-                Component::ParentDir => drop(resolved.pop()),
-                Component::CurDir => {}
-                _ => resolved.push(component),
-            }
-            if resolved.parent().is_some() && fs::symlink_metadata(on_host(&resolved)).ok()?.is_symlink() {
-                next = fs::read_link(on_host(&resolved)).ok()?.join(next);
-                resolved.pop();
-                links += 1;
-            }
-            rest = next;
-        }
-        None
-    };
-    inside_root().or_else(|| {
-        let host = fs::canonicalize(on_host(path)).ok()?;
+    let inside_root = host_paths::resolve(root, path).map(|path| RootedFile { host: under(root, &path), path });
+    inside_root.or_else(|| {
+        let host = fs::canonicalize(under(root, path)).ok()?;
         let path = Path::new("/").join(host.strip_prefix(root).unwrap_or(path));
         Some(RootedFile { host, path })
     })

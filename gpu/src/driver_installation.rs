@@ -2,7 +2,9 @@
 //!
 //! The files may be installed on the host or by a driver container (`/run/nvidia/driver`).
 
+use crate::driver_libraries::is_driver_version;
 use crate::elf::{self, Kind};
+use crate::injection::library_name;
 use crate::nvml_output::Gpu;
 use crate::platform::{Platform, WSL_LIBRARY_DIR};
 use crate::vgpu;
@@ -132,8 +134,10 @@ impl Host {
         let expected = self.module.clone().or_else(|| self.library_version());
         let is_usable = |dir: &PathBuf| {
             let has_version = |version: &String| dir.join(format!("libcuda.so.{version}")).exists();
+            // The link can lead to another directory, such as Debian's `nvidia/tesla-470`.
+            let matches = |found: String| expected.as_ref().is_none_or(|expected| *expected == found);
             expected.as_ref().is_some_and(has_version)
-                || (dir.join(CUDA).exists() && (expected.is_none() || file_version(&dir.join(CUDA)).is_none()))
+                || (dir.join(CUDA).exists() && file_version(&dir.join(CUDA)).is_none_or(matches))
         };
         if self.library_dirs.iter().any(|(dir, native)| *native && is_usable(dir)) {
             return None;
@@ -184,8 +188,8 @@ impl Host {
 /// The driver version in the name of the file that `library` links to. The `1.1` of Tegra's and WSL's libcuda is none.
 fn file_version(library: &Path) -> Option<String> {
     let file = fs::canonicalize(library).ok()?;
-    let (_, version) = file.file_name()?.to_str()?.split_once(".so.")?;
-    (version.contains('.') && !version.starts_with("1.")).then(|| version.to_owned())
+    let (_, version) = library_name(&file)?;
+    is_driver_version(version).then(|| version.to_owned())
 }
 
 fn is_musl(loader: &Path) -> bool {
@@ -212,8 +216,9 @@ fn majors(text: &str) -> BTreeMap<String, u32> {
 /// stores the paths as NUL-terminated strings.
 fn library_dirs(root: &Path, platform: Platform) -> Vec<(PathBuf, bool)> {
     let cache = fs::read(root.join("etc/ld.so.cache")).unwrap_or_default();
-    let ours = |path: &&str| path.starts_with('/') && [NVML, CUDA].iter().any(|name| path.ends_with(name));
-    let cached = cache.split(|byte| *byte == 0).filter_map(|text| std::str::from_utf8(text).ok()).filter(ours);
+    let is_driver_library = |path: &&str| path.starts_with('/') && [NVML, CUDA].iter().any(|name| path.ends_with(name));
+    let cached =
+        cache.split(|byte| *byte == 0).filter_map(|text| std::str::from_utf8(text).ok()).filter(is_driver_library);
     let cached = cached.filter_map(|path| Path::new(path.trim_start_matches('/')).parent());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -259,15 +264,15 @@ mod tests {
         ("Arm servers", "usr/lib/aarch64-linux-gnu", None),
         ("POWER servers", "usr/lib/powerpc64le-linux-gnu", None),
         ("Jetson", "usr/lib/aarch64-linux-gnu/nvidia", None),
-        ("Jetson, formerly", "usr/lib/aarch64-linux-gnu/tegra", None),
+        ("JetPack 4 and 5", "usr/lib/aarch64-linux-gnu/tegra", None),
         ("a driver container on Ubuntu", "run/nvidia/driver/usr/lib/x86_64-linux-gnu", None),
         ("a driver container on RHEL", "run/nvidia/driver/usr/lib64", None),
-        ("a place that the configuration names", "srv/driver/usr/lib64", Some("/srv/driver")),
-        ("a place that the loader's cache names", "opt/odd", None),
+        ("a configured driver root", "srv/driver/usr/lib64", Some("/srv/driver")),
+        ("a directory in ld.so.cache", "opt/odd", None),
     ];
 
     #[test]
-    fn the_drivers_library_is_found_where_distributions_have_it() {
+    fn finds_nvml_in_each_distribution_layout() {
         let mut program = [0; 64];
         fs::File::open("/proc/self/exe").and_then(|mut own| own.read_exact(&mut program)).unwrap();
         for (name, dir, named) in LAYOUTS {
@@ -288,7 +293,21 @@ mod tests {
     }
 
     #[test]
-    fn block_devices_have_numbers_of_their_own() {
+    fn libcuda_can_be_a_link_to_another_directory() {
+        let root = crate::platform::tests::Root::new();
+        root.write("usr/lib/nvidia/tesla-470/libcuda.so.470.256.02", "");
+        root.link("usr/lib/libcuda.so.1", "nvidia/tesla-470/libcuda.so.470.256.02");
+        let check = |module: &str| {
+            let dir = root.path().join("usr/lib");
+            let (libcuda, library_dirs) = (Some(dir.join(CUDA)), vec![(dir, true)]);
+            Host { module: Some(module.into()), libcuda, library_dirs, ..Host::default() }.check_libcuda()
+        };
+        assert_eq!(check("470.256.02"), None);
+        assert!(check("535.216.01").unwrap().contains("libcuda has version 470.256.02"));
+    }
+
+    #[test]
+    fn ignores_the_majors_of_block_devices() {
         let majors = majors("Character devices:\n  1 mem\n195 nvidia\n511 nvidia-uvm\n\nBlock devices:\n  8 nvidia\n");
         assert_eq!(majors.get("nvidia"), Some(&195));
         assert_eq!(majors.get("nvidia-uvm"), Some(&511));

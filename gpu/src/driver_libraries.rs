@@ -134,6 +134,6 @@ fn is_nvidia_name(stem: &str) -> bool {
 }
 
 /// Distinguishes `570.124.06` from an ABI version such as `1` or `1.1`, which unrelated libraries also have.
-fn is_driver_version(version: &str) -> bool {
+pub(crate) fn is_driver_version(version: &str) -> bool {
     version.split_once('.').is_some_and(|(major, _)| major.parse::<u32>().is_ok_and(|major| major >= 100))
 }

@@ -117,6 +117,6 @@ impl Elf {
     }
 }
 
-fn number(little_endian: &[u8]) -> u64 {
+pub(crate) fn number(little_endian: &[u8]) -> u64 {
     little_endian.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }

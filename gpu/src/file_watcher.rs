@@ -43,7 +43,7 @@ impl FileWatcher {
         while let Ok(length @ 1..) = self.events.read(&mut buffer).await {
             // A queue overflow event has no name, and any file may have changed.
             if names(&buffer[..length])
-                .any(|name| name.is_empty() || self.names.iter().any(|ours| name.starts_with(ours.as_bytes())))
+                .any(|name| name.is_empty() || self.names.iter().any(|prefix| name.starts_with(prefix.as_bytes())))
             {
                 return;
             }

@@ -4,15 +4,14 @@
 //! have in `LD_LIBRARY_PATH`, and which holds nothing but the driver.
 
 use crate::elf::{self, Kind};
+use crate::host_paths::{MAX_LINKS, normalize};
 use crate::{Edits, Injection, Link, Mount};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 pub(crate) const LIBRARY_ROOT: &str = "/usr/local/nvidia";
 pub(crate) const LIBRARIES: &str = "/usr/local/nvidia/lib64";
 pub(crate) const LIBRARIES_32: &str = "/usr/local/nvidia/lib";
-/// The longest chain of symbolic links that is followed, as in the kernel.
-pub(crate) const MAX_LINKS: usize = 40;
 
 impl Injection {
     /// Replaces each link with a bind mount of its file, for a container runtime that cannot create links. Omits links
@@ -38,7 +37,8 @@ impl Injection {
     pub(crate) fn index_libraries(&mut self) {
         let is_library = |mount: &&Mount| library_name(&mount.container).is_some();
         let libraries: Vec<Mount> = self.edits.mounts.iter().filter(is_library).cloned().collect();
-        for library in &libraries {
+        // Of several files with one soname, `ldconfig` selects the last by name, such as WSL's `libcuda_loader.so`.
+        for library in libraries.iter().rev() {
             if let Some(soname) = elf::soname(&library.host) {
                 self.link(library.container.with_file_name(soname), file_name(&library.container));
             }
@@ -94,15 +94,7 @@ impl Injection {
 }
 
 fn absolute_target(link: &Link) -> PathBuf {
-    let mut path = link.path.with_file_name("");
-    for component in link.target.components() {
-        match component {
-            Component::ParentDir => drop(path.pop()),
-            Component::CurDir => {}
-            _ => path.push(component),
-        }
-    }
-    path
+    normalize(&link.path.with_file_name("").join(&link.target))
 }
 
 /// The last component of a path. Empty if it is not UTF-8.
@@ -133,6 +125,23 @@ mod tests {
         assert!(mounts.iter().all(|mount| mount.host == Path::new("/host/liba.so.1.2")));
         let paths: Vec<_> = mounts.iter().map(|mount| mount.container.to_str().unwrap()).collect();
         assert_eq!(paths, ["/lib/gbm/a.so", "/lib/liba.so.1", "/lib/liba.so.1.2", "/opt/liba.so"]);
+    }
+
+    #[test]
+    fn last_library_gets_a_shared_soname() {
+        // One loadable segment for the whole file, and a dynamic section with a string table and a soname.
+        let mut elf = vec![0; 208];
+        elf[..5].copy_from_slice(b"\x7fELF\x02");
+        let segments = [(32, 64), (56, 2), (64, 1), (96, 255), (120, 2), (128, 176), (152, 32)];
+        segments.into_iter().chain([(176, 5), (184, 208), (192, 14)]).for_each(|(at, value)| elf[at] = value);
+        elf.extend(b"libcuda.so.1\0");
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, elf).unwrap();
+        let mut injection = Injection::default();
+        injection.mount(file.path(), "/store/libcuda.so.1.1");
+        injection.mount(file.path(), "/store/libcuda_loader.so");
+        injection.index_libraries();
+        assert_eq!(injection.links[0], Link { path: "/store/libcuda.so.1".into(), target: "libcuda_loader.so".into() });
     }
 
     #[test]

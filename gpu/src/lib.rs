@@ -20,6 +20,7 @@ mod elf;
 mod file_watcher;
 mod health;
 pub mod helper_program;
+mod host_paths;
 mod injection;
 mod inventory;
 mod inventory_refresh;

@@ -2,14 +2,13 @@
 //! platforms that differ from the ordinary driver.
 
 mod csv;
-mod host_paths;
 pub(crate) mod sensors;
 mod tegra;
 mod wsl;
 
 use crate::driver_installation::Host;
 use crate::nvml_output::Gpu;
-use crate::{DeviceNode, Link, Mount};
+use crate::{DeviceNode, Link, Mount, host_paths};
 use nix::sys::stat::{major, minor};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -35,8 +34,6 @@ pub(crate) struct PlatformFiles {
     pub(crate) device_nodes: Vec<DeviceNode>,
     pub(crate) mounts: Vec<Mount>,
     pub(crate) links: Vec<Link>,
-    /// The groups that own the device nodes on the host.
-    pub(crate) groups: Vec<u32>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) warnings: Vec<String>,
 }
@@ -98,10 +95,6 @@ impl Host {
         };
         files.device_nodes.sort();
         files.device_nodes.dedup_by(|one, other| one.path == other.path);
-        let on_host = files.device_nodes.iter().map(|node| fs::metadata(host_paths::under(&self.root, &node.path)));
-        files.groups = on_host.filter_map(|metadata| required_group(&metadata.ok()?)).collect();
-        files.groups.sort_unstable();
-        files.groups.dedup();
         Some(files)
     }
 
@@ -133,12 +126,12 @@ impl Host {
 }
 
 /// The group that a non-root process needs to open the device node. Never root's group.
-fn required_group(node: &Metadata) -> Option<u32> {
+pub(crate) fn required_group(node: &Metadata) -> Option<u32> {
     (node.gid() != 0 && node.mode() & 0o006 != 0o006).then(|| node.gid())
 }
 
 /// The character device at `path` on the host, with its numbers.
-fn device_node(root: &Path, path: &Path) -> Option<DeviceNode> {
+pub(crate) fn device_node(root: &Path, path: &Path) -> Option<DeviceNode> {
     let metadata = fs::metadata(host_paths::under(root, path)).ok().filter(|node| node.file_type().is_char_device())?;
     let (major, minor) = (major(metadata.rdev()).try_into().ok()?, minor(metadata.rdev()).try_into().ok()?);
     Some(DeviceNode { path: path.to_owned(), major, minor })

@@ -24,7 +24,7 @@ pub(crate) fn choose(
     let free: HashSet<&String> = free.iter().collect();
     let candidates = units.iter().filter(|unit| unit.healthy && free.contains(&unit.id) && !must.contains(&unit.id));
     let mut candidates: Vec<&Unit> = candidates.collect();
-    let wanted = count.saturating_sub(base.len()).min(candidates.len());
+    let needed = count.saturating_sub(base.len()).min(candidates.len());
     // The number of pods that share each device.
     let mut used: HashMap<&str, i64> = HashMap::new();
     for unit in units {
@@ -37,7 +37,7 @@ pub(crate) fn choose(
         *before += 1;
         positions.push(*before);
     }
-    if wanted > seen.len() {
+    if needed > seen.len() {
         // More units than devices are requested: every device is used, so only spread them evenly.
         let mut even: Vec<(i64, &Unit)> = positions
             .iter()
@@ -61,7 +61,7 @@ pub(crate) fn choose(
         let mut chosen = base.clone();
         let mut left: Vec<usize> = (0..candidates.len()).collect();
         let mut total = 0;
-        for step in 0..wanted {
+        for step in 0..needed {
             let score = |position: &usize| {
                 let pairs: i64 = chosen.iter().map(|other| pair_score(gpus, candidates[*position], other)).sum();
                 pairs + load[*position]
@@ -78,7 +78,7 @@ pub(crate) fn choose(
     };
     // Start from each device: a greedy search from the first one alone could miss a better group.
     let mut starts: Vec<Option<usize>> = vec![None];
-    if base.is_empty() && wanted > 1 {
+    if base.is_empty() && needed > 1 {
         starts = (0..candidates.len()).map(Some).collect();
     }
     let best = starts.into_iter().rev().map(grow).max_by_key(|(total, _)| *total);

@@ -73,7 +73,7 @@ fn read_at(file: &File, offset: u64, length: u64) -> io::Result<Vec<u8>> {
 /// A little-endian number of `width` bytes.
 fn number(bytes: &[u8], at: usize, width: usize) -> io::Result<u64> {
     let bytes = bytes.get(at..at + width).ok_or_else(|| invalid("the note is truncated"))?;
-    Ok(bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+    Ok(crate::elf::number(bytes))
 }
 
 fn index(number: u64) -> usize {

@@ -4,9 +4,9 @@
 //! the host may read, and no top-level directory.
 
 use super::csv::{self, Entry, Kind};
-use super::host_paths::{MAX_LINKS, glob, normalize, resolve, under};
 use super::{FileCheck, PlatformFiles, device_node};
 use crate::driver_installation::Host;
+use crate::host_paths::{MAX_LINKS, glob, normalize, resolve, under};
 use crate::nvml_output::Gpu;
 use crate::{DeviceNode, Link, Mount};
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,21 +110,21 @@ impl Listed {
         let mut listed = Self { has_entries: !entries.valid.is_empty(), invalid: entries.errors, ..Self::default() };
         for entry in &entries.valid {
             let root = if entry.kind == Kind::Device { &host.root } else { &host.driver_root };
-            let mut exists = false;
+            let (mut exists, mut reasons) = (false, BTreeSet::new());
             for path in glob(root, &entry.path) {
                 match listed.add(root, entry, &path) {
                     Ok(found) => exists |= found,
                     Err(reason) => {
                         exists = true;
-                        listed.invalid.push(format!("{} ({reason})", entry.source));
+                        reasons.insert(reason);
                     }
                 }
             }
+            listed.invalid.extend(reasons.iter().map(|reason| format!("{} ({reason})", entry.source)));
             if !exists {
                 listed.missing.push(entry.source.clone());
             }
         }
-        listed.invalid.dedup();
         let release = Path::new("/").join(RELEASE_FILE);
         if fs::symlink_metadata(under(&host.driver_root, &release)).is_ok_and(|file| file.is_file()) {
             listed.mounts.insert(release);

@@ -1,9 +1,9 @@
 //! Lists what a container needs on WSL2, as NVIDIA's toolkit does: `/dev/dxg`, `libdxcore.so`, and files from the
 //! Windows driver store. They keep their paths, because libcuda gets the store's path from Windows.
 
-use super::host_paths::{glob, under};
 use super::{PlatformFiles, device_node};
 use crate::driver_installation::Host;
+use crate::host_paths::{glob, under};
 use crate::nvml_output::Gpu;
 use crate::{Link, Mount};
 use std::collections::BTreeSet;

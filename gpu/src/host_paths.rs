@@ -6,17 +6,17 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 /// The kernel's limit for one path.
-pub(super) const MAX_LINKS: usize = 40;
+pub(crate) const MAX_LINKS: usize = 40;
 /// The most paths that one pattern expands to.
 const MAX_MATCHES: usize = 1024;
 
 /// Where rk finds `path`.
-pub(super) fn under(root: &Path, path: &Path) -> PathBuf {
+pub(crate) fn under(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// The existing paths that match a pattern with `*`, `?` and `[…]`, sorted.
-pub(super) fn glob(root: &Path, pattern: &Path) -> Vec<PathBuf> {
+pub(crate) fn glob(root: &Path, pattern: &Path) -> Vec<PathBuf> {
     let mut found = vec![PathBuf::from("/")];
     for part in pattern.iter().filter(|part| *part != "/") {
         let pattern = part.as_encoded_bytes();
@@ -68,7 +68,7 @@ fn match_one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 }
 
 /// The path without symbolic links. No link leads out of the root. `None` if the path is missing or loops.
-pub(super) fn resolve(root: &Path, path: &Path) -> Option<PathBuf> {
+pub(crate) fn resolve(root: &Path, path: &Path) -> Option<PathBuf> {
     let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
     let (mut resolved, mut pending, mut links) = (PathBuf::from("/"), reversed(path), 0);
     while let Some(part) = pending.pop() {
@@ -86,7 +86,7 @@ pub(super) fn resolve(root: &Path, path: &Path) -> Option<PathBuf> {
 }
 
 /// Removes `.` and `..` without reading the file system.
-pub(super) fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::from("/");
     for part in path.components() {
         match part {
