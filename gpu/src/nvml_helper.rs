@@ -1,8 +1,8 @@
 //! Runs the embedded helper program, which loads NVML or libcuda on behalf of the statically linked rk.
 //!
-//! The helper is held in memory and started by the host's dynamic loader, which finds the host's libc. It has no
-//! privileges beyond access to the device nodes, receives only a socket, and exits when the socket closes. A hung
-//! helper is killed after a timeout. If it hangs in the kernel and cannot be killed, no second helper is started.
+//! The helper is held in memory and started by the host's dynamic loader, which finds the host's libc. It runs as
+//! `nobody`, unless only root may open the device nodes. It receives only a socket, and exits when the socket closes. A
+//! hung helper is killed after a timeout. If it hangs in the kernel and cannot be killed, no second helper is started.
 
 use crate::driver_installation::Host;
 use crate::helper_program::PROGRAM;

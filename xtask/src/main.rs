@@ -5,7 +5,7 @@ mod arch;
 mod cargo;
 mod dist;
 mod gen_tables;
-mod long_tests;
+mod long_form;
 mod vm;
 
 use std::ffi::OsString;
@@ -64,8 +64,8 @@ fn main() -> anyhow::Result<()> {
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
-        Task::Compat => long_tests::run(long_tests::COMPAT),
-        Task::Failover => long_tests::run(long_tests::FAILOVER),
+        Task::Compat => long_form::run(long_form::COMPAT),
+        Task::Failover => long_form::run(long_form::FAILOVER),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),

@@ -13,18 +13,16 @@
 //! script builds this program, and `gpu/src/nvml_output.rs` parses the output.
 
 mod cuda;
-mod glibc;
 mod nvml;
 mod output;
+mod sys;
 
 use output::{Failure, emit};
 use std::env;
 use std::path::PathBuf;
 
 fn main() {
-    // The driver's libraries start the setuid program nvidia-modprobe if a device node is missing.
-    // SAFETY: this option takes no pointers.
-    unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) };
+    sys::deny_new_privileges();
     std::panic::set_hook(Box::new(|panic| emit!("failed 0 main {panic}")));
     let mut arguments = env::args_os().skip(1);
     let library = PathBuf::from(arguments.next().unwrap_or_default());
@@ -41,5 +39,5 @@ fn main() {
         Ok(()) => emit!("end"),
         Err(Failure { code, function, text }) => emit!("failed {code} {function} {text}"),
     }
-    output::exit(i32::from(result.is_err()));
+    sys::exit(i32::from(result.is_err()));
 }

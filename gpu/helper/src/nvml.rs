@@ -2,8 +2,8 @@
 
 pub(crate) mod events;
 pub(crate) mod inventory;
-mod raw;
 pub(crate) mod samples;
+mod sys;
 
 use crate::output::{Failure, emit};
 use nvml_wrapper::enums::device::SampleValue;

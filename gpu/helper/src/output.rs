@@ -21,12 +21,6 @@ pub(crate) use emit;
 pub(crate) fn line(text: Arguments) {
     let line = text.to_string().replace('\n', " ") + "\n";
     if io::stdout().write_all(line.as_bytes()).is_err() {
-        exit(1);
+        crate::sys::exit(1);
     }
-}
-
-/// Exits without running the libraries' exit handlers, which can hang on a faulty GPU.
-pub(crate) fn exit(status: i32) -> ! {
-    // SAFETY: `_exit` has no preconditions.
-    unsafe { libc::_exit(status) }
 }

@@ -250,6 +250,20 @@ impl Node {
         self.subsystems.devices.devices.free_count(resource)
     }
 
+    /// Runs a pod until it ends or `stop` resolves, and then removes it. Pods run one at a time. Do not drop the future:
+    /// the pod would stay until the next self-test or restart.
+    pub async fn run_self_test_pod(
+        &self,
+        manifest: &serde_json::Value,
+        stop: impl Future<Output = ()>,
+    ) -> Result<crate::SelfTestOutcome, crate::InvalidSelfTestPod> {
+        let log_path = |pod: &k8s_openapi::api::core::v1::Pod| {
+            let (namespace, name) = (pod.metadata.namespace.as_deref()?, pod.metadata.name.as_deref()?);
+            Some(self.container(namespace, name, pod.metadata.uid.as_deref(), "", false).ok()?.log_path)
+        };
+        crate::pods::static_pods::self_test::run(&self.subsystems.static_pods, manifest, stop, log_path).await
+    }
+
     /// Cancelled when the node stops.
     pub fn stopping(&self) -> &CancellationToken {
         &self.context.stop

@@ -146,7 +146,9 @@ fn self_test_does_not_disturb_workloads(kubectl: &Kubectl<'_>, agent: &Machine, 
         if containers.contains("gpu-test") { Ok(()) } else { Err(containers) }
     });
     create_pod(kubectl, "workload", rk_tests::image::NAME, &["tail", "-f", "/dev/null"]);
-    kubectl.until(TIMEOUT, &["get", "pod", "workload", "-o=jsonpath={.spec.nodeName}"], |node| node == "gpu");
+    // The pod is unschedulable if the node has already tainted the GPU. Otherwise, it waits on the node.
+    let conditions = ["get", "pod", "workload", "-o=jsonpath={.status.conditions[*].type}"];
+    kubectl.until(TIMEOUT, &conditions, |types| types.contains("PodScheduled"));
     // Not SIGINT, which a test that was started in the background inherits as ignored. rk handles neither signal.
     test.end(Signal::SIGTERM);
     wait_for_phase(kubectl, "workload", "Running");

@@ -1,7 +1,7 @@
 //! Prints the driver's events.
 
-use super::{code, failed, load, raw};
-use crate::output::{self, Failure, emit};
+use super::{code, failed, load, sys};
+use crate::output::{Failure, emit};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{EventSet, Nvml};
 use nvml_wrapper_sys::bindings::{
@@ -39,7 +39,7 @@ pub(crate) fn watch(library: &Path, buses: &[String]) -> Result<(), Failure> {
     }
     emit!("end");
     loop {
-        let event = match raw::wait(nvml, set, WAIT_MILLISECONDS) {
+        let event = match sys::wait(nvml, set, WAIT_MILLISECONDS) {
             Err(NvmlError::Timeout) => continue,
             result => result.map_err(failed("nvmlEventSetWait"))?,
         };
@@ -51,14 +51,13 @@ pub(crate) fn watch(library: &Path, buses: &[String]) -> Result<(), Failure> {
 
 fn register(nvml: &Nvml, bus: &str, set: &EventSet) -> Result<nvmlDevice_t, NvmlError> {
     let gpu = nvml.device_by_pci_bus_id(bus)?;
-    raw::register_events(&gpu, raw::supported_events(&gpu)? & u64::from(EVENT_TYPES), set)?;
-    // SAFETY: the handle is only compared with others.
-    Ok(unsafe { gpu.handle() })
+    sys::register_events(&gpu, sys::supported_events(&gpu)? & u64::from(EVENT_TYPES), set)?;
+    Ok(sys::handle(&gpu))
 }
 
 /// Standard output is a socket to which rk never writes. It closes when rk stops the watcher or dies.
 fn exit_when_socket_closes() -> io::Result<()> {
     let mut socket = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let wait = move || output::exit(i32::from(io::copy(&mut socket, &mut io::sink()).is_err()));
+    let wait = move || crate::sys::exit(i32::from(io::copy(&mut socket, &mut io::sink()).is_err()));
     std::thread::Builder::new().spawn::<_, ()>(wait).map(drop)
 }

@@ -1,6 +1,6 @@
 //! Prints the properties and the health of each GPU and MIG instance.
 
-use super::{field, instances, load, print, print_gpus, print_identity, raw};
+use super::{field, instances, load, print, print_gpus, print_identity, sys};
 use crate::output::{Failure, emit};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
@@ -14,8 +14,8 @@ const MAX_LINKS: u32 = 36;
 pub(crate) fn run(library: &Path) -> Result<(), Failure> {
     print_gpus(load(library)?, |index, gpu| {
         print("minor", gpu.minor_number());
-        print("brand", raw::brand(gpu));
-        print("memory", raw::memory(gpu).map(|memory| memory.total));
+        print("brand", sys::brand(gpu));
+        print("memory", sys::memory(gpu).map(|memory| memory.total));
         print("compute", gpu.cuda_compute_capability().map(|compute| format!("{} {}", compute.major, compute.minor)));
         print_health(gpu);
         print_topology(index, gpu);
@@ -25,7 +25,7 @@ pub(crate) fn run(library: &Path) -> Result<(), Failure> {
 }
 
 fn print_health(gpu: &Device) {
-    print("remapped", raw::remapped_rows(gpu).map(|rows| rows.map(|count| count.to_string()).join(" ")));
+    print("remapped", sys::remapped_rows(gpu).map(|rows| rows.map(|count| count.to_string()).join(" ")));
     print("ecc", gpu.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile));
     print("recovery", field(gpu, NVML_FI_DEV_GET_GPU_RECOVERY_ACTION));
 }
@@ -40,7 +40,7 @@ fn print_topology(index: u32, gpu: &Device) {
         let level = gpu.nvml().device_by_index(other).and_then(|other| gpu.topology_common_ancestor(other));
         print("pcie-distance", level.map(|level| format!("{other} {}", level.as_c())));
     }
-    if let Ok(fabric) = raw::fabric(gpu)
+    if let Ok(fabric) = sys::fabric(gpu)
         && fabric.status == 0
         && u32::from(fabric.state) == NVML_GPU_FABRIC_STATE_COMPLETED
     {
@@ -51,8 +51,8 @@ fn print_topology(index: u32, gpu: &Device) {
 fn print_instance(index: u32, instance: &Device) {
     emit!("mig {index}");
     print_identity(instance);
-    print("gpu-instance", raw::gpu_instance_id(instance));
-    print("compute-instance", raw::compute_instance_id(instance));
+    print("gpu-instance", sys::gpu_instance_id(instance));
+    print("compute-instance", sys::compute_instance_id(instance));
     if let Ok(attributes) = instance.attributes() {
         let counts = [
             attributes.multiprocessor_count,

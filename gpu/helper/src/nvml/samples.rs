@@ -1,6 +1,6 @@
 //! Prints the metrics and the processes of each GPU and MIG instance.
 
-use super::{field, instances, load, print, print_gpus, print_identity, raw};
+use super::{field, instances, load, print, print_gpus, print_identity, sys};
 use crate::output::{Failure, emit};
 use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureSensor};
 use nvml_wrapper::enums::device::UsedGpuMemory;
@@ -39,7 +39,7 @@ pub(crate) fn run(library: &Path) -> Result<(), Failure> {
             emit!("mig {instance_index}");
             print_identity(&instance);
             print_memory(&instance);
-            if let Ok(id) = raw::gpu_instance_id(&instance) {
+            if let Ok(id) = sys::gpu_instance_id(&instance) {
                 emit!("gpu-instance {id}");
                 print_performance(&before, index, gpu, Some(id));
             }
@@ -58,7 +58,7 @@ fn print_gauges(gpu: &Device) {
     print("metric encoder", gpu.encoder_utilization().map(|encoder| encoder.utilization));
     print("metric decoder", gpu.decoder_utilization().map(|decoder| decoder.utilization));
     print("metric pcie-replays", gpu.pcie_replay_counter());
-    if let Ok([corrected, uncorrected, _, failed]) = raw::remapped_rows(gpu) {
+    if let Ok([corrected, uncorrected, _, failed]) = sys::remapped_rows(gpu) {
         emit!("metric corrected {corrected}");
         emit!("metric uncorrected {uncorrected}");
         emit!("metric unmapped {failed}");
@@ -70,7 +70,7 @@ fn print_memory(device: &Device) {
         emit!("used {} {}", memory.used, memory.free);
         emit!("metric reserved {}", memory.reserved);
     } else {
-        print("used", raw::memory(device).map(|memory| format!("{} {}", memory.used, memory.free)));
+        print("used", sys::memory(device).map(|memory| format!("{} {}", memory.used, memory.free)));
     }
 }
 
@@ -107,7 +107,7 @@ fn first_counters(nvml: &'static Nvml) -> Counters {
         if !gpu.gpm_support().unwrap_or_default() {
             continue;
         }
-        let instances = instances(&gpu).into_iter().filter_map(|(_, instance)| raw::gpu_instance_id(&instance).ok());
+        let instances = instances(&gpu).into_iter().filter_map(|(_, instance)| sys::gpu_instance_id(&instance).ok());
         for instance in std::iter::once(None).chain(instances.map(Some)) {
             counters.extend(read_counters(&gpu, instance).map(|sample| ((index, instance), sample)));
         }

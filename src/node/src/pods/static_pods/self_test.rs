@@ -4,9 +4,9 @@
 //! It must not disturb workloads, so it differs from other static pods:
 //! - It has no mirror pod. Its status goes to the caller.
 //! - It reserves no resources except its devices, so it preempts nothing.
-//! - A pod that needs its devices waits for them instead of being rejected, because the scheduler does not count them.
+//! - A pod that is already bound to the node and needs its devices waits for them instead of being rejected.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +16,7 @@ use objects::pods::is_terminal;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use super::{is_static, manifest};
-use crate::Node;
+use super::{StaticPodContext, is_static, manifest};
 
 /// The annotation that names the source of a static pod. A manifest file cannot set it.
 const SOURCE: &str = "kubernetes.io/config.source";
@@ -81,47 +80,42 @@ fn parse(manifest: &Value, node: &str, now: Timestamp) -> Result<Pod, InvalidSel
     Ok(pod)
 }
 
-impl Node {
-    /// Runs a pod until it ends or `stop` resolves, and then removes it. Pods run one at a time. Do not drop the future:
-    /// the pod would stay until the next self-test or restart.
-    pub async fn run_self_test_pod(
-        &self,
-        manifest: &Value,
-        stop: impl Future<Output = ()>,
-    ) -> Result<SelfTestOutcome, InvalidSelfTestPod> {
-        let context = &self.subsystems.static_pods;
-        let source = &context.static_pods.self_test;
-        let _running = source.running.lock().await;
-        let pod = Arc::new(parse(manifest, &context.config.name, Timestamp::now())?);
-        source.observed.send_replace(Pod::clone(&pod));
-        let mut observed = source.observed.subscribe();
-        source.pod.send_replace(Some(pod.clone()));
-        tokio::select! {
-            _ended = async { observed.wait_for(has_ended).await.is_ok() } => {}
-            () = stop => {}
-        }
-        let status = observed.borrow().status.clone().unwrap_or_default();
-        let output = self.read_output(&pod).await.unwrap_or_default();
-
-        let mut removals = context.workers.removals();
-        source.pod.send_replace(None);
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let removed = async { while context.workers.has(uid) && removals.changed().await.is_ok() {} };
-        if tokio::time::timeout(REMOVAL_TIMEOUT, removed).await.is_err() {
-            tracing::warn!(name = pod.metadata.name, "the self-test pod is still terminating");
-        }
-        Ok(SelfTestOutcome { status, output })
+/// See `run_self_test_pod` of the node. `log_path` finds the log of the pod's first container.
+pub(crate) async fn run(
+    context: &StaticPodContext,
+    manifest: &Value,
+    stop: impl Future<Output = ()>,
+    log_path: impl Fn(&Pod) -> Option<PathBuf>,
+) -> Result<SelfTestOutcome, InvalidSelfTestPod> {
+    let source = &context.static_pods.self_test;
+    let _running = source.running.lock().await;
+    let pod = Arc::new(parse(manifest, &context.config.name, Timestamp::now())?);
+    source.observed.send_replace(Pod::clone(&pod));
+    let mut observed = source.observed.subscribe();
+    source.pod.send_replace(Some(pod.clone()));
+    tokio::select! {
+        _ended = async { observed.wait_for(has_ended).await.is_ok() } => {}
+        () = stop => {}
     }
+    let status = observed.borrow().status.clone().unwrap_or_default();
+    let output = read_output(log_path(&pod)).await.unwrap_or_default();
 
-    /// Returns `None` if the container has not started.
-    async fn read_output(&self, pod: &Pod) -> Option<Vec<String>> {
-        let (namespace, name) = (pod.metadata.namespace.as_deref()?, pod.metadata.name.as_deref()?);
-        let container = self.container(namespace, name, pod.metadata.uid.as_deref(), "", false).ok()?;
-        let log = tokio::fs::read(&container.log_path).await.ok()?;
-        // Each line has a timestamp, the stream, a tag and the text.
-        let text = |line: &str| line.splitn(4, ' ').nth(3).map(str::to_owned);
-        Some(String::from_utf8_lossy(&log).lines().filter_map(text).collect())
+    let mut removals = context.workers.removals();
+    source.pod.send_replace(None);
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let removed = async { while context.workers.has(uid) && removals.changed().await.is_ok() {} };
+    if tokio::time::timeout(REMOVAL_TIMEOUT, removed).await.is_err() {
+        tracing::warn!(name = pod.metadata.name, "the self-test pod is still terminating");
     }
+    Ok(SelfTestOutcome { status, output })
+}
+
+/// Returns `None` if the container has not started.
+async fn read_output(log_path: Option<PathBuf>) -> Option<Vec<String>> {
+    let log = tokio::fs::read(log_path?).await.ok()?;
+    // Each line has a timestamp, the stream, a tag and the text.
+    let text = |line: &str| line.splitn(4, ' ').nth(3).map(str::to_owned);
+    Some(String::from_utf8_lossy(&log).lines().filter_map(text).collect())
 }
 
 #[cfg(test)]

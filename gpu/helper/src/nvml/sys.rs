@@ -45,6 +45,12 @@ getters! {
     supported_events: nvmlDeviceGetSupportedEventTypes -> u64;
 }
 
+/// The value that identifies the GPU in events.
+pub(super) fn handle(gpu: &Device) -> nvmlDevice_t {
+    // SAFETY: safe code can only compare the handle with others.
+    unsafe { gpu.handle() }
+}
+
 /// The number of rows remapped after correctable errors and after uncorrectable errors, whether a remapping is pending,
 /// and whether one has failed.
 pub(super) fn remapped_rows(gpu: &Device) -> Result<[u32; 4], NvmlError> {
