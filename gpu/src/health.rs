@@ -6,6 +6,7 @@
 
 use crate::nvml_output::{Event, Gpu};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// XIDs caused by application errors. NVIDIA's device plugin ignores the same ones.
@@ -57,14 +58,18 @@ impl Health {
 
     /// Marks unhealthy devices and instances, with the reason.
     pub(crate) fn mark_unhealthy(&self, gpus: &mut [Gpu], now: Instant) {
-        let xid = |bus: &str, instance: Option<u32>| {
-            let error = self.errors.get(&(bus.to_owned(), instance)).filter(|error| now < error.until);
-            error.map(|error| format!("XID {}: see `dmesg`", error.xid))
+        let xid = |bus: &str, instances: RangeInclusive<Option<u32>>| {
+            let (first, last) = instances.into_inner();
+            let mut errors = self.errors.range((bus.to_owned(), first)..=(bus.to_owned(), last));
+            errors.find(|(_, error)| now < error.until).map(|(_, error)| format!("XID {}: see `dmesg`", error.xid))
         };
         for gpu in gpus {
-            gpu.ill = driver_reported_problem(gpu).or_else(|| xid(&gpu.bus, None));
+            // Without MIG instances, the instance of an event has no meaning.
+            let last = gpu.instances.is_empty().then_some(u32::MAX);
+            gpu.ill = driver_reported_problem(gpu).or_else(|| xid(&gpu.bus, None..=last));
             for instance in &mut gpu.instances {
-                instance.ill = gpu.ill.clone().or_else(|| xid(&gpu.bus, Some(instance.gpu_instance)));
+                let id = Some(instance.gpu_instance);
+                instance.ill = gpu.ill.clone().or_else(|| xid(&gpu.bus, id..=id));
             }
         }
     }
@@ -132,6 +137,14 @@ mod tests {
 
     fn xid(xid: u64, instance: Option<u32>) -> Event {
         Event { xid: Some(xid), bus: "bus-a".into(), instance }
+    }
+
+    #[test]
+    fn an_error_with_an_instance_applies_to_a_gpu_without_instances() {
+        let (mut health, mut gpus) = (Health::default(), [gpu(0, "a"), gpu(1, "b")]);
+        health.record_event(&xid(79, Some(0)), Instant::now());
+        health.mark_unhealthy(&mut gpus, Instant::now());
+        assert_eq!(gpus.map(|gpu| gpu.ill), [Some("XID 79: see `dmesg`".to_owned()), None]);
     }
 
     #[test]

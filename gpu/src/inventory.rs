@@ -175,7 +175,11 @@ fn devices(gpus: &[Gpu], strategy: MigStrategy) -> (Vec<Device>, Option<String>)
         let reason = "migStrategy is single, but not all GPUs have identical MIG instances: use mixed";
         return (Vec::new(), Some(reason.into()));
     }
-    (found, None)
+    let empty = gpus.iter().filter(|gpu| is_partitioned(gpu) && gpu.instances.is_empty());
+    let empty: Vec<String> = empty.map(|gpu| format!("GPU {}", gpu.index)).collect();
+    let advice =
+        "MIG is enabled, but there is no instance to allocate: create one with `nvidia-smi mig -cgi PROFILE -C`";
+    (found, (!empty.is_empty()).then(|| format!("{}: {advice}", empty.join(", "))))
 }
 
 fn unit(uuid: &str, healthy: bool, numa: Option<u32>) -> Unit {

@@ -181,14 +181,18 @@ async fn wait(
     }
 }
 
+fn log_new_warnings(old: &Inventory, new: &Inventory) {
+    for warning in new.warnings.iter().filter(|warning| !old.warnings.contains(warning)) {
+        tracing::warn!(warning, "found a problem that leaves the GPUs usable");
+    }
+}
+
 fn publish_if_changed(publish: &watch::Sender<Arc<Inventory>>, new: Inventory) {
     publish.send_if_modified(|old| {
         if **old == new {
             return false;
         }
-        for warning in new.warnings.iter().filter(|warning| !old.warnings.contains(warning)) {
-            tracing::warn!(warning, "found a problem that leaves the GPUs usable");
-        }
+        log_new_warnings(old, &new);
         for gpu in &new.gpus {
             let before = old.gpus.iter().find(|other| other.uuid == gpu.uuid).and_then(|gpu| gpu.ill.as_ref());
             match &gpu.ill {

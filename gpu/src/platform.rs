@@ -72,7 +72,8 @@ impl Host {
                 gpu.uuid = "tegra".into();
             }
             // NVML also withholds the memory of a GPU in MIG mode from unprivileged users.
-            gpu.has_unified_memory |= gpu.is_integrated || (gpu.memory == 0 && gpu.mig != Some(true));
+            gpu.has_unified_memory |=
+                gpu.is_integrated || (gpu.memory == 0 && gpu.mig != Some(true) && gpu.lost.is_none());
             if gpu.has_unified_memory && gpu.memory == 0 {
                 gpu.memory = sensors::system_memory(&self.root).map_or(0, |memory| memory.total);
             }

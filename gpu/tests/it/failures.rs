@@ -302,3 +302,21 @@ async fn gpus_wait_for_required_imex_channel() {
     symlink("/dev/null", machine.path("dev/nvidia-caps-imex-channels/channel0")).unwrap();
     when(&gpus, |now| healthy(now, GPU) == [true]).await;
 }
+
+#[tokio::test]
+async fn a_lost_gpu_that_still_has_a_handle_is_unhealthy() {
+    let machine = Machine::new("gpus 2\ngpu1.memory 15\n");
+    let inventory = Gpus::look(machine.settings()).await;
+    assert_eq!(healthy(&inventory, GPU), [true, false]);
+    assert!(!inventory.gpus[1].has_unified_memory);
+}
+
+#[tokio::test]
+async fn mig_mode_without_instances_is_reported() {
+    let machine = Machine::new("gpus 2\ngpu1.mig \n");
+    machine.write("etc/gpu.yaml", "flags: {migStrategy: mixed}\n");
+    let inventory = Gpus::look(machine.settings()).await;
+    assert_eq!(healthy(&inventory, GPU), [true]);
+    let problem = inventory.problem.unwrap();
+    assert!(problem.starts_with("GPU 1: MIG is enabled, but there is no instance"), "{problem}");
+}

@@ -5,14 +5,28 @@ mod pending;
 pub mod self_test;
 pub mod top;
 
+use crate::admin_socket::AdminClient;
 use anyhow::{Context, bail};
 use gpu::{Gpu, Gpus, Inventory, Settings};
 use host::terminal::format_table;
+use node::GpuUse;
 use std::path::{Path, PathBuf};
 
 /// Lists the GPUs of this machine and the pods that wait for one.
-pub async fn list_gpus(gpu_config: PathBuf, data_dir: &Path, kubeconfig: &Path) -> anyhow::Result<()> {
-    print!("{}", list(&discover(gpu_config, data_dir).await));
+pub async fn list_gpus(
+    gpu_config: PathBuf,
+    data_dir: &Path,
+    state_dir: &Path,
+    kubeconfig: &Path,
+) -> anyhow::Result<()> {
+    let mut inventory = discover(gpu_config, data_dir).await;
+    if !inventory.gpus.is_empty() {
+        match async { AdminClient::connect(state_dir).await?.gpus().await }.await {
+            Ok(devices) => add_node_health(&mut inventory, &devices),
+            Err(error) => eprintln!("recent XID errors are not shown, because only a running rk knows them: {error:#}"),
+        }
+    }
+    print!("{}", list(&inventory));
     pending::print_pending_pods(kubeconfig).await;
     Ok(())
 }
@@ -43,6 +57,20 @@ pub async fn write_cdi(
 async fn discover(gpu_config: PathBuf, data_dir: &Path) -> Inventory {
     let assigned = Some(data_dir.join("agent").join(node::GPU_CONFIG));
     Gpus::look(Settings { config: Some(gpu_config), assigned, ..Settings::default() }).await
+}
+
+/// Marks the devices that the running node treats as unhealthy. The driver does not report past XID errors.
+fn add_node_health(inventory: &mut Inventory, devices: &[GpuUse]) {
+    let reason = |uuid: &str| devices.iter().find(|device| device.uuid == uuid)?.ill.clone();
+    for gpu in &mut inventory.gpus {
+        gpu.ill = gpu.ill.take().or_else(|| reason(&gpu.uuid));
+        for instance in &mut gpu.instances {
+            instance.ill = instance.ill.take().or_else(|| reason(&instance.uuid));
+        }
+    }
+    for unit in inventory.resources.iter_mut().flat_map(|resource| &mut resource.units) {
+        unit.healthy &= reason(&unit.device).is_none();
+    }
 }
 
 fn list(inventory: &Inventory) -> String {
@@ -102,6 +130,19 @@ fn gpu_rows(gpu: &Gpu) -> Vec<[String; 5]> {
 mod tests {
     use super::*;
     use gpu::Driver;
+
+    #[test]
+    fn shows_the_xid_errors_that_the_node_has_seen() {
+        let (mut inventory, mut gpu) = (Inventory::default(), Gpu::default());
+        gpu.uuid = "GPU-a".into();
+        let units = vec![gpu::Unit { device: gpu.uuid.clone(), healthy: true, ..gpu::Unit::default() }];
+        let device = GpuUse { uuid: gpu.uuid.clone(), ill: Some("XID 79".into()), ..GpuUse::default() };
+        (inventory.driver, inventory.gpus) = (Some(Driver::default()), vec![gpu]);
+        inventory.resources = vec![gpu::Resource { name: "nvidia.com/gpu".into(), units, fails_above_one: false }];
+        add_node_health(&mut inventory, &[device]);
+        let text = list(&inventory);
+        assert!(text.contains("XID 79") && text.ends_with("allocatable nvidia.com/gpu: 0 of 1\n"), "{text}");
+    }
 
     #[test]
     fn unified_memory_is_never_shown_as_zero() {

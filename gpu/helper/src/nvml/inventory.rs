@@ -1,9 +1,10 @@
 //! Prints the properties and the health of each GPU and MIG instance.
 
-use super::{field, instances, load, print, print_gpus, print_identity, sys};
+use super::{code, field, instances, load, print, print_gpus, print_identity, sys};
 use crate::output::{Failure, emit};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
+use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION;
 use nvml_wrapper_sys::bindings::NVML_GPU_FABRIC_STATE_COMPLETED;
 use std::path::Path;
@@ -15,7 +16,11 @@ pub(crate) fn run(library: &Path) -> Result<(), Failure> {
     print_gpus(load(library)?, |index, gpu| {
         print("minor", gpu.minor_number());
         print("brand", sys::brand(gpu));
-        print("memory", sys::memory(gpu).map(|memory| memory.total));
+        match sys::memory(gpu) {
+            // A GPU can still have a handle after it is lost.
+            Err(error @ (NvmlError::GpuLost | NvmlError::ResetRequired)) => emit!("lost {}", code(error)),
+            memory => print("memory", memory.map(|memory| memory.total)),
+        }
         print("compute", gpu.cuda_compute_capability().map(|compute| format!("{} {}", compute.major, compute.minor)));
         print_health(gpu);
         print_topology(index, gpu);

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};
 pub(super) const TYPE: &str = "GPUUnavailable";
 
 const READY: &str = "GPUReady";
-/// All GPUs are allocatable, but there are warnings.
+/// No GPU is unhealthy, but there are warnings.
 const WARNING: &str = "GPUWarning";
 const UNUSABLE: &str = "GPUUnusable";
 

@@ -95,7 +95,9 @@ pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<ExitAction> {
 pub(super) async fn gpu(args: GpuArgs) -> anyhow::Result<()> {
     let GpuArgs { gpu_config, data_dir, command } = args;
     match command {
-        GpuCommand::Ls { api } => admin::gpu::list_gpus(gpu_config, &data_dir, &api.kubeconfig).await,
+        GpuCommand::Ls { api, state_dir } => {
+            admin::gpu::list_gpus(gpu_config, &data_dir, &state_dir, &api.kubeconfig).await
+        }
         GpuCommand::Top(args) => admin::gpu::top::run(args.into()).await,
         GpuCommand::Test { state_dir, timeout } => {
             admin::gpu::self_test::run(gpu_config, &data_dir, &state_dir, Duration::from_secs(timeout)).await

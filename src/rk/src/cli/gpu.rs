@@ -25,6 +25,9 @@ pub(crate) enum GpuCommand {
     Ls {
         #[command(flatten)]
         api: KubeconfigArgs,
+        /// Directory for sockets and mounts
+        #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
+        state_dir: PathBuf,
     },
     /// Show the utilization of each GPU and the pods that use it: for all nodes on a server, for this node on an agent
     Top(TopArgs),

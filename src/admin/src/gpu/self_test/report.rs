@@ -69,7 +69,8 @@ impl Report {
     /// Returns whether the step passed.
     pub(super) fn check_driver(&mut self, inventory: &Inventory) -> bool {
         match (&inventory.driver, &inventory.problem) {
-            (Some(driver), _) if !inventory.gpus.is_empty() => {
+            // A problem of the driver is also the reason why each GPU is unhealthy.
+            (Some(driver), problem) if inventory.gpus.iter().any(|gpu| problem.is_none() || gpu.ill != *problem) => {
                 let cuda = driver.cuda.map(|(major, minor)| format!("CUDA up to {major}.{minor}"));
                 let version = (!driver.version.is_empty()).then(|| format!("version {}", driver.version));
                 self.passed.push((Step::Driver, version.into_iter().chain(cuda).collect::<Vec<_>>().join(", ")));
