@@ -21,9 +21,9 @@ pub async fn list_gpus(
 ) -> anyhow::Result<()> {
     let mut inventory = discover(gpu_config, data_dir).await;
     if !inventory.gpus.is_empty() {
-        match async { AdminClient::connect(state_dir).await?.gpus().await }.await {
+        match async { AdminClient::connect(state_dir).await?.context("rk is not running")?.gpus().await }.await {
             Ok(devices) => add_node_health(&mut inventory, &devices),
-            Err(error) => eprintln!("recent XID errors are not shown, because only a running rk knows them: {error:#}"),
+            Err(error) => eprintln!("recent XID errors are not shown, because rk cannot be queried: {error:#}"),
         }
     }
     print!("{}", list(&inventory));
