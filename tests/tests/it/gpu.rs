@@ -54,6 +54,20 @@ fn pods_use_a_gpu_with_a_fake_driver() {
             openmp_example_falls_back_to_the_host(kubectl, agent);
         }
     });
+    condition_is_removed_with_the_driver(&mut cluster);
+}
+
+fn condition_is_removed_with_the_driver(cluster: &mut Cluster) {
+    let wait_for_condition = |cluster: &Cluster, expected: bool| {
+        let conditions = ["get", "node", "gpu", "-o=jsonpath={.status.conditions[*].type}"];
+        cluster.kubectl(|kubectl| {
+            kubectl.until(TIMEOUT, &conditions, |types| types.contains("GPUUnavailable") == expected);
+        });
+    };
+    wait_for_condition(cluster, true);
+    cluster.agents[0].stop(Signal::SIGTERM);
+    cluster.agents[0].start();
+    wait_for_condition(cluster, false);
 }
 
 /// An rk command that uses the machine's admin socket. There is no kubeconfig.

@@ -7,13 +7,13 @@ use k8s_openapi::api::core::v1::Node as NodeObject;
 use crate::nvidia;
 use crate::test_host::{NODE, TestHost, on_test_host};
 
-/// Waits until the condition has this status (`None` if it is absent) and this many GPUs are allocatable.
-async fn wait_for_state(host: &TestHost, condition: Option<&str>, allocatable: &str) {
+/// Waits until the condition has this status and this many GPUs are allocatable.
+async fn wait_for_state(host: &TestHost, condition: &str, allocatable: &str) {
     let reached = host.api.wait_for(|api| {
         let status = api.get::<NodeObject>("", NODE)?.status?;
         let found = status.conditions?.into_iter().find(|condition| condition.type_ == "GPUUnavailable");
         let amount = status.allocatable?.remove("nvidia.com/gpu").map_or_else(|| "0".to_owned(), |amount| amount.0);
-        (found.map(|found| found.status).as_deref() == condition && amount == allocatable).then_some(())
+        (found.map(|found| found.status).as_deref() == Some(condition) && amount == allocatable).then_some(())
     });
     assert!(reached.await.is_some(), "{:?}", host.api.get::<NodeObject>("", NODE).unwrap().status);
 }
@@ -26,15 +26,12 @@ fn condition_follows_the_driver() {
         driver.write("proc/devices", "Character devices:\n195 nvidia\n");
         host.gpus.set(driver.settings()).unwrap();
         let rk = host.restart(rk, |_| ()).await;
-        wait_for_state(&host, Some("True"), "0").await;
+        wait_for_state(&host, "True", "0").await;
         host.event(NODE, "GPUUnusable", "modprobe nvidia-uvm").await;
         driver.write("proc/devices", &modules);
         driver.write("dev/nvidia-uvm", "");
-        wait_for_state(&host, Some("False"), "1").await;
+        wait_for_state(&host, "False", "1").await;
         host.event(NODE, "GPUReady", "allocatable").await;
-        fs::remove_dir_all(driver.path("proc")).unwrap();
-        fs::remove_file(driver.path("dev/nvidiactl")).unwrap();
-        wait_for_state(&host, None, "0").await;
         (host, rk)
     });
 }
