@@ -45,7 +45,7 @@ impl Cluster {
     pub(crate) async fn commit_batch(&self, pending: Vec<Pending>) {
         let size: usize = pending.iter().map(|pending| pending.size).sum();
         let here_only = pending.iter().any(|pending| pending.local_only);
-        let arrived = pending.iter().map(|pending| pending.arrived).min().unwrap_or_else(Instant::now);
+        let arrived = pending.iter().map(|pending| self.timeout_start(pending)).min().unwrap_or_else(Instant::now);
         let (commands, replies): (Vec<_>, Vec<_>) =
             pending.into_iter().map(|pending| (pending.command, pending.reply)).unzip();
         let synced = commands.iter().any(crate::command::Command::synced);
@@ -59,6 +59,12 @@ impl Cluster {
         }
     }
 
+    /// When a request's timeout starts. The leader delays a coalesced write on purpose, and that delay must not shorten
+    /// the timeout of the other requests in its batch.
+    fn timeout_start(&self, pending: &Pending) -> Instant {
+        if pending.command.synced() { pending.arrived } else { pending.arrived + self.timing.hold }
+    }
+
     async fn attempt_until_taken(
         &self,
         proposal: &Proposal,
@@ -66,9 +72,6 @@ impl Cluster {
         arrived: Instant,
         here_only: bool,
     ) -> Result<Outcomes, StoreError> {
-        // A coalesced write may have been delayed here, and may be delayed again on the leader.
-        let held = if proposal.batch().synced { Duration::ZERO } else { self.timing.hold };
-        let arrived = arrived + held;
         let deadline = arrived + self.timing.request;
         loop {
             if let Some(exclusion) = *self.link.excluded.borrow() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use storage::{Durability, Op, StoreError, Timing, Txn};
 use tokio::time::{Instant, timeout};
 
-use super::net::{Members, WAIT_TIMEOUT, put_until_acknowledged, timing, value};
+use super::net::{Members, WAIT_TIMEOUT, put, put_until_acknowledged, timing, value};
 
 fn leased(key: &str, lease: i64) -> Txn {
     let put = Op::Put { key: key.to_owned().into(), value: "v".into(), lease, prev_kv: false };
@@ -82,6 +82,29 @@ async fn coalesced_writes_share_entries_and_survive_a_kill() {
     timeout(WAIT_TIMEOUT, store.read_barrier()).await.unwrap().unwrap();
     assert!((0..60).all(|n| value(&store, &format!("beat-{n}")).is_some()));
     members.agree().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_heartbeat_does_not_shorten_the_timeout_of_other_writes() {
+    let timing = Timing { election: (Duration::from_secs(20), Duration::from_secs(25)), ..Timing::default() };
+    let members = Members::in_memory(3, timing).await;
+    let leader = members.leader().await;
+    let store = members.store(leader);
+    put_until_acknowledged(&store, "first", "x").await;
+    let followers: Vec<_> = members.ids().into_iter().filter(|id| *id != leader).collect();
+    let heartbeat = Txn { durability: Durability::Coalesced, ..put("heartbeat", "x") };
+    let write = async {
+        tokio::time::sleep(timing.hold - Duration::from_millis(500)).await;
+        assert!(value(&store, "heartbeat").is_none(), "the heartbeat is still delayed");
+        followers.iter().for_each(|id| members.net.answer_instead(*id, None));
+        let recovery = async {
+            tokio::time::sleep(timing.request - Duration::from_secs(3)).await;
+            followers.iter().for_each(|id| members.net.answer_again(*id));
+        };
+        tokio::join!(store.txn(put("second", "x")), recovery).0
+    };
+    let (heartbeat, write) = tokio::join!(store.txn(heartbeat), write);
+    assert!(heartbeat.is_ok() && write.is_ok(), "{heartbeat:?} {write:?}");
 }
 
 /// Measures flushes per minute on each member while `keys` keys are renewed every 10 s.
