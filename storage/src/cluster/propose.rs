@@ -45,12 +45,12 @@ impl Cluster {
     pub(crate) async fn commit_batch(&self, pending: Vec<Pending>) {
         let size: usize = pending.iter().map(|pending| pending.size).sum();
         let here_only = pending.iter().any(|pending| pending.local_only);
-        let arrived = pending.iter().map(|pending| self.timeout_start(pending)).min().unwrap_or_else(Instant::now);
+        let start = pending.iter().map(|pending| self.timeout_start(pending)).min().unwrap_or_else(Instant::now);
         let (commands, replies): (Vec<_>, Vec<_>) =
             pending.into_iter().map(|pending| (pending.command, pending.reply)).unzip();
         let synced = commands.iter().any(crate::command::Command::synced);
         let proposal = Proposal::from_batch(Batch { synced, commands });
-        match self.attempt_until_taken(&proposal, size, arrived, here_only).await {
+        match self.attempt_until_taken(&proposal, size, start, here_only).await {
             Ok(outcomes) if outcomes.len() == replies.len() => {
                 replies.into_iter().zip(outcomes).for_each(|(reply, outcome)| answer(reply, outcome));
             }
@@ -69,10 +69,10 @@ impl Cluster {
         &self,
         proposal: &Proposal,
         size: usize,
-        arrived: Instant,
+        start: Instant,
         here_only: bool,
     ) -> Result<Outcomes, StoreError> {
-        let deadline = arrived + self.timing.request;
+        let deadline = start + self.timing.request;
         loop {
             if let Some(exclusion) = *self.link.excluded.borrow() {
                 return Err(StoreError::Excluded(exclusion));
@@ -92,7 +92,7 @@ impl Cluster {
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotTaken if self.raft_has_ended() => return Err(StoreError::Failed),
                 Attempt::NotTaken => {
-                    if !self.leader_may_have_changed(self.leader_wait_deadline(arrived)).await {
+                    if !self.leader_may_have_changed(self.leader_wait_deadline(start)).await {
                         return Err(self.unavailable_error());
                     }
                 }
