@@ -19,7 +19,7 @@ static ENDED: Condvar = Condvar::new();
 #[must_use = "the turn ends with the value"]
 pub struct Turn(());
 
-/// For a test that measures time: no other test runs meanwhile.
+/// For a test that measures time or needs all CPUs: no other test runs meanwhile.
 pub fn one_at_a_time() -> Turn {
     begin(|running| (running == Running::Together(0)).then_some(Running::Alone))
 }
