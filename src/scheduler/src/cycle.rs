@@ -1,21 +1,22 @@
 //! One pod's scheduling cycle: filter, score and select a node, or build the FailedScheduling message.
 
+use crate::node_search::{Rejections, feasible_nodes};
 use crate::plugins::{CycleState, Rejection};
-use crate::state::{Cluster, NodeInfo, PodInfo};
+use crate::state::{Cluster, PodInfo};
 use std::collections::BTreeMap;
 
 /// Why a pod is unschedulable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FitError {
     pub(crate) nodes: usize,
-    /// By node name. Empty when no node was looked at.
-    pub(crate) rejections: BTreeMap<String, Rejection>,
+    /// Empty when no node was looked at.
+    pub(crate) rejections: Rejections,
     /// A reason that applies to all nodes.
     pub(crate) for_all: Option<String>,
 }
 
-/// Chooses a node. Of nodes with equal scores, `tie` (any number; a random one spreads) picks one.
-pub(crate) fn schedule(pod: &PodInfo, cluster: &Cluster, tie: usize) -> Result<String, FitError> {
+/// Chooses a node. `round` differs for each pod. It selects the sample of a large cluster, and breaks ties.
+pub(crate) fn schedule(pod: &PodInfo, cluster: &Cluster, round: usize) -> Result<String, FitError> {
     let nodes = cluster.node_count();
     let prepared = CycleState::new(pod, cluster).map_err(|reason| FitError {
         nodes,
@@ -29,18 +30,8 @@ pub(crate) fn schedule(pod: &PodInfo, cluster: &Cluster, tie: usize) -> Result<S
     {
         return Ok(node.name().to_owned());
     }
-    let mut rejections = BTreeMap::new();
-    let mut feasible: Vec<&NodeInfo> = Vec::new();
-    for node in cluster.nodes_for(pod) {
-        match prepared.filter(node) {
-            Ok(()) => feasible.push(node),
-            Err(rejection) if rejection.is_final => {
-                let rejections = BTreeMap::from([(node.name().to_owned(), rejection)]);
-                return Err(FitError { nodes, rejections, for_all: None });
-            }
-            Err(rejection) => drop(rejections.insert(node.name().to_owned(), rejection)),
-        }
-    }
+    let feasible =
+        feasible_nodes(&prepared, round).map_err(|rejections| FitError { nodes, rejections, for_all: None })?;
     let chosen = match feasible.as_slice() {
         [] => None,
         [only] => Some(*only),
@@ -48,10 +39,10 @@ pub(crate) fn schedule(pod: &PodInfo, cluster: &Cluster, tie: usize) -> Result<S
             let scores = prepared.scores(several);
             let best = scores.iter().copied().max().unwrap_or(0);
             let top: Vec<_> = several.iter().zip(&scores).filter(|(_, score)| **score == best).collect();
-            top.get(tie % top.len().max(1)).map(|(node, _)| **node)
+            top.get(round % top.len().max(1)).map(|(node, _)| **node)
         }
     };
-    chosen.map(|node| node.name().to_owned()).ok_or(FitError { nodes, rejections, for_all: None })
+    chosen.map(|node| node.name().to_owned()).ok_or(FitError { nodes, rejections: Rejections::new(), for_all: None })
 }
 
 impl FitError {
@@ -63,7 +54,7 @@ impl FitError {
         let mut message = match &self.for_all {
             Some(reason) => format!("0/{} nodes are available: {reason}.", self.nodes),
             None => {
-                let reasons = self.rejections.values().flat_map(|rejection| &rejection.reasons).map(String::as_str);
+                let reasons = self.rejections.values().flat_map(Rejection::reasons);
                 format!("0/{} nodes are available: {}.", self.nodes, histogram(reasons))
             }
         };
@@ -87,12 +78,12 @@ pub(crate) fn histogram<'a>(reasons: impl Iterator<Item = &'a str>) -> String {
 
 /// The cycle over small clusters, with upstream's wording.
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use serde_json::{Value, json};
     use std::sync::Arc;
 
-    fn node(name: &str, more: &Value) -> Arc<k8s_openapi::api::core::v1::Node> {
+    pub(crate) fn node(name: &str, more: &Value) -> Arc<k8s_openapi::api::core::v1::Node> {
         let mut node = json!({
             "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, "zone": &name[..1]}},
             "spec": {},
@@ -102,7 +93,7 @@ mod tests {
         Arc::new(serde_json::from_value(node).unwrap())
     }
 
-    fn pod(name: &str, more: &Value) -> PodInfo {
+    pub(crate) fn pod(name: &str, more: &Value) -> PodInfo {
         let mut pod = json!({
             "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": "web"}},
             "spec": {"containers": [{"name": "c", "image": "i"}]},
@@ -111,7 +102,7 @@ mod tests {
         PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap()))
     }
 
-    fn requesting(name: &str, cpu: &str) -> PodInfo {
+    pub(crate) fn requesting(name: &str, cpu: &str) -> PodInfo {
         pod(name, &json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}}))
     }
 

@@ -22,8 +22,10 @@ pub(crate) struct FairOrder {
     taken: u64,
     /// The virtual time: the used time of the current namespace. A new namespace starts here.
     now: u64,
-    /// The used time of namespaces that are ahead of `now`.
+    /// The used time of namespaces. Entries that are not ahead of `now` are ignored.
     spent: HashMap<String, u64>,
+    /// The size of `spent` after the ignored entries were last removed.
+    pruned_size: usize,
 }
 
 /// Pods of one priority.
@@ -36,12 +38,12 @@ struct PriorityLevel {
 
 impl PriorityLevel {
     /// The namespace whose turn it is.
-    fn first(&mut self, spent: &HashMap<String, u64>) -> Option<String> {
+    fn first(&mut self, spent: &HashMap<String, u64>, now: u64) -> Option<String> {
         loop {
             let ((known, last), namespace) = self.next.pop_first()?;
             let line = self.lines.get_mut(&namespace)?;
             // Account for time charged since the namespace was queued.
-            let time = spent.get(&namespace).map_or(known, |spent| known.max(*spent));
+            let time = spent.get(&namespace).filter(|spent| **spent > now).map_or(known, |spent| known.max(*spent));
             line.last_turn = (time, last);
             self.next.insert((line.last_turn, namespace.clone()));
             if time == known {
@@ -94,7 +96,7 @@ impl FairOrder {
             self.spent.clear();
             return None;
         };
-        let namespace = level.first(&self.spent)?;
+        let namespace = level.first(&self.spent, self.now)?;
         let line = level.lines.get_mut(&namespace)?;
         let (age, uid) = line.pods.first_key_value()?;
         let (rank, uid) = ((*priority, *age), uid.clone());
@@ -109,9 +111,13 @@ impl FairOrder {
 
     /// Charges an attempt's duration to the namespace.
     pub(crate) fn charge(&mut self, namespace: &str, time: Duration) {
-        self.spent.retain(|_, spent| *spent > self.now);
+        // Prune only when the map has doubled, so that an attempt does not visit every namespace.
+        if self.spent.len() > 2 * self.pruned_size {
+            self.spent.retain(|_, spent| *spent > self.now);
+            self.pruned_size = self.spent.len();
+        }
         let spent = self.spent.entry(namespace.to_owned()).or_insert(self.now);
-        *spent = spent.saturating_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        *spent = self.now.max(*spent).saturating_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// The priority of the next pod.

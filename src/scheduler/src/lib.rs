@@ -1,9 +1,11 @@
 //! The scheduler, rk's equivalent of kube-scheduler.
 //!
-//! The scheduling cycle (`cycle`, `plugins`, `preempt`) is pure: it works on a [`state::Cluster`] and uses no clock,
-//! task or network. `run` feeds it from informers, binds pods and reports the results. Unschedulable pods wait in
-//! `queue` for a cluster change, never for a timer alone. Pods that wait for volume binding (`binding`) do not block
-//! other pods.
+//! The scheduling cycle (`cycle`, `node_search`, `plugins`, `preempt`) is pure: it works on a [`state::Cluster`] and
+//! uses no clock, task or network. It reads indexes (`node_table`, `pod_index`) instead of scanning pods or nodes.
+//!
+//! `run` feeds the cycle from informers, binds pods and reports the results. Unschedulable pods wait in `queue` for a
+//! cluster change, never for a timer alone. Pods that wait for volume binding (`volume_binding`) do not block other
+//! pods.
 #![forbid(unsafe_code)]
 
 mod affinity;
@@ -11,10 +13,14 @@ mod compat;
 mod cycle;
 mod devices;
 mod fair_order;
+mod label_index;
 mod metrics;
 pub mod node_rejection;
+mod node_search;
+mod node_table;
 mod plugins;
 mod pod_groups;
+mod pod_index;
 mod pod_requests;
 mod preempt;
 mod queue;
@@ -22,6 +28,7 @@ mod run;
 mod state;
 mod volume_binding;
 mod volumes;
+mod work_count;
 
 pub use compat::*;
 pub use metrics::Metrics;

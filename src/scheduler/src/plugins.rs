@@ -10,42 +10,72 @@ mod spread;
 mod volumes;
 
 use crate::state::{Cluster, NodeInfo, PodInfo};
+use crate::work_count;
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::rc::Rc;
 
 pub(crate) use devices::{BindingStatus, CLAIM_UNAVAILABLE, SHARE_ID_PLACEHOLDER, binding, reservations};
+pub(crate) use nodes::static_filters;
 pub(crate) use volumes::required_bindings;
 
 /// Why a node cannot take a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rejection {
-    pub(crate) reasons: Vec<String>,
+    reasons: Reasons,
     /// Whether removing pods from the node could help.
     pub(crate) preemptable: bool,
     /// Whether the pod's own spec is at fault. It is then not tried on other nodes, which would hide the error.
     pub(crate) is_final: bool,
 }
 
-impl Rejection {
-    fn unresolvable(reason: &str) -> Self {
-        Self { reasons: vec![reason.to_owned()], preemptable: false, is_final: false }
-    }
+/// A constant reason needs no allocation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Reasons {
+    Constant(&'static str),
+    Formatted(Vec<String>),
+}
 
-    fn resolvable(reasons: Vec<String>) -> Self {
-        Self { reasons, preemptable: true, is_final: false }
-    }
-
-    fn fatal(reason: &str) -> Self {
-        Self { is_final: true, ..Self::unresolvable(reason) }
+impl From<&'static str> for Reasons {
+    fn from(reason: &'static str) -> Self {
+        Self::Constant(reason)
     }
 }
 
-/// Plugin state computed once per pod, like upstream's PreFilter and PreScore.
+impl From<String> for Reasons {
+    fn from(reason: String) -> Self {
+        Self::Formatted(vec![reason])
+    }
+}
+
+impl Rejection {
+    fn unresolvable(reason: impl Into<Reasons>) -> Self {
+        Self { reasons: reason.into(), preemptable: false, is_final: false }
+    }
+
+    fn resolvable(reason: &'static str) -> Self {
+        Self { reasons: reason.into(), preemptable: true, is_final: false }
+    }
+
+    fn fatal(reason: String) -> Self {
+        Self { is_final: true, ..Self::unresolvable(reason) }
+    }
+
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
+        let (constant, formatted): (Option<&str>, &[String]) = match &self.reasons {
+            Reasons::Constant(reason) => (Some(*reason), Default::default()),
+            Reasons::Formatted(reasons) => (None, reasons.as_slice()),
+        };
+        constant.into_iter().chain(formatted.iter().map(String::as_str))
+    }
+}
+
+/// Filter state computed once per pod, like upstream's PreFilter.
 pub(crate) struct CycleState<'a> {
     pub(crate) pod: &'a PodInfo,
     pub(crate) cluster: &'a Cluster,
-    interpod: Arc<interpod::InterPodState>,
-    spread: Arc<spread::SpreadState>,
+    ports: Rc<nodes::HostPorts<'a>>,
+    interpod: interpod::InterPodState,
+    spread: spread::SpreadState,
     volumes: volumes::VolumeState<'a>,
     devices: devices::DeviceState<'a>,
     group: groups::GroupState<'a>,
@@ -54,35 +84,55 @@ pub(crate) struct CycleState<'a> {
 impl<'a> CycleState<'a> {
     /// `Err` says why no node at all can take the pod.
     pub(crate) fn new(pod: &'a PodInfo, cluster: &'a Cluster) -> Result<Self, String> {
-        let nobody = HashSet::new();
         Ok(Self {
             pod,
             cluster,
-            interpod: Arc::new(interpod::InterPodState::new(pod, cluster, &nobody)),
-            spread: Arc::new(spread::SpreadState::new(pod, cluster, &nobody)),
             volumes: volumes::VolumeState::new(pod, cluster)?,
             devices: devices::DeviceState::new(pod, cluster)?,
+            ports: Rc::new(nodes::HostPorts::new(pod)),
+            interpod: interpod::InterPodState::new(pod, cluster),
+            spread: spread::SpreadState::new(pod, cluster),
             group: groups::GroupState::new(pod, cluster),
         })
     }
 
-    /// The state as if the pods with these UIDs were removed. A plugin that rejects no node is not recomputed, because
-    /// that scans every pod.
+    /// The state as if the pods with these UIDs were removed.
     pub(crate) fn without(&self, gone: &HashSet<String>) -> Self {
-        let interpod = match self.interpod.restricts() {
-            true => Arc::new(interpod::InterPodState::new(self.pod, self.cluster, gone)),
-            false => self.interpod.clone(),
-        };
-        let spread = match self.spread.restricts() {
-            true => Arc::new(spread::SpreadState::new(self.pod, self.cluster, gone)),
-            false => self.spread.clone(),
-        };
-        let (volumes, devices) = (self.volumes.without(gone), self.devices.without(self.pod, gone));
-        Self { pod: self.pod, cluster: self.cluster, interpod, spread, volumes, devices, group: self.group }
+        let (pods, namespaces) = (self.cluster.placed_pods(gone), self.cluster.namespaces());
+        Self {
+            pod: self.pod,
+            cluster: self.cluster,
+            ports: self.ports.clone(),
+            interpod: self.interpod.without(&pods, namespaces),
+            spread: self.spread.without(&pods, namespaces),
+            volumes: self.volumes.without(gone),
+            devices: self.devices.without(self.pod, gone),
+            group: self.group,
+        }
+    }
+
+    /// Runs the filters in upstream's order and returns the first rejection. The PodGroup's topology comes first,
+    /// because upstream never considers nodes outside it.
+    pub(crate) fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        work_count::add(1);
+        self.group.filter(node)?;
+        static_filters(self.pod, node)?;
+        self.filter_pods(node)
+    }
+
+    /// Like [`CycleState::filter`], for a node that is known to pass the [`static_filters`].
+    pub(crate) fn filter_allowed(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        self.group.filter(node)?;
+        self.filter_pods(node)
+    }
+
+    /// Whether the pod's requests fit. Unlike the filter, this does not format the reasons.
+    pub(crate) fn has_capacity(&self, node: &NodeInfo) -> bool {
+        nodes::fits(self.pod, node, |resource| self.devices.serves(node, resource))
     }
 
     /// Filters the node, both with and without the pods of equal or higher priority that are nominated to it.
-    pub(crate) fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+    fn filter_pods(&self, node: &NodeInfo) -> Result<(), Rejection> {
         let nominated = self.cluster.nominated_on(node.name(), self.pod.uid());
         let mut nominated = nominated.filter(|nominee| nominee.priority() >= self.pod.priority()).peekable();
         if nominated.peek().is_some() {
@@ -93,24 +143,20 @@ impl<'a> CycleState<'a> {
         self.run_filters(node)
     }
 
-    /// Runs the filters in upstream's order and returns the first rejection. The PodGroup's topology comes first,
-    /// because upstream never considers nodes outside it.
+    /// The filters that follow the static ones.
     fn run_filters(&self, node: &NodeInfo) -> Result<(), Rejection> {
-        self.group.filter(node)?;
-        nodes::unschedulable(self.pod, node)?;
-        nodes::name(self.pod, node)?;
-        nodes::taints(self.pod, node)?;
-        nodes::affinity(self.pod, node)?;
-        nodes::ports(self.pod, node)?;
+        self.ports.filter(node)?;
         nodes::fit(self.pod, node, |resource| self.devices.serves(node, resource))?;
         self.volumes.filter(node)?;
-        self.spread.filter(self.pod, node)?;
+        self.spread.filter(node)?;
         self.interpod.filter(node)?;
         self.devices.filter(self.pod, node)
     }
 
     /// Scores of `nodes`, each plugin's brought to 0…100 and weighted as upstream does.
     pub(crate) fn scores(&self, nodes: &[&NodeInfo]) -> Vec<i64> {
+        let interpod = interpod::InterPodScore::new(self.pod, self.cluster);
+        let spread = spread::SpreadScore::new(self.pod, self.cluster);
         let per_node = |score: &dyn Fn(&NodeInfo) -> i64| nodes.iter().map(|node| score(node)).collect::<Vec<_>>();
         let weighted = [
             (per_node(&|node| nodes::least_allocated(self.pod, node)), 1),
@@ -118,8 +164,8 @@ impl<'a> CycleState<'a> {
             (nodes::image_locality(self.pod, nodes), 1),
             (normalized(per_node(&|node| nodes::preferred_affinity(self.pod, node)), false), 2),
             (normalized(per_node(&|node| nodes::intolerable_preferences(self.pod, node)), true), 3),
-            (min_max_normalized(per_node(&|node| self.interpod.score(self.pod, node, self.cluster))), 2),
-            (normalized(per_node(&|node| self.spread.score(self.pod, node)), true), 2),
+            (min_max_normalized(per_node(&|node| interpod.score(node))), 2),
+            (normalized(per_node(&|node| spread.score(node)), true), 2),
         ];
         let mut totals = vec![0; nodes.len()];
         for (scores, weight) in weighted {

@@ -46,7 +46,7 @@ pub(crate) fn domains(cluster: &Cluster, topology: &str) -> Vec<Arc<TopologyDoma
         let new = || TopologyDomain { free_slots: 0, value: value.to_owned(), nodes: Vec::new() };
         let domain = found.entry(value).or_insert_with(new);
         let taken = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
-        let places = node.allocatable("pods").value().saturating_sub(taken).max(0);
+        let places = node.capacity.pods.value().saturating_sub(taken).max(0);
         domain.free_slots = domain.free_slots.saturating_add(places);
         domain.nodes.push(node.name().to_owned());
     }

@@ -3,6 +3,7 @@
 //! A PodGroup with `disruptionMode: all` loses all its pods, on any node, or none.
 
 use crate::cycle::{FitError, histogram};
+use crate::node_table::SAMPLE_SIZE;
 use crate::plugins::CycleState;
 use crate::pod_groups::GroupKey;
 use crate::state::{Cluster, NodeInfo, PodInfo};
@@ -28,9 +29,6 @@ pub(crate) struct SearchLimits<'a> {
     /// Whether time is up. The best result so far is then used.
     pub(crate) timed_out: &'a dyn Fn() -> bool,
 }
-
-/// Up to this many nodes are checked in order, without an offset.
-const SMALL_CLUSTER_NODES: usize = 100;
 
 /// The PodDisruptionBudgets. Every unschedulable pod needs them and selectors can be long, so each is parsed lazily,
 /// only if its namespace has candidate victims.
@@ -106,7 +104,8 @@ impl Budget {
     }
 }
 
-/// The cheapest plan, or why there is none, in upstream's words.
+/// The cheapest plan, or why there is none, in upstream's words. As upstream does, the search stops once it has
+/// [`SAMPLE_SIZE`] candidate nodes and one of them violates no PodDisruptionBudget.
 pub(crate) fn plan(
     pod: &PodInfo,
     cluster: &Cluster,
@@ -126,9 +125,9 @@ pub(crate) fn plan(
         return Err(refuse(vec![HOPELESS; fit_error.nodes]));
     };
     let (mut reasons, mut best): (Vec<&str>, Option<(Cost, &String, Victims)>) = (Vec::new(), None);
-    let mut atomic_groups = AtomicGroups::new();
+    let (mut atomic_groups, mut candidates) = (AtomicGroups::new(), 0);
     let count = fit_error.rejections.len();
-    let from = if count > SMALL_CLUSTER_NODES { limits.from % count } else { 0 };
+    let from = if count > SAMPLE_SIZE { limits.from % count } else { 0 };
     for (name, rejection) in fit_error.rejections.iter().cycle().skip(from).take(count) {
         if (limits.timed_out)() {
             break;
@@ -146,6 +145,10 @@ pub(crate) fn plan(
         let cost = Cost::from_victims(&found);
         if best.as_ref().is_none_or(|(least, ..)| cost < *least) {
             best = Some((cost, name, found));
+        }
+        candidates += 1;
+        if candidates >= SAMPLE_SIZE && best.as_ref().is_some_and(|(.., found)| found.beyond_budget == 0) {
+            break;
         }
     }
     let (_, node, found) = best.ok_or_else(|| refuse(reasons))?;
@@ -207,6 +210,9 @@ fn lower_priority_units(
     atomic_groups: &mut AtomicGroups,
 ) -> Vec<VictimUnit> {
     let mut found: Vec<VictimUnit> = Vec::new();
+    if !cluster.has_pod_below(priority) {
+        return found;
+    }
     for pod in &node.pods {
         let Some(group) = cluster.atomic_group_of(pod) else {
             if pod.priority() < priority {
@@ -274,7 +280,7 @@ fn victims(
         some.iter().flat_map(VictimUnit::on_node).map(|victim| victim.uid().to_owned()).collect()
     };
     let mut gone: HashSet<String> = uids(&candidates).into_iter().collect();
-    let mut emptied = NodeInfo::new(node.node.clone());
+    let mut emptied = node.emptied();
     node.pods.iter().filter(|pod| !gone.contains(pod.uid())).for_each(|pod| emptied.add(pod.clone()));
     prepared.without(&gone).filter(&emptied).ok()?;
     candidates.sort_by_key(|one| (Reverse(one.priority()), one.atomic_group.is_none(), one.started()));

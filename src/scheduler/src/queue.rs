@@ -5,14 +5,76 @@ use crate::fair_order::{FairOrder, Rank};
 use crate::metrics::Pending;
 use crate::pod_groups::{GroupKey, GroupMembers};
 use crate::state::PodInfo;
+use crate::work_count;
 use jiff::{SignedDuration, Timestamp};
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+
+/// A kind of cluster change that can help only some of the waiting pods.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Trigger {
+    /// A pod was bound to a node.
+    PodBound,
+    /// The labels of a bound pod or of a namespace changed.
+    Labels,
+    /// A PV, StorageClass or CSI object changed.
+    Storage,
+    /// The PVC with this namespace and name changed.
+    Claim(String, String),
+    /// A DRA object changed.
+    Devices,
+}
+
+/// The changes that can help a pod. Most pods have none: only a deleted pod or a changed node can help them.
+fn triggers(pod: &PodInfo) -> Vec<Trigger> {
+    let mut spread = pod.spec().into_iter().flat_map(|spec| spec.topology_spread_constraints.iter().flatten());
+    let needs_pods =
+        !pod.terms.required_affinity.is_empty() || spread.any(|one| one.when_unsatisfiable == "DoNotSchedule");
+    let general = [
+        needs_pods.then_some(Trigger::PodBound),
+        (needs_pods || !pod.terms.required_anti_affinity.is_empty()).then_some(Trigger::Labels),
+        (!pod.claims.is_empty()).then_some(Trigger::Storage),
+        pod.wants_devices().then_some(Trigger::Devices),
+    ];
+    let claims = pod.claims.iter().map(|claim| Trigger::Claim(pod.namespace().to_owned(), claim.name.clone()));
+    general.into_iter().flatten().chain(claims).collect()
+}
+
+/// The UIDs of waiting pods, also indexed by their triggers.
+#[derive(Debug, Default)]
+struct WaitingPods {
+    all: BTreeMap<String, Vec<Trigger>>,
+    by_trigger: HashMap<Trigger, BTreeSet<String>>,
+}
+
+impl WaitingPods {
+    fn insert(&mut self, pod: &PodInfo) {
+        let triggers = triggers(pod);
+        for trigger in &triggers {
+            self.by_trigger.entry(trigger.clone()).or_default().insert(pod.uid().to_owned());
+        }
+        self.all.insert(pod.uid().to_owned(), triggers);
+    }
+
+    fn remove(&mut self, uid: &str) {
+        for trigger in self.all.remove(uid).into_iter().flatten() {
+            let Some(uids) = self.by_trigger.get_mut(&trigger) else { continue };
+            uids.remove(uid);
+            if uids.is_empty() {
+                self.by_trigger.remove(&trigger);
+            }
+        }
+    }
+
+    fn waiting_for(&self, trigger: &Trigger) -> impl Iterator<Item = &String> {
+        self.by_trigger.get(trigger).into_iter().flatten()
+    }
+}
 
 #[derive(Debug)]
 struct QueuedPod {
@@ -42,8 +104,8 @@ pub(crate) struct SchedulingQueue {
     active: FairOrder,
     /// Pods in back-off, ordered by when the back-off expires.
     due: BTreeSet<(Timestamp, String)>,
-    unschedulable: BTreeSet<String>,
-    held: BTreeSet<String>,
+    unschedulable: WaitingPods,
+    held: WaitingPods,
     members: GroupMembers,
     sequence: u64,
 }
@@ -55,12 +117,8 @@ impl SchedulingQueue {
             QueueState::Backoff(until) => {
                 self.due.insert((until, uid.clone()));
             }
-            QueueState::Unschedulable(_) => {
-                self.unschedulable.insert(uid.clone());
-            }
-            QueueState::Held => {
-                self.held.insert(uid.clone());
-            }
+            QueueState::Unschedulable(_) => self.unschedulable.insert(&waiting.pod),
+            QueueState::Held => self.held.insert(&waiting.pod),
         }
         self.members.add(&waiting.pod);
         self.waiting.insert(uid, waiting);
@@ -74,12 +132,8 @@ impl SchedulingQueue {
             QueueState::Backoff(until) => {
                 self.due.remove(&(until, uid.to_owned()));
             }
-            QueueState::Unschedulable(_) => {
-                self.unschedulable.remove(uid);
-            }
-            QueueState::Held => {
-                self.held.remove(uid);
-            }
+            QueueState::Unschedulable(_) => self.unschedulable.remove(uid),
+            QueueState::Held => self.held.remove(uid),
         }
         Some(waiting)
     }
@@ -189,18 +243,32 @@ impl SchedulingQueue {
         self.change(uid, |_| QueueState::Held);
     }
 
-    /// Activates the held pods for which `concerns` is true.
-    pub(crate) fn release(&mut self, concerns: impl Fn(&PodInfo) -> bool) {
-        let concerned = |uid: &&String| self.waiting.get(*uid).is_some_and(|waiting| concerns(&waiting.pod));
-        let concerned: Vec<String> = self.held.iter().filter(concerned).cloned().collect();
-        for uid in concerned {
+    /// The UIDs of those pods for which `concerns` is true.
+    fn select<'a>(&self, uids: impl Iterator<Item = &'a String>, concerns: impl Fn(&PodInfo) -> bool) -> Vec<String> {
+        let concerned = |uid: &&String| {
+            work_count::add(1);
+            self.waiting.get(*uid).is_some_and(|waiting| concerns(&waiting.pod))
+        };
+        uids.filter(concerned).cloned().collect()
+    }
+
+    /// Activates the held pods that wait for the trigger and for which `concerns` is true.
+    pub(crate) fn release(&mut self, trigger: &Trigger, concerns: impl Fn(&PodInfo) -> bool) {
+        for uid in self.select(self.held.waiting_for(trigger), concerns) {
             self.change(&uid, |_| QueueState::Active);
+        }
+    }
+
+    /// Activates the pod if it is held.
+    pub(crate) fn release_pod(&mut self, uid: &str) {
+        if self.held.all.contains_key(uid) {
+            self.change(uid, |_| QueueState::Active);
         }
     }
 
     /// Releases the held pods of a group.
     pub(crate) fn release_members(&mut self, group: &GroupKey) {
-        let held = self.members.in_group(group).filter(|member| self.held.contains(member.uid()));
+        let held = self.members.in_group(group).filter(|member| self.held.all.contains_key(member.uid()));
         let held: Vec<String> = held.map(|member| member.uid().to_owned()).collect();
         for uid in held {
             self.change(&uid, |_| QueueState::Active);
@@ -214,9 +282,18 @@ impl SchedulingQueue {
 
     /// Requeues the unschedulable pods for which `concerns` is true, after their back-off.
     pub(crate) fn requeue_unschedulable(&mut self, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
-        let concerned = |uid: &&String| self.waiting.get(*uid).is_some_and(|waiting| concerns(&waiting.pod));
-        let concerned: Vec<String> = self.unschedulable.iter().filter(concerned).cloned().collect();
-        for uid in concerned {
+        let uids = self.select(self.unschedulable.all.keys(), concerns);
+        self.back_off(uids, now);
+    }
+
+    /// Like [`SchedulingQueue::requeue_unschedulable`], but visits only the pods that wait for the trigger.
+    pub(crate) fn requeue_for(&mut self, trigger: &Trigger, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
+        let uids = self.select(self.unschedulable.waiting_for(trigger), concerns);
+        self.back_off(uids, now);
+    }
+
+    fn back_off(&mut self, unschedulable: Vec<String>, now: Timestamp) {
+        for uid in unschedulable {
             self.change(&uid, |waiting| match waiting.state {
                 QueueState::Unschedulable(until) => QueueState::Backoff(until),
                 other => other,
@@ -228,7 +305,7 @@ impl SchedulingQueue {
     /// Activates all unschedulable and backing-off pods at once, because a new node has become ready.
     pub(crate) fn activate_all(&mut self) {
         let backing_off = self.due.iter().map(|(_, uid)| uid);
-        let waiting: Vec<String> = self.unschedulable.iter().chain(backing_off).cloned().collect();
+        let waiting: Vec<String> = self.unschedulable.all.keys().chain(backing_off).cloned().collect();
         for uid in waiting {
             self.change(&uid, |_| QueueState::Active);
         }
@@ -250,7 +327,7 @@ impl SchedulingQueue {
     }
 
     pub(crate) fn pending(&self) -> Pending {
-        let unschedulable = self.unschedulable.len() + self.held.len();
+        let unschedulable = self.unschedulable.all.len() + self.held.all.len();
         Pending { active: self.active.len(), backoff: self.due.len(), unschedulable }
     }
 
@@ -353,16 +430,46 @@ mod tests {
     }
 
     #[test]
+    fn a_trigger_visits_only_the_pods_that_wait_for_it() {
+        let visited = |others: usize| {
+            let mut queue = SchedulingQueue::default();
+            for number in 0..others {
+                queue.put(pod(&format!("plain-{number}"), 0));
+                queue.put(with_claim(&format!("other-{number}")));
+            }
+            queue.put(with_claim("a"));
+            while let Some(pod) = queue.pop() {
+                queue.mark_unschedulable(pod.uid(), at(100));
+            }
+            let visited = work_count::measure(|| {
+                for trigger in [Trigger::PodBound, Trigger::Labels, Trigger::Claim(String::new(), "a".to_owned())] {
+                    queue.requeue_for(&trigger, at(200), |_| true);
+                }
+            });
+            assert_eq!((queue.pop().unwrap().uid(), queue.pending().unschedulable), ("a", 2 * others));
+            visited
+        };
+        assert_eq!((visited(5), visited(100)), (1, 1));
+    }
+
+    /// A pod whose PVC is named after it.
+    fn with_claim(uid: &str) -> Arc<PodInfo> {
+        let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": uid}});
+        let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": [], "volumes": [volume]}});
+        Arc::new(PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap())))
+    }
+
+    #[test]
     fn held_pod_wakes_only_on_release() {
         let mut queue = SchedulingQueue::default();
-        queue.put(pod("a", 0));
+        queue.put(with_claim("a"));
         queue.pop().unwrap();
         queue.hold("a");
         queue.requeue_unschedulable(at(100), |_| true);
         assert!(queue.pop().is_none() && queue.next_wake().is_none());
-        queue.release(|_| false);
+        queue.release(&Trigger::Storage, |_| false);
         assert!(queue.pop().is_none());
-        queue.release(|_| true);
+        queue.release(&Trigger::Storage, |_| true);
         assert!(queue.pop().is_some());
     }
 

@@ -11,9 +11,8 @@ mod writes;
 use crate::Config;
 use crate::cycle::{FitError, schedule};
 use crate::plugins::required_bindings;
-use crate::pod_requests;
 use crate::preempt::{self, Budgets, SearchLimits};
-use crate::queue::SchedulingQueue;
+use crate::queue::{SchedulingQueue, Trigger};
 use crate::state::{Cluster, PodInfo};
 use crate::volume_binding::{PendingBindings, VolumeBinding};
 use client::{Change, EventRecorder, Informer, Informers, ObjectKey, Subscription};
@@ -57,7 +56,7 @@ struct Scheduler {
     device_claims: Informer<ResourceClaim>,
     writer: ApiWriter,
     searches: DomainSearches,
-    /// Incremented for each pod, to break ties between nodes.
+    /// Incremented for each pod, to rotate the node sample and to break ties between nodes.
     round: usize,
 }
 
@@ -188,52 +187,60 @@ impl Scheduler {
 
     fn pod_changed(&mut self, change: &Change<Pod>) {
         let pod = change.object();
-        let uid = pod.uid().unwrap_or_default();
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let ended = is_terminal(pod) || matches!(change, Change::Deleted(_));
         let spec = pod.spec.as_ref();
         let node = spec.and_then(|spec| spec.node_name.as_deref()).filter(|node| !node.is_empty());
         let now = Timestamp::now();
         if ended {
-            let freed = self.abandon(&uid) || self.cluster.is_placed(&uid);
-            self.cluster.forget(&uid);
-            self.queue.remove(&uid);
-            self.cluster.devices.finish_pod(&uid);
+            let freed = self.abandon(uid) || self.cluster.is_placed(uid);
+            self.cluster.forget(uid);
+            self.queue.remove(uid);
+            self.cluster.devices.finish_pod(uid);
             // Its nominated capacity is freed too.
-            if self.cluster.clear_nomination(&uid) || freed {
+            if self.cluster.clear_nomination(uid) || freed {
                 self.queue.requeue_unschedulable(now, |_| true);
             }
             return;
         }
         if let Some(node) = node {
-            let relabelled = change.old().is_none_or(|old| old.metadata.labels != pod.metadata.labels);
-            let before = change.old().map(|old| pod_requests::requests(old));
-            self.abandon(&uid);
-            let info = Arc::new(PodInfo::new(pod.clone()));
-            let has_shrunk = before.is_some_and(|before| pod_requests::is_less(&before, &info.requests));
-            self.member_placed(&info);
-            self.cluster.place(info, node);
-            self.queue.remove(&uid);
-            self.cluster.devices.finish_pod(&uid);
-            if has_shrunk || relabelled {
-                self.queue.requeue_unschedulable(now, |waiting| has_shrunk || has_pod_affinity(waiting));
-            }
-            return;
+            return self.bound_pod_changed(change, node, now);
         }
         let ours =
             spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or("default-scheduler") == self.config.name;
         let gated = spec.and_then(|spec| spec.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty());
         let terminating = pod.metadata.deletion_timestamp.is_some();
         if !ours || gated || terminating {
-            self.queue.remove(&uid);
-            let freed = self.abandon(&uid);
-            if self.cluster.clear_nomination(&uid) || freed {
+            self.queue.remove(uid);
+            let freed = self.abandon(uid);
+            if self.cluster.clear_nomination(uid) || freed {
                 self.queue.requeue_unschedulable(now, |_| true);
             }
-        } else if !self.cluster.is_placed(&uid) {
+        } else if !self.cluster.is_placed(uid) {
             let info = Arc::new(PodInfo::new(pod.clone()));
             self.take_nomination(change, &info);
             self.queue.put(info);
-            self.claims_named(change, &uid);
+            self.claims_named(change, uid);
+        }
+    }
+
+    fn bound_pod_changed(&mut self, change: &Change<Pod>, node: &str, now: Timestamp) {
+        let (pod, old) = (Arc::new(PodInfo::new(change.object().clone())), change.old());
+        let uid = pod.uid();
+        let has_shrunk =
+            self.cluster.placed_pod(uid).is_some_and(|known| pod.requests.has_shrunk_from(&known.requests));
+        self.abandon(uid);
+        self.member_placed(&pod);
+        self.cluster.place(pod.clone(), node);
+        self.queue.remove(uid);
+        self.cluster.devices.finish_pod(uid);
+        let was_bound = old.and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
+        if has_shrunk {
+            self.queue.requeue_unschedulable(now, |_| true);
+        } else if old.is_some_and(|old| old.metadata.labels.as_ref() != pod.labels()) {
+            self.queue.requeue_for(&Trigger::Labels, now, |_| true);
+        } else if !was_bound {
+            self.queue.requeue_for(&Trigger::PodBound, now, |_| true);
         }
     }
 
@@ -269,11 +276,13 @@ impl Scheduler {
 
     fn namespace_changed(&mut self, change: Change<Namespace>) {
         let name = change.object().name_any();
-        match change {
-            Change::Deleted(_) => drop(self.cluster.namespaces.remove(&name)),
-            Change::Added(new) | Change::Modified { new, .. } => drop(self.cluster.namespaces.insert(name, new)),
+        let namespace = match change {
+            Change::Deleted(_) => None,
+            Change::Added(new) | Change::Modified { new, .. } => Some(new),
+        };
+        if self.cluster.set_namespace(&name, namespace) {
+            self.queue.requeue_for(&Trigger::Labels, Timestamp::now(), |_| true);
         }
-        self.queue.requeue_unschedulable(Timestamp::now(), has_pod_affinity);
     }
 
     /// Services affect only scoring, so no pod is requeued.
@@ -337,7 +346,9 @@ impl Scheduler {
         }
         let begun = Instant::now();
         let extent = SearchLimits { from: self.round, timed_out: &|| begun.elapsed() > PREEMPTION_TIMEOUT };
-        let plan = preempt::plan(pod, &self.cluster, fit_error, &Budgets::new(self.budgets.list()), &extent);
+        let has_victims = self.cluster.has_pod_below(pod.priority());
+        let budgets = if has_victims { Budgets::new(self.budgets.list()) } else { Budgets::default() };
+        let plan = preempt::plan(pod, &self.cluster, fit_error, &budgets, &extent);
         // Preemption cannot fix a reason that applies to all nodes.
         let looked_at_nodes = fit_error.for_all.is_none();
         let (message, plan) = match plan {
@@ -396,17 +407,10 @@ impl Scheduler {
     }
 }
 
-fn has_pod_affinity(pod: &PodInfo) -> bool {
-    let Some(spec) = pod.spec() else { return false };
-    let affinity = spec.affinity.as_ref();
-    affinity.is_some_and(|affinity| affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some())
-        || spec.topology_spread_constraints.is_some()
-}
-
 /// Whether a node changed in what filters look at; heartbeats do not count.
 fn differs(old: &Node, new: &Node) -> bool {
-    let allocatable = |node: &Node| node.status.as_ref().and_then(|status| status.allocatable.clone());
-    old.spec != new.spec || old.metadata.labels != new.metadata.labels || allocatable(old) != allocatable(new)
+    let [before, after] = [old, new].map(|node| node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
+    old.spec != new.spec || old.metadata.labels != new.metadata.labels || before != after
 }
 
 /// Whether the node has the not-ready taint, as every new node does.
@@ -615,6 +619,35 @@ mod tests {
         let again = scheduler.queue.pop().expect("its turn has come");
         scheduler.schedule_one(&again, &mut sources).await;
         assert!(scheduler.cluster.is_placed("a"));
+    }
+
+    #[tokio::test]
+    async fn pod_with_affinity_is_retried_when_its_peer_is_bound() {
+        let fake = FakeApi::new();
+        let metadata = json!({"name": "n1", "labels": {"zone": "a"}});
+        put::<Node>(&fake, json!({"metadata": metadata, "status": {"allocatable": {"pods": "9"}}}));
+        let mut follower = pod("follower", json!([]));
+        let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "db"}}});
+        follower["spec"]["affinity"] =
+            json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+        put::<Pod>(&fake, follower);
+        let mut peer = pod("peer", json!([]));
+        peer["metadata"]["labels"] = json!({"app": "db"});
+        peer["spec"]["schedulerName"] = "other".into();
+        put::<Pod>(&fake, peer.clone());
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let follower = scheduler.queue.pop().expect("its turn");
+        scheduler.schedule_one(&follower, &mut sources).await;
+        assert_eq!(scheduler.queue.pending().unschedulable, 1);
+        peer["spec"]["nodeName"] = "n1".into();
+        put::<Pod>(&fake, peer);
+        let is_bound = |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
+        assert!(scheduler.pods.until("ns", "peer", is_bound).await);
+        scheduler.catch_up(&mut sources);
+        assert_eq!(scheduler.queue.pending().unschedulable, 0);
     }
 
     #[tokio::test]

@@ -1,27 +1,33 @@
 //! The scheduler's cache: nodes, their pods, and the objects that volumes and affinity refer to.
 
-use crate::affinity::AffinityTerms;
+mod node_info;
+
+use crate::affinity::{AffinityTerms, Namespaces, PlacedTerm};
 use crate::devices::DeviceCache;
+use crate::label_index::{Property, SelectorIndex, tokens_of};
+use crate::node_table::{NodeId, NodeSet, NodeTable};
 use crate::pod_groups::{GroupKey, GroupMembers, TopologyDomain, group_of, topology};
-use crate::pod_requests;
+use crate::pod_index::{DomainCounts, PlacedPod, PodIndex, PodQuery};
+use crate::pod_requests::{self, Compute, Resources};
 use crate::volume_binding::AssumedVolumes;
 use crate::volumes::VolumeCache;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod, PodSpec, Service, Volume};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
-use objects::quantity::Quantity;
-use objects::resources::{self, Amounts};
+use objects::devices::is_extended_resource;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+
+pub(crate) use node_info::NodeInfo;
 
 /// A pod with precomputed scheduling data.
 #[derive(Debug, Clone)]
 pub(crate) struct PodInfo {
     pub(crate) pod: Arc<Pod>,
-    pub(crate) requests: Amounts,
+    pub(crate) requests: Resources,
     /// Requests for scoring, with upstream's defaults (100m, 200Mi) for containers that have none.
-    pub(crate) scored: Amounts,
+    pub(crate) scored: Compute,
     pub(crate) terms: Arc<AffinityTerms>,
     pub(crate) claims: Vec<ClaimName>,
 }
@@ -52,7 +58,7 @@ fn claims_of(pod: &Pod) -> Vec<ClaimName> {
 impl PodInfo {
     pub(crate) fn new(pod: Arc<Pod>) -> Self {
         let (requests, scored) = pod_requests::requests_and_scored(&pod);
-        let terms = Arc::new(AffinityTerms::from_pod(&pod));
+        let terms = AffinityTerms::from_pod(&pod);
         let claims = claims_of(&pod);
         Self { pod, requests, scored, terms, claims }
     }
@@ -60,6 +66,12 @@ impl PodInfo {
     /// Whether the pod uses a claim.
     pub(crate) fn uses(&self, namespace: &str, claim: &str) -> bool {
         self.claims.iter().any(|own| own.name == claim) && self.namespace() == namespace
+    }
+
+    /// Whether the pod may be served by DRA devices.
+    pub(crate) fn wants_devices(&self) -> bool {
+        self.spec().is_some_and(|spec| spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()))
+            || self.requests.other.keys().any(|resource| is_extended_resource(resource))
     }
 
     pub(crate) fn uid(&self) -> &str {
@@ -80,6 +92,12 @@ impl PodInfo {
 
     pub(crate) fn spec(&self) -> Option<&PodSpec> {
         self.pod.spec.as_ref()
+    }
+
+    /// The UID of the pod's controller.
+    pub(crate) fn owner_uid(&self) -> Option<&str> {
+        let owners = self.pod.metadata.owner_references.as_deref().unwrap_or_default();
+        owners.iter().find(|owner| owner.controller == Some(true)).map(|owner| owner.uid.as_str())
     }
 
     pub(crate) fn priority(&self) -> i32 {
@@ -118,63 +136,23 @@ impl PodInfo {
     }
 }
 
-/// A node with its bound and assumed pods.
-#[derive(Debug, Clone)]
-pub(crate) struct NodeInfo {
-    pub(crate) node: Arc<Node>,
-    pub(crate) pods: Vec<Arc<PodInfo>>,
-    pub(crate) requested: Amounts,
-    pub(crate) scored: Amounts,
-}
-
-impl NodeInfo {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, pods: Vec::new(), requested: Amounts::new(), scored: Amounts::new() }
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        self.node.metadata.name.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) fn labels(&self) -> Option<&BTreeMap<String, String>> {
-        self.node.metadata.labels.as_ref()
-    }
-
-    pub(crate) fn label(&self, key: &str) -> Option<&str> {
-        self.labels()?.get(key).map(String::as_str)
-    }
-
-    pub(crate) fn allocatable(&self, resource: &str) -> Quantity {
-        let status = self.node.status.as_ref();
-        let amounts = status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
-        amounts.and_then(|amounts| amounts.get(resource)).map_or(Quantity::ZERO, Quantity::of)
-    }
-
-    pub(crate) fn add(&mut self, pod: Arc<PodInfo>) {
-        resources::add(&mut self.requested, &pod.requests);
-        resources::add(&mut self.scored, &pod.scored);
-        self.pods.push(pod);
-    }
-
-    pub(crate) fn remove(&mut self, uid: &str) {
-        let Some(index) = self.pods.iter().position(|pod| pod.uid() == uid) else { return };
-        let pod = self.pods.swap_remove(index);
-        let subtract = |sum: &mut Amounts, amounts: &Amounts| {
-            for (name, amount) in amounts {
-                *sum.entry(name.clone()).or_default() -= *amount;
-            }
-        };
-        subtract(&mut self.requested, &pod.requests);
-        subtract(&mut self.scored, &pod.scored);
-    }
+/// A bound or assumed pod.
+#[derive(Debug)]
+struct Placement {
+    /// The pod's ID in the [`PodIndex`].
+    id: u64,
+    pod: Arc<PodInfo>,
+    node: String,
 }
 
 /// The whole state. Nodes are ordered by name, so that ties are broken deterministically.
 #[derive(Debug, Default)]
 pub(crate) struct Cluster {
-    nodes: BTreeMap<String, NodeInfo>,
-    /// Node of each pod that has one, by uid.
-    placed: HashMap<String, String>,
+    nodes: NodeTable,
+    /// By pod UID.
+    placed: HashMap<String, Placement>,
+    last_pod_id: u64,
+    index: PodIndex,
     /// The placed pods of each group.
     members: GroupMembers,
     /// Pods on nodes that are not cached yet.
@@ -186,9 +164,9 @@ pub(crate) struct Cluster {
     nominated: HashMap<String, String>,
     /// Nominated pods by node.
     nominated_by_node: HashMap<String, Vec<Arc<PodInfo>>>,
-    pub(crate) namespaces: HashMap<String, Arc<Namespace>>,
-    /// By namespace and name.
-    pub(crate) services: HashMap<String, HashMap<String, Arc<Service>>>,
+    namespaces: Namespaces,
+    /// The Services that have a selector, by namespace and name.
+    services: SelectorIndex<(String, String), Arc<Service>>,
     pub(crate) volumes: VolumeCache,
     pub(crate) claims: HashMap<(String, String), Arc<PersistentVolumeClaim>>,
     pub(crate) classes: HashMap<String, Arc<StorageClass>>,
@@ -202,6 +180,14 @@ pub(crate) struct Cluster {
     pub(crate) devices: DeviceCache,
 }
 
+fn service_key(service: &Service) -> (String, String) {
+    (service.metadata.namespace.clone().unwrap_or_default(), service.metadata.name.clone().unwrap_or_default())
+}
+
+fn service_selector(service: &Service) -> Option<&BTreeMap<String, String>> {
+    service.spec.as_ref()?.selector.as_ref().filter(|selector| !selector.is_empty())
+}
+
 impl Cluster {
     /// A pod's claim, where it is known.
     pub(crate) fn claim(&self, pod: &PodInfo, name: &str) -> Option<&Arc<PersistentVolumeClaim>> {
@@ -209,7 +195,11 @@ impl Cluster {
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeInfo> {
-        self.nodes.values()
+        self.nodes.iter()
+    }
+
+    pub(crate) fn node_at(&self, id: NodeId) -> Option<&NodeInfo> {
+        self.nodes.at(id)
     }
 
     pub(crate) fn node(&self, name: &str) -> Option<&NodeInfo> {
@@ -217,68 +207,144 @@ impl Cluster {
     }
 
     pub(crate) fn node_count(&self) -> usize {
-        self.nodes.len()
+        self.nodes.count()
+    }
+
+    /// See [`NodeTable::subset`].
+    pub(crate) fn node_subset(&self, description: String, filter: impl Fn(&NodeInfo) -> bool) -> Arc<NodeSet> {
+        self.nodes.subset(description, filter)
+    }
+
+    pub(crate) fn index(&self) -> &PodIndex {
+        &self.index
+    }
+
+    /// Counts the matching pods on the eligible nodes in each domain of the topology key. Without a key, each node is
+    /// its own domain.
+    pub(crate) fn counts(&self, query: PodQuery, key: Option<&str>, eligible: Option<&Arc<NodeSet>>) -> DomainCounts {
+        self.index.counts(query, self.nodes.domains(key, eligible), &self.namespaces)
+    }
+
+    /// The distinct affinity terms of placed pods that select this pod.
+    pub(crate) fn terms_selecting(&self, pod: &PodInfo) -> Vec<&Arc<PlacedTerm>> {
+        self.index.terms_selecting(pod, &self.namespaces)
+    }
+
+    /// The pods with these UIDs that are on known nodes.
+    pub(crate) fn placed_pods(&self, uids: &HashSet<String>) -> Vec<&PlacedPod> {
+        uids.iter().filter_map(|uid| self.index.get(self.placed.get(uid)?.id)).collect()
+    }
+
+    /// The bound or assumed pod with this UID.
+    pub(crate) fn placed_pod(&self, uid: &str) -> Option<&PodInfo> {
+        self.placed.get(uid).map(|placement| &*placement.pod)
+    }
+
+    /// Whether any node has a pod with a lower priority.
+    pub(crate) fn has_pod_below(&self, priority: i32) -> bool {
+        self.index.lowest_priority().is_some_and(|lowest| lowest < priority)
     }
 
     pub(crate) fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
-        match self.nodes.get_mut(&name) {
-            Some(info) => info.node = node,
-            None => {
-                let mut info = NodeInfo::new(node);
-                self.on_unknown_nodes.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
-                self.nodes.insert(name, info);
-            }
-        }
-    }
-
-    pub(crate) fn set_service(&mut self, service: Arc<Service>) {
-        let meta = &service.metadata;
-        let (namespace, name) = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
-        self.services.entry(namespace).or_default().insert(name, service);
-    }
-
-    pub(crate) fn remove_service(&mut self, service: &Service) {
-        let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let Some(services) = self.services.get_mut(namespace) else { return };
-        services.remove(service.metadata.name.as_deref().unwrap_or_default());
-        if services.is_empty() {
-            self.services.remove(namespace);
+        self.nodes.set(node);
+        for pod in self.on_unknown_nodes.remove(&name).into_iter().flatten() {
+            self.add_to_node(pod, &name);
         }
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) {
-        if let Some(info) = self.nodes.remove(name)
-            && !info.pods.is_empty()
-        {
-            self.on_unknown_nodes.insert(name.to_owned(), info.pods);
+        let Some(info) = self.nodes.remove(name).filter(|info| !info.pods.is_empty()) else { return };
+        for placement in info.pods.iter().filter_map(|pod| self.placed.get(pod.uid())) {
+            self.index.remove(placement.id, &self.namespaces);
         }
+        self.on_unknown_nodes.insert(name.to_owned(), info.pods);
+    }
+
+    pub(crate) fn namespaces(&self) -> &Namespaces {
+        &self.namespaces
+    }
+
+    /// Adds, updates or deletes a namespace. Returns whether a `namespaceSelector` may now match differently.
+    pub(crate) fn set_namespace(&mut self, name: &str, namespace: Option<Arc<Namespace>>) -> bool {
+        let old = self.namespaces.remove(name);
+        let has_changed =
+            old.as_ref().map(|old| &old.metadata.labels) != namespace.as_ref().map(|new| &new.metadata.labels);
+        self.namespaces.extend(namespace.map(|namespace| (name.to_owned(), namespace)));
+        if has_changed {
+            self.index.namespace_labels_changed();
+        }
+        has_changed
+    }
+
+    pub(crate) fn set_service(&mut self, service: Arc<Service>) {
+        let Some(selector) = service_selector(&service) else { return self.remove_service(&service) };
+        let namespace = Some(service.metadata.namespace.as_deref().unwrap_or_default());
+        let lists =
+            selector.iter().map(|(key, value)| vec![Property::Label { namespace, key, value }.token()]).collect();
+        self.services.insert(service_key(&service), lists, service);
+    }
+
+    pub(crate) fn remove_service(&mut self, service: &Service) {
+        self.services.remove(&service_key(service));
+    }
+
+    /// The merged selectors of the Services that select the pod.
+    pub(crate) fn service_selectors(&self, pod: &PodInfo) -> BTreeMap<String, String> {
+        let mut merged: BTreeMap<String, String> = BTreeMap::new();
+        for service in self.services.candidates(&tokens_of(pod)) {
+            let Some(selector) = service_selector(service) else { continue };
+            if service.metadata.namespace == pod.pod.metadata.namespace
+                && selector.iter().all(|(key, value)| pod.labels().and_then(|labels| labels.get(key)) == Some(value))
+            {
+                merged.extend(selector.clone());
+            }
+        }
+        merged
     }
 
     /// Adds a bound or assumed pod to a node, replacing any earlier entry.
     pub(crate) fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
-        self.forget(pod.uid());
         self.clear_nomination(pod.uid());
-        self.placed.insert(pod.uid().to_owned(), node.to_owned());
+        // An updated pod keeps its ID, so that a status update does not rebuild its index entries.
+        self.last_pod_id += 1;
+        let id = self.remove_from_node(pod.uid()).unwrap_or(self.last_pod_id);
+        self.placed.insert(pod.uid().to_owned(), Placement { id, pod: pod.clone(), node: node.to_owned() });
         self.members.add(&pod);
-        match self.nodes.get_mut(node) {
-            Some(info) => info.add(pod),
-            None => self.on_unknown_nodes.entry(node.to_owned()).or_default().push(pod),
-        }
+        self.add_to_node(pod, node);
     }
 
     /// Removes a bound or assumed pod.
     pub(crate) fn forget(&mut self, uid: &str) {
-        let Some(node) = self.placed.remove(uid) else { return };
+        if let Some(id) = self.remove_from_node(uid) {
+            self.index.remove(id, &self.namespaces);
+        }
+    }
+
+    fn add_to_node(&mut self, pod: Arc<PodInfo>, node: &str) {
+        let Some(id) = self.placed.get(pod.uid()).map(|placement| placement.id) else { return };
+        if let Some(info) = self.nodes.get_mut(node) {
+            info.add(pod.clone());
+            self.index.insert(id, pod, info.id, &self.namespaces);
+        } else {
+            self.index.remove(id, &self.namespaces);
+            self.on_unknown_nodes.entry(node.to_owned()).or_default().push(pod);
+        }
+    }
+
+    /// Removes a pod from everything but the index, and returns its ID there.
+    fn remove_from_node(&mut self, uid: &str) -> Option<u64> {
+        let Placement { id, pod, node } = self.placed.remove(uid)?;
         self.members.remove(uid);
         if let Some(info) = self.nodes.get_mut(&node) {
-            info.remove(uid);
+            info.remove(&pod);
         } else if let Some(pods) = self.on_unknown_nodes.get_mut(&node) {
-            pods.retain(|pod| pod.uid() != uid);
+            pods.retain(|other| !Arc::ptr_eq(other, &pod));
             if pods.is_empty() {
                 self.on_unknown_nodes.remove(&node);
             }
         }
+        Some(id)
     }
 
     /// Reserves capacity on a node for a pod that waits for its victims.
@@ -316,7 +382,7 @@ impl Cluster {
 
     /// The name of the node that a pod is counted on.
     pub(crate) fn node_name_of(&self, pod: &PodInfo) -> Option<&str> {
-        self.placed.get(pod.uid()).map(String::as_str)
+        self.placed.get(pod.uid()).map(|placement| placement.node.as_str())
     }
 
     /// That node, if it is known.
@@ -324,13 +390,10 @@ impl Cluster {
         self.node(self.node_name_of(pod)?)
     }
 
-    /// The candidate nodes for a pod. While its gang is tried in one domain, only that domain's nodes.
-    pub(crate) fn nodes_for(&self, pod: &PodInfo) -> Vec<&NodeInfo> {
-        let tried = self.trial_domain.as_ref().filter(|(tried, _)| group_of(pod).as_ref() == Some(tried));
-        match tried {
-            Some((_, domain)) => domain.nodes.iter().filter_map(|name| self.nodes.get(name)).collect(),
-            None => self.nodes.values().collect(),
-        }
+    /// The only candidate nodes for a pod whose gang is being tried in one domain.
+    pub(crate) fn trial_nodes(&self, pod: &PodInfo) -> Option<Vec<NodeId>> {
+        let (_, domain) = self.trial_domain.as_ref().filter(|(tried, _)| group_of(pod).as_ref() == Some(tried))?;
+        Some(domain.nodes.iter().filter_map(|name| Some(self.nodes.get(name)?.id)).collect())
     }
 
     /// How many pods of a group have a node, and are not about to leave it.

@@ -12,7 +12,7 @@ mod claim_requests;
 mod extended;
 mod pools;
 
-use super::Rejection;
+use super::{Reasons, Rejection};
 use crate::affinity::selector_matches;
 use crate::devices::{ClaimReservation, DeviceCache, is_left_by};
 use crate::state::{Cluster, NodeInfo, PodInfo};
@@ -148,8 +148,10 @@ impl<'a> DeviceState<'a> {
             let found = self.allocate(&claims, supply, node)?;
             let found = found.ok_or_else(|| Rejection {
                 reasons: match served.as_slice() {
-                    [] => vec![CANNOT_ALLOCATE.to_owned()],
-                    served => served.iter().map(|one| format!("Insufficient {}", one.resource)).collect(),
+                    [] => Reasons::Constant(CANNOT_ALLOCATE),
+                    served => {
+                        Reasons::Formatted(served.iter().map(|one| format!("Insufficient {}", one.resource)).collect())
+                    }
                 },
                 // Preemption can free devices.
                 preemptable: !supply.candidates(node).is_empty(),
@@ -175,19 +177,19 @@ impl<'a> DeviceState<'a> {
         supply: &DevicePools<'a>,
         node: &NodeInfo,
     ) -> Result<Option<Vec<AllocationResult>>, Rejection> {
-        let broken = |error: String| Rejection::unresolvable(&error);
         let own = match &*self.needs {
             Ok(needs) => needs,
-            Err(error) => return Err(Rejection::unresolvable(error)),
+            Err(error) => return Err(Rejection::unresolvable(error.clone())),
         };
-        let extended = claim_requests::resolve(claims, self.unallocated.len(), self.devices).map_err(broken)?;
+        let extended =
+            claim_requests::resolve(claims, self.unallocated.len(), self.devices).map_err(Rejection::unresolvable)?;
         let mut needs: Vec<&ResolvedRequest<'_>> = own.iter().collect();
         needs.extend(extended.iter());
         let wants_all = needs.iter().flat_map(|need| &need.choices).any(|choice| choice.count.is_none());
         if let Some(pool) = supply.unusable_pool(node).filter(|_| wants_all) {
             let (driver, name) = (pool.driver, pool.name);
             let text = format!("asks for all devices, but resource pool {driver}/{name} is currently being updated");
-            return Err(Rejection::unresolvable(&text));
+            return Err(Rejection::unresolvable(text));
         }
         let search = DeviceAllocator::new(claims, &needs, supply, supply.candidates(node), &self.limits);
         let Some(chosen) = search.run()? else { return Ok(None) };
@@ -637,7 +639,7 @@ mod tests {
         let prepared = DeviceState::new(&pod, &world.0).unwrap();
         let kept = world.0.devices.compiled();
         for node in world.0.nodes() {
-            assert_eq!(prepared.filter(&pod, node).unwrap_err().reasons, [CANNOT_ALLOCATE]);
+            assert_eq!(prepared.filter(&pod, node).unwrap_err().reasons, Reasons::Constant(CANNOT_ALLOCATE));
         }
         assert_eq!(world.0.devices.compiled(), kept);
     }

@@ -1,12 +1,13 @@
-//! Filters and scores that need only one node: unschedulable, node name, taints, node affinity, host ports, resources
-//! and image locality.
+//! Filters and scores that need only one node: unschedulable, taints, node affinity, host ports, resources and image
+//! locality.
 
-use super::Rejection;
-use crate::affinity::{node_matches, term_matches, tolerates, untolerated};
+use super::{Reasons, Rejection};
+use crate::affinity::{node_matches, preferred_node_terms, term_matches, tolerates, untolerated};
+use crate::label_index::Property;
+use crate::pod_requests::{COMPUTE, Compute};
 use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::Taint;
-use objects::quantity::Quantity;
-use objects::resources::Amounts;
+use objects::quantity::{Format, Quantity};
 use std::collections::HashMap;
 
 const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
@@ -14,25 +15,24 @@ const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
 const SMALL_IMAGE: i64 = 23 << 20;
 const LARGE_IMAGE: i64 = 1000 << 20;
 
-pub(super) fn unschedulable(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
+/// The filters that read only the node's name, labels and spec, and only the pod's `nodeSelector`, node affinity and
+/// tolerations. The node search caches their result by these inputs. Queued pods have no `nodeName` to filter by.
+pub(crate) fn static_filters(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
+    unschedulable(pod, node)?;
+    taints(pod, node)?;
+    affinity(pod, node)
+}
+
+fn unschedulable(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     let cordoned = node.node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false);
-    let taint = Taint { key: UNSCHEDULABLE_TAINT.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
-    match cordoned && !pod.spec().is_some_and(|spec| tolerates(spec, &taint)) {
+    let taint = || Taint { key: UNSCHEDULABLE_TAINT.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
+    match cordoned && !pod.spec().is_some_and(|spec| tolerates(spec, &taint())) {
         true => Err(Rejection::unresolvable("node(s) were unschedulable")),
         false => Ok(()),
     }
 }
 
-pub(super) fn name(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
-    match pod.spec().and_then(|spec| spec.node_name.as_deref()) {
-        Some(name) if !name.is_empty() && name != node.name() => {
-            Err(Rejection::unresolvable("node(s) didn't match the requested node name"))
-        }
-        _ => Ok(()),
-    }
-}
-
-pub(super) fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
+fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     let Some(spec) = pod.spec() else { return Ok(()) };
     match untolerated(spec, node, &["NoSchedule", "NoExecute"]).next() {
         Some(_) => Err(Rejection::unresolvable("node(s) had untolerated taint(s)")),
@@ -40,62 +40,91 @@ pub(super) fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     }
 }
 
-pub(super) fn affinity(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
+fn affinity(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     match pod.spec().is_none_or(|spec| node_matches(spec, node)) {
         true => Ok(()),
         false => Err(Rejection::unresolvable("node(s) didn't match Pod's node affinity/selector")),
     }
 }
 
-pub(super) fn ports(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
-    // Use a map, because pods may have thousands of host ports.
-    let mut wanted: HashMap<(i32, &str), Vec<&str>> = HashMap::new();
-    for (address, protocol, port) in pod.host_ports() {
-        wanted.entry((port, protocol)).or_default().push(address);
-    }
-    let any = "0.0.0.0";
-    let clash = |(taken, protocol, port): (&str, &str, i32)| {
-        let addresses = wanted.get(&(port, protocol)).into_iter().flatten();
-        addresses.copied().any(|address| address == taken || address == any || taken == any)
-    };
-    match !wanted.is_empty() && node.pods.iter().flat_map(|other| other.host_ports()).any(clash) {
-        true => {
-            Err(Rejection::resolvable(vec!["node(s) didn't have free ports for the requested pod ports".to_owned()]))
+/// The addresses of a pod's host ports, by port and protocol. It is a map, because pods may have thousands.
+pub(super) struct HostPorts<'a>(HashMap<(i32, &'a str), Vec<&'a str>>);
+
+impl<'a> HostPorts<'a> {
+    pub(super) fn new(pod: &'a PodInfo) -> Self {
+        let mut wanted: HashMap<(i32, &str), Vec<&str>> = HashMap::new();
+        for (address, protocol, port) in pod.host_ports() {
+            wanted.entry((port, protocol)).or_default().push(address);
         }
-        false => Ok(()),
+        Self(wanted)
     }
+
+    pub(super) fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        for (taken, protocol, port) in node.pods.iter().flat_map(|other| other.host_ports()) {
+            let Some(addresses) = self.0.get(&(port, protocol)) else { continue };
+            if addresses.iter().any(|address| *address == taken || *address == "0.0.0.0" || taken == "0.0.0.0") {
+                return Err(Rejection::resolvable("node(s) didn't have free ports for the requested pod ports"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_full(node: &NodeInfo) -> bool {
+    Quantity::new(i64::try_from(node.pods.len() + 1).unwrap_or(i64::MAX), Format::DecimalSi) > node.capacity.pods
+}
+
+/// Reports each resource that the node has too little of, and whether the node would have enough without its pods.
+fn shortages(pod: &PodInfo, node: &NodeInfo, mut report: impl FnMut(&str, bool)) {
+    let mut check = |resource: &str, wanted: Quantity, used: Quantity, allocatable: Quantity| {
+        if used + wanted > allocatable && !wanted.is_zero() {
+            report(resource, wanted <= allocatable);
+        }
+    };
+    let (wanted, used, allocatable) = (&pod.requests, &node.requested, &node.capacity.allocatable);
+    for (at, resource) in COMPUTE.into_iter().enumerate() {
+        check(resource, wanted.compute[at], used.compute[at], allocatable.compute[at]);
+    }
+    for (resource, amount) in &wanted.other {
+        check(resource.as_str(), *amount, used.other(resource), allocatable.other(resource));
+    }
+}
+
+/// Whether [`fit`] passes.
+pub(super) fn fits(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bool) -> bool {
+    let mut fits = !is_full(node);
+    shortages(pod, node, |resource, _| fits &= elsewhere(resource));
+    fits
 }
 
 /// Checks resource fit, skipping the resources for which `elsewhere` is true.
 pub(super) fn fit(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bool) -> Result<(), Rejection> {
     let (mut reasons, mut preemptable) = (Vec::new(), true);
-    let pods =
-        Quantity::new(i64::try_from(node.pods.len() + 1).unwrap_or(i64::MAX), objects::quantity::Format::DecimalSi);
-    if pods > node.allocatable("pods") {
+    if is_full(node) {
         reasons.push("Too many pods".to_owned());
     }
-    for (resource, wanted) in &pod.requests {
-        let allocatable = node.allocatable(resource);
-        let used = node.requested.get(resource).copied().unwrap_or_default();
-        if !wanted.is_zero() && used + *wanted > allocatable && !elsewhere(resource) {
+    shortages(pod, node, |resource, fits_alone| {
+        if !elsewhere(resource) {
             reasons.push(format!("Insufficient {resource}"));
-            preemptable &= *wanted <= allocatable;
+            preemptable &= fits_alone;
         }
+    });
+    match reasons.is_empty() {
+        true => Ok(()),
+        false => Err(Rejection { reasons: Reasons::Formatted(reasons), preemptable, is_final: false }),
     }
-    if reasons.is_empty() { Ok(()) } else { Err(Rejection { reasons, preemptable, is_final: false }) }
 }
 
-/// The resources whose free amount counts toward a node's score.
-const SCORED: [&str; 2] = ["cpu", "memory"];
-
-fn amount(amounts: &Amounts, resource: &str) -> Quantity {
-    amounts.get(resource).copied().unwrap_or_default()
-}
-
-/// The part of the node's resource that is in use.
-fn share(node: &NodeInfo, resource: &str, used: Quantity) -> f64 {
-    let allocatable = node.allocatable(resource).as_f64();
-    if allocatable > 0.0 { (used.as_f64() / allocatable).min(1.0) } else { 1.0 }
+/// The parts of the node's CPU and memory that are in use once `more` is added.
+fn shares(node: &NodeInfo, used: &Compute, more: &Compute) -> [f64; 2] {
+    let share = |at: usize| {
+        let allocatable = node.capacity.compute[at];
+        if allocatable > 0.0 { ((used[at] + more[at]).as_f64() / allocatable).min(1.0) } else { 1.0 }
+    };
+    [share(0), share(1)]
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a fraction of a hundred")]
@@ -105,41 +134,34 @@ fn percent(fraction: f64) -> i64 {
 
 /// More free CPU and memory is better.
 pub(super) fn least_allocated(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let used = |resource| amount(&node.scored, resource) + amount(&pod.scored, resource);
-    let [cpu, memory] = SCORED.map(|resource| share(node, resource, used(resource)));
+    let [cpu, memory] = shares(node, &node.scored, &pod.scored);
     percent(1.0 - (cpu + memory) / 2.0)
 }
 
 /// Scores how much the pod improves the balance of CPU and memory usage. A pod without requests scores zero, or all
 /// such pods would go to one node.
 pub(super) fn balanced(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let requested = SCORED.map(|resource| amount(&pod.requests, resource));
+    let requested = &pod.requests.compute;
     if requested.iter().all(|requested| requested.is_zero()) {
         return 0;
     }
-    let balance = |more: [Quantity; 2]| {
-        let used = |at: usize| amount(&node.requested, SCORED[at]) + more[at];
-        let [cpu, memory] = [0, 1].map(|at| share(node, SCORED[at], used(at)));
+    let balance = |more: &Compute| {
+        let [cpu, memory] = shares(node, &node.requested.compute, more);
         percent(1.0 - (cpu - memory).abs() / 2.0)
     };
-    50 + (50 + balance(requested) - balance([Quantity::default(); 2])) / 2
+    50 + (50 + balance(requested) - balance(&[Quantity::ZERO; 2])) / 2
 }
 
 /// Prefers nodes that have the pod's images, weighted by size. An image on few nodes counts less, or all replicas would
 /// follow the first.
 pub(super) fn image_locality(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
     let wanted = images(pod);
-    let size = |node: &NodeInfo, wanted: &str| {
-        let images = node.node.status.as_ref().and_then(|status| status.images.as_deref()).unwrap_or_default();
-        let named = |name: &String| name == wanted || name.strip_suffix(":latest") == Some(wanted);
-        let found = images.iter().find(|image| image.names.iter().flatten().any(named));
-        found.and_then(|image| image.size_bytes).unwrap_or(0)
-    };
     let count = |number: usize| i64::try_from(number.max(1)).unwrap_or(i64::MAX);
     let (all, most) = (count(nodes.len()), LARGE_IMAGE.saturating_mul(count(wanted.len())));
     let mut sums = vec![0_i64; nodes.len()];
     for image in &wanted {
-        let sizes: Vec<i64> = nodes.iter().map(|node| size(node, image)).collect();
+        let image = Property::Image(image).token();
+        let sizes: Vec<i64> = nodes.iter().map(|node| node.capacity.image_size(image)).collect();
         let having = count(sizes.iter().filter(|size| **size > 0).count());
         for (sum, size) in sums.iter_mut().zip(sizes) {
             *sum = sum.saturating_add(size.saturating_mul(having) / all);
@@ -159,9 +181,8 @@ fn images(pod: &PodInfo) -> Vec<&str> {
 
 /// The weights of the preferred node affinity terms that match.
 pub(super) fn preferred_affinity(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let affinity = pod.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
-    let terms = affinity.and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_deref());
-    let matching = terms.unwrap_or_default().iter().filter(|term| term_matches(&term.preference, node));
+    let terms = pod.spec().map(preferred_node_terms).unwrap_or_default();
+    let matching = terms.iter().filter(|term| term_matches(&term.preference, node));
     matching.map(|term| i64::from(term.weight)).sum()
 }
 

@@ -35,6 +35,8 @@ pub(super) struct VolumeState<'a> {
     unbound_claims: Vec<UnboundClaim<'a>>,
     /// UIDs of pods that use one of the pod's `ReadWriteOncePod` PVCs.
     conflicting_pods: Vec<String>,
+    /// Whether any volume of the pod can reject a node.
+    restricts: bool,
 }
 
 /// An unbound `WaitForFirstConsumer` PVC.
@@ -71,7 +73,8 @@ impl<'a> VolumeState<'a> {
         }
         unbound_claims.sort_by_key(|one| requested(one.claim));
         let conflicting_pods = restrictions::conflicting_pods(pod, cluster);
-        Ok(Self { pod, cluster, bound, unbound_claims, conflicting_pods })
+        let restricts = !pod.claims.is_empty() || restrictions::has_disk(pod);
+        Ok(Self { pod, cluster, bound, unbound_claims, conflicting_pods, restricts })
     }
 
     /// A copy of this state without the pods with these UIDs.
@@ -82,7 +85,7 @@ impl<'a> VolumeState<'a> {
 
     /// The filters in upstream's order.
     pub(super) fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
-        if self.pod.spec().is_none_or(|spec| spec.volumes.as_ref().is_none_or(Vec::is_empty)) {
+        if !self.restricts {
             return Ok(());
         }
         restrictions::filter(self.pod, node, &self.conflicting_pods)?;

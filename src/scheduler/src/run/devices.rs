@@ -4,8 +4,9 @@ use super::Scheduler;
 use super::claim_prebind::ClaimPreBind;
 use crate::cycle::FitError;
 use crate::devices::is_left_by;
-use crate::plugins::{CLAIM_UNAVAILABLE, SHARE_ID_PLACEHOLDER, reservations};
+use crate::plugins::{CLAIM_UNAVAILABLE, Rejection, SHARE_ID_PLACEHOLDER, reservations};
 use crate::pod_groups::group_of;
+use crate::queue::Trigger;
 use crate::state::PodInfo;
 use client::{Change, Informers, Subscription};
 use jiff::Timestamp;
@@ -14,7 +15,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimConsumerReference, ResourceSlice,
 };
 use kube::ResourceExt;
-use objects::devices::{consumers, is_allocated, is_extended_resource, is_group};
+use objects::devices::{consumers, is_allocated, is_group};
 use std::sync::Arc;
 
 pub(super) enum DeviceChange {
@@ -61,17 +62,11 @@ impl DeviceChanges {
     }
 }
 
-/// Whether the pod may be served by devices.
-fn wants_devices(pod: &PodInfo) -> bool {
-    pod.spec().is_some_and(|spec| spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()))
-        || pod.requests.keys().any(|resource| is_extended_resource(resource))
-}
-
 fn uses(pod: &PodInfo, claim: &ResourceClaim) -> bool {
     let is_it = |name: &Option<String>| name.is_some() && *name == claim.metadata.name;
     let mut named = pod.spec().into_iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     let mut made = pod.pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
-    // This runs for every pending pod on each claim change.
+    // This runs for every waiting pod that uses devices, on each claim change.
     claim.metadata.namespace.as_deref() == Some(pod.namespace())
         && (named.any(|one| is_it(&one.resource_claim_name)) || made.any(|one| is_it(&one.resource_claim_name)))
 }
@@ -90,7 +85,7 @@ impl Scheduler {
                     Change::Added(new) | Change::Modified { new, .. } => drop(slices.insert(name, new)),
                 }
                 if !same {
-                    self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
+                    self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
                 }
             }
             DeviceChange::Class(change) => {
@@ -99,8 +94,8 @@ impl Scheduler {
                     Change::Deleted(_) => drop(classes.remove(&name)),
                     Change::Added(new) | Change::Modified { new, .. } => drop(classes.insert(name, new)),
                 }
-                self.queue.release(wants_devices);
-                self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
+                self.queue.release(&Trigger::Devices, |_| true);
+                self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
             }
             DeviceChange::TaintRule(change) => {
                 let (name, rules) = (change.object().name_any(), &mut self.cluster.devices.taint_rules);
@@ -108,7 +103,7 @@ impl Scheduler {
                     Change::Deleted(_) => drop(rules.remove(&name)),
                     Change::Added(new) | Change::Modified { new, .. } => drop(rules.insert(name, new)),
                 }
-                self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
+                self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
             }
             DeviceChange::Claim(change) => self.device_claim_changed(change),
         }
@@ -125,14 +120,14 @@ impl Scheduler {
             self.cluster.devices.claims.insert(key, claim.clone());
         }
         let concerned = |pod: &PodInfo| uses(pod, &claim);
-        self.queue.release(concerned);
+        self.queue.release(&Trigger::Devices, concerned);
         // Deallocated devices may help any pod.
         let former = change.old().map_or(&claim, |old| old);
         if is_allocated(former) && (gone || !is_allocated(&claim)) {
-            self.queue.release(wants_devices);
-            self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
+            self.queue.release(&Trigger::Devices, |_| true);
+            self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
         } else {
-            self.queue.requeue_unschedulable(Timestamp::now(), concerned);
+            self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), concerned);
         }
     }
 
@@ -140,13 +135,13 @@ impl Scheduler {
     pub(super) fn claims_named(&mut self, change: &Change<Pod>, uid: &str) {
         let names = |pod: &Pod| pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
         if change.old().is_some_and(|old| names(old) != names(change.object())) {
-            self.queue.release(|pod| pod.uid() == uid);
+            self.queue.release_pod(uid);
         }
     }
 
     /// Assumes the allocations that made the node fit.
     pub(super) fn assume_devices(&mut self, pod: &PodInfo, node: &str) {
-        if !wants_devices(pod) {
+        if !pod.wants_devices() {
             return;
         }
         let mut grants = reservations(pod, &self.cluster, node);
@@ -164,8 +159,8 @@ impl Scheduler {
     /// Reverts the pod's assumed allocations. No claim event follows, so waiting pods are requeued here.
     pub(super) fn revert_devices(&mut self, uid: &str) {
         if self.cluster.devices.revert(uid) {
-            self.queue.release(wants_devices);
-            self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
+            self.queue.release(&Trigger::Devices, |_| true);
+            self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
         }
     }
 
@@ -173,7 +168,7 @@ impl Scheduler {
     pub(super) fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
         let reservations = self.cluster.devices.take_for_binding(pod.uid());
         let is_left = |claim: &&Arc<ResourceClaim>| is_left_by(&pod, claim);
-        let leftover_claims: Vec<_> = match wants_devices(&pod) {
+        let leftover_claims: Vec<_> = match pod.wants_devices() {
             true => self.cluster.devices.claims.values().filter(is_left).cloned().collect(),
             false => Vec::new(),
         };
@@ -185,7 +180,7 @@ impl Scheduler {
     /// Deallocates a claim that pins an unschedulable pod: its own, or its group's if no member is scheduled. Returns
     /// false if there is none.
     pub(super) fn deallocate_pinning_claim(&self, pod: &Arc<PodInfo>, fit_error: &FitError) -> bool {
-        let mut reasons = fit_error.rejections.values().flat_map(|rejection| &rejection.reasons);
+        let mut reasons = fit_error.rejections.values().flat_map(Rejection::reasons);
         if !reasons.any(|reason| reason == CLAIM_UNAVAILABLE) {
             return false;
         }

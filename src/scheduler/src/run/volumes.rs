@@ -2,6 +2,7 @@
 //! blocking others.
 
 use super::Scheduler;
+use crate::queue::Trigger;
 use crate::state::PodInfo;
 use crate::volume_binding::{BindProgress, PodBinding, VolumeBinding};
 use client::{Change, Informers, ObjectKey, Subscription};
@@ -116,12 +117,12 @@ impl Scheduler {
             }
             StorageChange::Node(change) => {
                 apply_change(&mut self.cluster.csi_nodes, change.object().name_any(), change);
-                self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
+                self.queue.requeue_for(&Trigger::Storage, Timestamp::now(), |_| true);
             }
             StorageChange::Driver(change) => {
                 let name = change.object().name_any();
                 apply_change(&mut self.cluster.csi_drivers, name, change);
-                self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
+                self.queue.requeue_for(&Trigger::Storage, Timestamp::now(), |_| true);
             }
             StorageChange::Capacity(change) => {
                 let capacity = change.object();
@@ -142,7 +143,7 @@ impl Scheduler {
             self.cluster.attachments.remove(&node);
         }
         if is_gone {
-            self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
+            self.queue.requeue_for(&Trigger::Storage, Timestamp::now(), |_| true);
         }
     }
 
@@ -185,9 +186,9 @@ impl Scheduler {
 
     /// Requeues the pods that use the PVC.
     fn wake_users(&mut self, namespace: &str, claim: &str) {
-        let uses = |pod: &PodInfo| pod.uses(namespace, claim);
-        self.queue.release(uses);
-        self.queue.requeue_unschedulable(Timestamp::now(), uses);
+        let trigger = Trigger::Claim(namespace.to_owned(), claim.to_owned());
+        self.queue.release(&trigger, |_| true);
+        self.queue.requeue_for(&trigger, Timestamp::now(), |_| true);
     }
 
     /// Requeues the pods with an unbound PVC of the class.
@@ -197,8 +198,8 @@ impl Scheduler {
             let mut claims = pod.claims.iter().filter_map(|claim| cluster.claim(pod, &claim.name));
             claims.any(|claim| volume_of(claim).is_none() && class_of(claim) == class)
         };
-        self.queue.release(seeks);
-        self.queue.requeue_unschedulable(Timestamp::now(), seeks);
+        self.queue.release(&Trigger::Storage, seeks);
+        self.queue.requeue_for(&Trigger::Storage, Timestamp::now(), seeks);
     }
 
     /// Starts volume binding for an assumed pod.

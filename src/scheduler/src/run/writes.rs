@@ -10,7 +10,7 @@ use client::{EventRecorder, EventType, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use k8s_openapi::serde::de::IgnoredAny;
 use kube::Client;
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
 use objects::volumes::{SELECTED_NODE, annotation, binding};
@@ -91,7 +91,7 @@ impl ApiWriter {
             let api = writer.pods(&pod);
             let bound = match writer.prebind_claims(&pod, &node, &devices).await {
                 Ok(given) => {
-                    let bound: kube::Result<Status> =
+                    let bound: kube::Result<IgnoredAny> =
                         api.create_subresource("binding", pod.name(), &PostParams::default(), &binding).await;
                     // After a transport error the pod may be bound anyway.
                     if matches!(bound, Err(kube::Error::Api(_))) {
@@ -144,11 +144,11 @@ impl ApiWriter {
     /// Returns the resource version of the write, or 0 if none was needed.
     async fn write_volume_binding(&self, volume_binding: &VolumeBinding, node: &str) -> kube::Result<u64> {
         let (claim, params) = (&volume_binding.claim, PatchParams::default());
-        let meta = if let Some(volume) = &volume_binding.volume {
+        let written = if let Some(volume) = &volume_binding.volume {
             let Some(patch) = binding(volume, claim) else { return Ok(0) };
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
             let name = volume.metadata.name.as_deref().unwrap_or_default();
-            api.patch(name, &params, &Patch::Merge(patch)).await?.metadata
+            api.patch_meta(name, &params, &Patch::Merge(patch)).await?
         } else {
             if annotation(&claim.metadata, SELECTED_NODE) == Some(node) {
                 return Ok(0);
@@ -157,9 +157,9 @@ impl ApiWriter {
             let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
             let patch = json!({"metadata": {"uid": claim.metadata.uid, "annotations": {SELECTED_NODE: node}}});
             let name = claim.metadata.name.as_deref().unwrap_or_default();
-            api.patch(name, &params, &Patch::Merge(patch)).await?.metadata
+            api.patch_meta(name, &params, &Patch::Merge(patch)).await?
         };
-        Ok(meta.resource_version.and_then(|revision| revision.parse().ok()).unwrap_or(0))
+        Ok(written.revision)
     }
 
     /// Reports a failed volume binding.
@@ -201,7 +201,9 @@ impl ApiWriter {
         tokio::spawn(async move {
             let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": null}});
             let api = writer.pods(&pod);
-            if let Err(error) = api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(patch)).await {
+            if let Err(error) =
+                api.patch_status_meta(pod.name(), &PatchParams::default(), &Patch::Strategic(patch)).await
+            {
                 tracing::debug!(namespace = pod.namespace(), name = pod.name(), %error, "cannot clear the pod's nominated node");
             }
         });
@@ -227,7 +229,7 @@ impl ApiWriter {
         let api: Api<PodGroup> = Api::namespaced(self.client.clone(), namespace);
         tokio::spawn(async move {
             let name = group.metadata.name.as_deref().unwrap_or_default();
-            if let Err(error) = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
+            if let Err(error) = api.patch_status_meta(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
                 tracing::debug!(name, %error, "cannot update PodGroup status");
             }
         });
@@ -268,7 +270,7 @@ impl ApiWriter {
         let mut revision = pod.pod.metadata.resource_version.clone();
         for _ in 0..ATTEMPTS {
             patch["metadata"]["resourceVersion"] = json!(revision);
-            match api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(&patch)).await {
+            match api.patch_status_meta(pod.name(), &PatchParams::default(), &Patch::Strategic(&patch)).await {
                 Err(error) if is_conflict(&error) => {}
                 other => return other.map(drop),
             }
@@ -306,7 +308,7 @@ impl ApiWriter {
             "lastTransitionTime": whole_second(Timestamp::now()),
         }]}});
         let api = self.pods(victim);
-        api.patch_status(victim.name(), &PatchParams::default(), &Patch::Strategic(condition)).await?;
+        api.patch_status_meta(victim.name(), &PatchParams::default(), &Patch::Strategic(condition)).await?;
         let uid = Preconditions { uid: Some(victim.uid().to_owned()), ..Preconditions::default() };
         let params = DeleteParams { preconditions: Some(uid), ..DeleteParams::default() };
         api.delete(victim.name(), &params).await.map(drop)

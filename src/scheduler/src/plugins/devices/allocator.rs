@@ -218,8 +218,8 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
             );
             // Exhausting the shared budget is not an error in the claim.
             match limits.budget.borrow().spent() < MAX_CEL_COST {
-                true => Rejection::fatal(&reason),
-                false => Rejection::unresolvable(&reason),
+                true => Rejection::fatal(reason),
+                false => Rejection::unresolvable(reason),
             }
         };
         let view = match &mut self.views[number] {

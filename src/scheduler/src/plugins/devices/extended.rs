@@ -24,7 +24,7 @@ pub(super) fn requested_resources<'a>(pod: &'a PodInfo, devices: &'a DeviceCache
     if devices.classes.is_empty() {
         return Vec::new();
     }
-    let asked = pod.requests.iter().filter(|(name, amount)| !amount.is_zero() && is_extended_resource(name));
+    let asked = pod.requests.other.iter().filter(|(name, amount)| !amount.is_zero() && is_extended_resource(name));
     let of_class = |(resource, _): (&'a String, &Quantity)| {
         Some(ExtendedResource { resource, class: devices.class_of(resource)?.as_ref() })
     };

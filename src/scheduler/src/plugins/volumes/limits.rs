@@ -21,7 +21,7 @@ pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> Resul
         first && !drivers.iter().any(|there| there.name == **driver)
     });
     if let Some(driver) = missing {
-        return Err(Rejection::unresolvable(&format!("{driver} CSI driver is not installed on the node")));
+        return Err(Rejection::unresolvable(format!("{driver} CSI driver is not installed on the node")));
     }
     let limits = drivers.iter().filter_map(|driver| Some((driver.name.as_str(), driver.allocatable.as_ref()?.count?)));
     let mut limits = limits.peekable();
@@ -40,7 +40,7 @@ pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> Resul
         let more = new.difference(&attached).filter(of_driver).count();
         let all = attached.iter().filter(of_driver).count() + more;
         if more > 0 && all > usize::try_from(limit).unwrap_or(0) {
-            return Err(Rejection::resolvable(vec![TOO_MANY.to_owned()]));
+            return Err(Rejection::resolvable(TOO_MANY));
         }
     }
     Ok(())

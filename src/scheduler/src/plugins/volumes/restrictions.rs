@@ -1,5 +1,6 @@
 //! The VolumeRestrictions plugin: `ReadWriteOncePod` PVCs and disks that pods cannot share.
 
+use crate::label_index::{Property, Token};
 use crate::plugins::Rejection;
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::Volume;
@@ -18,20 +19,32 @@ pub(super) fn conflicting_pods(pod: &PodInfo, cluster: &Cluster) -> Vec<String> 
     if claims.is_empty() {
         return Vec::new();
     }
-    let others = cluster.nodes().flat_map(|node| &node.pods).filter(|other| other.uid() != pod.uid());
-    let conflicting = others.filter(|other| claims.iter().any(|claim| other.uses(pod.namespace(), claim)));
+    let namespace = pod.namespace();
+    let tokens: Vec<Token> = claims.iter().copied().map(|name| Property::Claim { namespace, name }.token()).collect();
+    let others = cluster
+        .index()
+        .candidates(&tokens)
+        .into_iter()
+        .map(|(other, _)| other)
+        .filter(|other| other.uid() != pod.uid());
+    let conflicting = others.filter(|other| claims.iter().any(|claim| other.uses(namespace, claim)));
     conflicting.map(|other| other.uid().to_owned()).collect()
 }
 
 pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, conflicting: &[String]) -> Result<(), Rejection> {
     let clash = |own: &Volume| node.pods.iter().flat_map(|other| volumes(other)).any(|other| conflicts(own, other));
     if volumes(pod).iter().filter(|volume| is_disk(volume)).any(clash) {
-        return Err(Rejection::resolvable(vec![ATTACHED.to_owned()]));
+        return Err(Rejection::resolvable(ATTACHED));
     }
     match conflicting.is_empty() {
         true => Ok(()),
-        false => Err(Rejection::resolvable(vec![CLAIMED.to_owned()])),
+        false => Err(Rejection::resolvable(CLAIMED)),
     }
+}
+
+/// Whether the pod has a disk that pods cannot share.
+pub(super) fn has_disk(pod: &PodInfo) -> bool {
+    volumes(pod).iter().any(is_disk)
 }
 
 fn volumes(pod: &PodInfo) -> &[Volume] {

@@ -32,8 +32,7 @@ impl Scheduler {
     /// Whether the group may preempt and any lower-priority pod exists.
     fn may_preempt(&self, members: &[Arc<PodInfo>], priority: i32) -> bool {
         let never = |pod: &Arc<PodInfo>| pod.spec().and_then(|s| s.preemption_policy.as_deref()) == Some("Never");
-        !members.iter().any(never)
-            && self.cluster.nodes().any(|node| node.pods.iter().any(|pod| pod.priority() < priority))
+        !members.iter().any(never) && self.cluster.has_pod_below(priority)
     }
 
     pub(super) async fn plan_preemption(&mut self, attempt: &GangAttempt<'_>) -> Option<GangPreemption> {
