@@ -70,7 +70,7 @@ pub(crate) fn start(context: &Context) {
     let queue = context.queue("attach-detach");
     context.feed_own(&nodes, &queue);
     // Reconciling a node scans all its pods, so enqueue it only for pods that may need an attachment.
-    context.feed(&pods, &queue, |change| {
+    context.feed_pods(&queue, |change| {
         let pod = change.object();
         let node = pods::node_name(pod).filter(|_| !claims_of(pod).is_empty());
         node.map(ObjectKey::cluster).into_iter().collect()

@@ -22,7 +22,7 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricStatus,
 };
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use kube::api::PostParams;
 use objects::pods::is_selectable;
 use objects::quantity::Quantity;
@@ -334,7 +334,11 @@ impl HpaSync<'_> {
             let text = format!("couldn't convert selector into a corresponding internal selector object: {error}");
             ("InvalidSelector", HpaError::new(text))
         })?;
-        let mut pods = self.controller.pods.in_namespace(&self.key.namespace);
+        // The label index finds the pods that match the equality requirements.
+        let keys = selector.requirements().iter().map(|requirement| requirement.key());
+        let exact = keys.filter_map(|key| Some((key.to_owned(), selector.exact(key)?.to_owned())));
+        let indexed = LabelSelector { match_labels: Some(exact.collect()), match_expressions: None };
+        let mut pods = self.controller.pods.by_label(Some(self.key.namespace.as_str()), &indexed).unwrap_or_default();
         pods.retain(|pod| is_chosen(&selector, pod));
         let masters = self.controller.hpas_selecting(self.key, &selector, &pods);
         if masters.len() > 1 {

@@ -1,21 +1,25 @@
 //! The context shared by all controllers: client, informers, configuration and task tracking.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use client::Api;
 use client::informer::Observed;
 use client::{Change, EventRecorder, Informer, Informers, ObjectKey};
 use futures::future::BoxFuture;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::Pod;
 use kube::Resource;
 use objects::crd_summary::Definition;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::Config;
+use crate::pod_handlers::PodHandlers;
 use crate::queue::Queue;
 use crate::runner::{self, Reconcile};
+use crate::selector_index::HasSelector;
+use crate::urgency::{self, Urgency};
+use crate::{Config, controller_ref};
 
 /// Reconciliations of one controller that run at the same time.
 const WORKERS: usize = 8;
@@ -27,11 +31,19 @@ pub(crate) struct Context {
     pub(crate) config: Arc<Config>,
     pub(crate) stop: CancellationToken,
     tasks: TaskTracker,
+    pod_handlers: Arc<OnceLock<PodHandlers>>,
 }
 
 impl Context {
     pub(crate) fn new(client: kube::Client, informers: Informers, config: Config, stop: CancellationToken) -> Self {
-        Self { client, informers, config: Arc::new(config), stop, tasks: TaskTracker::new() }
+        Self {
+            client,
+            informers,
+            config: Arc::new(config),
+            stop,
+            tasks: TaskTracker::new(),
+            pod_handlers: Arc::default(),
+        }
     }
 
     pub(crate) fn api<K>(&self, namespace: &str) -> Api<K>
@@ -70,20 +82,66 @@ impl Context {
         self.tasks.wait().await;
     }
 
-    /// Enqueues the keys that `map` returns for each change. Runs on the informer's runtime.
+    /// Calls `handler` for each change. Runs on the informer's runtime.
+    pub(crate) fn on_change<K: Observed>(&self, informer: &Informer<K>, handler: impl Fn(&Change<K>) + Send + 'static) {
+        let mut changes = informer.subscribe();
+        let _beside = self.informers.enter();
+        self.spawn(async move {
+            while let Some(change) = changes.next().await {
+                handler(&change);
+                // Yield: there may be thousands of changes, and node informers share these threads.
+                tokio::task::consume_budget().await;
+            }
+        });
+    }
+
+    /// Like [`Self::on_change`] for the informer of all pods, whose handlers share one subscription.
+    pub(crate) fn on_pod_change(&self, handler: impl Fn(&Change<Pod>) + Send + 'static) {
+        let handlers = self.pod_handlers.get_or_init(|| {
+            let (handlers, task) = PodHandlers::new(self.informers.of());
+            let _beside = self.informers.enter();
+            self.spawn(task);
+            handlers
+        });
+        handlers.add(Box::new(handler));
+    }
+
+    /// Enqueues the keys that `map` returns for each change.
     pub(crate) fn feed<K: Observed>(
         &self,
         informer: &Informer<K>,
         queue: &Queue,
         map: impl Fn(&Change<K>) -> Vec<ObjectKey> + Send + 'static,
     ) {
-        let (mut changes, queue) = (informer.subscribe(), queue.clone());
-        let _beside = self.informers.enter();
-        self.spawn(async move {
-            while let Some(change) = changes.next().await {
-                map(&change).into_iter().for_each(|key| queue.add(key));
-                // Yield: there may be thousands of changes, and node informers share these threads.
-                tokio::task::consume_budget().await;
+        let queue = queue.clone();
+        self.on_change(informer, move |change| map(change).into_iter().for_each(|key| queue.add(key)));
+    }
+
+    /// Like [`Self::feed`] for the informer of all pods.
+    pub(crate) fn feed_pods(&self, queue: &Queue, map: impl Fn(&Change<Pod>) -> Vec<ObjectKey> + Send + 'static) {
+        let queue = queue.clone();
+        self.on_pod_change(move |change| map(change).into_iter().for_each(|key| queue.add(key)));
+    }
+
+    /// Like [`Self::feed_own`], but batches updates that leave the spec as it is, such as the controller's own.
+    pub(crate) fn feed_own_batched<K: Observed>(&self, informer: &Informer<K>, queue: &Queue) {
+        let queue = queue.clone();
+        self.on_change(informer, move |change| {
+            queue.add_with(urgency::of_own_object(change), ObjectKey::of(&**change.object()));
+        });
+    }
+
+    /// Enqueues the controller of each changed pod among `owners`, or those that may adopt it.
+    pub(crate) fn feed_pod_owners<O: HasSelector + Resource<DynamicType = ()>>(
+        &self,
+        owners: &Informer<O>,
+        queue: &Queue,
+        urgency_of: impl Fn(&Change<Pod>, &Informer<Pod>) -> Urgency + Send + 'static,
+    ) {
+        let (owners, queue, pods) = (owners.clone(), queue.clone(), self.informers.of::<Pod>());
+        self.on_pod_change(move |change| {
+            for key in controller_ref::owner_keys(change, &owners) {
+                queue.add_with(urgency_of(change, &pods), key);
             }
         });
     }

@@ -8,9 +8,7 @@ use client::informer::Observed;
 use client::retry::is_not_found;
 use client::{Change, Index, Informer, ObjectKey};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
-    LabelSelector, LabelSelectorRequirement, ObjectMeta, OwnerReference,
-};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use kube::Resource;
 use kube::api::{Patch, PatchParams};
 use kube::core::{Selector, SelectorExt};
@@ -19,6 +17,7 @@ use serde_json::json;
 
 use crate::error::ReconcileError;
 use crate::pods::BURST;
+use crate::selector_index::{self, HasSelector, SelectorRef};
 
 /// The controller owner reference for objects that `owner` creates.
 pub(crate) fn controller_reference<K: Resource<DynamicType = ()>>(owner: &K) -> OwnerReference {
@@ -57,52 +56,34 @@ pub(crate) fn selector(selector: &LabelSelector) -> Result<Selector, ReconcileEr
 
 /// Like `matches`, but avoids converting the selector; for hot paths.
 pub(crate) fn selects(selector: &LabelSelector, meta: &ObjectMeta) -> bool {
-    let label = |name: &String| meta.labels.as_ref().and_then(|labels| labels.get(name));
-    let holds = |requirement: &LabelSelectorRequirement| {
-        let value = label(&requirement.key);
-        let listed = || value.is_some_and(|value| requirement.values.iter().flatten().any(|one| one == value));
-        match requirement.operator.as_str() {
-            "In" => listed(),
-            "NotIn" => !listed(),
-            "Exists" => value.is_some(),
-            "DoesNotExist" => value.is_none(),
-            _ => false,
-        }
-    };
-    selector.match_labels.iter().flatten().all(|(name, value)| label(name) == Some(value))
-        && selector.match_expressions.iter().flatten().all(holds)
+    SelectorRef::new(selector).matches(meta)
 }
 
-fn selects_all(selector: &LabelSelector) -> bool {
-    selector.match_labels.iter().flatten().next().is_none()
-        && selector.match_expressions.iter().flatten().next().is_none()
+/// The changed object's old and new controller, if they are of kind `O`.
+pub(crate) fn controller_keys<K: Resource, O: Resource<DynamicType = ()>>(change: &Change<K>) -> Vec<ObjectKey> {
+    let namespace = change.object().meta().namespace.as_deref().unwrap_or_default();
+    let states = [Some(change.object()), change.old()].into_iter().flatten();
+    let mut references: Vec<&OwnerReference> = states
+        .filter_map(|object| controller_of(object.meta()))
+        .filter(|reference| reference.kind == O::kind(&()))
+        .collect();
+    references.dedup_by(|one, other| one.name == other.name);
+    references.into_iter().map(|reference| ObjectKey::new(namespace, reference.name.clone())).collect()
 }
 
 /// The owners of kind `O` to enqueue for a change: the object's old and new controller, or all possible adopters of an
 /// orphan.
-pub(crate) fn owner_keys<K, O>(
-    change: &Change<K>,
-    owners: &Informer<O>,
-    label_selector: impl Fn(&O) -> Option<LabelSelector>,
-) -> Vec<ObjectKey>
+pub(crate) fn owner_keys<K, O>(change: &Change<K>, owners: &Informer<O>) -> Vec<ObjectKey>
 where
     K: Resource,
-    O: Observed<DynamicType = ()>,
+    O: HasSelector + Resource<DynamicType = ()>,
 {
-    let meta = change.object().meta();
-    let namespace = meta.namespace.clone().unwrap_or_default();
-    let states = [Some(change.object()), change.old()].into_iter().flatten();
-    let mut keys: Vec<_> = states
-        .filter_map(|object| controller_of(object.meta()))
-        .filter(|reference| reference.kind == O::kind(&()))
-        .map(|reference| ObjectKey::new(namespace.clone(), reference.name.clone()))
-        .collect();
+    let (meta, mut keys) = (change.object().meta(), controller_keys::<K, O>(change));
     if controller_of(meta).is_none() && !matches!(change, Change::Deleted(_)) {
-        let adopts = |owner: &O| label_selector(owner).is_some_and(|s| !selects_all(&s) && selects(&s, meta));
-        let all = owners.in_namespace(&namespace);
-        keys.extend(all.iter().filter(|owner| adopts(owner)).map(|owner| ObjectKey::of(&**owner)));
+        let mut adopters = selector_index::selecting(owners, meta);
+        adopters.retain(|owner| owner.selector_ref().is_some_and(|selector| !selector.is_empty()));
+        keys.extend(adopters.iter().map(|owner| ObjectKey::of(&**owner)));
     }
-    keys.dedup();
     keys
 }
 
@@ -114,13 +95,22 @@ pub(crate) fn owned<K: Observed>(informer: &Informer<K>, namespace: &str, uid: &
     found
 }
 
-/// The objects that the owner controls, plus the orphans in `namespace`.
-pub(crate) fn candidates<K: Observed>(informer: &Informer<K>, namespace: &str, uid: &str) -> Vec<Arc<K>> {
+/// The objects that the owner controls, plus the orphans in `namespace` that match its selector.
+pub(crate) fn candidates<K: Observed>(
+    informer: &Informer<K>,
+    namespace: &str,
+    uid: &str,
+    selector: &LabelSelector,
+) -> Result<Vec<Arc<K>>, ReconcileError> {
     let orphans = Index { name: "orphans", values: orphan_namespace::<K> };
     let mut found = owned(informer, namespace, uid);
     found.retain(|object| is_controlled_by(object.meta(), uid));
-    found.extend(informer.by_index(&orphans, namespace));
-    found
+    // Most namespaces have no orphans, and some have thousands.
+    if informer.count_by_index(&orphans, namespace) > 0 {
+        let matching = informer.by_label(Some(namespace), selector)?;
+        found.extend(matching.into_iter().filter(|object| controller_of(object.meta()).is_none()));
+    }
+    Ok(found)
 }
 
 fn orphan_namespace<K: Resource>(object: &K) -> Vec<String> {
@@ -299,6 +289,20 @@ mod tests {
                     assert_eq!(selects(&label_selector, &pod.metadata), expected, "{label_selector:?}");
                 }
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn candidates_do_not_grow_with_unrelated_orphans() {
+        let selector: LabelSelector = serde_json::from_value(json!({"matchLabels": {"app": "a"}})).unwrap();
+        for size in [2, 100] {
+            let fake = client::testing::FakeApi::new();
+            fake.put(&labelled(pod("orphan", "Running"), &[("app", "a")])).unwrap();
+            (0..size).for_each(|number| fake.put(&pod(&format!("p{number}"), "Running")).unwrap());
+            let informers = client::Informers::new(fake.client());
+            let pods: Informer<k8s_openapi::api::core::v1::Pod> = informers.of();
+            pods.synced().await;
+            assert_eq!(candidates(&pods, "ns", "me", &selector).unwrap().len(), 1);
         }
     }
 }

@@ -42,8 +42,7 @@ pub(crate) fn start(context: &Context) {
     let (crons, jobs) = (context.informers.of::<CronJob>(), context.informers.of::<Job>());
     let queue = context.queue("cronjob");
     context.feed_own(&crons, &queue);
-    let owners = crons.clone();
-    context.feed(&jobs, &queue, move |change| controller_ref::owner_keys(change, &owners, |_: &CronJob| None));
+    context.feed(&jobs, &queue, controller_ref::controller_keys::<Job, CronJob>);
     let ready = vec![synced(&crons), synced(&jobs)];
     let events = context.recorder("cronjob-controller");
     let (expectations, statuses, edits) =

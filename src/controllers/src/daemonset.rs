@@ -17,9 +17,10 @@ use kube::api::{DeleteParams, PostParams};
 
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
-use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::expectations::Expectations;
 use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods, revisions};
 
 struct Controller {
@@ -30,6 +31,7 @@ struct Controller {
     revisions: Informer<ControllerRevision>,
     expectations: Expectations,
     history: Expectations,
+    status_writes: Expectations,
     failure_backoff: FailureBackoff,
     events: EventRecorder,
 }
@@ -38,15 +40,14 @@ pub(crate) fn start(context: &Context) {
     let (sets, pods) = (context.informers.of::<DaemonSet>(), context.informers.of::<Pod>());
     let (nodes, revisions) = (context.informers.of::<Node>(), context.informers.of::<ControllerRevision>());
     let queue = context.queue("daemonset");
-    context.feed_own(&sets, &queue);
-    let adopters = sets.clone();
-    context.feed(&pods, &queue, move |change| {
-        controller_ref::owner_keys(change, &adopters, |set| Some(set.spec.selector.clone()))
+    context.feed_own_batched(&sets, &queue);
+    context.feed_pod_owners(&sets, &queue, urgency::of_owned_pod);
+    context.feed(&revisions, &queue, controller_ref::controller_keys::<ControllerRevision, DaemonSet>);
+    let (all, later) = (sets.clone(), queue.clone());
+    // A sync reads all nodes, so one sync covers the nodes that join or change together.
+    context.on_change(&nodes, move |change| {
+        sets_concerned(change, &all).into_iter().for_each(|key| later.add_with(Urgency::Batched, key));
     });
-    let adopters = sets.clone();
-    context.feed(&revisions, &queue, move |change| controller_ref::owner_keys(change, &adopters, |_| None));
-    let all = sets.clone();
-    context.feed(&nodes, &queue, move |change| sets_concerned(change, &all));
     let ready = vec![synced(&sets), synced(&pods), synced(&nodes), synced(&revisions)];
     let events = context.recorder("daemonset-controller");
     let (expectations, history, failure_backoff) =
@@ -59,6 +60,7 @@ pub(crate) fn start(context: &Context) {
         revisions,
         expectations,
         history,
+        status_writes: Expectations::default(),
         failure_backoff,
         events,
     };
@@ -95,7 +97,7 @@ impl Controller {
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
         let selector = controller_ref::selector(&set.spec.selector)?;
-        let candidates = controller_ref::candidates(informer, namespace, uid);
+        let candidates = controller_ref::candidates(informer, namespace, uid, &set.spec.selector)?;
         let claims = controller_ref::classify(candidates, &selector, uid, meta.deletion_timestamp.is_some());
         controller_ref::adopt_and_release(&self.context.api(namespace), &self.context.api(namespace), set, claims).await
     }
@@ -121,7 +123,8 @@ impl Controller {
         }
         let (key, object) = (ObjectKey::of(set), DaemonSet { status: Some(status), ..set.clone() });
         let api = self.context.api::<DaemonSet>(&key.namespace);
-        api.replace_status(&key.name, &PostParams::default(), &object).await?;
+        let written = api.replace_status_meta(&key.name, &PostParams::default(), &object).await?;
+        self.status_writes.expect_revision(&key, written.revision);
         Ok(())
     }
 
@@ -181,7 +184,9 @@ impl Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        let is_current = self.status_writes.satisfied(&key, &self.sets);
         let Some(set) = self.sets.get_key(&key) else {
+            self.status_writes.forget(&key);
             self.expectations.forget(&key);
             self.history.forget(&key);
             self.failure_backoff.forget(&key);
@@ -190,8 +195,11 @@ impl Reconcile for Controller {
         if set.metadata.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
-        if !self.history.satisfied(&key, &self.revisions) || !self.expectations.satisfied(&key, &self.pods) {
-            return Ok(Next::After(RECHECK_DELAY));
+        if !is_current
+            || !self.history.satisfied(&key, &self.revisions)
+            || !self.expectations.satisfied(&key, &self.pods)
+        {
+            return Ok(Next::StaleCache);
         }
         let owned = self.claimed(&set, &self.pods).await?;
         let history = self.claimed(&set, &self.revisions).await?;

@@ -25,6 +25,7 @@ use crate::expectations::Expectations;
 use crate::pod_control::message;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::Urgency;
 
 struct Controller {
     context: Context,
@@ -32,6 +33,7 @@ struct Controller {
     sets: Informer<ReplicaSet>,
     pods: Informer<Pod>,
     expectations: Expectations,
+    status_writes: Expectations,
     events: EventRecorder,
 }
 
@@ -39,30 +41,65 @@ pub(crate) fn start(context: &Context) {
     let (deployments, sets) = (context.informers.of::<Deployment>(), context.informers.of::<ReplicaSet>());
     let pods = context.informers.of::<Pod>();
     let queue = context.queue("deployment");
-    context.feed_own(&deployments, &queue);
-    let adopters = deployments.clone();
-    context.feed(&sets, &queue, move |change| {
-        controller_ref::owner_keys(change, &adopters, |deployment| Some(deployment.spec.selector.clone()))
+    context.feed_own_batched(&deployments, &queue);
+    let (adopters, later) = (deployments.clone(), queue.clone());
+    context.on_change(&sets, move |change| {
+        for key in controller_ref::owner_keys(change, &adopters) {
+            later.add_with(set_urgency(change), key);
+        }
     });
-    let owners = sets.clone();
-    context.feed(&pods, &queue, move |change| recreating(change, &owners));
+    let (owners, all) = (sets.clone(), deployments.clone());
+    context.feed_pods(&queue, move |change| recreating(change, &owners, &all).into_iter().collect());
     let ready = vec![synced(&deployments), synced(&sets), synced(&pods)];
     let events = context.recorder("deployment-controller");
-    let controller =
-        Controller { context: context.clone(), deployments, sets, pods, expectations: Expectations::default(), events };
+    let controller = Controller {
+        context: context.clone(),
+        deployments,
+        sets,
+        pods,
+        expectations: Expectations::default(),
+        status_writes: Expectations::default(),
+        events,
+    };
     context.run(queue, controller, ready);
 }
 
-/// Enqueues a terminated pod's Deployment, because the Recreate strategy waits for old pods.
-fn recreating(change: &Change<Pod>, sets: &Informer<ReplicaSet>) -> Vec<ObjectKey> {
+/// A ReplicaSet change is immediate if it can advance or complete a rollout. Other counts only go into the status.
+fn set_urgency(change: &Change<ReplicaSet>) -> Urgency {
+    let new = change.object();
+    let progress = |set: &ReplicaSet| {
+        (set.metadata.generation, accessors::available(set), set.status.as_ref().is_none_or(|s| s.replicas == 0))
+    };
+    Urgency::immediate_if(change.old().is_none_or(|old| {
+        progress(old) != progress(new)
+            || old.metadata.labels != new.metadata.labels
+            || old.metadata.owner_references != new.metadata.owner_references
+    }))
+}
+
+/// A terminated pod's Deployment, if it has the Recreate strategy, which waits for old pods.
+fn recreating(change: &Change<Pod>, sets: &Informer<ReplicaSet>, all: &Informer<Deployment>) -> Option<ObjectKey> {
     let pod = change.object();
     if !matches!(change, Change::Deleted(_)) && !pods::is_terminal(pod) {
-        return Vec::new();
+        return None;
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let set = controller_ref::controller_of(&pod.metadata).and_then(|reference| sets.get(namespace, &reference.name));
-    let deployment = set.as_ref().and_then(|set| controller_ref::controller_of(&set.metadata));
-    deployment.map(|reference| ObjectKey::new(namespace, reference.name.clone())).into_iter().collect()
+    let set = sets.get(namespace, &controller_ref::controller_of(&pod.metadata)?.name)?;
+    let key = ObjectKey::new(namespace, controller_ref::controller_of(&set.metadata)?.name.clone());
+    all.get_key(&key).is_some_and(|deployment| accessors::is_recreate(&deployment)).then_some(key)
+}
+
+/// Whether the plan only takes the next step of a rollout that the status already shows. The watch event of the
+/// resized ReplicaSet triggers another sync, which writes the status.
+fn is_intermediate_step(deployment: &Deployment, before: &[Arc<ReplicaSet>], plan: &plan::Plan) -> bool {
+    let is_resized = |after: &ReplicaSet| {
+        before.iter().any(|set| set.metadata.uid == after.metadata.uid && set.spec.replicas != after.spec.replicas)
+    };
+    let revision = deployment.metadata.annotations.as_ref().and_then(|all| all.get(accessors::REVISION));
+    plan.create.is_none()
+        && plan.sets.iter().any(is_resized)
+        && plan.revision.as_ref() == revision
+        && deployment.status.as_ref().is_some_and(|status| status.observed_generation == deployment.metadata.generation)
 }
 
 impl Controller {
@@ -71,7 +108,7 @@ impl Controller {
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
         let selector = controller_ref::selector(&deployment.spec.selector)?;
-        let candidates = controller_ref::candidates(&self.sets, namespace, uid);
+        let candidates = controller_ref::candidates(&self.sets, namespace, uid, &deployment.spec.selector)?;
         let claims = controller_ref::classify(candidates, &selector, uid, meta.deletion_timestamp.is_some());
         controller_ref::adopt_and_release(
             &self.context.api(namespace),
@@ -128,9 +165,9 @@ impl Controller {
 
     async fn create(&self, key: &ObjectKey, deployment: &Deployment, set: &ReplicaSet) -> Result<(), ReconcileError> {
         let api = self.context.api::<ReplicaSet>(&key.namespace);
-        match api.create(&PostParams::default(), set).await {
+        match api.create_meta(&PostParams::default(), set).await {
             Ok(created) => {
-                self.expectations.expect_write(key, &created);
+                self.expectations.expect_revision(key, created.revision);
                 self.report_scaled(deployment, accessors::name(set), 0, accessors::set_replicas(set));
                 Ok(())
             }
@@ -157,7 +194,8 @@ impl Controller {
         let object = Deployment { status: Some(new), ..deployment.clone() };
         let key = ObjectKey::of(deployment);
         let api = self.context.api::<Deployment>(&key.namespace);
-        api.replace_status(&key.name, &PostParams::default(), &object).await?;
+        let written = api.replace_status_meta(&key.name, &PostParams::default(), &object).await?;
+        self.status_writes.expect_revision(&key, written.revision);
         Ok(())
     }
 
@@ -197,8 +235,8 @@ impl Controller {
             "spec": {"replicas": after.spec.replicas, "minReadySeconds": after.spec.min_ready_seconds},
         });
         let api = self.context.api::<ReplicaSet>(&key.namespace);
-        let written = api.patch(accessors::name(before), &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        self.expectations.expect_write(key, &written);
+        let written = api.patch_meta(accessors::name(before), &PatchParams::default(), &Patch::Merge(&patch)).await?;
+        self.expectations.expect_revision(key, written.revision);
         self.report_scaled(
             deployment,
             accessors::name(before),
@@ -227,7 +265,9 @@ impl Controller {
         }
         if metadata != deployment.metadata || deployment.status.as_ref() != Some(&plan.status) {
             let object = Deployment { metadata, spec: deployment.spec.clone(), status: Some(plan.status) };
-            self.context.api::<Deployment>(namespace).replace_status(name, &PostParams::default(), &object).await?;
+            let api = self.context.api::<Deployment>(namespace);
+            let written = api.replace_status_meta(name, &PostParams::default(), &object).await?;
+            self.status_writes.expect_revision(&ObjectKey::of(deployment), written.revision);
         }
         Ok(())
     }
@@ -235,22 +275,27 @@ impl Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        let is_current =
+            self.status_writes.satisfied(&key, &self.deployments) && self.expectations.satisfied(&key, &self.sets);
         let Some(deployment) = self.deployments.get_key(&key) else {
             self.expectations.forget(&key);
+            self.status_writes.forget(&key);
             return Ok(Next::Done);
         };
-        if !self.expectations.satisfied(&key, &self.sets) {
-            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
+        if !is_current {
+            return Ok(Next::StaleCache);
         }
         let before = self.claimed(&deployment).await?;
         let sets: Vec<ReplicaSet> = before.iter().map(|set| (**set).clone()).collect();
-        let old_pods_running = self.old_pods_running(&deployment, &sets);
+        let old_pods_running = accessors::is_recreate(&deployment) && self.old_pods_running(&deployment, &sets);
         let state = plan::DeploymentState { deployment: &deployment, sets, old_pods_running, now: Timestamp::now() };
         let mut plan = plan::plan(state)?;
         let (again, old) = (plan.requeue_after, std::mem::take(&mut plan.delete));
         self.apply_plan(&key, &deployment, &before, &plan).await?;
         // Write the status first: clients may be waiting for the rollout, and a deletion may fail.
-        self.update_status(&deployment, plan).await?;
+        if !is_intermediate_step(&deployment, &before, &plan) {
+            self.update_status(&deployment, plan).await?;
+        }
         self.delete_old_sets(&key, &before, &old).await?;
         Ok(Next::soonest([again]))
     }

@@ -22,16 +22,19 @@ use objects::pods::is_selectable;
 use self::plan::ExpectedPods;
 use self::scale::ScaleFinder;
 use crate::context::{Context, synced};
-use crate::controller_ref;
 use crate::error::ReconcileError;
+use crate::expectations::Expectations;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::{self, Urgency};
+use crate::{controller_ref, pods, selector_index};
 
 struct Controller {
     context: Context,
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
     scales: ScaleFinder,
+    status_writes: Expectations,
     events: EventRecorder,
 }
 
@@ -40,14 +43,15 @@ pub(crate) fn start(context: &Context) {
     let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<Pod>());
     let scales = ScaleFinder::new(context);
     let queue = context.queue("disruption");
-    context.feed_own(&budgets, &queue);
-    let covering = budgets.clone();
-    context.feed(&pods, &queue, move |change| {
-        let states = || [Some(change.object()), change.old()].into_iter().flatten();
-        let namespace = change.object().metadata.namespace.as_deref().unwrap_or_default();
-        let mut all = covering.in_namespace(namespace);
-        all.retain(|budget| states().any(|pod| covers(budget, pod)));
-        all.iter().map(|budget| ObjectKey::of(&**budget)).collect()
+    context.feed_own_batched(&budgets, &queue);
+    let (covering, later) = (budgets.clone(), queue.clone());
+    context.on_pod_change(move |change| {
+        let relabelled = change.old().filter(|old| old.metadata.labels != change.object().metadata.labels);
+        for pod in [Some(change.object()), relabelled].into_iter().flatten() {
+            for budget in selector_index::selecting(&covering, &pod.metadata) {
+                later.add_with(pod_urgency(change), ObjectKey::of(&*budget));
+            }
+        }
     });
     feed_owner(context, &scales.replica_sets, &budgets, &queue, |o: &ReplicaSet| o.spec.replicas);
     feed_owner(context, &scales.deployments, &budgets, &queue, |o: &Deployment| o.spec.replicas);
@@ -56,10 +60,20 @@ pub(crate) fn start(context: &Context) {
     let mut ready = scales.synced();
     ready.extend([synced(&budgets), synced(&pods)]);
     let events = context.recorder("controllermanager");
-    context.run(queue, Controller { context: context.clone(), budgets, pods, scales, events }, ready);
+    let status_writes = Expectations::default();
+    context.run(queue, Controller { context: context.clone(), budgets, pods, scales, status_writes, events }, ready);
 }
 
-/// Enqueues the namespace's PDBs when an owner's replica count changes.
+/// The Eviction API relies on the status, so a change that may lower the number of healthy pods is immediate.
+fn pod_urgency(change: &Change<Pod>) -> Urgency {
+    match change {
+        Change::Added(_) => Urgency::Batched,
+        Change::Modified { old, new } => urgency::of_pod_update(old, new),
+        Change::Deleted(pod) => Urgency::immediate_if(!pods::is_terminating(pod)),
+    }
+}
+
+/// Enqueues the PDBs of an owner's pods when its replica count changes.
 fn feed_owner<K: Observed>(
     context: &Context,
     owners: &Informer<K>,
@@ -67,20 +81,34 @@ fn feed_owner<K: Observed>(
     queue: &Queue,
     replicas: fn(&K) -> Option<i32>,
 ) {
-    let budgets = budgets.clone();
-    context.feed(owners, queue, move |change| match change {
-        Change::Modified { old, new } if replicas(old) == replicas(new) => Vec::new(),
-        _ => {
-            let namespace = change.object().meta().namespace.clone().unwrap_or_default();
-            budgets.in_namespace(&namespace).iter().map(|budget| ObjectKey::of(&**budget)).collect()
+    let (budgets, pods, sets) = (budgets.clone(), context.informers.of::<Pod>(), context.informers.of::<ReplicaSet>());
+    context.feed(owners, queue, move |change| {
+        let meta = change.object().meta();
+        if change.old().is_some_and(|old| replicas(old) == replicas(change.object()))
+            || !selector_index::has_any(&budgets, meta.namespace.as_deref().unwrap_or_default())
+        {
+            return Vec::new();
         }
+        let uid = meta.uid.as_deref().unwrap_or_default();
+        let mut owned = pods.by_owner(uid);
+        // A Deployment owns its pods through ReplicaSets.
+        for set in sets.by_owner(uid) {
+            owned.extend(pods.by_owner(set.metadata.uid.as_deref().unwrap_or_default()));
+        }
+        owned.dedup_by(|one, other| one.metadata.labels == other.metadata.labels);
+        let covering = owned.iter().flat_map(|pod| selector_index::selecting(&budgets, &pod.metadata));
+        covering.map(|budget| ObjectKey::of(&*budget)).collect()
     });
 }
 
-/// A budget without a selector covers nothing, one with an empty selector everything in its namespace.
-fn covers(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
-    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    is_selectable(pod) && selector.is_some_and(|selector| controller_ref::selects(selector, &pod.metadata))
+/// A budget without a selector covers nothing, one with an empty selector everything in its namespace. An invalid
+/// selector covers nothing.
+fn covered_pods(budget: &PodDisruptionBudget, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
+    let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return Vec::new() };
+    let namespace = budget.metadata.namespace.as_deref().unwrap_or_default();
+    let mut covered = pods.by_label(Some(namespace), selector).unwrap_or_default();
+    covered.retain(|pod| is_selectable(pod));
+    covered
 }
 
 impl Controller {
@@ -137,16 +165,20 @@ impl Controller {
         let key = ObjectKey::of(budget);
         let written = PodDisruptionBudget { status: Some(status), ..budget.clone() };
         let api = self.context.api::<PodDisruptionBudget>(&key.namespace);
-        optional(api.replace_status(&key.name, &PostParams::default(), &written).await)?;
+        if let Some(written) = optional(api.replace_status_meta(&key.name, &PostParams::default(), &written).await)? {
+            self.status_writes.expect_revision(&key, written.revision);
+        }
         Ok(())
     }
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        if !self.status_writes.satisfied(&key, &self.budgets) {
+            return Ok(Next::StaleCache);
+        }
         let Some(budget) = self.budgets.get_key(&key) else { return Ok(Next::Done) };
-        let mut pods = self.pods.in_namespace(&key.namespace);
-        pods.retain(|pod| covers(&budget, pod));
+        let pods = covered_pods(&budget, &self.pods);
         let now = Timestamp::now();
         let expected = match self.expected(&budget, &pods).await {
             Ok(expected) => expected,

@@ -1,10 +1,12 @@
-//! The EndpointSlice and Endpoints controller for Services with a selector. One reconciliation updates both kinds.
+//! The EndpointSlice controller for Services with a selector. `legacy` writes their Endpoints objects.
 
 mod backend;
 mod endpoints_object;
 mod hint_events;
 mod hints;
+mod legacy;
 mod mirror;
+mod pod_changes;
 mod slices;
 mod subsets;
 mod trigger_time;
@@ -12,11 +14,11 @@ mod trigger_time;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use client::retry::{is_not_found, optional};
+use client::retry::optional;
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Endpoints, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::api::{DeleteParams, PostParams};
 use objects::pods::is_selectable;
 
@@ -27,13 +29,20 @@ use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
 use crate::pod_control;
-use crate::pods;
 use crate::runner::{Next, Reconcile};
+use crate::selector_index::{self, HasSelector};
+use crate::urgency::Urgency;
 
 /// Managed slices by `namespace/service`.
 const BY_SERVICE: Index<EndpointSlice> = Index {
     name: "service",
     values: |slice| service_of(&slice.metadata).map(|key| key.to_string()).into_iter().collect(),
+};
+
+/// Services with topology-aware routing, under the empty name.
+const TOPOLOGY_AWARE: Index<Service> = Index {
+    name: "topology-aware",
+    values: |service| if hints::is_topology_aware(service) { vec![String::new()] } else { Vec::new() },
 };
 
 /// The service that a slice of ours belongs to.
@@ -50,7 +59,6 @@ struct Controller {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
-    endpoints: Informer<Endpoints>,
     events: EventRecorder,
     expectations: Expectations,
     hint_events: HintEvents,
@@ -59,49 +67,52 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     mirror::start(context);
     let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<Pod>());
-    let (slices, endpoints) = (context.informers.of::<EndpointSlice>(), context.informers.of::<Endpoints>());
-    let nodes = context.informers.of::<Node>();
+    let (slices, nodes) = (context.informers.of::<EndpointSlice>(), context.informers.of::<Node>());
     let queue = context.queue("endpoint-slice");
     context.feed_own(&services, &queue);
-    let selecting = services.clone();
-    context.feed(&pods, &queue, move |change| services_of(change, &selecting));
-    let (behind, running) = (services.clone(), pods.clone());
-    context.feed(&nodes, &queue, move |change| services_affected_by_node(change, &behind, &running));
-    context.feed(&slices, &queue, |change| {
-        let states = [Some(change.object()), change.old()].into_iter().flatten();
-        states.filter_map(|slice| service_of(&slice.metadata)).collect()
+    pod_changes::feed(context, &queue, &legacy::start(context));
+    let (behind, running, later) = (services.clone(), pods.clone(), queue.clone());
+    context.on_change(&nodes, move |change| {
+        for key in services_affected_by_node(change, &behind, &running) {
+            later.add_with(Urgency::Batched, key);
+        }
     });
-    context.feed(&endpoints, &queue, |change| match change {
-        Change::Added(_) => Vec::new(),
-        Change::Modified { new: object, .. } | Change::Deleted(object) => vec![ObjectKey::of(&**object)],
+    let later = queue.clone();
+    context.on_change(&slices, move |change| {
+        // A pod that became ready was batched if the cache still showed a ready endpoint.
+        let lost_last = change.old().is_some_and(|old| pod_changes::has_ready_endpoint(old))
+            && !pod_changes::has_ready_endpoint(change.object());
+        let urgency = Urgency::immediate_if(lost_last || matches!(change, Change::Deleted(_)));
+        let [new, old] = [Some(change.object()), change.old()].map(|slice| service_of(&slice?.metadata));
+        let old = old.filter(|old| new.as_ref() != Some(old));
+        new.into_iter().chain(old).for_each(|key| later.add_with(urgency, key));
     });
-    let ready = vec![synced(&services), synced(&pods), synced(&slices), synced(&endpoints), synced(&nodes)];
+    let ready = vec![synced(&services), synced(&pods), synced(&slices), synced(&nodes)];
     let context = context.clone();
     let runner = context.clone();
     let (events, expectations) = (context.recorder("endpoint-slice-controller"), Expectations::default());
     let hint_events = HintEvents::default();
-    let controller =
-        Controller { context, services, pods, nodes, slices, endpoints, events, expectations, hint_events };
+    let controller = Controller { context, services, pods, nodes, slices, events, expectations, hint_events };
     runner.run(queue, controller, ready);
 }
 
 fn selects(service: &Service, pod: &Pod) -> bool {
-    let selector = service.spec.as_ref().and_then(|s| s.selector.as_ref()).filter(|s| !s.is_empty());
-    is_selectable(pod)
-        && selector.is_some_and(|selector| selector.iter().all(|(name, value)| pods::label(pod, name) == Some(value)))
+    service.selector_ref().is_some_and(|selector| selector.matches(&pod.metadata)) && is_selectable(pod)
 }
 
-/// The Services that select, or selected, a changed pod.
-fn services_of(change: &Change<Pod>, services: &Informer<Service>) -> Vec<ObjectKey> {
-    let (pod, old) = (change.object(), change.old());
-    if let Some(old) = old
-        && !affects_endpoints(old, pod)
-    {
-        return Vec::new();
-    }
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let behind = |service: &Service| selects(service, pod) || old.is_some_and(|old| selects(service, old));
-    services.in_namespace(namespace).iter().filter(|s| behind(s)).map(|s| ObjectKey::of(&**s)).collect()
+/// Whether the controllers write the Service's EndpointSlices and Endpoints.
+fn is_managed(service: &Service) -> bool {
+    let is_external = service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("ExternalName");
+    !is_external && service.selector_ref().is_some() && service.metadata.deletion_timestamp.is_none()
+}
+
+/// The pods of a Service that has a selector.
+fn selected_pods(pods: &Informer<Pod>, service: &Service) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    let match_labels = service.spec.as_ref().and_then(|spec| spec.selector.clone());
+    let selector = LabelSelector { match_labels, match_expressions: None };
+    let mut selected = pods.by_label(Some(service.metadata.namespace.as_deref().unwrap_or_default()), &selector)?;
+    selected.retain(|pod| is_selectable(pod));
+    Ok(selected)
 }
 
 /// The Services affected by a node change: those with endpoints on a node whose zone changed, and those with
@@ -115,27 +126,13 @@ fn services_affected_by_node(
     let mut near = Vec::new();
     if old.and_then(|old| hints::zone_of(old)) != hints::zone_of(node) {
         for pod in pods.on_node(node.metadata.name.as_deref().unwrap_or_default()) {
-            let all = services.in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default());
-            near.extend(all.iter().filter(|service| selects(service, &pod)).map(|service| ObjectKey::of(&**service)));
+            near.extend(selector_index::selecting(services, &pod.metadata));
         }
     }
     if old.is_none_or(|old| hints::zone_and_cpu(old) != hints::zone_and_cpu(node)) {
-        let all = services.list();
-        near.extend(
-            all.iter().filter(|service| hints::is_topology_aware(service)).map(|service| ObjectKey::of(&**service)),
-        );
+        near.extend(services.by_index(&TOPOLOGY_AWARE, ""));
     }
-    near
-}
-
-/// Whether a pod update can change the endpoints of a Service.
-fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
-    let face = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
-    face(old) != face(new)
-        || pods::addresses(old) != pods::addresses(new)
-        || pods::node_name(old) != pods::node_name(new)
-        || old.metadata.labels != new.metadata.labels
-        || old.metadata.uid != new.metadata.uid
+    near.iter().map(|service| ObjectKey::of(&**service)).collect()
 }
 
 /// Carries out a plan for the slices of `key`.
@@ -148,12 +145,12 @@ async fn write_slices(
     let api = context.api::<EndpointSlice>(&key.namespace);
     for slice in plan.update {
         let name = slice.metadata.name.as_deref().unwrap_or_default();
-        let written = api.replace(name, &PostParams::default(), &slice).await?;
-        writes.expect_write(key, &written);
+        let written = api.replace_meta(name, &PostParams::default(), &slice).await?;
+        writes.expect_revision(key, written.revision);
     }
     for slice in plan.create {
-        let written = api.create(&PostParams::default(), &slice).await?;
-        writes.expect_write(key, &written);
+        let written = api.create_meta(&PostParams::default(), &slice).await?;
+        writes.expect_revision(key, written.revision);
     }
     for slice in plan.delete {
         let name = slice.metadata.name.as_deref().unwrap_or_default();
@@ -186,52 +183,23 @@ impl Controller {
             self.events.event(service, EventType::Warning, "FailedToUpdateEndpointSlices", message);
         }
     }
-
-    async fn write_endpoints(&self, key: &ObjectKey, service: &Service, all: &[Backend]) -> Result<(), ReconcileError> {
-        let old = self.endpoints.get_key(key);
-        let new = endpoints_object::endpoints(service, all, old.as_deref());
-        let api = self.context.api::<Endpoints>(&key.namespace);
-        match old {
-            None => drop(api.create(&PostParams::default(), &new).await?),
-            Some(old) if *old != new => drop(api.replace(&key.name, &PostParams::default(), &new).await?),
-            Some(_) => {}
-        }
-        Ok(())
-    }
-
-    /// Deletes the Endpoints of a deleted Service. It has no owner reference, so garbage collection does not remove it.
-    async fn clean(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
-        let managed = self.endpoints.get_key(key).is_some_and(|endpoints| {
-            let labels = endpoints.metadata.labels.as_ref();
-            labels.is_some_and(|labels| labels.contains_key("endpoints.kubernetes.io/managed-by"))
-        });
-        if managed {
-            let api = self.context.api::<Endpoints>(&key.namespace);
-            match api.delete(&key.name, &DeleteParams::default()).await {
-                Err(error) if is_not_found(&error) => {}
-                other => drop(other?),
-            }
-        }
-        self.expectations.forget(key);
-        self.hint_events.unreported(key, &[]);
-        Ok(Next::Done)
-    }
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
-        let Some(service) = self.services.get_key(&key) else { return self.clean(&key).await };
-        let spec = service.spec.clone().unwrap_or_default();
-        let external = spec.type_.as_deref() == Some("ExternalName");
-        if external || spec.selector.is_none_or(|s| s.is_empty()) || service.metadata.deletion_timestamp.is_some() {
+        let Some(service) = self.services.get_key(&key) else {
+            self.expectations.forget(&key);
+            self.hint_events.unreported(&key, &[]);
+            return Ok(Next::Done);
+        };
+        if !is_managed(&service) {
             return Ok(Next::Done);
         }
         if !self.expectations.satisfied(&key, &self.slices) {
-            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
+            return Ok(Next::StaleCache);
         }
         let families = backend::families(&service);
-        let selected: Vec<Arc<Pod>> =
-            self.pods.in_namespace(&key.namespace).into_iter().filter(|pod| selects(&service, pod)).collect();
+        let selected = selected_pods(&self.pods, &service)?;
         let (mut targets, mut backends) = (PortResolver::new(&service), Vec::new());
         for family in &families {
             let on_pod = |pod: &Arc<Pod>| Some((*family, backend::backend(&mut targets, pod, *family)?));
@@ -248,10 +216,6 @@ impl Reconcile for Controller {
             self.report(&key, &service, &error);
             return Err(error);
         }
-        let first = families.first().copied();
-        let first: Vec<Backend> =
-            backends.into_iter().filter(|(family, _)| Some(*family) == first).map(|(_, backend)| backend).collect();
-        self.write_endpoints(&key, &service, &first).await?;
         Ok(Next::Done)
     }
 }
@@ -379,5 +343,31 @@ mod tests {
         assert!(super::selects(&service(), &shown));
         shown.metadata.annotations = Some([("kubernetes.io/config.mirror".to_owned(), "x".to_owned())].into());
         assert!(!super::selects(&service(), &shown));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_service_batches_additions_but_not_removals() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+        fake.put(&service()).unwrap();
+        let mut ticks = tokio::time::interval(std::time::Duration::from_millis(5));
+        for number in 0..90 {
+            ticks.tick().await;
+            fake.put(&pod(&format!("p{number}"), &format!("10.0.0.{number}"), true)).unwrap();
+        }
+        let removed = tokio::time::Instant::now();
+        fake.put(&pod("p0", "10.0.0.0", false)).unwrap();
+        let has_followed = |f: &FakeApi| {
+            let endpoints = f.list::<EndpointSlice>().pop()?.endpoints?;
+            let ready = endpoints.iter().filter(|e| e.conditions.as_ref().is_some_and(|c| c.ready == Some(true)));
+            (endpoints.len() == 90 && ready.count() == 89).then_some(())
+        };
+        fake.wait_for(has_followed).await.expect("all pods, one of them not ready");
+        assert!(removed.elapsed().as_millis() < 100, "{:?}", removed.elapsed());
+        let listed = |f: &FakeApi| f.get::<Endpoints>("ns", "web")?.subsets?.pop()?.not_ready_addresses;
+        fake.wait_for(listed).await.expect("the Endpoints object follows");
+        let written = fake.writes().iter().filter(|write| write.contains("/endpointslices")).count();
+        assert!(written < 45, "{written} writes for 90 pods");
     }
 }

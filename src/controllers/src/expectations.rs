@@ -42,6 +42,11 @@ impl Expectations {
     /// Records that `object`, as the server returned it, was created or changed for `owner`.
     pub(crate) fn expect_write<K: Resource>(&self, owner: &ObjectKey, object: &K) {
         let revision = object.meta().resource_version.as_deref().and_then(|v| v.parse().ok()).unwrap_or(0);
+        self.expect_revision(owner, revision);
+    }
+
+    /// Records that a write for `owner` resulted in `revision`.
+    pub(crate) fn expect_revision(&self, owner: &ObjectKey, revision: u64) {
         self.edit(owner, |pending| pending.created = pending.created.max(revision));
     }
 

@@ -4,14 +4,19 @@
 //! Nothing is deleted based on the cache alone: the object is re-read, and a missing owner is looked up by name and
 //! UID. An observed deletion suffices only if the owner's resource was removed too.
 
+mod cache;
 mod graph;
 mod plan;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use client::informer::Observed;
 use client::retry::{is_conflict, optional};
-use client::{Change, EventRecorder, EventType, ObjectKey};
-use k8s_openapi::api::core::v1::ObjectReference;
+use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::{Endpoints, Node, ObjectReference, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Api;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
@@ -19,7 +24,9 @@ use kube::discovery::ApiResource;
 use objects::crd_summary::Definition;
 use serde_json::json;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use self::cache::ObjectCache;
 use self::graph::{
     GraphNode, Meta, OwnershipGraph, WatchedResource, block_owner_deletion, kind_key, queue_key, waits_for_dependents,
 };
@@ -78,14 +85,46 @@ struct ResourceMonitor {
     queue: Queue,
 }
 
+type Subscribe = Box<dyn FnOnce(&ResourceMonitor) + Send>;
+
 impl ResourceMonitor {
-    fn watch(&self, kind: discovery::ServedResource) {
-        let stop = self.context.stop.child_token();
-        let informer = self.context.informers.metadata(&kind.resource, stop.clone());
-        let (graph, resource) = (self.graph.clone(), kind.resource.clone());
-        self.context.feed(&informer, &self.queue, move |change| affected(&graph, &resource, change));
-        let (resource, since) = (kind.resource, Instant::now());
-        self.graph.insert(WatchedResource { resource, namespaced: kind.namespaced, informer, since, stop });
+    /// Adds the kind to the graph. Its changes are handled once the returned function is called.
+    fn watch(&self, kind: &discovery::ServedResource) -> Subscribe {
+        let (informers, stop) = (&self.context.informers, self.context.stop.child_token());
+        match (kind.resource.api_version.as_str(), kind.resource.plural.as_str()) {
+            ("v1", "pods") => self.insert(informers.of::<Pod>(), kind, stop),
+            ("v1", "nodes") => self.insert(informers.of::<Node>(), kind, stop),
+            ("v1", "services") => self.insert(informers.of::<Service>(), kind, stop),
+            ("v1", "endpoints") => self.insert(informers.of::<Endpoints>(), kind, stop),
+            ("apps/v1", "deployments") => self.insert(informers.of::<Deployment>(), kind, stop),
+            ("apps/v1", "replicasets") => self.insert(informers.of::<ReplicaSet>(), kind, stop),
+            ("discovery.k8s.io/v1", "endpointslices") => self.insert(informers.of::<EndpointSlice>(), kind, stop),
+            _ => self.insert(informers.metadata(&kind.resource, stop.clone()), kind, stop),
+        }
+    }
+
+    fn insert<K: Observed>(
+        &self,
+        informer: Informer<K>,
+        kind: &discovery::ServedResource,
+        stop: CancellationToken,
+    ) -> Subscribe {
+        let cache: Arc<dyn ObjectCache> = Arc::new(informer.clone());
+        let (resource, namespaced) = (kind.resource.clone(), kind.namespaced);
+        self.graph.insert(WatchedResource {
+            resource: resource.clone(),
+            namespaced,
+            cache,
+            since: Instant::now(),
+            stop,
+        });
+        Box::new(move |monitor: &Self| {
+            let graph = monitor.graph.clone();
+            monitor.context.feed(&informer, &monitor.queue, move |change| {
+                let (meta, before) = (change.object().meta(), change.old().map(|old| old.meta()));
+                affected(&graph, &resource, meta, before, matches!(change, Change::Deleted(_)))
+            });
+        })
     }
 }
 
@@ -107,41 +146,45 @@ impl Reconcile for ResourceMonitor {
                 self.graph.remove(&kind_key(&old.resource));
             }
         }
-        for kind in kinds {
-            if !watched.iter().any(|old| is_same(&kind, old)) {
-                self.watch(kind);
-            }
+        // A shared informer delivers its objects at once, so the kinds of their owners must be in the graph first.
+        let new = kinds.iter().filter(|kind| !watched.iter().any(|old| is_same(kind, old)));
+        let subscriptions: Vec<Subscribe> = new.map(|kind| self.watch(kind)).collect();
+        for subscribe in subscriptions {
+            subscribe(self);
         }
         Ok(if found.failed.is_empty() { Next::Done } else { Next::After(Duration::from_secs(30)) })
     }
 }
 
 /// The objects to enqueue for a change.
-fn affected(graph: &OwnershipGraph, resource: &ApiResource, change: &Change<Meta>) -> Vec<ObjectKey> {
-    let meta = &change.object().metadata;
+fn affected(
+    graph: &OwnershipGraph,
+    resource: &ApiResource,
+    meta: &ObjectMeta,
+    before: Option<&ObjectMeta>,
+    is_deleted: bool,
+) -> Vec<ObjectKey> {
+    let ending = meta.deletion_timestamp.is_some() && (has_finalizer(meta, ORPHAN) || has_finalizer(meta, FOREGROUND));
+    let is_same = |old: &ObjectMeta| old.owner_references == meta.owner_references && old.finalizers == meta.finalizers;
+    // Most updates change only the spec or the status.
+    if !ending && before.is_some_and(is_same) {
+        return Vec::new();
+    }
     let mut keys = Vec::new();
-    match change {
-        Change::Deleted(_) => {
-            let uid = meta.uid.as_deref().unwrap_or_default();
-            keys.extend(graph.record_deleted(uid).iter().map(|d| queue_key(&d.resource, &d.object.metadata)));
-        }
-        Change::Added(_) | Change::Modified { .. } => {
-            let ending =
-                meta.deletion_timestamp.is_some() && (has_finalizer(meta, ORPHAN) || has_finalizer(meta, FOREGROUND));
-            if ending || has_lost_owner(graph, meta) {
-                keys.push(queue_key(resource, meta));
-            }
-        }
+    if is_deleted {
+        let uid = meta.uid.as_deref().unwrap_or_default();
+        keys.extend(graph.record_deleted(uid).iter().map(|d| queue_key(&d.resource, d.meta())));
+    } else if ending || has_lost_owner(graph, meta) {
+        keys.push(queue_key(resource, meta));
     }
     // An owner may be waiting for this object's deletion.
-    let before = change.old().map(|old| &old.metadata);
     let references = [Some(meta), before].into_iter().flatten().flat_map(|meta| meta.owner_references.iter().flatten());
     for reference in references {
         graph.forget_deleted(&reference.uid);
         if let Some(owner) = graph.owner(reference, meta.namespace.as_deref())
-            && waits_for_dependents(&owner.object.metadata)
+            && waits_for_dependents(owner.meta())
         {
-            keys.push(queue_key(&owner.resource, &owner.object.metadata));
+            keys.push(queue_key(&owner.resource, owner.meta()));
         }
     }
     keys
@@ -167,7 +210,7 @@ impl GarbageCollector {
         let all = async {
             for watched in self.graph.kinds() {
                 tokio::select! {
-                    () = watched.informer.synced() => {}
+                    () = watched.cache.wait_for_sync() => {}
                     () = watched.stop.cancelled() => {}
                 }
             }
@@ -187,7 +230,7 @@ impl GarbageCollector {
 
     fn api_of(&self, found: &GraphNode) -> Option<Api<DynamicObject>> {
         let watched = self.graph.kind(&kind_key(&found.resource))?;
-        Some(self.api(&watched, found.object.metadata.namespace.as_deref()))
+        Some(self.api(&watched, found.meta().namespace.as_deref()))
     }
 
     /// An object as it is now, if it is there.
@@ -204,7 +247,7 @@ impl GarbageCollector {
     async fn owner_state(&self, reference: &OwnerReference, meta: &ObjectMeta) -> Result<OwnerState, ReconcileError> {
         let namespace = meta.namespace.as_deref();
         if let Some(owner) = self.graph.owner(reference, namespace) {
-            return Ok(state(&owner.object.metadata, reference));
+            return Ok(state(owner.meta(), reference));
         }
         // The owner's resource may have been removed with it, so that it cannot be looked up.
         let unknown = |why: String| match self.graph.was_deleted(&reference.uid) {
@@ -261,8 +304,7 @@ impl GarbageCollector {
             owners.push(self.owner_state(reference, meta).await?);
         }
         let dependents = self.graph.dependents_of(meta);
-        let deleting =
-            (!dependents.is_empty()).then(|| dependents.iter().any(|d| waits_for_dependents(&d.object.metadata)));
+        let deleting = (!dependents.is_empty()).then(|| dependents.iter().any(|d| waits_for_dependents(d.meta())));
         match plan::decide(meta, &owners, deleting) {
             GcAction::Keep => {}
             GcAction::DropReferences(uids) => drop_references(api, meta, &uids).await?,
@@ -281,10 +323,10 @@ impl GarbageCollector {
         let dependents = self.graph.dependents_of(meta);
         for dependent in dependents.iter().take(BURST) {
             let Some(api) = self.api_of(dependent) else { continue };
-            let name = dependent.object.metadata.name.as_deref().unwrap_or_default();
+            let name = dependent.meta().name.as_deref().unwrap_or_default();
             // Re-read the object: its references may have changed, and this cannot be undone.
             let Some(live) = self.live(&api, name).await? else { continue };
-            if live.metadata.uid == dependent.object.metadata.uid {
+            if live.metadata.uid == dependent.meta().uid {
                 drop_references(&api, &live.metadata, std::slice::from_ref(&uid)).await?;
             }
         }
@@ -299,19 +341,19 @@ impl GarbageCollector {
     async fn foreground(&self, api: &Api<DynamicObject>, meta: &ObjectMeta) -> Result<Next, ReconcileError> {
         let uid = meta.uid.as_deref().unwrap_or_default();
         let dependents = self.graph.dependents_of(meta);
-        if !dependents.iter().any(|d| block_owner_deletion(&d.object.metadata, uid)) {
+        if !dependents.iter().any(|d| block_owner_deletion(d.meta(), uid)) {
             remove_finalizer(api, meta, FOREGROUND).await?;
             return Ok(Next::Done);
         }
         if self.graph.waits_for_itself(uid) {
             unblock(api, meta).await?;
         }
-        let staying = dependents.iter().filter(|d| d.object.metadata.deletion_timestamp.is_none());
+        let staying = dependents.iter().filter(|d| d.meta().deletion_timestamp.is_none());
         for dependent in staying.take(BURST) {
             let Some(api) = self.api_of(dependent) else { continue };
-            let name = dependent.object.metadata.name.as_deref().unwrap_or_default();
+            let name = dependent.meta().name.as_deref().unwrap_or_default();
             let Some(live) = self.live(&api, name).await? else { continue };
-            if live.metadata.uid == dependent.object.metadata.uid {
+            if live.metadata.uid == dependent.meta().uid {
                 self.collect(&api, &dependent.resource, &live.metadata).await?;
             }
         }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use client::Api;
 use client::retry::{is_conflict, optional};
-use client::{EventRecorder, EventType, Informer, ObjectKey};
+use client::{EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
@@ -22,15 +22,28 @@ use serde_json::json;
 
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
-use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::expectations::Expectations;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods};
+
+/// Pods with the tracking finalizer, by the `namespace/name` of their Job.
+const TRACKED_BY_JOB: Index<Pod> = Index {
+    name: "tracked pods by job",
+    values: |pod| {
+        let job =
+            controller_ref::controller_of(&pod.metadata).filter(|r| r.kind == "Job" && accessors::has_finalizer(pod));
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        job.map(|job| format!("{namespace}/{}", job.name)).into_iter().collect()
+    },
+};
 
 struct Controller {
     context: Context,
     jobs: Informer<Job>,
     pods: Informer<Pod>,
     expectations: Expectations,
+    status_writes: Expectations,
     events: EventRecorder,
 }
 
@@ -39,16 +52,21 @@ pub(crate) fn start(context: &Context) {
     orphans::start(context);
     let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<Pod>());
     let queue = context.queue("job");
-    context.feed_own(&jobs, &queue);
-    let adopters = jobs.clone();
-    context.feed(&pods, &queue, move |change| {
-        controller_ref::owner_keys(change, &adopters, |job| job.spec.as_ref()?.selector.clone())
-    });
+    context.feed_own_batched(&jobs, &queue);
+    // No pod update is ignored: the plan also reads finalizers, conditions and restart counts.
+    context.feed_pod_owners(&jobs, &queue, |change, all| urgency::of_owned_pod(change, all).max(Urgency::Batched));
     let ready = vec![synced(&jobs), synced(&pods)];
     let events = context.recorder("job-controller");
     context.run(
         queue,
-        Controller { context: context.clone(), jobs, pods, expectations: Expectations::default(), events },
+        Controller {
+            context: context.clone(),
+            jobs,
+            pods,
+            expectations: Expectations::default(),
+            status_writes: Expectations::default(),
+            events,
+        },
         ready,
     );
 }
@@ -61,7 +79,7 @@ impl Controller {
         let Some(selector) = job.spec.as_ref().and_then(|s| s.selector.clone()) else {
             return Ok(controller_ref::owned(&self.pods, namespace, uid));
         };
-        let candidates = controller_ref::candidates(&self.pods, namespace, uid);
+        let candidates = controller_ref::candidates(&self.pods, namespace, uid, &selector)?;
         let claims = controller_ref::classify(
             candidates,
             &controller_ref::selector(&selector)?,
@@ -77,7 +95,7 @@ impl Controller {
         finalizers.retain(|finalizer| finalizer != accessors::FINALIZER);
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version,
                                         "finalizers": finalizers}});
-        optional(api.patch(pods::name(pod), &PatchParams::default(), &Patch::Merge(&patch)).await)?;
+        optional(api.patch_meta(pods::name(pod), &PatchParams::default(), &Patch::Merge(&patch)).await)?;
         Ok(())
     }
 
@@ -91,13 +109,10 @@ impl Controller {
     /// Removes the finalizers from the pods of a deleted Job.
     async fn release_pods_of_deleted_job(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         self.expectations.forget(key);
+        self.status_writes.forget(key);
         let (api, mut refused) = (self.context.api::<Pod>(&key.namespace), None);
-        for pod in self.pods.in_namespace(&key.namespace) {
-            let ours =
-                controller_ref::controller_of(&pod.metadata).is_some_and(|r| r.kind == "Job" && r.name == key.name);
-            if ours && accessors::has_finalizer(&pod) {
-                refused = self.remove_tracking_finalizer(&api, &pod).await.err().or(refused);
-            }
+        for pod in self.pods.by_index(&TRACKED_BY_JOB, &key.to_string()) {
+            refused = self.remove_tracking_finalizer(&api, &pod).await.err().or(refused);
         }
         refused.map_or(Ok(Next::Done), Err)
     }
@@ -132,20 +147,22 @@ impl Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        let is_current = self.status_writes.satisfied(&key, &self.jobs);
         let Some(job) = self.jobs.get_key(&key) else { return self.release_pods_of_deleted_job(&key).await };
         let foreign = job.spec.as_ref().and_then(|s| s.managed_by.as_deref());
         if foreign.is_some_and(|manager| manager != "kubernetes.io/job-controller") {
             return Ok(Next::Done);
         }
-        if !self.expectations.satisfied(&key, &self.pods) {
-            return Ok(Next::After(RECHECK_DELAY));
+        if !is_current || !self.expectations.satisfied(&key, &self.pods) {
+            return Ok(Next::StaleCache);
         }
         let owned = self.claimed(&job).await?;
         let plan = plan::plan(&plan::JobState { job: &job, pods: &owned, now: Timestamp::now() });
         if job.status.as_ref() != Some(&plan.status) && job.metadata.deletion_timestamp.is_none() {
             let object = Job { status: Some(plan.status.clone()), ..(*job).clone() };
             let api = self.context.api::<Job>(&key.namespace);
-            api.replace_status(&key.name, &PostParams::default(), &object).await?;
+            let written = api.replace_status_meta(&key.name, &PostParams::default(), &object).await?;
+            self.status_writes.expect_revision(&key, written.revision);
         }
         if let Some((good, reason, message)) = &plan.event {
             let kind = if *good { EventType::Normal } else { EventType::Warning };

@@ -21,11 +21,14 @@ mod failure_backoff;
 mod intstr;
 mod metrics;
 mod pod_control;
+mod pod_handlers;
 mod pods;
 mod queue;
 mod revisions;
 mod runner;
+mod selector_index;
 mod template_hash;
+mod urgency;
 
 mod attach_detach;
 mod autoscaler;

@@ -31,6 +31,7 @@ use self::requested_ips::{recorded_owners, with_owner_notes};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::Urgency;
 
 /// Finalizers of upstream's service controller and k3s's ServiceLB. There is nothing for them to clean up.
 const FINALIZERS: [&str; 2] = ["service.kubernetes.io/load-balancer-cleanup", "svccontroller.k3s.cattle.io/daemonset"];
@@ -57,7 +58,14 @@ pub(crate) fn start(context: &Context) {
     let queue = context.queue("service-lb");
     let all = || vec![ObjectKey::cluster("services")];
     context.feed(&services, &queue, move |change| if affects_assignment(change) { all() } else { Vec::new() });
-    context.feed(&nodes, &queue, move |change| if is_relevant_node_change(change) { all() } else { Vec::new() });
+    let later = queue.clone();
+    context.on_change(&nodes, move |change| {
+        if is_relevant_node_change(change) {
+            // A sync reads all nodes, so one sync covers the nodes that join together.
+            let urgency = Urgency::immediate_if(!matches!(change, Change::Added(_)));
+            all().into_iter().for_each(|key| later.add_with(urgency, key));
+        }
+    });
     let known = services.clone();
     context.feed(&slices, &queue, move |change| {
         let meta = &change.object().metadata;

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use client::retry::optional;
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey, Scope};
+use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey, Scope};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference, Pod};
@@ -35,6 +35,10 @@ use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
+
+/// Nodes that are not ready, under the empty name.
+const NOT_READY: Index<Node> =
+    Index { name: "not ready", values: |node| if is_ready(node) { Vec::new() } else { vec![String::new()] } };
 
 struct Controller {
     context: Context,
@@ -81,7 +85,7 @@ fn feed_nodes(context: &Context, nodes: &Informer<Node>, queue: &Queue) {
         let node = change.object();
         let mut keys = vec![ObjectKey::of(&**node)];
         if change.old().is_none_or(|old| is_ready(old) != is_ready(node)) {
-            keys.extend(all.list().iter().filter(|n| !is_ready(n)).map(|n| ObjectKey::of(&**n)));
+            keys.extend(all.by_index(&NOT_READY, "").iter().map(|n| ObjectKey::of(&**n)));
         }
         keys
     });
@@ -149,11 +153,11 @@ impl Controller {
         if taints::eviction_key(node).is_none() {
             let mut zones = lock(&self.zones);
             if zones.is_in_outage() {
-                zones.observe(&zones::count(&self.nodes.list()), now);
+                zones.observe(&zones::count_for(&self.nodes, node), now);
             }
             return (false, None);
         }
-        let counts = zones::count(&self.nodes.list());
+        let counts = zones::count_for(&self.nodes, node);
         match lock(&self.zones).admit(&counts, node, taints::evicts(node), now) {
             Admission::Now => (true, None),
             Admission::In(wait) => (false, Some(wait)),

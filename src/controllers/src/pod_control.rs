@@ -37,8 +37,8 @@ fn generate_name(prefix: &str) -> String {
     format!("{cut}-")
 }
 
-/// Concurrent pod creations per owner. Templates may be large.
-const MAX_BATCH_SIZE: usize = 64;
+/// Concurrent pod creations or deletions per owner. Templates may be large.
+pub(crate) const MAX_BATCH_SIZE: usize = 64;
 
 /// Creates `count` pods in batches of 1, 2, 4 and so on, so that a rejected template costs one request. `make` builds
 /// each pod, which is recorded in `expectations` and as an event. Stops after a batch with an error and returns the
@@ -59,12 +59,12 @@ where
         let end = count.min(done + batch);
         let pods: Vec<Pod> = (done..end).map(make).collect();
         let mut failure = None;
-        for result in join_all(pods.iter().map(|pod| api.create(&params, pod))).await {
+        for result in join_all(pods.iter().map(|pod| api.create_meta(&params, pod))).await {
             match result {
-                Ok(pod) => {
-                    expectations.expect_write(&key, &pod);
-                    let name = pod.metadata.name.as_deref().unwrap_or_default();
-                    events.event(owner, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
+                Ok(written) => {
+                    expectations.expect_revision(&key, written.revision);
+                    let message = format!("Created pod: {}", written.name);
+                    events.event(owner, EventType::Normal, "SuccessfulCreate", message);
                 }
                 Err(error) => failure = failure.or(Some(error)),
             }

@@ -59,7 +59,7 @@ pub(crate) fn start(context: &Context) {
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let queue = context.queue("pod-garbage-collector");
     let missing = Missing::default();
-    feed_pods(context, &pods, &nodes, &queue, missing.clone());
+    feed_pods(context, &nodes, &queue, missing.clone());
     let (on, returned) = (pods.clone(), missing.clone());
     context.feed(&nodes, &queue, move |change| {
         let node = change.object();
@@ -82,9 +82,9 @@ fn keys<K: Observed>(objects: &[Arc<K>]) -> Vec<ObjectKey> {
     objects.iter().map(|object| ObjectKey::of(&**object)).collect()
 }
 
-fn feed_pods(context: &Context, pods: &Informer<Pod>, nodes: &Informer<Node>, queue: &Queue, missing: Missing) {
+fn feed_pods(context: &Context, nodes: &Informer<Node>, queue: &Queue, missing: Missing) {
     let nodes = nodes.clone();
-    context.feed(pods, queue, move |change| {
+    context.feed_pods(queue, move |change| {
         let pod = change.object();
         if matches!(change, Change::Deleted(_)) {
             lock(&missing).remove(&ObjectKey::of(&**pod));
@@ -141,6 +141,9 @@ impl Controller {
     }
 
     async fn limit_ended(&self) -> Result<(), ReconcileError> {
+        if self.pods.count_by_index(&ENDED, "") <= self.context.config.terminated_pod_threshold {
+            return Ok(());
+        }
         let ended = self.pods.by_index(&ENDED, "");
         let surplus = plan::surplus(ended, self.context.config.terminated_pod_threshold);
         let mut failure = Ok(());

@@ -39,7 +39,7 @@ pub(crate) fn start(context: &Context) {
     let (groups, pods) = (context.informers.of::<PodGroup>(), context.informers.of::<Pod>());
     let queue = context.queue("podgroup-protection");
     context.feed_own(&groups, &queue);
-    context.feed(&pods, &queue, |change| group_of(change.object()).into_iter().collect());
+    context.feed_pods(&queue, |change| group_of(change.object()).into_iter().collect());
     let ready = vec![synced(&groups), synced(&pods)];
     context.run(queue, Controller { context: context.clone(), groups, pods }, ready);
 }

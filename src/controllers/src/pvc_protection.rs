@@ -33,7 +33,7 @@ pub(crate) fn start(context: &Context) {
     let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
     let queue = context.queue("pvc-protection");
     context.feed_own(&claims, &queue);
-    context.feed(&pods, &queue, |change| {
+    context.feed_pods(&queue, |change| {
         let pod = change.object();
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         claims_of(pod).into_iter().map(|name| ObjectKey::new(namespace.clone(), name)).collect()

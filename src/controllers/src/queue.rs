@@ -1,8 +1,10 @@
 //! A rate-limited work queue, like client-go's. A key is queued at most once, is processed by one worker at a time, is
 //! requeued if it was added during processing, and backs off exponentially after failures.
+//!
+//! A busy queue batches changes that are not urgent: their key waits for at most [`MAX_BATCH_DELAY`], so that one sync
+//! and one write cover many changes. A leaky bucket measures the load, so a quiet queue delays nothing.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,11 +17,19 @@ use tokio::time::Instant;
 
 use crate::fair_queue::FairQueue;
 use crate::metrics::{Metrics, QueueLabel};
+use crate::urgency::Urgency;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
 /// Caps requeue delays at one day, so that the keys of deleted objects are eventually dropped.
 const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(24 * 3600);
+/// The load that one batched change adds. Up to 20 changes per second are not delayed.
+const CHANGE_COST: Duration = Duration::from_millis(50);
+/// The load that causes no delay: a burst of 40 changes.
+const BURST_ALLOWANCE: Duration = Duration::from_secs(2);
+const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
+/// The longest interval between checks of a stale cache.
+const MAX_STALE_DELAY: Duration = Duration::from_secs(5);
 /// The capacity that is never released.
 const MIN_CAPACITY: usize = 256;
 
@@ -32,10 +42,14 @@ struct QueueState {
     dirty: HashMap<ObjectKey, Instant>,
     /// Keys being processed, with the start time.
     in_flight: HashMap<ObjectKey, Instant>,
-    /// When each delayed key is due; entries of the heap that say otherwise are out of date.
+    /// When each delayed key is due. `delayed` has the same entries, ordered by time.
     due: HashMap<ObjectKey, Instant>,
-    delayed: BinaryHeap<Reverse<(Instant, ObjectKey)>>,
+    delayed: BTreeSet<(Instant, ObjectKey)>,
     failures: HashMap<ObjectKey, u32>,
+    /// Keys that wait for a cache, with the time of their first skipped sync.
+    stale_since: HashMap<ObjectKey, Instant>,
+    /// When the load of the batched changes so far will have drained.
+    busy_until: Option<Instant>,
 }
 
 impl QueueState {
@@ -49,15 +63,43 @@ impl QueueState {
         }
     }
 
-    /// A key has one due time: the earliest that was requested.
-    fn add_at(&mut self, key: ObjectKey, at: Instant) {
-        if self.due.get(&key).is_none_or(|due| at < *due) {
-            self.due.insert(key.clone(), at);
-            self.delayed.push(Reverse((at, key)));
+    /// A key has one due time: the earliest that was requested. Returns whether the due time changed.
+    fn add_at(&mut self, key: ObjectKey, at: Instant) -> bool {
+        if self.due.get(&key).is_some_and(|due| *due <= at) {
+            return false;
         }
+        if let Some(later) = self.due.insert(key.clone(), at) {
+            self.delayed.remove(&(later, key.clone()));
+        }
+        self.delayed.insert((at, key));
+        true
+    }
+
+    /// Adds the key after the delay that the load requires. Returns false if a sync already covers the change.
+    fn add_batched(&mut self, key: ObjectKey, now: Instant) -> bool {
+        let load = self.busy_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        let load = (load + CHANGE_COST).min(BURST_ALLOWANCE + MAX_BATCH_DELAY);
+        self.busy_until = Some(now + load);
+        if self.dirty.contains_key(&key) {
+            return false;
+        }
+        let delay = load.saturating_sub(BURST_ALLOWANCE);
+        if delay.is_zero() {
+            self.add(key, now);
+            return true;
+        }
+        self.add_at(key, now + delay)
+    }
+
+    /// Requeues the key after half of the time that it has waited so far. Unlike the back-off of failures, the delay
+    /// does not grow with the number of changes that arrive meanwhile.
+    fn wait_for_cache(&mut self, key: ObjectKey, now: Instant) {
+        let waited = now.saturating_duration_since(*self.stale_since.entry(key.clone()).or_insert(now));
+        self.add_at(key, now + (waited / 2).clamp(INITIAL_BACKOFF, MAX_STALE_DELAY));
     }
 
     fn fail(&mut self, key: ObjectKey, now: Instant) {
+        self.stale_since.remove(&key);
         let failures = self.failures.entry(key.clone()).or_default();
         let delay = INITIAL_BACKOFF.saturating_mul(1 << (*failures).min(20)).min(MAX_BACKOFF);
         *failures += 1;
@@ -66,14 +108,11 @@ impl QueueState {
 
     /// A key, and how long it has waited.
     fn take(&mut self, now: Instant) -> Option<(ObjectKey, Duration)> {
-        while let Some(Reverse((at, _))) = self.delayed.peek()
-            && *at <= now
-            && let Some(Reverse((at, key))) = self.delayed.pop()
+        while self.next_due().is_some_and(|at| at <= now)
+            && let Some((_, key)) = self.delayed.pop_first()
         {
-            if self.due.get(&key) == Some(&at) {
-                self.due.remove(&key);
-                self.add(key, now);
-            }
+            self.due.remove(&key);
+            self.add(key, now);
         }
         let Some(key) = self.ready.take() else {
             self.shrink();
@@ -93,9 +132,6 @@ impl QueueState {
         if is_wasted(self.due.capacity(), self.due.len()) {
             self.due.shrink_to(MIN_CAPACITY);
         }
-        if is_wasted(self.delayed.capacity(), self.delayed.len()) {
-            self.delayed.shrink_to(MIN_CAPACITY);
-        }
     }
 
     /// Marks the key as processed and returns the processing time.
@@ -111,7 +147,7 @@ impl QueueState {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        self.delayed.peek().map(|Reverse((at, _))| *at)
+        self.delayed.first().map(|(at, _)| *at)
     }
 }
 
@@ -168,6 +204,24 @@ impl Queue {
         self.edit(|state| state.add(key, Instant::now()));
     }
 
+    pub(crate) fn add_with(&self, urgency: Urgency, key: ObjectKey) {
+        match urgency {
+            Urgency::Ignored => {}
+            Urgency::Immediate => self.add(key),
+            Urgency::Batched => {
+                self.shared.adds.inc();
+                let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let is_new = state.add_batched(key, Instant::now());
+                self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));
+                drop(state);
+                // Under load, most changes join a waiting key and need not wake the runner.
+                if is_new {
+                    self.shared.changed.notify_one();
+                }
+            }
+        }
+    }
+
     pub(crate) fn add_after(&self, key: ObjectKey, delay: Duration) {
         let delay = delay.min(MAX_REQUEUE_DELAY);
         self.edit(|state| state.add_at(key, Instant::now() + delay));
@@ -185,6 +239,15 @@ impl Queue {
         self.shared.work_duration.observe(worked.as_secs_f64());
     }
 
+    /// Marks the key as skipped because of a stale cache, and requeues it.
+    pub(crate) fn skipped(&self, key: &ObjectKey) {
+        let now = Instant::now();
+        self.edit(|state| {
+            state.done(key, now);
+            state.wait_for_cache(key.clone(), now);
+        });
+    }
+
     pub(crate) fn panicked(&self, key: &ObjectKey) {
         self.shared.panics.inc();
         self.failed(key);
@@ -194,6 +257,7 @@ impl Queue {
     pub(crate) fn succeeded(&self, key: &ObjectKey) {
         let worked = self.edit(|state| {
             state.failures.remove(key);
+            state.stale_since.remove(key);
             state.done(key, Instant::now())
         });
         self.shared.work_duration.observe(worked.as_secs_f64());
@@ -261,11 +325,11 @@ mod tests {
     #[test]
     fn releases_capacity_after_burst() {
         let (mut state, now) = (QueueState::default(), Instant::now());
-        (0..5000).for_each(|number| state.add_at(key(&number.to_string()), now));
+        assert!((0..5000).all(|number| state.add_at(key(&number.to_string()), now)));
         while let Some(key) = taken(&mut state, now) {
             state.done(&key, now);
         }
-        let room = [state.dirty.capacity(), state.due.capacity(), state.delayed.capacity()];
+        let room = [state.dirty.capacity(), state.due.capacity()];
         assert!(room.iter().all(|room| *room <= 2 * MIN_CAPACITY), "{room:?}");
     }
 
@@ -309,5 +373,57 @@ mod tests {
         let started = Instant::now();
         assert_eq!(queue.next().await, key("late"));
         assert_eq!(started.elapsed().as_secs(), 60);
+    }
+
+    /// The number of syncs for `changes` batched changes of one key at regular intervals.
+    fn syncs(state: &mut QueueState, start: Instant, changes: u32, interval: Duration) -> usize {
+        let mut count = 0;
+        for now in (0..changes).map(|number| start + interval * number) {
+            state.add_batched(key("a"), now);
+            if let Some(key) = taken(state, now) {
+                state.done(&key, now);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn quiet_queue_delays_nothing() {
+        assert_eq!(syncs(&mut QueueState::default(), Instant::now(), 40, Duration::ZERO), 40);
+        assert_eq!(syncs(&mut QueueState::default(), Instant::now(), 500, CHANGE_COST), 500);
+    }
+
+    #[test]
+    fn syncs_of_a_busy_key_do_not_grow_with_its_changes() {
+        for changes in [2_000, 20_000] {
+            let count = syncs(&mut QueueState::default(), Instant::now(), changes, Duration::from_secs(10) / changes);
+            assert!((49..60).contains(&count), "{count} syncs for {changes} changes");
+        }
+    }
+
+    #[test]
+    fn busy_queue_bounds_the_delay_and_does_not_delay_urgent_keys() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
+        syncs(&mut state, now, 1_000, Duration::ZERO);
+        assert!(state.add_batched(key("b"), now));
+        assert!(!state.add_batched(key("b"), now));
+        assert_eq!(state.due[&key("b")], now + MAX_BATCH_DELAY);
+        assert_eq!(taken(&mut state, now), None);
+        state.add(key("b"), now);
+        assert_eq!(taken(&mut state, now), Some(key("b")));
+        state.add_batched(key("c"), now + 2 * MAX_BATCH_DELAY);
+        assert!(state.dirty.contains_key(&key("c")));
+    }
+
+    #[test]
+    fn stale_cache_is_checked_again_after_half_the_waiting_time() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
+        (0..20).for_each(|_| state.wait_for_cache(key("a"), now));
+        assert_eq!(state.next_due(), Some(now + INITIAL_BACKOFF));
+        let later = now + Duration::from_secs(2);
+        assert_eq!(taken(&mut state, later), Some(key("a")));
+        state.wait_for_cache(key("a"), later);
+        assert_eq!(state.next_due(), Some(later + Duration::from_secs(1)));
     }
 }

@@ -5,22 +5,24 @@ mod kind;
 mod plan;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::Api;
-use client::{EventRecorder, EventType, Informer, ObjectKey};
+use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController};
 
 use self::kind::Replicated;
 use crate::context::{Context, synced};
-use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
 use crate::failure_backoff::FailureBackoff;
-use crate::pod_control;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::{self, Urgency};
+use crate::{controller_ref, pod_control, pods};
 
 pub(crate) fn start(context: &Context) {
     Controller::<ReplicaSet>::start(context, "replicaset");
@@ -32,33 +34,50 @@ struct Controller<K: Replicated> {
     owners: Informer<K>,
     pods: Informer<Pod>,
     expectations: Expectations,
+    status_writes: Expectations,
     failure_backoff: FailureBackoff,
     events: EventRecorder,
+}
+
+/// A terminating pod has already been replaced. Its later changes affect only `terminatingReplicas`.
+fn pod_urgency(change: &Change<Pod>, all: &Informer<Pod>) -> Urgency {
+    let was_terminating = pods::is_terminating(change.old().unwrap_or(change.object()));
+    let urgency = urgency::of_owned_pod(change, all);
+    if was_terminating { urgency.min(Urgency::Batched) } else { urgency }
 }
 
 impl<K: Replicated> Controller<K> {
     fn start(context: &Context, name: &'static str) {
         let (owners, pods) = (context.informers.of::<K>(), context.informers.of::<Pod>());
         let queue: Queue = context.queue(name);
-        context.feed_own(&owners, &queue);
-        let adopters = owners.clone();
-        context.feed(&pods, &queue, move |change| {
-            controller_ref::owner_keys(change, &adopters, |owner| Some(owner.label_selector()))
+        context.feed_own_batched(&owners, &queue);
+        let namespaces = context.informers.of::<Namespace>();
+        context.feed_pod_owners(&owners, &queue, move |change, all| {
+            pod_urgency(change, all).unless_terminating(&namespaces, change.object())
         });
         let ready = vec![synced(&owners), synced(&pods)];
         let events = context.recorder(K::COMPONENT);
         let (expectations, failure_backoff) = (Expectations::default(), FailureBackoff::default());
-        let controller = Self { context: context.clone(), owners, pods, expectations, failure_backoff, events };
+        let controller = Self {
+            context: context.clone(),
+            owners,
+            pods,
+            expectations,
+            status_writes: Expectations::default(),
+            failure_backoff,
+            events,
+        };
         context.run(queue, controller, ready);
     }
 
-    async fn claimed(&self, owner: &K, selector: &kube::core::Selector) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    async fn claimed(&self, owner: &K) -> Result<Vec<Arc<Pod>>, ReconcileError> {
         let meta = owner.meta();
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
         let deleted = meta.deletion_timestamp.is_some();
-        let claims =
-            controller_ref::classify(controller_ref::candidates(&self.pods, namespace, uid), selector, uid, deleted);
+        let selector = owner.label_selector();
+        let candidates = controller_ref::candidates(&self.pods, namespace, uid, &selector)?;
+        let claims = controller_ref::classify(candidates, &controller_ref::selector(&selector)?, uid, deleted);
         controller_ref::adopt_and_release(
             &self.context.api::<K>(namespace),
             &self.context.api::<Pod>(namespace),
@@ -91,18 +110,25 @@ impl<K: Replicated> Controller<K> {
             let told = (&self.expectations, &self.events);
             refused = pod_control::slow_start_create(&api, owner, told, plan.create, &|_| pod.clone()).await;
         }
-        for pod in &plan.delete {
-            let name = pod.metadata.name.as_deref().unwrap_or_default();
-            match pod_control::delete_own_pod(&api, (key, &self.expectations), pod).await {
-                Ok(_) => {
-                    let message = format!("Deleted pod: {name}");
-                    self.events.event(owner, EventType::Normal, "SuccessfulDelete", message);
-                }
-                Err(error) => {
-                    let message = format!("Error deleting: {}", pod_control::message(&error));
-                    self.events.event(owner, EventType::Warning, "FailedDelete", message);
-                    // Continue with the other pods.
-                    refused = Some(error);
+        // Concurrent deletions share a commit, and their endpoints leave the EndpointSlice in few writes.
+        for batch in plan.delete.chunks(pod_control::MAX_BATCH_SIZE) {
+            let mut deletions = Vec::with_capacity(batch.len());
+            for pod in batch {
+                deletions.push(pod_control::delete_own_pod(&api, (key, &self.expectations), pod));
+            }
+            let results = join_all(deletions).await;
+            for (pod, result) in batch.iter().zip(results) {
+                match result {
+                    Ok(_) => {
+                        let message = format!("Deleted pod: {}", pods::name(pod));
+                        self.events.event(owner, EventType::Normal, "SuccessfulDelete", message);
+                    }
+                    Err(error) => {
+                        let message = format!("Error deleting: {}", pod_control::message(&error));
+                        self.events.event(owner, EventType::Warning, "FailedDelete", message);
+                        // Continue with the other pods.
+                        refused = Some(error);
+                    }
                 }
             }
         }
@@ -112,34 +138,48 @@ impl<K: Replicated> Controller<K> {
 
 impl<K: Replicated> Reconcile for Controller<K> {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        // Check before reading, so that the objects are at least as recent as the writes.
+        let is_current =
+            self.status_writes.satisfied(&key, &self.owners) && self.expectations.satisfied(&key, &self.pods);
         let Some(owner) = self.owners.get_key(&key) else {
             self.expectations.forget(&key);
+            self.status_writes.forget(&key);
             self.failure_backoff.forget(&key);
             return Ok(Next::Done);
         };
-        let settled = self.expectations.satisfied(&key, &self.pods);
-        let selector = owner.label_selector().try_into()?;
-        let pods = self.claimed(&owner, &selector).await?;
+        if !is_current {
+            return Ok(Next::StaleCache);
+        }
+        let pods = self.claimed(&owner).await?;
         let now = Timestamp::now();
-        let (mut refused, mut pause) = (None, None);
-        if settled && owner.meta().deletion_timestamp.is_none() {
+        let status = plan::count(&pods, owner.template(), owner.min_ready_seconds(), now);
+        let (mut refused, mut again) = (None, None);
+        if owner.meta().deletion_timestamp.is_none() {
             let mut plan = plan::plan(owner.replicas(), &pods, || self.related_pods(&owner), now);
             if plan.create > 0 {
                 let (room, wait) = self.failure_backoff.creation_budget(&key, &pods, now);
                 plan.create = plan.create.min(room);
-                pause = wait;
+                again = wait;
             }
             refused = self.scale(&owner, &key, &plan).await;
+            let scaled = plan.delete.len() + owner.template().map_or(0, |_| plan.create);
+            if scaled > 0 && refused.is_none() {
+                // The counts are out of date now, so sync again. After a spec change that this sync has carried out
+                // completely, that sync writes the only status.
+                let is_complete = usize::try_from(status.replicas.abs_diff(owner.replicas())) == Ok(scaled);
+                if is_complete && owner.observed_generation() != owner.meta().generation {
+                    return Ok(Next::After(Duration::ZERO));
+                }
+                again = Some(Duration::ZERO);
+            }
         }
-        let status = plan::count(&pods, owner.template(), owner.min_ready_seconds(), now);
-        owner.write_status(&self.context, &status, refused.as_ref().map(pod_control::message), now).await?;
+        let message = refused.as_ref().map(pod_control::message);
+        if let Some(revision) = owner.write_status(&self.context, &status, message, now).await? {
+            self.status_writes.expect_revision(&key, revision);
+        }
         match refused {
             Some(error) => Err(error.into()),
-            None => Ok(Next::soonest([
-                status.next_available,
-                pause,
-                (!settled).then_some(crate::expectations::RECHECK_DELAY),
-            ])),
+            None => Ok(Next::soonest([status.next_available, again])),
         }
     }
 }
@@ -293,5 +333,22 @@ mod tests {
         fake.put(&Pod { status: up, ..trying }).unwrap();
         fake.wait_for(|f| status(f).filter(|s| s.replicas == 5)).await.expect("the others follow");
         assert_eq!(fake.list::<Pod>().len(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_ready_pods_cause_few_status_writes() {
+        let (fake, _stop) = started();
+        fake.put(&replica_set(120)).unwrap();
+        fake.wait_for(|f| status(f).filter(|s| s.replicas == 120)).await.expect("all pods");
+        let mut ticks = tokio::time::interval(std::time::Duration::from_millis(5));
+        for pod in fake.list::<Pod>() {
+            ticks.tick().await;
+            fake.put(&Pod { status: pods::fixture::ready("any", "n", 0).status, ..pod }).unwrap();
+        }
+        let last_ready = tokio::time::Instant::now();
+        fake.wait_for(|f| status(f).filter(|s| s.ready_replicas == Some(120))).await.expect("all ready");
+        assert!(last_ready.elapsed().as_millis() < 100, "{:?}", last_ready.elapsed());
+        let written = fake.writes().iter().filter(|w| w.ends_with("/replicasets/web/status")).count();
+        assert!(written < 12, "{written} status writes for 120 pods");
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn start(context: &Context) {
     groups::start(context, &groups, &claims, &templates);
 
     let queue = context.queue("resource-claim");
-    context.feed(&pods, &queue, |change| {
+    context.feed_pods(&queue, |change| {
         let pod = change.object();
         wants_claims(pod).then(|| ObjectKey::of(&**pod)).into_iter().collect()
     });
@@ -99,7 +99,7 @@ fn start_consumer_controller(
     let queue = context.queue("resource-claim-users");
     context.feed_own(claims, &queue);
     let used = claims.clone();
-    context.feed(pods, &queue, move |change| {
+    context.feed_pods(&queue, move |change| {
         let pod = change.object();
         let mut keys = used_by(&used, pod.metadata.uid.as_deref().unwrap_or_default());
         // A group's claim does not list the pods that use it.

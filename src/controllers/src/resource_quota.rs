@@ -20,11 +20,10 @@ use objects::resources::{Amounts, add};
 use self::object_counts::ObjectCounter;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::Expectations;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
-
-/// Batches changes that arrive close together.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
+use crate::urgency::Urgency;
 
 struct Controller {
     context: Context,
@@ -33,6 +32,7 @@ struct Controller {
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
     object_counter: ObjectCounter,
+    status_writes: Expectations,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -41,22 +41,28 @@ pub(crate) fn start(context: &Context) {
     let services = context.informers.of::<Service>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let queue = context.queue("resourcequota");
-    context.feed(&quotas, &queue, |change| match change {
-        Change::Deleted(_) => Vec::new(),
-        other => vec![ObjectKey::of(&**other.object())],
+    let later = queue.clone();
+    context.on_change(&quotas, move |change| {
+        let is_new_spec = change.old().is_none_or(|old| old.spec != change.object().spec);
+        later.add_with(Urgency::immediate_if(is_new_spec), ObjectKey::of(&**change.object()));
     });
-    feed(context, &pods, &quotas, &queue, |old, new| {
+    context.on_pod_change(handler(quotas.clone(), queue.clone(), |old: &Pod, new: &Pod| {
         // Usage also depends on the pod's status: its phase, and its actual resources during a resize.
         let used = |pod: &Pod| quota::of_pod(pod, Timestamp::UNIX_EPOCH);
         old.spec != new.spec
             || used(old) != used(new)
             || old.metadata.deletion_timestamp != new.metadata.deletion_timestamp
-    });
+    }));
     feed(context, &services, &quotas, &queue, |old, new| old.spec != new.spec);
     feed(context, &claims, &quotas, &queue, |old, new| old.spec != new.spec || old.status != new.status);
     let ready = vec![synced(&quotas), synced(&pods), synced(&services), synced(&claims)];
     let object_counter = ObjectCounter::new(context, &quotas, &queue);
-    context.run(queue, Controller { context: context.clone(), quotas, pods, services, claims, object_counter }, ready);
+    let status_writes = Expectations::default();
+    context.run(
+        queue,
+        Controller { context: context.clone(), quotas, pods, services, claims, object_counter, status_writes },
+        ready,
+    );
 }
 
 /// Enqueues a namespace's quotas when an object is added, deleted or changed in a way that `matters`.
@@ -65,18 +71,22 @@ fn feed<K: Observed>(
     informer: &Informer<K>,
     quotas: &Informer<ResourceQuota>,
     queue: &Queue,
-    matters: impl Fn(&K, &K) -> bool + Send + 'static,
+    matters: fn(&K, &K) -> bool,
 ) {
-    let (quotas, later) = (quotas.clone(), queue.clone());
-    context.feed(informer, queue, move |change| {
-        if change.old().is_none_or(|old| matters(old, change.object())) {
-            let namespace = change.object().meta().namespace.as_deref().unwrap_or_default();
-            for quota in quotas.in_namespace(namespace) {
-                later.add_after(ObjectKey::of(&*quota), BATCH_DELAY);
-            }
+    context.on_change(informer, handler(quotas.clone(), queue.clone(), matters));
+}
+
+fn handler<K: Observed>(
+    quotas: Informer<ResourceQuota>,
+    queue: Queue,
+    matters: fn(&K, &K) -> bool,
+) -> impl Fn(&Change<K>) + Send + 'static {
+    move |change: &Change<K>| {
+        let affected = quotas.in_namespace(change.object().meta().namespace.as_deref().unwrap_or_default());
+        if !affected.is_empty() && change.old().is_none_or(|old| matters(old, change.object())) {
+            affected.iter().for_each(|quota| queue.add_with(Urgency::Batched, ObjectKey::of(&**quota)));
         }
-        Vec::new()
-    });
+    }
 }
 
 /// The usage of a quota, and when it changes through time alone.
@@ -149,6 +159,9 @@ fn status(
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        if !self.status_writes.satisfied(&key, &self.quotas) {
+            return Ok(Next::StaleCache);
+        }
         let Some(quota) = self.quotas.get_key(&key) else { return Ok(Next::Done) };
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
@@ -160,7 +173,10 @@ impl Reconcile for Controller {
             let mut written = (*quota).clone();
             written.status = Some(wanted);
             let api = self.context.api::<ResourceQuota>(&key.namespace);
-            optional(api.replace_status(&key.name, &PostParams::default(), &written).await)?;
+            if let Some(written) = optional(api.replace_status_meta(&key.name, &PostParams::default(), &written).await)?
+            {
+                self.status_writes.expect_revision(&key, written.revision);
+            }
         }
         if let Some(failure) = count.failure {
             return Err(failure);

@@ -21,6 +21,8 @@ pub(crate) enum Next {
     Done,
     /// It is to be reconciled again after this time, changed or not.
     After(Duration),
+    /// The sync was skipped, because a cache does not show the controller's own writes yet. It is retried shortly.
+    StaleCache,
 }
 
 impl Next {
@@ -76,6 +78,7 @@ fn finish_task(queue: &Queue, keys: &mut HashMap<Id, ObjectKey>, ended: Result<(
     let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
     let Some(key) = keys.remove(&id) else { return };
     match ended {
+        Ok((_, Ok(Next::StaleCache))) => queue.skipped(&key),
         Ok((_, Ok(next))) => {
             queue.succeeded(&key);
             if let Next::After(delay) = next {

@@ -23,10 +23,10 @@ use serde_json::json;
 use self::plan::{StatefulSetState, Step, TemplateRevision};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
-use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::expectations::Expectations;
 use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
-use crate::{controller_ref, pod_control, pods, revisions};
+use crate::{controller_ref, pod_control, pods, revisions, urgency};
 
 struct Controller {
     context: Context,
@@ -35,6 +35,7 @@ struct Controller {
     claims: Informer<PersistentVolumeClaim>,
     revisions: Informer<ControllerRevision>,
     expectations: Expectations,
+    status_writes: Expectations,
     failure_backoff: FailureBackoff,
     events: EventRecorder,
 }
@@ -43,16 +44,22 @@ pub(crate) fn start(context: &Context) {
     let (sets, pods) = (context.informers.of::<StatefulSet>(), context.informers.of::<Pod>());
     let (claims, revisions) = (context.informers.of(), context.informers.of());
     let queue = context.queue("statefulset");
-    context.feed_own(&sets, &queue);
-    let owners = sets.clone();
-    context.feed(&pods, &queue, move |change| {
-        controller_ref::owner_keys(change, &owners, |set: &StatefulSet| Some(set.spec.selector.clone()))
-    });
+    context.feed_own_batched(&sets, &queue);
+    context.feed_pod_owners(&sets, &queue, urgency::of_owned_pod);
     let ready = vec![synced(&sets), synced(&pods), synced(&claims), synced(&revisions)];
     let events = context.recorder("statefulset-controller");
     let (expectations, failure_backoff) = (Expectations::default(), FailureBackoff::default());
-    let controller =
-        Controller { context: context.clone(), sets, pods, claims, revisions, expectations, failure_backoff, events };
+    let controller = Controller {
+        context: context.clone(),
+        sets,
+        pods,
+        claims,
+        revisions,
+        expectations,
+        status_writes: Expectations::default(),
+        failure_backoff,
+        events,
+    };
     context.run(queue, controller, ready);
 }
 
@@ -72,7 +79,7 @@ fn uid(set: &StatefulSet) -> &str {
 impl Controller {
     async fn owned_pods(&self, key: &ObjectKey, set: &StatefulSet) -> Result<Vec<Arc<Pod>>, ReconcileError> {
         let selector = controller_ref::selector(&set.spec.selector)?;
-        let mut candidates = controller_ref::candidates(&self.pods, &key.namespace, uid(set));
+        let mut candidates = controller_ref::candidates(&self.pods, &key.namespace, uid(set), &set.spec.selector)?;
         candidates.retain(|pod| identity::ordinal(set, pods::name(pod)).is_some());
         let claims =
             controller_ref::classify(candidates, &selector, uid(set), set.metadata.deletion_timestamp.is_some());
@@ -91,7 +98,7 @@ impl Controller {
         set: &StatefulSet,
     ) -> Result<Vec<Arc<ControllerRevision>>, ReconcileError> {
         let selector = controller_ref::selector(&set.spec.selector)?;
-        let mut candidates = controller_ref::candidates(&self.revisions, &key.namespace, uid(set));
+        let mut candidates = controller_ref::candidates(&self.revisions, &key.namespace, uid(set), &set.spec.selector)?;
         let ours = |revision: &ControllerRevision| revisions::name(revision).strip_prefix(&key.name).is_some();
         candidates.retain(|revision| ours(revision));
         let claims =
@@ -133,7 +140,9 @@ impl Controller {
         let written = StatefulSet { status: Some(status), ..set.clone() };
         let key = ObjectKey::of(set);
         let api = self.context.api::<StatefulSet>(&key.namespace);
-        optional(api.replace_status(&key.name, &PostParams::default(), &written).await)?;
+        if let Some(written) = optional(api.replace_status_meta(&key.name, &PostParams::default(), &written).await)? {
+            self.status_writes.expect_revision(&key, written.revision);
+        }
         Ok(())
     }
 
@@ -209,10 +218,10 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         let pod = identity::pod(set, &version.template, &version.name, ordinal);
         self.ensure_claims(key, set, ordinal, pods::name(&pod)).await?;
-        let created = self.context.api::<Pod>(&key.namespace).create(&PostParams::default(), &pod).await;
+        let created = self.context.api::<Pod>(&key.namespace).create_meta(&PostParams::default(), &pod).await;
         match created {
-            Ok(pod) => {
-                self.expectations.expect_write(key, &pod);
+            Ok(written) => {
+                self.expectations.expect_revision(key, written.revision);
                 self.record_pod_event(set, "Create", pods::name(&pod), None);
                 Ok(())
             }
@@ -305,23 +314,28 @@ impl Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        let is_current =
+            self.status_writes.satisfied(&key, &self.sets) && self.expectations.satisfied(&key, &self.pods);
         let Some(set) = self.sets.get_key(&key) else {
+            self.status_writes.forget(&key);
             self.expectations.forget(&key);
             self.failure_backoff.forget(&key);
             return Ok(Next::Done);
         };
-        let settled = self.expectations.satisfied(&key, &self.pods);
+        if !is_current {
+            return Ok(Next::StaleCache);
+        }
         let owned = self.owned_pods(&key, &set).await?;
         let existing = self.owned_revisions(&key, &set).await?;
         let (current, update) = self.versions(&set, &existing).await?;
         let view = StatefulSetState::new(&set, (&current, &update), &owned, Timestamp::now());
-        let carried = if settled { self.apply_steps(&key, &view).await } else { Ok(None) };
+        let carried = self.apply_steps(&key, &view).await;
         let collisions = set.status.as_ref().and_then(|s| s.collision_count);
         let (status, next) = status::status(&view, collisions);
         self.write_status(&set, status).await?;
         self.trim_history(&view, &owned, &existing).await?;
         let pause = carried?;
-        Ok(Next::soonest([next, pause, (!settled).then_some(RECHECK_DELAY)]))
+        Ok(Next::soonest([next, pause]))
     }
 }
 

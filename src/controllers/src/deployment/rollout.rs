@@ -5,9 +5,7 @@ use std::cmp::Reverse;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
-use super::accessors::{
-    self, DESIRED, MAX, annotation, available, count, set_replicas, total_available, total_replicas,
-};
+use super::accessors::{self, DESIRED, MAX, annotation, available, count, set_replicas, total_replicas};
 use super::revision::{age_key, set_sizes};
 
 /// The new ReplicaSet, if any, and the old ones.
@@ -91,7 +89,9 @@ fn shrink(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
             changed |= resize(deployment, set, count(i64::from(set_replicas(set)) - unhealthy));
         }
     }
-    let mut spare = total_available(sets.all()) - least;
+    // The status of a ReplicaSet that was just scaled down may still count the pods that it is deleting.
+    let staying: i64 = sets.all().map(|set| i64::from(available(set).min(set_replicas(set)))).sum();
+    let mut spare = staying - least;
     for set in &mut sets.old {
         let size = i64::from(set_replicas(set));
         let down = spare.min(size);

@@ -159,7 +159,7 @@ pub(super) fn start(context: &Context) -> EvictionCounts {
         rules_of(&known, &states)
     });
     let (known, all) = (rules.clone(), claims.clone());
-    context.feed(&pods, &queue, move |change| rules_of(&known, &claims_of(&all, change)));
+    context.feed_pods(&queue, move |change| rules_of(&known, &claims_of(&all, change)));
     let ready = vec![synced(&rules), synced(&claims), synced(&slices), synced(&pods)];
     let controller = Controller { context: context.clone(), rules, claims, slices, pods, evictions: gone.clone() };
     context.run(queue, controller, ready);

@@ -24,7 +24,7 @@ struct Controller {
 pub(super) fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     let queue = context.queue("stale-pod-disruption");
-    context.feed(&pods, &queue, |change| {
+    context.feed_pods(&queue, |change| {
         let pod = change.object();
         let concerned = !matches!(change, Change::Deleted(_)) && target(pod).is_some();
         if concerned { vec![ObjectKey::of(&**pod)] } else { Vec::new() }

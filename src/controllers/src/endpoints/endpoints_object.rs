@@ -10,7 +10,7 @@ use super::slices::HEADLESS;
 use super::subsets::{self, Group};
 
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
+pub(super) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
 /// The desired object. Fields of `old` that this controller does not manage are kept.
 pub(super) fn endpoints(service: &Service, backends: &[Backend], old: Option<&Endpoints>) -> Endpoints {

@@ -47,7 +47,11 @@ pub(super) fn start(context: &Context) {
     let (slices, endpoints) = (context.informers.of::<EndpointSlice>(), context.informers.of::<Endpoints>());
     let queue = context.queue("endpoint-slice-mirroring");
     context.feed_own(&services, &queue);
-    context.feed_own(&endpoints, &queue);
+    let known = services.clone();
+    context.feed(&endpoints, &queue, move |change| {
+        let key = ObjectKey::of(&**change.object());
+        if known.get_key(&key).is_some_and(|service| has_selector(&service)) { Vec::new() } else { vec![key] }
+    });
     context.feed(&slices, &queue, |change| {
         let states = [Some(change.object()), change.old()].into_iter().flatten();
         states.filter_map(|slice| mirrored(&slice.metadata)).collect()
@@ -74,7 +78,7 @@ fn has_selector(service: &Service) -> bool {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         if !self.expectations.satisfied(&key, &self.slices) {
-            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
+            return Ok(Next::StaleCache);
         }
         let endpoints = self.endpoints.get_key(&key).filter(|endpoints| is_mirrored(endpoints));
         let service = self.services.get_key(&key).filter(|service| !has_selector(service));

@@ -1,10 +1,10 @@
-//! The ownership graph, built on metadata-only informers of every deletable resource.
+//! The ownership graph, built on informers of every deletable resource.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use client::{Index, Informer, ObjectKey};
+use client::ObjectKey;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::core::DynamicObject;
 use kube::core::metadata::PartialObjectMeta;
@@ -12,18 +12,17 @@ use kube::discovery::ApiResource;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::cache::{CachedObject, ObjectCache};
 use crate::controller_ref::has_finalizer;
 
 pub(super) type Meta = PartialObjectMeta<DynamicObject>;
-
-const BY_UID: Index<Meta> = Index { name: "uid", values: |object| object.metadata.uid.iter().cloned().collect() };
 
 /// A watched kind.
 #[derive(Clone)]
 pub(super) struct WatchedResource {
     pub(super) resource: ApiResource,
     pub(super) namespaced: bool,
-    pub(super) informer: Informer<Meta>,
+    pub(super) cache: Arc<dyn ObjectCache>,
     pub(super) since: Instant,
     pub(super) stop: CancellationToken,
 }
@@ -32,7 +31,13 @@ pub(super) struct WatchedResource {
 #[derive(Clone)]
 pub(super) struct GraphNode {
     pub(super) resource: ApiResource,
-    pub(super) object: Arc<Meta>,
+    object: Arc<dyn CachedObject>,
+}
+
+impl GraphNode {
+    pub(super) fn meta(&self) -> &ObjectMeta {
+        self.object.as_ref().object_meta()
+    }
 }
 
 /// The name of a kind within the graph: `plural.group/version`.
@@ -119,7 +124,7 @@ impl OwnershipGraph {
 
     /// Forgets a deleted object that is no longer referenced.
     pub(super) fn forget_deleted(&self, uid: &str) {
-        if self.was_deleted(uid) && !self.read().values().any(|watched| watched.informer.has_owner(uid)) {
+        if self.was_deleted(uid) && !self.read().values().any(|watched| watched.cache.has_dependents(uid)) {
             self.gone().remove(uid);
         }
     }
@@ -131,7 +136,7 @@ impl OwnershipGraph {
 
     /// Whether an informer younger than `timeout` has not synced yet, so that dependents may be missing.
     pub(super) fn may_miss(&self, timeout: Duration) -> bool {
-        self.read().values().any(|watched| !watched.informer.is_synced() && watched.since.elapsed() < timeout)
+        self.read().values().any(|watched| !watched.cache.has_synced() && watched.since.elapsed() < timeout)
     }
 
     /// Whether the object with this UID waits for dependents that wait for theirs, and so on, back to itself.
@@ -139,7 +144,7 @@ impl OwnershipGraph {
         let (mut seen, mut open) = (HashSet::new(), vec![uid.to_owned()]);
         while let Some(owner) = open.pop() {
             for dependent in self.dependents(&owner) {
-                let meta = &dependent.object.metadata;
+                let meta = dependent.meta();
                 if !waits_for_dependents(meta) || !block_owner_deletion(meta, &owner) {
                     continue;
                 }
@@ -159,7 +164,7 @@ impl OwnershipGraph {
         let kinds = self.read();
         let of = |watched: &WatchedResource| {
             let found = |object| GraphNode { resource: watched.resource.clone(), object };
-            watched.informer.by_owner(uid).into_iter().map(found).collect::<Vec<_>>()
+            watched.cache.dependents(uid).into_iter().map(found).collect::<Vec<_>>()
         };
         kinds.values().flat_map(of).collect()
     }
@@ -167,7 +172,7 @@ impl OwnershipGraph {
     /// The owner's dependents, excluding invalid cross-namespace references.
     pub(super) fn dependents_of(&self, owner: &ObjectMeta) -> Vec<GraphNode> {
         let mut found = self.dependents(owner.uid.as_deref().unwrap_or_default());
-        found.retain(|dependent| owner.namespace.is_none() || dependent.object.metadata.namespace == owner.namespace);
+        found.retain(|dependent| owner.namespace.is_none() || dependent.meta().namespace == owner.namespace);
         found
     }
 
@@ -175,8 +180,8 @@ impl OwnershipGraph {
     pub(super) fn is_cross_namespace(&self, reference: &OwnerReference, namespace: Option<&str>) -> bool {
         let kinds = self.read();
         let Some(watched) = resolve_kind(&kinds, reference).filter(|watched| watched.namespaced) else { return false };
-        let named = watched.informer.by_index(&BY_UID, &reference.uid);
-        named.iter().any(|owner| owner.metadata.namespace.as_deref() != namespace)
+        let named = watched.cache.with_uid(&reference.uid);
+        named.iter().any(|owner| owner.as_ref().object_meta().namespace.as_deref() != namespace)
     }
 
     /// The owner a reference of an object in `namespace` means, if the graph has it. An owner in another namespace is
@@ -184,9 +189,9 @@ impl OwnershipGraph {
     pub(super) fn owner(&self, reference: &OwnerReference, namespace: Option<&str>) -> Option<GraphNode> {
         let kinds = self.read();
         let watched = resolve_kind(&kinds, reference)?;
-        let object = watched.informer.by_index(&BY_UID, &reference.uid).into_iter().next()?;
-        let reachable = !watched.namespaced || object.metadata.namespace.as_deref() == namespace;
-        (reachable && object.metadata.name.as_deref() == Some(&reference.name))
+        let namespace = if watched.namespaced { namespace? } else { "" };
+        let object = watched.cache.named(namespace, &reference.name)?;
+        (object.as_ref().object_meta().uid.as_ref() == Some(&reference.uid))
             .then(|| GraphNode { resource: watched.resource.clone(), object })
     }
 }

@@ -14,6 +14,7 @@ use crate::context::{Context, synced};
 use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
+use crate::selector_index::selecting;
 
 struct Controller {
     context: Context,
@@ -24,7 +25,7 @@ struct Controller {
 pub(super) fn start(context: &Context) {
     let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<Pod>());
     let queue = context.queue("job-orphans");
-    context.feed(&pods, &queue, |change| {
+    context.feed_pods(&queue, |change| {
         let pod = change.object();
         let orphan = accessors::has_finalizer(pod) && controller_ref::controller_of(&pod.metadata).is_none();
         orphan.then(|| ObjectKey::of(&**pod)).into_iter().collect()
@@ -46,7 +47,7 @@ impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key) else { return Ok(Next::Done) };
         let owned = controller_ref::controller_of(&pod.metadata).is_some();
-        if owned || !accessors::has_finalizer(&pod) || is_adoptable(&pod, &self.jobs.in_namespace(&key.namespace)) {
+        if owned || !accessors::has_finalizer(&pod) || is_adoptable(&pod, &selecting(&self.jobs, &pod.metadata)) {
             return Ok(Next::Done);
         }
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Taint-based eviction: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
@@ -26,18 +26,23 @@ struct Controller {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     defaults: Option<DefaultTolerations>,
-    pending_evictions: Mutex<HashMap<ObjectKey, PendingEviction>>,
+    pending_evictions: Arc<Mutex<HashMap<ObjectKey, PendingEviction>>>,
     events: EventRecorder,
 }
 
 pub(super) fn start(context: &Context) {
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let queue = context.queue("taint-eviction");
-    let at = nodes.clone();
-    context.feed(&pods, &queue, move |change| {
+    let pending_evictions: Arc<Mutex<HashMap<ObjectKey, PendingEviction>>> = Arc::default();
+    let (at, pending) = (nodes.clone(), pending_evictions.clone());
+    context.feed_pods(&queue, move |change| {
         let pod = change.object();
+        if matches!(change, Change::Deleted(_)) {
+            let key = ObjectKey::of(&**pod);
+            return if lock(&pending).contains_key(&key) { vec![key] } else { Vec::new() };
+        }
         let node = pods::node_name(pod).and_then(|node| at.get("", node));
-        let concerned = matches!(change, Change::Deleted(_)) || node.is_some_and(|node| !evicting(&node).is_empty());
+        let concerned = node.is_some_and(|node| !evicting(&node).is_empty());
         if concerned { vec![ObjectKey::of(&**pod)] } else { Vec::new() }
     });
     let on = pods.clone();
@@ -53,8 +58,7 @@ pub(super) fn start(context: &Context) {
     let mut ready = vec![synced(&nodes), synced(&pods)];
     ready.extend(defaults.iter().flat_map(|defaults| [synced(&defaults.replica_sets), synced(&defaults.jobs)]));
     let events = context.recorder("taint-eviction-controller");
-    let controller =
-        Controller { context: context.clone(), nodes, pods, defaults, pending_evictions: Mutex::default(), events };
+    let controller = Controller { context: context.clone(), nodes, pods, defaults, pending_evictions, events };
     context.run(queue, controller, ready);
 }
 

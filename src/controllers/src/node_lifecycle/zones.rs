@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::{Index, Informer};
 use k8s_openapi::api::core::v1::Node;
 use objects::nodes::is_ready;
 use tokio::time::Instant;
@@ -58,13 +59,46 @@ fn zone_of(node: &Node) -> Zone {
     (label(node, "topology.kubernetes.io/region"), label(node, "topology.kubernetes.io/zone"))
 }
 
-pub(super) fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, ZoneCounts> {
+fn is_excluded(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key("node.kubernetes.io/exclude-disruption"))
+}
+
+/// The index value of all ready nodes.
+const ANY_READY: &str = "ready";
+
+fn index_value((region, zone): &Zone, is_ready: bool) -> String {
+    format!("{region}/{zone}/{is_ready}")
+}
+
+/// The nodes that are not excluded, by zone and readiness.
+const BY_HEALTH: Index<Node> = Index {
+    name: "zone health",
+    values: |node| match (is_excluded(node), is_ready(node)) {
+        (true, _) => Vec::new(),
+        (false, true) => vec![index_value(&zone_of(node), true), ANY_READY.to_owned()],
+        (false, false) => vec![index_value(&zone_of(node), false)],
+    },
+};
+
+/// The counts that decide about `node`. It reads all nodes only if none is ready. Otherwise the other zones matter only
+/// because they show that the cluster is not down, so they are counted as one.
+pub(super) fn count_for(nodes: &Informer<Node>, node: &Node) -> HashMap<Zone, ZoneCounts> {
+    let all_ready = nodes.count_by_index(&BY_HEALTH, ANY_READY);
+    if all_ready == 0 {
+        return count(&nodes.list());
+    }
+    let zone = zone_of(node);
+    let [ready, not_ready] = [true, false].map(|ready| nodes.count_by_index(&BY_HEALTH, &index_value(&zone, ready)));
+    let others = ZoneCounts { ready: all_ready.saturating_sub(ready), not_ready: 0 };
+    // `*` is not a valid label value.
+    HashMap::from([(zone, ZoneCounts { ready, not_ready }), (("*".to_owned(), "*".to_owned()), others)])
+}
+
+fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, ZoneCounts> {
     let mut counts: HashMap<Zone, ZoneCounts> = HashMap::new();
     for node in nodes {
-        let excluded =
-            node.metadata.labels.iter().flatten().any(|(name, _)| name == "node.kubernetes.io/exclude-disruption");
         let count = counts.entry(zone_of(node)).or_default();
-        match (excluded, is_ready(node)) {
+        match (is_excluded(node), is_ready(node)) {
             (true, _) => {}
             (false, true) => count.ready += 1,
             (false, false) => count.not_ready += 1,
@@ -186,5 +220,28 @@ mod tests {
         let large = nodes("a", 20, 40);
         assert_eq!(zones.admit(&count(&large), &large[50], false, now), Admission::Now);
         assert_eq!(zones.admit(&count(&large), &large[51], false, now), Admission::In(SLOW_INTERVAL));
+    }
+
+    #[tokio::test]
+    async fn indexed_counts_decide_like_a_scan() {
+        for (ready, not_ready, elsewhere) in [(0, 3, 0), (0, 3, 1), (1, 3, 0), (5, 2, 2), (20, 40, 0)] {
+            let fake = client::testing::FakeApi::new();
+            for (number, node) in nodes("a", ready, not_ready).iter().chain(&nodes("b", elsewhere, 1)).enumerate() {
+                let mut node = Node::clone(node);
+                node.metadata.name = Some(format!("n{number}"));
+                fake.put(&node).unwrap();
+            }
+            let informers = client::Informers::new(fake.client());
+            let informer = informers.of::<Node>();
+            informer.synced().await;
+            let (all, now) = (informer.list(), Instant::now());
+            for node in &all {
+                let decide = |counts: HashMap<Zone, ZoneCounts>| {
+                    let mut zones = ZoneRateLimiter::default();
+                    [false, false, true].map(|tainted| zones.admit(&counts, node, tainted, now))
+                };
+                assert_eq!(decide(count_for(&informer, node)), decide(count(&all)));
+            }
+        }
     }
 }

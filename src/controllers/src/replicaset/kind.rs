@@ -1,6 +1,5 @@
 //! The trait shared by ReplicaSet and ReplicationController.
 
-use client::informer::Observed;
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
@@ -15,10 +14,11 @@ use super::plan::ReplicaCounts;
 use crate::conditions;
 use crate::context::Context;
 use crate::error::ReconcileError;
+use crate::selector_index::HasSelector;
 
 /// A kind that keeps a number of pods.
 pub(super) trait Replicated:
-    Observed + Resource<DynamicType = (), Scope = NamespaceResourceScope> + std::fmt::Debug
+    HasSelector + Resource<DynamicType = (), Scope = NamespaceResourceScope> + std::fmt::Debug
 {
     const COMPONENT: &'static str;
 
@@ -26,15 +26,16 @@ pub(super) trait Replicated:
     fn min_ready_seconds(&self) -> i32;
     fn template(&self) -> Option<&PodTemplateSpec>;
     fn label_selector(&self) -> LabelSelector;
+    fn observed_generation(&self) -> Option<i64>;
 
-    /// Updates the counts and the ReplicaFailure condition if they changed.
+    /// Updates the counts and the ReplicaFailure condition if they changed. Returns the revision of the write.
     fn write_status(
         &self,
         context: &Context,
         counts: &ReplicaCounts,
         refused: Option<String>,
         now: Timestamp,
-    ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
+    ) -> impl Future<Output = Result<Option<u64>, ReconcileError>> + Send;
 }
 
 /// The spec of an object, which one of the kinds may lack.
@@ -68,13 +69,17 @@ macro_rules! replicated {
                 ($selector)(self)
             }
 
+            fn observed_generation(&self) -> Option<i64> {
+                self.status.as_ref()?.observed_generation
+            }
+
             async fn write_status(
                 &self,
                 context: &Context,
                 counts: &ReplicaCounts,
                 refused: Option<String>,
                 now: Timestamp,
-            ) -> Result<(), ReconcileError> {
+            ) -> Result<Option<u64>, ReconcileError> {
                 let old = self.status.clone().unwrap_or_default();
                 let mut conditions = old.conditions.clone().unwrap_or_default();
                 let told = conditions::is_true(&conditions, "ReplicaFailure");
@@ -105,13 +110,12 @@ macro_rules! replicated {
                 new.conditions = Some(conditions).filter(|c| !c.is_empty());
                 ($terminating)(&mut new, counts);
                 if new == old {
-                    return Ok(());
+                    return Ok(None);
                 }
                 let api = context.api::<$kind>(self.metadata.namespace.as_deref().unwrap_or_default());
                 let object = Self { status: Some(new), ..self.clone() };
                 let name = self.metadata.name.as_deref().unwrap_or_default();
-                api.replace_status(name, &PostParams::default(), &object).await?;
-                Ok(())
+                Ok(Some(api.replace_status_meta(name, &PostParams::default(), &object).await?.revision))
             }
         }
     };

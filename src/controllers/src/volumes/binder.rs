@@ -60,7 +60,7 @@ pub(super) fn start(context: &Context) {
     context.feed(&volumes, &queue, move |change| claims_for_volume(&of_volume, change));
     let of_class = claims.clone();
     context.feed(&classes, &queue, move |change| claims_for_class(&of_class, change.object()));
-    context.feed(&pods, &queue, |change| match change {
+    context.feed_pods(&queue, |change| match change {
         Change::Added(pod) if pods::node_name(pod).is_some() => keys_of(pod),
         _ => Vec::new(),
     });

@@ -23,7 +23,7 @@ pub(super) fn start(context: &Context) {
     let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<PersistentVolumeClaim>());
     let queue = context.queue("ephemeral-volume");
     // A pod's volumes never change.
-    context.feed(&pods, &queue, |change| match change {
+    context.feed_pods(&queue, |change| match change {
         Change::Added(pod) if volumes(pod).next().is_some() => vec![ObjectKey::of(&**pod)],
         _ => Vec::new(),
     });
