@@ -281,11 +281,16 @@ mod tests {
         fake.wait_for(|f| status(f).filter(|s| s.disruptions_allowed == Some(1))).await.expect("one may go again");
     }
 
-    #[test]
-    fn ignores_mirror_pods() {
-        let mut shown = owned("a");
-        assert!(covers(&budget(), &shown));
-        shown.metadata.annotations = Some([("kubernetes.io/config.mirror".to_owned(), "x".to_owned())].into());
-        assert!(!covers(&budget(), &shown));
+    #[tokio::test]
+    async fn ignores_mirror_pods() {
+        let (fake, mut mirror) = (FakeApi::new(), owned("mirror"));
+        mirror.metadata.annotations = Some([("kubernetes.io/config.mirror".to_owned(), "x".to_owned())].into());
+        fake.put(&mirror).unwrap();
+        fake.put(&owned("a")).unwrap();
+        let informers = Informers::new(fake.client());
+        let all = informers.of::<Pod>();
+        all.synced().await;
+        let covered = covered_pods(&budget(), &all);
+        assert_eq!(covered.iter().map(|pod| pods::name(pod)).collect::<Vec<_>>(), ["a"]);
     }
 }

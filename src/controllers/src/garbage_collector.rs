@@ -1,5 +1,5 @@
 //! The garbage collector: deletes objects whose owners are gone. It watches the metadata of every deletable resource,
-//! including custom resources, and `plan` decides per object.
+//! including custom resources, or shares the informer of other controllers (`cache`). `plan` decides per object.
 //!
 //! Nothing is deleted based on the cache alone: the object is re-read, and a missing owner is looked up by name and
 //! UID. An observed deletion suffices only if the owner's resource was removed too.

@@ -2,7 +2,8 @@
 //!
 //! Each controller has a pure plan (state and time in, actions out) and a thin shell that reads informers and writes
 //! through the API. They share the worker loop (`runner`), the work queue (`queue`), tracking of their own writes
-//! (`expectations`) and the back-off for pods that fail immediately (`failure_backoff`).
+//! (`expectations`), the rules for batching changes under load (`urgency`), the lookup of selectors by label
+//! (`selector_index`) and the back-off for pods that fail immediately (`failure_backoff`).
 //!
 //! The executable runs them on the elected leader, and may start them again after a re-election. Invariant: plans use
 //! no clock, task or file.

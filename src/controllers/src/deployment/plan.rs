@@ -395,4 +395,15 @@ mod tests {
         let hash = set.metadata.labels.as_ref().unwrap()[accessors::HASH].clone();
         assert_eq!((accessors::name(&set).len(), accessors::name(&set).ends_with(&format!("a-{hash}"))), (253, true));
     }
+
+    #[test]
+    fn outdated_status_of_a_scaled_down_set_does_not_count_as_available() {
+        let (mut old, mut new) = (set("v1", 4, 1), set("v2", 2, 2));
+        // One pod of the old ReplicaSet is being deleted, and one pod of the new one is not available yet.
+        old.spec.replicas = Some(3);
+        new.status.as_mut().unwrap().available_replicas = Some(1);
+        let deployment = deployment(4, "v2");
+        revision::set_sizes(&deployment, &mut new);
+        assert_eq!(sizes(&step(&deployment, vec![old, new])), [2, 2]);
+    }
 }
