@@ -23,6 +23,7 @@ use crate::netlink::{self, Conntrack};
 use crate::netns::Netns;
 use crate::nft::port_conflicts::PortArbiter;
 use crate::nft::render::{Inputs, effective_ports};
+use crate::service::ServicePort;
 
 /// Timeout of half-closed connections in seconds. Applications may be slow to close their side; the kernel's default is
 /// one minute.
@@ -49,20 +50,31 @@ impl<A: Address> Default for Flows<A> {
 impl<A: Address> Flows<A> {
     pub(crate) fn from_inputs(inputs: &Inputs<A>) -> Self {
         let guard = PortArbiter::new(inputs);
-        let mut flows = Self::default();
-        for port in effective_ports(inputs, &guard) {
-            let addresses = port.cluster_ip.iter().chain(&port.external_ips).chain(&port.load_balancer_ips);
-            let fronts = addresses.map(|ip| (Some(*ip), port.port)).chain(port.node_port.map(|number| (None, number)));
-            let alive = port.endpoints.iter().chain(&port.lasting);
-            let backends: Backends<A> = alive.map(|endpoint| (endpoint.ip, endpoint.port)).collect();
-            let backends = Arc::new(backends);
-            fronts.for_each(|(ip, number)| flows.add((port.protocol, ip, number), &backends));
-        }
+        let mut flows = Self::from_ports(&effective_ports(inputs, &guard));
         for (pod, port) in guard.host_ports() {
             let front = (port.protocol, A::host_ip(port), port.host_port);
             flows.add(front, &Arc::new(Backends::from([(*pod, port.pod_port)])));
         }
         flows
+    }
+
+    pub(crate) fn from_ports(ports: &[ServicePort<A>]) -> Self {
+        let mut flows = Self::default();
+        for port in ports {
+            let alive = port.endpoints.iter().chain(&port.lasting);
+            let backends: Backends<A> = alive.map(|endpoint| (endpoint.ip, endpoint.port)).collect();
+            let backends = Arc::new(backends);
+            port.frontends().for_each(|(ip, number)| flows.add((port.protocol, ip, number), &backends));
+        }
+        flows
+    }
+
+    /// Replaces the frontends of `old` with those of `new`.
+    pub(crate) fn replace_part(&mut self, old: &Self, new: Self) {
+        for front in old.0.keys() {
+            self.0.remove(front);
+        }
+        self.0.extend(new.0);
     }
 
     fn add(&mut self, front: Frontend<A>, backends: &Arc<Backends<A>>) {
@@ -183,7 +195,7 @@ fn ends<A: Address>(flow: &Flow) -> Option<((A, u16), (A, u16))> {
 mod tests {
     use super::*;
     use crate::netlink::conntrack::FlowTuple;
-    use crate::service::{Endpoint, ServicePort, TrafficPolicy};
+    use crate::service::{Endpoint, ServiceTable, TrafficPolicy};
 
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 7);
     const A: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 42, 0, 2), 53);
@@ -213,7 +225,7 @@ mod tests {
             };
             let ranges = ["10.42.0.0/16", "10.43.0.0/16"].map(|range| range.parse().unwrap());
             let mut inputs = Inputs::<Ipv4Addr>::new("rk0", ranges[0], ranges[1], Ipv4Addr::new(192, 0, 2, 2));
-            inputs.services.ports.push(ServicePort {
+            let port = ServicePort {
                 name: "default/game".to_owned(),
                 protocol: UDP,
                 port: 53,
@@ -227,7 +239,8 @@ mod tests {
                 affinity: None,
                 internal_policy: TrafficPolicy::Cluster,
                 external_policy: TrafficPolicy::Cluster,
-            });
+            };
+            inputs.services = ServiceTable { ports: vec![port] }.into();
             Flows::from_inputs(&inputs)
         };
         let ending = table(&[B], &[A]);

@@ -23,7 +23,7 @@ use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
 use crate::pods::host_ports;
 use crate::policies::{AttachedPods, PodNetwork, Policies, PolicyTable};
-use crate::service::ServiceTable;
+use crate::service::{ServiceTable, ServiceUpdates};
 use crate::service_rules::ServiceRules;
 use crate::{ActiveLinks, Inner, LinkState, Net, ipam, remove};
 
@@ -107,6 +107,14 @@ impl Net {
             None if table.ports.is_empty() => return Ok(()),
             None => return Err(NetError::NoSecondFamily),
         }
+        self.tune_conntrack().await;
+        Ok(())
+    }
+
+    /// The IPv6 equivalent of [`Net::update_services`].
+    pub async fn update_services6(&self, updates: ServiceUpdates<Ipv6Addr>) -> Result<(), NetError> {
+        let second = self.inner.ipv6.as_ref().ok_or(NetError::NoSecondFamily)?;
+        second.rules.lock().await.update_services(updates).await?;
         self.tune_conntrack().await;
         Ok(())
     }

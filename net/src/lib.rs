@@ -63,7 +63,9 @@ pub use policies::{
 };
 pub use route_monitor::Changes;
 pub use secondary_interfaces::ExtraError;
-pub use service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServicePort, ServiceTable, TrafficPolicy};
+pub use service::{
+    DNS_REPLACEMENT_PREFIX, Endpoint, ServiceKey, ServicePort, ServiceTable, ServiceUpdates, TrafficPolicy,
+};
 pub use wireguard::OwnTunnel;
 pub use wireguard::key::{NoKey, PublicKey};
 
@@ -223,6 +225,14 @@ impl Net {
         Ok(())
     }
 
+    /// Like [`Net::set_services`], but replaces only the given Services. The updates are kept after a failure, and the
+    /// next call retries them, even if it has no updates.
+    pub async fn update_services(&self, updates: ServiceUpdates) -> Result<(), NetError> {
+        self.inner.rules.lock().await.update_services(updates).await?;
+        self.tune_conntrack().await;
+        Ok(())
+    }
+
     /// Raises the conntrack limits once conntrack is loaded. Call after writing rules.
     async fn tune_conntrack(&self) {
         if let Err(error) =
@@ -333,6 +343,7 @@ mod tests {
             sendable(net.retain(alive));
             sendable(net.set_peers(Vec::new()));
             sendable(net.set_services(ServiceTable::default()));
+            sendable(net.update_services(ServiceUpdates::new()));
             sendable(net.set_dns(None));
             sendable(net.taken_ports(&[]));
             sendable(net.set_policies(PolicyTable::default()));

@@ -1,5 +1,6 @@
 //! The Service table: plain data with one entry per Service port.
 
+use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -16,6 +17,89 @@ impl<A: Address> Default for ServiceTable<A> {
     fn default() -> Self {
         Self { ports: Vec::new() }
     }
+}
+
+/// Identifies a group of entries that change together, such as those of one Service. If two entries conflict, the one
+/// with the lower key wins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceKey {
+    pub priority: i64,
+    pub name: String,
+}
+
+/// The new entries of some Services. An empty list removes the Service.
+pub type ServiceUpdates<A = Ipv4Addr> = BTreeMap<ServiceKey, Vec<ServicePort<A>>>;
+
+/// The Service table, indexed for updates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ServiceIndex<A: Address = Ipv4Addr> {
+    services: ServiceUpdates<A>,
+    /// The name of the entry that owns each node port. The first one wins.
+    node_ports: HashMap<(Protocol, u16), String>,
+}
+
+/// The entries of the changed Services, in table order.
+pub(crate) struct ServiceChange<A: Address> {
+    pub(crate) old: Vec<ServicePort<A>>,
+    pub(crate) new: Vec<ServicePort<A>>,
+    /// Whether a node port was added, removed or renamed.
+    pub(crate) affects_node_ports: bool,
+}
+
+impl<A: Address> Default for ServiceIndex<A> {
+    fn default() -> Self {
+        Self { services: BTreeMap::new(), node_ports: HashMap::new() }
+    }
+}
+
+impl<A: Address> From<ServiceTable<A>> for ServiceIndex<A> {
+    fn from(table: ServiceTable<A>) -> Self {
+        let mut index = Self { services: [(ServiceKey::default(), table.ports)].into(), node_ports: HashMap::new() };
+        index.index_node_ports();
+        index
+    }
+}
+
+impl<A: Address> ServiceIndex<A> {
+    /// All entries, in order of precedence.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = &ServicePort<A>> + Clone {
+        self.services.values().flatten()
+    }
+
+    pub(crate) fn node_ports(&self) -> &HashMap<(Protocol, u16), String> {
+        &self.node_ports
+    }
+
+    pub(crate) fn update(&mut self, updates: ServiceUpdates<A>) -> ServiceChange<A> {
+        let mut change = ServiceChange { old: Vec::new(), new: Vec::new(), affects_node_ports: false };
+        for (key, mut new) in updates {
+            let old = self.services.remove(&key).unwrap_or_default();
+            if old != new {
+                change.affects_node_ports |= !old.iter().filter_map(node_port).eq(new.iter().filter_map(node_port));
+                change.old.extend(old);
+                change.new.extend_from_slice(&new);
+            }
+            if !new.is_empty() {
+                new.shrink_to_fit();
+                self.services.insert(key, new);
+            }
+        }
+        if change.affects_node_ports {
+            self.index_node_ports();
+        }
+        change
+    }
+
+    fn index_node_ports(&mut self) {
+        self.node_ports.clear();
+        for (port, name) in self.services.values().flatten().filter_map(node_port) {
+            self.node_ports.entry(port).or_insert_with(|| name.to_owned());
+        }
+    }
+}
+
+fn node_port<A: Address>(port: &ServicePort<A>) -> Option<((Protocol, u16), &str)> {
+    Some(((port.protocol, port.node_port?), port.name.as_str()))
 }
 
 /// Which endpoints may serve a packet.
@@ -49,6 +133,14 @@ pub struct ServicePort<A: Address = Ipv4Addr> {
     pub affinity: Option<Duration>,
     pub internal_policy: TrafficPolicy,
     pub external_policy: TrafficPolicy,
+}
+
+impl<A: Address> ServicePort<A> {
+    /// The addresses and ports that clients use. `None` means any address of the node.
+    pub(crate) fn frontends(&self) -> impl Iterator<Item = (Option<A>, u16)> {
+        let addresses = self.cluster_ip.iter().chain(&self.external_ips).chain(&self.load_balancer_ips);
+        addresses.map(|ip| (Some(*ip), self.port)).chain(self.node_port.map(|number| (None, number)))
+    }
 }
 
 /// A backend: pod address and target port.

@@ -6,15 +6,16 @@ use std::net::Ipv4Addr;
 use tracing::{debug, warn};
 
 use crate::config::{HostPort, PortConflict, Protocol};
-use crate::conntrack::{self, Flows};
+use crate::conntrack::{self, Flows, Stale};
 use crate::error::NetError;
 use crate::family::Address;
 use crate::listening_ports::SocketTables;
 use crate::netlink::Conntrack;
 use crate::nft::apply::Firewall;
+use crate::nft::incremental::{PartialUpdate, SharedKeys};
 use crate::nft::port_conflicts::PortArbiter;
 use crate::nft::render::{Inputs, StableIds, render};
-use crate::service::ServiceTable;
+use crate::service::{ServiceTable, ServiceUpdates};
 
 pub(crate) struct ServiceRules<A: Address = Ipv4Addr> {
     firewall: Firewall,
@@ -23,6 +24,8 @@ pub(crate) struct ServiceRules<A: Address = Ipv4Addr> {
     inputs: Inputs<A>,
     numbers: StableIds<A>,
     flows: Flows<A>,
+    /// `Some` only while the kernel's table matches `inputs`. Otherwise the next update renders the whole ruleset.
+    shared: Option<SharedKeys<A>>,
     /// Unreachable node ports that have already been logged.
     unreachable: BTreeSet<(String, u16)>,
     /// False until the first Service update. Until then, a previous process's table is kept, rather than replaced by
@@ -43,7 +46,18 @@ impl<A: Address> ServiceRules<A> {
     ) -> Self {
         let flows = Flows::from_inputs(&inputs);
         let (numbers, unreachable) = (StableIds::default(), BTreeSet::new());
-        Self { firewall, conntrack, sockets, inputs, numbers, flows, unreachable, services_synced: false, is_optional }
+        Self {
+            firewall,
+            conntrack,
+            sockets,
+            inputs,
+            numbers,
+            flows,
+            shared: None,
+            unreachable,
+            services_synced: false,
+            is_optional,
+        }
     }
 
     /// Whether the family is unused on this node.
@@ -51,25 +65,44 @@ impl<A: Address> ServiceRules<A> {
         self.is_optional && self.inputs.pod_cidr.is_none()
     }
 
-    /// Changes the inputs and updates the table. The change is kept even if the kernel rejects it, so the next update
-    /// retries it.
+    /// Changes the inputs other than the Services, and updates the table. The change is kept even if the kernel rejects
+    /// it, so the next update retries it.
     pub(crate) async fn update(&mut self, change: impl FnOnce(&mut Inputs<A>)) -> Result<(), NetError> {
+        // Most calls, such as those for a pod without host ports, change nothing.
+        let services = std::mem::take(&mut self.inputs.services);
+        let before = self.inputs.clone();
         change(&mut self.inputs);
-        if self.is_off() {
+        if self.inputs != before {
+            self.shared = None;
+        }
+        self.inputs.services = services;
+        if !self.is_off() {
+            self.refresh_listeners();
+        }
+        self.sync().await
+    }
+
+    /// Renders and applies the whole ruleset, unless the table is up to date.
+    async fn sync(&mut self) -> Result<(), NetError> {
+        if self.shared.is_some() || self.is_off() {
             return Ok(());
         }
         if !self.services_synced && !self.firewall.wrote() && self.firewall.exists().await.unwrap_or(false) {
             return Ok(());
         }
-        self.refresh_listeners();
         self.report_unreachable();
         let wanted = render(&self.inputs, &mut self.numbers);
         self.firewall.apply(wanted).await?;
         let flows = Flows::from_inputs(&self.inputs);
         let stale = conntrack::stale(&self.flows, &flows);
-        self.flows = flows;
+        (self.flows, self.shared) = (flows, Some(SharedKeys::new(&self.inputs)));
+        self.delete_flows(stale).await;
+        Ok(())
+    }
+
+    async fn delete_flows(&self, stale: Stale<A>) {
         if stale.is_empty() {
-            return Ok(());
+            return;
         }
         match conntrack::delete_stale(&self.conntrack, &stale).await {
             Ok(0) => {}
@@ -77,13 +110,13 @@ impl<A: Address> ServiceRules<A> {
             // New flows are correct; the old ones will time out.
             Err(error) => warn!(%error, "cannot delete conntrack entries of removed endpoints; they will time out"),
         }
-        Ok(())
     }
 
     /// Reloads the host's listening sockets. A process that starts later gets its port at the next update.
     fn refresh_listeners(&mut self) {
         match self.sockets.read() {
-            Ok(listeners) => self.inputs.listeners = listeners,
+            Ok(listeners) if listeners == self.inputs.listeners => {}
+            Ok(listeners) => (self.inputs.listeners, self.shared) = (listeners, None),
             Err(error) => warn!(%error, "cannot list the host's listening sockets; using the previous list"),
         }
     }
@@ -120,7 +153,30 @@ impl<A: Address> ServiceRules<A> {
     /// Sets the Services, and from then on allows replacing a previous process's table.
     pub(crate) async fn set_services(&mut self, services: ServiceTable<A>) -> Result<(), NetError> {
         self.services_synced = true;
-        self.update(|inputs| inputs.services = services).await
+        (self.inputs.services, self.shared) = (services.into(), None);
+        self.refresh_listeners();
+        self.sync().await
+    }
+
+    /// Like [`Self::set_services`], for some Services. Without updates, it retries a failed sync.
+    pub(crate) async fn update_services(&mut self, updates: ServiceUpdates<A>) -> Result<(), NetError> {
+        self.services_synced = true;
+        let change = self.inputs.services.update(updates);
+        if !change.old.is_empty() || !change.new.is_empty() {
+            self.refresh_listeners();
+            let update = self.shared.take().and_then(|shared| shared.update(&self.inputs, &mut self.numbers, &change));
+            if let Some((shared, PartialUpdate { rules: [old, new], flows: [old_flows, new_flows] })) = update
+                && self.firewall.apply_part(&old, new).await
+            {
+                let stale = conntrack::stale(&old_flows, &new_flows);
+                self.flows.replace_part(&old_flows, new_flows);
+                self.shared = Some(shared);
+                self.delete_flows(stale).await;
+            }
+        } else if self.shared.is_none() {
+            self.refresh_listeners();
+        }
+        self.sync().await
     }
 
     /// Rewrites the table if another program removed it, and returns whether it did.
@@ -130,6 +186,7 @@ impl<A: Address> ServiceRules<A> {
             return Ok(false);
         }
         self.firewall.invalidate();
+        self.shared = None;
         // Flows created in the meantime have no NAT.
         self.flows = Flows::default();
         self.update(|_| ()).await.map(|()| true)
@@ -139,6 +196,7 @@ impl<A: Address> ServiceRules<A> {
     pub(crate) fn invalidate(&mut self) {
         self.inputs.pod_cidr = None;
         self.services_synced = false;
+        self.shared = None;
         self.firewall.invalidate();
     }
 

@@ -30,18 +30,11 @@ impl Firewall {
 
     /// Makes the kernel's table equal to `desired`.
     pub(crate) async fn apply(&mut self, desired: Ruleset) -> Result<(), NetError> {
-        if let Some(applied) = self.applied.take() {
-            match self.apply_delta(&applied, &desired).await {
-                Ok(true) => {
-                    self.applied = Some(desired);
-                    return Ok(());
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    warn!(%error, table = %self.table, "cannot update nftables table incrementally, it may have been modified externally; \
-                     rebuilding it")
-                }
-            }
+        if let Some(applied) = self.applied.take()
+            && self.apply_delta(&applied, &desired).await
+        {
+            self.applied = Some(desired);
+            return Ok(());
         }
         self.rebuild(&desired).await.map_err(|source| NetError::Netlink {
             doing: format!("write nftables table {} {}", self.family.name(), self.table),
@@ -51,13 +44,26 @@ impl Firewall {
         Ok(())
     }
 
-    /// Returns false if a rebuild is needed.
-    async fn apply_delta(&self, applied: &Ruleset, desired: &Ruleset) -> netlink::Result<bool> {
-        let Some(changes) = diff::delta(applied, desired) else { return Ok(false) };
-        if !changes.is_empty() {
-            commit(&self.connection, self.table_ref(), Batch::new(), &changes).await?;
+    /// Replaces a part of the table. Returns false if that failed; the next [`Firewall::apply`] then rebuilds the table.
+    pub(crate) async fn apply_part(&mut self, old: &Ruleset, new: Ruleset) -> bool {
+        if let Some(mut applied) = self.applied.take()
+            && self.apply_delta(old, &new).await
+        {
+            applied.replace_part(old, new);
+            self.applied = Some(applied);
         }
-        Ok(true)
+        self.wrote()
+    }
+
+    /// Returns false if a rebuild is needed.
+    async fn apply_delta(&self, applied: &Ruleset, desired: &Ruleset) -> bool {
+        let Some(changes) = diff::delta(applied, desired) else { return false };
+        let result = commit(&self.connection, self.table_ref(), Batch::new(), &changes).await;
+        if let Err(error) = &result {
+            warn!(%error, table = %self.table, "cannot update nftables table incrementally, it may have been modified externally; \
+             rebuilding it");
+        }
+        result.is_ok()
     }
 
     async fn rebuild(&self, desired: &Ruleset) -> netlink::Result<()> {

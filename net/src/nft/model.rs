@@ -21,6 +21,23 @@ pub(crate) struct Ruleset {
     pub(crate) sets: BTreeMap<SetName, Elements>,
 }
 
+impl Ruleset {
+    /// Replaces the chains and elements of `old` with those of `new`.
+    pub(crate) fn replace_part(&mut self, old: &Ruleset, new: Ruleset) {
+        for name in old.chains.keys() {
+            self.chains.remove(name);
+        }
+        self.chains.extend(new.chains);
+        for (name, added) in new.sets {
+            let elements = self.sets.entry(name).or_default();
+            for key in old.sets.get(&name).into_iter().flat_map(BTreeMap::keys) {
+                elements.remove(key);
+            }
+            elements.extend(added);
+        }
+    }
+}
+
 pub(crate) type Elements = BTreeMap<Vec<u8>, Data>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

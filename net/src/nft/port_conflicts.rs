@@ -17,19 +17,14 @@ use crate::service::ServicePort;
 pub(crate) struct PortArbiter<'a, A: Address = Ipv4Addr> {
     inputs: &'a Inputs<A>,
     /// The Service port that owns each node port. The first one wins.
-    node_ports: HashMap<(Protocol, u16), &'a str>,
+    node_ports: &'a HashMap<(Protocol, u16), String>,
     /// Pods' host ports on the node IP.
     host_ports: HashSet<(Protocol, u16)>,
 }
 
 impl<'a, A: Address> PortArbiter<'a, A> {
     pub(crate) fn new(inputs: &'a Inputs<A>) -> Self {
-        let mut node_ports = HashMap::new();
-        for port in &inputs.services.ports {
-            if let Some(number) = port.node_port {
-                node_ports.entry((port.protocol, number)).or_insert(port.name.as_str());
-            }
-        }
+        let node_ports = inputs.services.node_ports();
         let on_node = |port: &&HostPort| address::<A>(port).is_none_or(|ip| ip == inputs.node_ip);
         let host_ports = inputs.host_ports.iter().map(|(_, port)| port).filter(on_node);
         let host_ports = host_ports.map(|port| (port.protocol, port.host_port)).collect();
@@ -75,7 +70,7 @@ impl<'a, A: Address> PortArbiter<'a, A> {
     /// Service ports whose node port is used by a host process on the node IP.
     pub(crate) fn unreachable(&self) -> BTreeSet<(String, u16)> {
         let taken = self.node_ports.iter().filter(|((protocol, port), _)| self.is_listened_on(*protocol, None, *port));
-        taken.map(|((_, port), service)| ((*service).to_owned(), *port)).collect()
+        taken.map(|((_, port), service)| (service.clone(), *port)).collect()
     }
 
     /// The node's DNS server, which may not be listening yet.
@@ -96,7 +91,7 @@ impl<'a, A: Address> PortArbiter<'a, A> {
     /// Whether the Service port `name` may not use this address.
     pub(crate) fn is_taken(&self, name: &str, protocol: Protocol, number: u16, ip: A) -> bool {
         let inputs = self.inputs;
-        let is_anothers_node_port = || self.node_ports.get(&(protocol, number)).is_some_and(|service| *service != name);
+        let is_anothers_node_port = || self.node_ports.get(&(protocol, number)).is_some_and(|service| service != name);
         egress::is_special(ip)
             || contains(inputs.cluster_cidr, ip)
             || contains(inputs.service_cidr, ip)

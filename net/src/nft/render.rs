@@ -17,7 +17,7 @@ use crate::config::{DnsRedirect, HostPort, Protocol};
 use crate::family::Address;
 use crate::listening_ports::Listeners;
 use crate::proxy_source;
-use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServicePort, ServiceTable, TrafficPolicy};
+use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServiceIndex, ServicePort, TrafficPolicy};
 
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 /// The only loopback address on which node ports and host ports are served.
@@ -30,7 +30,7 @@ const DNS_PORT: u16 = 53;
 const MAX_RANGES_PER_CHAIN: usize = 16;
 
 /// All inputs of one IP family's table.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Inputs<A: Address = Ipv4Addr> {
     pub(crate) bridge: String,
     pub(crate) cluster_cidr: A::Net,
@@ -41,7 +41,7 @@ pub(crate) struct Inputs<A: Address = Ipv4Addr> {
     pub(crate) nodes: Vec<A>,
     /// The host's listening sockets.
     pub(crate) listeners: Listeners<A>,
-    pub(crate) services: ServiceTable<A>,
+    pub(crate) services: ServiceIndex<A>,
     pub(crate) dns: Option<DnsRedirect<A>>,
     /// The other nodes' pod gateway addresses.
     pub(crate) neighbours: Vec<A>,
@@ -60,7 +60,7 @@ impl<A: Address> Inputs<A> {
             node_ip,
             nodes: Vec::new(),
             listeners: Listeners::default(),
-            services: ServiceTable::default(),
+            services: ServiceIndex::default(),
             dns: None,
             neighbours: Vec::new(),
             host_ports: Vec::new(),
@@ -119,11 +119,35 @@ impl<A: Address> StableIds<A> {
             .collect();
         self.endpoints.assigned.retain(|key, _| sticky.contains(key));
     }
+
+    /// Drops the IDs that `old` uses and `new` does not.
+    pub(super) fn release(&mut self, old: &[ServicePort<A>], new: &[ServicePort<A>]) {
+        let new: HashMap<&str, &ServicePort<A>> = new.iter().map(|port| (port.name.as_str(), port)).collect();
+        for port in old {
+            let Some(group) = self.groups.assigned.get(&port.name).copied() else { continue };
+            let successor = new.get(port.name.as_str());
+            if successor.is_none() {
+                self.groups.assigned.remove(&port.name);
+            }
+            if port.affinity.is_some() {
+                let sticky = successor.filter(|port| port.affinity.is_some());
+                let sticky: HashSet<&Endpoint<A>> = sticky.into_iter().flat_map(|port| &port.endpoints).collect();
+                for endpoint in port.endpoints.iter().filter(|endpoint| !sticky.contains(endpoint)) {
+                    self.endpoints.assigned.remove(&(group, *endpoint));
+                }
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
+        self.groups.assigned.len() + self.endpoints.assigned.len()
+    }
 }
 
 /// Renders the ruleset for these inputs.
 pub(crate) fn render<A: Address>(inputs: &Inputs<A>, numbers: &mut StableIds<A>) -> Ruleset {
-    let mut out = Ruleset { chains: BTreeMap::new(), sets: SetName::ALL.map(|name| (name, Elements::new())).into() };
+    let mut out = empty_ruleset();
     base_chains(inputs, &mut out);
     let guard = PortArbiter::new(inputs);
     for (protocol, ip, port) in guard.host_exceptions() {
@@ -133,11 +157,7 @@ pub(crate) fn render<A: Address>(inputs: &Inputs<A>, numbers: &mut StableIds<A>)
     }
     let ports = effective_ports(inputs, &guard);
     numbers.retain(&ports);
-    for port in &ports {
-        let group = numbers.groups.id_for(port.name.clone());
-        let ranges = PodCidrs { cluster: inputs.cluster_cidr.into(), pods: inputs.pod_cidr.map(Into::into) };
-        service_port(port, ranges, group, &mut numbers.endpoints, &mut out);
-    }
+    add_ports(inputs, &ports, numbers, &mut out);
     for (pod, port) in guard.host_ports() {
         let (set, key) = match port_conflicts::address::<A>(port) {
             Some(ip) => (SetName::HostAddressPorts, key::address_port(ip, port.protocol, port.host_port)),
@@ -149,10 +169,33 @@ pub(crate) fn render<A: Address>(inputs: &Inputs<A>, numbers: &mut StableIds<A>)
     out
 }
 
+/// Renders only these effective ports.
+pub(super) fn render_ports<A: Address>(
+    inputs: &Inputs<A>,
+    ports: &[ServicePort<A>],
+    numbers: &mut StableIds<A>,
+) -> Ruleset {
+    let mut out = empty_ruleset();
+    add_ports(inputs, ports, numbers, &mut out);
+    out
+}
+
+fn empty_ruleset() -> Ruleset {
+    Ruleset { chains: BTreeMap::new(), sets: SetName::ALL.map(|name| (name, Elements::new())).into() }
+}
+
+fn add_ports<A: Address>(inputs: &Inputs<A>, ports: &[ServicePort<A>], numbers: &mut StableIds<A>, out: &mut Ruleset) {
+    let ranges = PodCidrs { cluster: inputs.cluster_cidr.into(), pods: inputs.pod_cidr.map(Into::into) };
+    for port in ports {
+        let group = numbers.groups.id_for(port.name.clone());
+        service_port(port, ranges, group, &mut numbers.endpoints, out);
+    }
+}
+
 /// The Service ports after conflict resolution, with the cluster DNS IP pointing to the node's own DNS server, plus the
 /// fallback IP for other nodes' DNS servers. A table with a replacement for that server keeps both IPs.
 pub(crate) fn effective_ports<A: Address>(inputs: &Inputs<A>, guard: &PortArbiter<'_, A>) -> Vec<ServicePort<A>> {
-    let services = inputs.services.ports.iter();
+    let services = inputs.services.ports();
     let is_replaced = services.clone().any(|port| port.name.starts_with(DNS_REPLACEMENT_PREFIX));
     let dns = inputs.dns.filter(|_| !is_replaced).and_then(|dns| Some((dns, dns.server_endpoint()?)));
     let Some((dns, (ip, port))) = dns else { return services.map(|port| guard.service(port)).collect() };
@@ -466,6 +509,7 @@ mod tests {
 
     use super::*;
     use crate::config::PortConflict;
+    use crate::service::ServiceTable;
 
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 7);
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -482,7 +526,7 @@ mod tests {
             nodes: Vec::new(),
             listeners: Listeners::default(),
             pod_cidr: Some("10.42.0.0/24".parse().unwrap()),
-            services: ServiceTable { ports },
+            services: ServiceTable { ports }.into(),
             dns: None,
             neighbours: Vec::new(),
             host_ports: Vec::new(),

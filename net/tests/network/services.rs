@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use net::{DnsRedirect, Endpoint, Protocol, ServicePort, ServiceTable, TrafficPolicy};
+use net::{DnsRedirect, Endpoint, Protocol, ServiceKey, ServicePort, ServiceTable, TrafficPolicy};
 
 use crate::lab::{Host, Pod, Segment, can_run, datagram, eventually};
 
@@ -67,6 +67,36 @@ fn cluster_ip_balances_pod_hairpin_and_host_traffic() {
         let (_, seen) = client.ns.ask(at(VIP, 80)).unwrap();
         assert_eq!(seen, client.addr.ip, "the client's address is kept");
     }
+}
+
+#[test]
+fn updates_change_one_service_and_a_failed_one_rebuilds_the_table() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let (a, b, client) = (host.pod("a"), host.pod("b"), host.pod("client"));
+    let _servers = [a.ns.serve("a", 8080), b.ns.serve("b", 8080)];
+    let update = |port: u16, endpoints: &[&Pod]| {
+        let name = format!("web-{port}");
+        let entry = ServicePort { port, node_port: None, ..service(&name, Protocol::Tcp, endpoints) };
+        let entries = if endpoints.is_empty() { Vec::new() } else { vec![entry] };
+        let updates = [(ServiceKey { priority: 0, name }, entries)].into();
+        host.with(async move |net| net.update_services(updates).await).unwrap();
+    };
+    let backend = |port: u16| client.ns.ask(at(VIP, port)).unwrap().0;
+    update(80, &[&a]);
+    update(81, &[&a]);
+    update(80, &[&b]);
+    assert_eq!([backend(80), backend(81)], ["b", "a"]);
+    // The next transaction deletes an element that no longer exists.
+    host.ns.nft(&["flush", "map", "ip", &host.config().table, "endpoints"]);
+    update(80, &[&a]);
+    assert_eq!([backend(80), backend(81)], ["a", "a"]);
+    update(80, &[]);
+    assert!(client.ns.ask(at(VIP, 80)).is_err());
+    assert_eq!(a.ns.ask(at(VIP, 81)).unwrap().0, "a", "the other Service keeps its hairpin entry");
 }
 
 #[test]

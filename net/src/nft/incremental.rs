@@ -1,0 +1,212 @@
+//! Renders only the Services that have changed. Pure.
+//!
+//! A Service's chains and endpoints are its own. Its addresses and ports may also be used by other parts of the table,
+//! and [`SharedKeys`] counts these uses. A change that can affect another part of the table needs the whole ruleset.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use super::model::{Ruleset, SetName, key};
+use super::port_conflicts::PortArbiter;
+use super::render::{Inputs, StableIds, effective_ports, render_ports};
+use crate::config::Protocol;
+use crate::conntrack::Flows;
+use crate::family::Address;
+use crate::service::{DNS_REPLACEMENT_PREFIX, ServiceChange, ServicePort};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum SharedKey<A> {
+    /// A destination that clients use. `None` means any address of the node.
+    Frontend(Protocol, Option<A>, u16),
+    ClusterIp(A),
+    Hairpin(A),
+}
+
+/// How often the table uses each key that is not private to one Service.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SharedKeys<A: Address>(HashMap<SharedKey<A>, usize>);
+
+/// A part of the table before and after a change.
+pub(crate) struct PartialUpdate<A: Address> {
+    pub(crate) rules: [Ruleset; 2],
+    pub(crate) flows: [Flows<A>; 2],
+}
+
+impl<A: Address> SharedKeys<A> {
+    pub(crate) fn new(inputs: &Inputs<A>) -> Self {
+        let (guard, mut all) = (PortArbiter::new(inputs), Self(HashMap::new()));
+        effective_ports(inputs, &guard).iter().flat_map(keys).for_each(|key| all.add(key));
+        for (protocol, ip, port) in guard.host_exceptions() {
+            all.add(SharedKey::Frontend(protocol, Some(ip), port));
+        }
+        for (pod, port) in guard.host_ports() {
+            all.add(SharedKey::Frontend(port.protocol, A::host_ip(port), port.host_port));
+            all.add(SharedKey::Hairpin(*pod));
+        }
+        all
+    }
+
+    fn add(&mut self, key: SharedKey<A>) {
+        *self.0.entry(key).or_default() += 1;
+    }
+
+    fn remove(&mut self, key: SharedKey<A>) {
+        if let Entry::Occupied(mut count) = self.0.entry(key) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    /// Renders a change that `inputs` already contains. `None` if the whole ruleset must be rendered.
+    pub(crate) fn update(
+        mut self,
+        inputs: &Inputs<A>,
+        ids: &mut StableIds<A>,
+        change: &ServiceChange<A>,
+    ) -> Option<(Self, PartialUpdate<A>)> {
+        let is_dns = |port: &ServicePort<A>| {
+            port.name.starts_with(DNS_REPLACEMENT_PREFIX)
+                || inputs.dns.is_some_and(|dns| port.cluster_ip == Some(dns.vip))
+        };
+        if change.affects_node_ports || change.old.iter().chain(&change.new).any(is_dns) {
+            return None;
+        }
+        let guard = PortArbiter::new(inputs);
+        let [old, new] =
+            [&change.old, &change.new].map(|ports| ports.iter().map(|port| guard.service(port)).collect::<Vec<_>>());
+        old.iter().flat_map(keys).for_each(|key| self.remove(key));
+        let shared: Vec<_> = old.iter().chain(&new).flat_map(keys).filter(|key| self.0.contains_key(key)).collect();
+        let before = render_ports(inputs, &old, ids);
+        ids.release(&old, &new);
+        let mut rules = [before, render_ports(inputs, &new, ids)];
+        for used in shared {
+            let (set, element) = match used {
+                SharedKey::Frontend(..) => return None,
+                SharedKey::ClusterIp(ip) => (SetName::ClusterIps, key::address(ip)),
+                SharedKey::Hairpin(ip) => (SetName::Hairpin, key::pair(ip, ip)),
+            };
+            // The element stays in the table for its other users.
+            for elements in rules.iter_mut().filter_map(|ruleset| ruleset.sets.get_mut(&set)) {
+                elements.remove(&element);
+            }
+        }
+        new.iter().flat_map(keys).for_each(|key| self.add(key));
+        Some((self, PartialUpdate { rules, flows: [Flows::from_ports(&old), Flows::from_ports(&new)] }))
+    }
+}
+
+fn keys<A: Address>(port: &ServicePort<A>) -> Vec<SharedKey<A>> {
+    let frontends = port.frontends().map(|(ip, number)| SharedKey::Frontend(port.protocol, ip, number));
+    let local = port.endpoints.iter().filter(|endpoint| endpoint.local).map(|endpoint| SharedKey::Hairpin(endpoint.ip));
+    frontends.chain(port.cluster_ip.map(SharedKey::ClusterIp)).chain(local).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::time::Duration;
+
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+    use crate::config::DnsRedirect;
+    use crate::conntrack::stale;
+    use crate::nft::diff;
+    use crate::nft::render::render;
+    use crate::service::{Endpoint, ServiceKey, ServiceUpdates, TrafficPolicy};
+
+    const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+    fn empty_inputs() -> Inputs {
+        Inputs::new("rk0", "10.42.0.0/16".parse().unwrap(), "10.43.0.0/16".parse().unwrap(), NODE)
+    }
+
+    fn endpoint(number: u8) -> Endpoint {
+        Endpoint { ip: Ipv4Addr::new(10, 42, 0, number), port: 8080, local: number < 5 }
+    }
+
+    fn service(number: u16, endpoints: Vec<Endpoint>) -> (ServiceKey, ServicePort) {
+        let ([high, low], name) = (number.to_be_bytes(), format!("default/web-{number}"));
+        let port = ServicePort {
+            name: name.clone(),
+            protocol: Protocol::Udp,
+            port: 53,
+            cluster_ip: Some(Ipv4Addr::new(10, 43, high, low)),
+            external_ips: Vec::new(),
+            load_balancer_ips: Vec::new(),
+            source_ranges: Vec::new(),
+            node_port: None,
+            endpoints,
+            lasting: Vec::new(),
+            affinity: None,
+            internal_policy: TrafficPolicy::Cluster,
+            external_policy: TrafficPolicy::Cluster,
+        };
+        (ServiceKey { priority: 0, name }, port)
+    }
+
+    fn random_service(rng: &mut StdRng) -> (ServiceKey, Vec<ServicePort>) {
+        let number = rng.random_range(0..12);
+        let (key, mut port) = service(number, (2..9).filter(|_| rng.random_bool(0.3)).map(endpoint).collect());
+        port.affinity = rng.random_bool(0.3).then_some(Duration::from_secs(60));
+        port.node_port = (number < 3).then_some(30_000 + number / 2);
+        if rng.random_bool(0.3) {
+            port.load_balancer_ips = vec![Ipv4Addr::new(192, 0, 2, rng.random_range(1..6))];
+            port.source_ranges
+                .extend(rng.random_bool(0.5).then(|| "198.51.100.0/24".parse::<ipnet::Ipv4Net>().unwrap()));
+        }
+        if rng.random_bool(0.3) {
+            (port.internal_policy, port.external_policy) = (TrafficPolicy::Local, TrafficPolicy::Local);
+        }
+        let second = ServicePort { name: format!("{}:b", port.name), port: 30_000, node_port: None, ..port.clone() };
+        (key, [port, second].into_iter().take(rng.random_range(0..3)).collect())
+    }
+
+    #[test]
+    fn partial_updates_equal_the_whole_ruleset() {
+        let (mut rng, mut inputs, mut ids) = (StdRng::seed_from_u64(1), empty_inputs(), StableIds::default());
+        let server = SocketAddrV4::new(Ipv4Addr::new(10, 42, 0, 1), 53);
+        inputs.dns = Some(DnsRedirect { vip: Ipv4Addr::new(10, 43, 0, 10), server, elsewhere: None });
+        let (mut applied, mut flows, mut partial) = (render(&inputs, &mut ids), Flows::from_inputs(&inputs), 0);
+        for _ in 0..500 {
+            let shared = SharedKeys::new(&inputs);
+            let updates: ServiceUpdates = (0..rng.random_range(1..3)).map(|_| random_service(&mut rng)).collect();
+            let change = inputs.services.update(updates);
+            let update = shared.update(&inputs, &mut ids, &change);
+            let known_ids = ids.count();
+            let (whole, all_flows) = (render(&inputs, &mut ids), Flows::from_inputs(&inputs));
+            if let Some((shared, PartialUpdate { rules: [old, new], flows: [old_flows, new_flows] })) = update {
+                partial += 1;
+                assert_eq!(diff::delta(&old, &new), diff::delta(&applied, &whole));
+                assert_eq!(stale(&old_flows, &new_flows), stale(&flows, &all_flows));
+                applied.replace_part(&old, new);
+                flows.replace_part(&old_flows, new_flows);
+                assert_eq!((&applied, &flows), (&whole, &all_flows));
+                assert_eq!((shared, known_ids), (SharedKeys::new(&inputs), ids.count()));
+            }
+            (applied, flows) = (whole, all_flows);
+        }
+        assert!((100..500).contains(&partial), "{partial} partial updates");
+    }
+
+    #[test]
+    fn an_endpoint_change_renders_one_service_in_any_cluster() {
+        let rendered_objects = |services: u16| {
+            let (mut inputs, mut ids) = (empty_inputs(), StableIds::default());
+            let update = |number, at| {
+                let (key, port) = service(number, vec![endpoint(at)]);
+                (key, vec![port])
+            };
+            inputs.services.update((0..services).map(|number| update(number, 7)).collect());
+            render(&inputs, &mut ids);
+            let shared = SharedKeys::new(&inputs);
+            let change = inputs.services.update([update(3, 8)].into());
+            let (_, PartialUpdate { rules, .. }) = shared.update(&inputs, &mut ids, &change).unwrap();
+            rules.map(|rules| rules.chains.len() + rules.sets.values().flatten().count())
+        };
+        assert_eq!([rendered_objects(10), rendered_objects(1_000)], [[4, 4]; 2]);
+    }
+}
