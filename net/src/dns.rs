@@ -18,7 +18,7 @@ mod zone;
 pub use crate::compat::in_dns::*;
 pub use custom::{Block, Custom, FixedRecord, FixedResponse, Forward, Rewrite, Servers, is_within};
 pub use resolv::{HostResolvers, ResolverSource};
-pub use zone::{Record, Zone};
+pub use zone::{Record, Zone, ZoneDelta};
 
 use std::io;
 use std::net::SocketAddr;
@@ -96,6 +96,11 @@ impl Dns {
     /// Replaces the zone.
     pub fn set_zone(&self, zone: Zone) {
         self.shared.set_zone(zone);
+    }
+
+    /// Changes the zone atomically. Does nothing before the first [`Dns::set_zone`].
+    pub fn update_zone(&self, delta: ZoneDelta) {
+        self.shared.update_zone(delta);
     }
 
     /// Replaces the custom configuration for names outside the cluster zone.

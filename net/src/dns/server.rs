@@ -6,10 +6,10 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use rand::seq::SliceRandom as _;
@@ -26,7 +26,7 @@ use super::custom::{Custom, ForwardTarget, restore};
 use super::metrics::{Metrics, QueryLabels};
 use super::resolv::ResolverSource;
 use super::upstream::{Upstream, read_framed, write_framed};
-use super::zone::Zone;
+use super::zone::{Zone, ZoneDelta};
 
 /// Further queries are rejected, and clients retry them.
 const MAX_CONCURRENT_FORWARDS: usize = 512;
@@ -40,7 +40,7 @@ const BIND_TRIES: usize = 16;
 const QUERY_SIZE: usize = 4096;
 
 pub(super) struct Shared {
-    zone: ArcSwapOption<Zone>,
+    zone: RwLock<Option<Zone>>,
     custom: ArcSwap<Custom>,
     metrics: Metrics,
     upstream: Upstream,
@@ -62,7 +62,7 @@ impl std::fmt::Debug for Shared {
 impl Shared {
     pub(super) fn new(resolvers: ResolverSource) -> Self {
         Self {
-            zone: ArcSwapOption::empty(),
+            zone: RwLock::default(),
             custom: ArcSwap::default(),
             metrics: Metrics::default(),
             upstream: Upstream::new(resolvers),
@@ -76,7 +76,15 @@ impl Shared {
 
     pub(super) fn set_zone(&self, mut zone: Zone) {
         zone.dedup_records();
-        self.zone.store(Some(Arc::new(zone)));
+        let previous = self.zone.write().unwrap_or_else(PoisonError::into_inner).replace(zone);
+        // Queries do not wait while a large zone is freed.
+        drop(previous);
+    }
+
+    pub(super) fn update_zone(&self, delta: ZoneDelta) {
+        if let Some(zone) = self.zone.write().unwrap_or_else(PoisonError::into_inner).as_mut() {
+            zone.apply(delta);
+        }
     }
 
     pub(super) fn set_custom(&self, custom: Custom) {
@@ -95,7 +103,8 @@ impl Shared {
 
     /// Answers from the zone, shuffling the addresses.
     fn decide(&self, query: &Message) -> (QueryAction, ForwardTarget) {
-        let (mut step, forwarding) = self.custom.load().answer(query, self.zone.load().as_deref());
+        let (mut step, forwarding) =
+            self.custom.load().answer(query, self.zone.read().unwrap_or_else(PoisonError::into_inner).as_ref());
         if let QueryAction::Reply(reply) = &mut step {
             reply.answers.shuffle(&mut rand::rng());
             // A CNAME must precede its target's records.

@@ -1,6 +1,6 @@
-//! The cluster's DNS records by owner name. The caller builds the zone, and it is replaced atomically.
+//! The cluster's DNS records by owner name. The caller builds the zone, and replaces it or applies a [`ZoneDelta`].
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::RecordType;
@@ -37,8 +37,31 @@ impl Record {
 pub struct Zone {
     domain: String,
     records: HashMap<String, Vec<Record>>,
-    /// Empty non-terminals, which get NODATA instead of NXDOMAIN.
-    parents: HashSet<String>,
+    /// Further copies of records, which are not served. A record exists until each copy is removed.
+    #[serde(default)]
+    duplicates: HashMap<String, Vec<Record>>,
+    /// Empty non-terminals, which get NODATA instead of NXDOMAIN, and the number of names below each.
+    parents: HashMap<String, usize>,
+}
+
+/// The records to add to a zone and to remove from it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneDelta(BTreeMap<String, Vec<(Record, i32)>>);
+
+impl ZoneDelta {
+    /// Adds `copies` of a record, or removes them if the number is negative.
+    pub fn change(&mut self, name: &str, record: Record, copies: i32) {
+        self.0.entry(normalize_name(name)).or_default().push((record, copies));
+    }
+
+    /// Like [`ZoneDelta::change`], for the reverse name of `ip`, pointing at `name`.
+    pub fn change_reverse(&mut self, ip: IpAddr, name: &str, copies: i32) {
+        self.change(&reverse(ip), Record::Ptr(name.to_owned()), copies);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 }
 
 /// The result of a zone lookup.
@@ -60,9 +83,14 @@ const DNS_SCHEMA_VERSION: &str = "1.1.0";
 impl Zone {
     /// An empty zone for `domain` (`cluster.local`).
     pub fn new(domain: &str) -> Self {
-        let mut zone = Self { domain: normalize_name(domain), records: HashMap::new(), parents: HashSet::new() };
+        let mut zone = Self {
+            domain: normalize_name(domain),
+            records: HashMap::new(),
+            duplicates: HashMap::new(),
+            parents: HashMap::new(),
+        };
         let domain = zone.domain.clone();
-        zone.parents.extend([domain.clone(), format!("svc.{domain}"), format!("pod.{domain}")]);
+        zone.parents.extend([domain.clone(), format!("svc.{domain}"), format!("pod.{domain}")].map(|name| (name, 1)));
         zone.add(&format!("dns-version.{domain}"), Record::Txt(DNS_SCHEMA_VERSION.into()));
         zone
     }
@@ -74,21 +102,56 @@ impl Zone {
     /// Adds a record under an absolute name (`web.default.svc.cluster.local`). Duplicates are served once.
     pub fn add(&mut self, name: &str, record: Record) {
         let name = normalize_name(name);
-        let mut rest = name.as_str();
-        while let Some((_, parent)) = rest.split_once('.') {
-            if !self.covers(parent) || !self.parents.insert(parent.to_owned()) {
-                break;
-            }
-            rest = parent;
+        if !self.records.contains_key(&name) {
+            self.count_parents(&name, 1);
         }
-        self.records.entry(name).or_default().push(record);
+        self.records.entry(name).or_insert_with(|| Vec::with_capacity(1)).push(record);
     }
 
-    /// Removes duplicate records. Done once at the end, because a headless Service may have tens of thousands under one
-    /// name.
+    /// Applies the changes. The work depends only on the names that they concern.
+    pub fn apply(&mut self, delta: ZoneDelta) {
+        for (name, changes) in delta.0 {
+            let old = self.records.remove(&name);
+            let existed = old.is_some();
+            let old = old.into_iter().chain(self.duplicates.remove(&name)).flatten().map(|record| (record, 1));
+            let mut counts: BTreeMap<Record, i32> = BTreeMap::new();
+            for (record, copies) in old.chain(changes) {
+                *counts.entry(record).or_default() += copies;
+            }
+            counts.retain(|_, copies| *copies > 0);
+            let duplicates: Vec<Record> =
+                counts.iter().flat_map(|(record, copies)| (1..*copies).map(move |_| record.clone())).collect();
+            if !duplicates.is_empty() {
+                self.duplicates.insert(name.clone(), duplicates);
+            }
+            self.count_parents(&name, isize::from(!counts.is_empty()) - isize::from(existed));
+            if !counts.is_empty() {
+                self.records.insert(name, counts.into_keys().collect());
+            }
+        }
+    }
+
+    fn count_parents(&mut self, mut name: &str, change: isize) {
+        while let Some((_, parent)) = name.split_once('.')
+            && self.covers(parent)
+        {
+            let count = self.parents.entry(parent.to_owned()).or_default();
+            *count = count.saturating_add_signed(change);
+            if *count == 0 {
+                self.parents.remove(parent);
+            }
+            name = parent;
+        }
+    }
+
+    /// Sets duplicate records aside. Done once at the end, because a headless Service may have tens of thousands under
+    /// one name.
     pub(super) fn dedup_records(&mut self) {
-        for records in self.records.values_mut() {
+        for (name, records) in &mut self.records {
             records.sort_unstable();
+            for pair in records.windows(2).filter(|pair| pair[0] == pair[1]) {
+                self.duplicates.entry(name.clone()).or_default().push(pair[0].clone());
+            }
             records.dedup();
         }
     }
@@ -106,7 +169,7 @@ impl Zone {
         if !self.covers(name) {
             return LookupResult::OutOfZone;
         }
-        if self.parents.contains(name) {
+        if self.parents.contains_key(name) {
             return LookupResult::NoData;
         }
         let pod = name.strip_suffix(&self.domain).and_then(|rest| rest.strip_suffix(".pod."));
@@ -153,6 +216,9 @@ pub(super) fn normalize_name(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
     use super::*;
 
     fn zone() -> Zone {
@@ -218,5 +284,34 @@ mod tests {
         assert_eq!(found("fd00--7.default").as_deref(), Some("fd00::7"));
         assert_eq!(found("10-42-0.default"), None);
         assert_eq!(found("10-42-0-7.a.b"), None);
+    }
+
+    #[test]
+    fn deltas_equal_a_rebuilt_zone() {
+        let (mut rng, mut zone, mut all) = (StdRng::seed_from_u64(1), Zone::new("test"), Vec::new());
+        let names = ["a.x.svc.test", "p.a.x.svc.test", "b.x.svc.test", "a.y.svc.test", "node"];
+        for round in 0..500 {
+            let mut delta = ZoneDelta::default();
+            for _ in 0..3 {
+                if rng.random_range(0..12_usize) < all.len() {
+                    let (name, record): (&str, Record) = all.swap_remove(rng.random_range(0..all.len()));
+                    delta.change(name, record, -1);
+                } else {
+                    let name = names[rng.random_range(0..names.len())];
+                    let record = Record::A(Ipv4Addr::new(10, 0, 0, rng.random_range(0..2)));
+                    delta.change(name, record.clone(), 1);
+                    all.push((name, record));
+                }
+            }
+            zone.apply(delta);
+            let mut rebuilt = Zone::new("test");
+            all.iter().for_each(|(name, record)| rebuilt.add(name, record.clone()));
+            rebuilt.dedup_records();
+            assert_eq!(zone.records, rebuilt.records);
+            assert_eq!((&zone.duplicates, &zone.parents), (&rebuilt.duplicates, &rebuilt.parents));
+            if round % 10 == 0 {
+                zone = rebuilt;
+            }
+        }
     }
 }

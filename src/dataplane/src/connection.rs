@@ -69,6 +69,11 @@ impl Connection {
         protocol::send(&mut self.writer, request, None).await
     }
 
+    /// Sends a serialized [`Request`].
+    pub(crate) async fn send_serialized(&mut self, request: &[u8]) -> io::Result<()> {
+        protocol::send_frame(&mut self.writer, request, None).await
+    }
+
     /// Sends the sockets that the worker does not have, and then a serialized [`Request::Configure`].
     pub(crate) async fn send_config(&mut self, sockets: &[Socket], request: &[u8]) -> io::Result<()> {
         let previous = std::mem::take(&mut self.sockets);
@@ -78,7 +83,7 @@ impl Connection {
             }
             self.sockets.insert(socket.id, socket.clone());
         }
-        protocol::send_frame(&mut self.writer, request, None).await
+        self.send_serialized(request).await
     }
 }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use net::dns::ZoneDelta;
 use runtime::sandbox::{receive_with_fd, send_with_fd};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
@@ -31,6 +32,8 @@ pub(crate) enum Request {
         config: Config,
         sockets: Vec<SocketId>,
     },
+    /// Changes the zone of the last `Configure`. The worker responds with [`Report::Configured`].
+    UpdateZone(ZoneDelta),
     /// The host's DNS servers.
     Resolvers(Vec<SocketAddr>),
     Metrics,

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use net::dns::HostResolvers;
+use net::dns::{HostResolvers, ZoneDelta};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +39,7 @@ pub struct Supervisor {
 
 enum Command {
     Apply(Desired, oneshot::Sender<bool>),
+    UpdateZone(ZoneDelta, oneshot::Sender<bool>),
     SetResolvers(HostResolvers),
     Metrics(oneshot::Sender<String>),
 }
@@ -47,6 +48,10 @@ struct Desired {
     sockets: Vec<Socket>,
     /// A serialized [`Request::Configure`].
     request: Vec<u8>,
+    /// For the DNS server: the same request, with all zone deltas applied.
+    updated: Option<Box<Request>>,
+    /// The size of the zone deltas that `request` does not contain.
+    delta_bytes: usize,
 }
 
 impl Supervisor {
@@ -86,16 +91,27 @@ impl Supervisor {
     /// configuration is in effect; if not, the supervisor keeps trying.
     pub async fn apply(&self, config: Config, sockets: Vec<Socket>) -> bool {
         self.lock_adopted().clear();
-        let request =
-            serde_json::to_vec(&Request::Configure { config, sockets: sockets.iter().map(Socket::id).collect() });
+        let request = Request::Configure { config, sockets: sockets.iter().map(Socket::id).collect() };
+        let (request, updated) = (serde_json::to_vec(&request), (self.kind == Kind::Dns).then(|| Box::new(request)));
         let (done, applied) = oneshot::channel();
         match request {
-            Ok(request) => drop(self.commands.send(Command::Apply(Desired { sockets, request }, done)).await),
+            Ok(request) => {
+                let desired = Desired { sockets, request, updated, delta_bytes: 0 };
+                self.commands.send(Command::Apply(desired, done)).await.ok();
+            }
             Err(error) => {
                 tracing::error!(process = self.kind.name(), %error, "cannot encode the data plane's configuration");
                 return false;
             }
         }
+        applied.await.unwrap_or(false)
+    }
+
+    /// Changes the zone of the last DNS configuration. Returns whether the change is in effect; if not, the next worker
+    /// gets it with the whole zone.
+    pub async fn update_zone(&self, delta: ZoneDelta) -> bool {
+        let (done, applied) = oneshot::channel();
+        self.commands.send(Command::UpdateZone(delta, done)).await.ok();
         applied.await.unwrap_or(false)
     }
 
@@ -207,6 +223,9 @@ impl Task {
                 self.configure().await?;
                 done.send(true).ok();
             }
+            Command::UpdateZone(delta, done) => {
+                done.send(self.update_zone(delta).await?).ok();
+            }
             Command::SetResolvers(resolvers) => self.resolvers = Some(resolvers),
             Command::Metrics(done) if self.current.is_some() && !done.is_closed() => {
                 let request = async {
@@ -226,8 +245,41 @@ impl Task {
         self.current.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
+    /// Returns whether a worker has the change.
+    async fn update_zone(&mut self, delta: ZoneDelta) -> io::Result<bool> {
+        let Some(desired) = &mut self.desired else { return Ok(false) };
+        let Some(Request::Configure { config: Config::Dns { zone, .. }, .. }) = desired.updated.as_deref_mut() else {
+            return Ok(false);
+        };
+        let request = serde_json::to_vec(&Request::UpdateZone(delta.clone()))?;
+        zone.apply(delta);
+        desired.delta_bytes = desired.delta_bytes.saturating_add(request.len());
+        let Some(worker) = &mut self.current else { return Ok(false) };
+        // The memory limit follows the size of the whole configuration, so send that before the zone can have doubled.
+        if desired.delta_bytes > desired.request.len() {
+            self.configure().await?;
+        } else {
+            within(RESPONSE_TIMEOUT, worker.send_serialized(&request)).await?;
+            self.configured().await?;
+        }
+        Ok(true)
+    }
+
+    /// Waits until the worker has accepted a configuration or a zone delta.
+    async fn configured(&mut self) -> io::Result<()> {
+        match within(RESPONSE_TIMEOUT, self.response()).await? {
+            Report::Configured(result) => result.map_err(|error| io::Error::other(format!("{error:.200?}"))),
+            _ => Err(io::Error::other("the process sent an unexpected response")),
+        }
+    }
+
     /// Brings the desired configuration into effect, and then drains the workers of other versions.
     async fn configure(&mut self) -> io::Result<()> {
+        if let Some(Desired { request, updated: Some(updated), delta_bytes, .. }) = &mut self.desired
+            && *delta_bytes > 0
+        {
+            (*request, *delta_bytes) = (serde_json::to_vec(&*updated)?, 0);
+        }
         let Some(desired) = &self.desired else { return Ok(()) };
         let must_renew = self.kind == Kind::Announcer && !desired.sockets.is_empty();
         self.renewal = must_renew.then(|| Instant::now() + ROLE_RENEWAL_INTERVAL);
@@ -245,10 +297,7 @@ impl Task {
                 self.memory_limit = limit;
             }
             within(RESPONSE_TIMEOUT, worker.send_config(&desired.sockets, &desired.request)).await?;
-            match within(RESPONSE_TIMEOUT, self.response()).await? {
-                Report::Configured(result) => result.map_err(|error| io::Error::other(format!("{error:.200?}")))?,
-                _ => return Err(io::Error::other("the process sent an unexpected response")),
-            }
+            self.configured().await?;
             self.next_start = self.next_start.min(Instant::now() + RESTART_INTERVAL);
             self.backoff = RESTART_INTERVAL;
         }
@@ -360,6 +409,33 @@ mod tests {
             assert_eq!(look_up(&sockets[0]).await, ip);
         }
         assert!(dns.metrics().await.contains("coredns_dns_requests_total"));
+    }
+
+    #[tokio::test]
+    async fn a_restarted_dns_process_gets_the_zone_with_all_deltas() {
+        let mut task = Task::new(Launcher::in_process(), Kind::Dns);
+        let ids = [SocketId::Udp { address: ANY_PORT, destination: None }, SocketId::Tcp(ANY_PORT)];
+        let sockets = ids.map(|id| Socket::open(id).unwrap()).to_vec();
+        let config = zone_with([10, 0, 0, 0]);
+        let request = Request::Configure { config, sockets: sockets.iter().map(Socket::id).collect() };
+        let (request, updated) = (serde_json::to_vec(&request).unwrap(), Some(Box::new(request)));
+        task.desired = Some(Desired { sockets: sockets.clone(), request, updated, delta_bytes: 0 });
+        let move_to = |last: u8| {
+            let mut delta = ZoneDelta::default();
+            delta.change("a.test", Record::A([10, 0, 0, last - 1].into()), -1);
+            delta.change("a.test", Record::A([10, 0, 0, last].into()), 1);
+            delta
+        };
+        assert!(!task.update_zone(move_to(1)).await.unwrap(), "no worker is running");
+        task.configure().await.unwrap();
+        assert_eq!(look_up(&sockets[0]).await, [10, 0, 0, 1]);
+        let mut deltas = 0;
+        for last in 2..22 {
+            assert!(task.update_zone(move_to(last)).await.unwrap());
+            assert_eq!(look_up(&sockets[0]).await, [10, 0, 0, last]);
+            deltas += task.desired.iter().filter(|desired| desired.delta_bytes > 0).count();
+        }
+        assert!((10..20).contains(&deltas), "{deltas} changes were sent as deltas");
     }
 
     #[tokio::test]

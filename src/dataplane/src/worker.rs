@@ -163,6 +163,10 @@ impl Worker {
                 let result = service.configure(config, &self.sockets).await;
                 protocol::send(writer, &Report::Configured(result.map_err(|error| error.to_string())), None).await?;
             }
+            Request::UpdateZone(delta) => {
+                let result = service.update_zone(delta).map_err(|error| error.to_string());
+                protocol::send(writer, &Report::Configured(result), None).await?;
+            }
             Request::Resolvers(servers) => service.set_resolvers(servers),
             Request::Metrics => protocol::send(writer, &Report::Metrics(service.metrics()), None).await?,
             Request::Drain => self.drain(),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use net::dns::{Custom, Dns, Zone};
+use net::dns::{Custom, Dns, Zone, ZoneDelta};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 
@@ -80,6 +80,12 @@ impl DnsService {
         let dns =
             Dns::serve(udp_copy, tcp_copy, zone, custom, Box::new(move || Box::pin(resolvers.clone().current())))?;
         self.running = Some((dns, udp.clone(), tcp.clone()));
+        Ok(())
+    }
+
+    pub(super) fn update_zone(&self, delta: ZoneDelta) -> io::Result<()> {
+        let (dns, ..) = self.running.as_ref().ok_or_else(|| io::Error::other("there is no zone to update"))?;
+        dns.update_zone(delta);
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
+use net::dns::ZoneDelta;
 use tokio::sync::mpsc;
 
 use super::announcer::AnnouncerService;
@@ -37,6 +38,13 @@ impl Service {
             (Self::Dns(dns), Config::Dns { zone, custom }) => dns.configure(zone, custom, sockets),
             (Self::Announcer(announcer), Config::Announcer(roles)) => announcer.configure(roles, sockets),
             _ => Err(io::Error::other("the configuration is for another kind of process")),
+        }
+    }
+
+    pub(super) fn update_zone(&self, delta: ZoneDelta) -> io::Result<()> {
+        match self {
+            Self::Dns(dns) => dns.update_zone(delta),
+            _ => Err(io::Error::other("the zone is for another kind of process")),
         }
     }
 
