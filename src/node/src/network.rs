@@ -10,6 +10,7 @@ pub(crate) mod firewall;
 pub(crate) mod ingress;
 pub mod ip_family;
 pub(crate) mod load_balancers;
+pub(crate) mod node_changes;
 pub(crate) mod peer_liveness;
 mod pod_cidrs;
 pub mod policies;
@@ -17,6 +18,7 @@ pub mod proxy_service;
 pub(crate) mod rebuild_throttle;
 pub(crate) mod self_test;
 pub(crate) mod server_stream;
+pub(crate) mod service_changes;
 pub mod services;
 mod wireguard_key;
 
@@ -31,6 +33,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tokio::sync::watch;
 
 use self::cni_networks::CniNetworks;
+use self::node_changes::affects_network;
 use self::pod_cidrs::{CidrRejection, ValidatedCidrs};
 use self::policies::PolicyCoverage;
 use self::policies::peer_info::PodPeerInfo;
@@ -61,7 +64,7 @@ pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<
 }
 
 async fn run(context: Arc<NetworkContext>) {
-    let mut changes = context.node.subscribe();
+    let (mut changes, own) = (context.node.subscribe(), context.config.name.as_str());
     let mut applied = AppliedNetwork::default();
     let mut delay = INITIAL_RETRY_DELAY;
     let mut in_sync = true;
@@ -69,11 +72,12 @@ async fn run(context: Arc<NetworkContext>) {
     loop {
         // Wake up on a change, or to retry what the kernel rejected.
         tokio::select! {
-            change = changes.next() => if change.is_none() { return },
+            is_alive = node_changes::next(&mut changes, |change| affects_network(change, own)) => if !is_alive { return },
             () = tokio::time::sleep(delay), if !in_sync => delay = (delay * 2).min(Duration::from_secs(30)),
             () = tokio::time::sleep(key_valid_for), if in_sync => {}
             () = context.policies.synced(), if !in_sync && !context.policies.is_synced() => {}
         }
+        node_changes::drain(&mut changes, own);
         in_sync = applied.apply(&context, validated_cidrs(&context)).await;
         match wireguard_key::sync_key(&context).await {
             Some(rest) => key_valid_for = rest,

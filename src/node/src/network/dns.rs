@@ -6,9 +6,9 @@ mod coredns_custom;
 mod corefile;
 mod extra_records;
 pub mod replacement;
+mod service_records;
 pub mod zone;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use tokio::sync::watch;
 
 use self::extra_records::ExtraRecords;
 pub(crate) use self::extra_records::collection;
+use self::service_records::ServiceRecords;
 pub use crate::compat::dns::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::ip_family::Family;
-use crate::network::proxy_service;
-use crate::network::services::ServiceInformers;
+use crate::network::service_changes::ServiceInformers;
 use crate::node_status::health::NodeHealth;
 
 const PORT: u16 = 53;
@@ -156,27 +156,14 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     sources.synced().await;
     let own = [Some(settings.vip), settings.fallback, server_ip(context, &context.net)];
     let mut extras = ExtraRecords::open(context, own.into_iter().flatten().collect()).await;
-    let mut logged = BTreeSet::new();
-    let mut zone = |extras: &ExtraRecords<'_>| {
-        let (mut services, slices) = (sources.services.list(), sources.slices.list());
-        let aliases = [proxy_service::dns_alias(&services), replacement::dns_alias(&services)];
-        services.extend(aliases.into_iter().flatten());
-        let (mut zone, full) = zone::build_within_bounds(&settings.domain, &services, &slices);
-        for namespace in full.difference(&logged) {
-            tracing::warn!(
-                namespace,
-                "namespace exceeds the limit of DNS records; its remaining Service names are not resolved"
-            );
-        }
-        logged = full;
-        extras.add_to(&mut zone);
-        zone
-    };
+    // The subscription starts with all Services.
+    let mut records = ServiceRecords::new(&settings.domain);
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     // The supervisor keeps the sockets after a failure, so they could not be bound again.
     let mut sockets = Vec::new();
     let address = loop {
-        match open(context, &settings, &mut sockets, zone(&extras), extras.custom()).await {
+        records.update(&sources, changes.take().keys);
+        match open(context, &settings, &mut sockets, whole_zone(&records, &extras), extras.custom()).await {
             Ok(address) => break address,
             Err(error) => {
                 let delay = backoff.next_delay();
@@ -187,16 +174,30 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     };
     tracing::info!(%address, vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
     loop {
+        let mut extras_differ = false;
         let other = async {
             extras.changed().await;
+            extras_differ = true;
             true
         };
         if !changes.next_or(other).await {
             return;
         }
-        let config = Config::Dns { zone: zone(&extras), custom: extras.custom() };
-        context.data_plane.dns.apply(config, sockets.clone()).await;
+        // After a failure, the supervisor starts another process with the whole zone.
+        let delta = records.update(&sources, changes.take().keys);
+        if extras_differ {
+            let config = Config::Dns { zone: whole_zone(&records, &extras), custom: extras.custom() };
+            context.data_plane.dns.apply(config, sockets.clone()).await;
+        } else if !delta.is_empty() {
+            context.data_plane.dns.update_zone(delta).await;
+        }
     }
+}
+
+fn whole_zone(records: &ServiceRecords, extras: &ExtraRecords<'_>) -> Zone {
+    let mut zone = records.zone();
+    extras.add_to(&mut zone);
+    zone
 }
 
 /// Starts the server with the complete zone, then redirects queries to it. Opens `sockets` if there are none.

@@ -12,12 +12,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Api;
+use client::informer::Index;
+use client::{Api, Change, ObjectKey};
 use dataplane::{Config, DataPlane, Socket, SocketId};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
 use kube::api::{Patch, PatchParams};
 use net::{AnnouncerRole, Net, Protocol};
-use objects::load_balancers::{REASON_POOL_ADDRESS, TAKEN_PORTS_ANNOTATION, is_ours, served_by};
+use objects::load_balancers::{REASON_POOL_ADDRESS, TAKEN_PORTS_ANNOTATION, is_local, is_ours, served_by};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,8 +27,9 @@ use self::election::Election;
 use crate::context::{Context, deref_to_base};
 use crate::network::ingress::Ingresses;
 use crate::network::peer_liveness::PeerLiveness;
-use crate::network::services::{ServiceInformers, endpoints};
-use crate::network::sleep;
+use crate::network::service_changes::{ServiceChanges, ServiceInformers, ServiceSource as _};
+use crate::network::services::endpoints;
+use crate::network::{node_changes, sleep};
 
 /// Host processes open and close ports without notification. They are polled only while a Service uses the node's own
 /// address.
@@ -41,6 +43,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a boot, the node's endpoints include pods that have not started again yet. So the node takes no address from
 /// another node for this time, which is as long as its peers wait before they send traffic to it.
 const BOOT_HOLD_TIME: Duration = Duration::from_secs(2);
+
+/// The LoadBalancer Services that rk implements, under the empty value.
+const OURS: Index<Service> =
+    Index { name: "node/load-balancers", values: |service| is_ours(service).then(String::new).into_iter().collect() };
 
 /// The handles that LoadBalancer Services need.
 pub(crate) struct LoadBalancerContext {
@@ -62,7 +68,7 @@ pub(crate) fn start(context: &Arc<LoadBalancerContext>) {
 }
 
 async fn run(context: &LoadBalancerContext) {
-    let sources = ServiceInformers::new(&context.informers);
+    let (own, sources) = (context.config.name.as_str(), ServiceInformers::new(&context.informers));
     let (mut changes, mut nodes, mut lease_freshness) =
         (sources.subscribe(), context.node.subscribe(), context.lease_fresh.subscribe());
     tokio::join!(sources.synced(), context.node.synced(), context.ingresses.rules_applied());
@@ -74,11 +80,15 @@ async fn run(context: &LoadBalancerContext) {
         let dead = dead_peers.borrow_and_update().clone();
         let is_holding = Instant::now() < hold_until;
         let may_preempt = *lease_freshness.borrow_and_update() && !is_holding;
-        let mut services = sources.services.list();
-        services.retain(|service| is_ours(service));
-        let election =
-            Election { own: &context.config.name, may_preempt, dead: &dead, previous: announced.roles.as_ref() };
-        let desired = election.roles(&services, &sources.slices.list(), &context.node.list());
+        changes.take();
+        node_changes::drain(&mut nodes, own);
+        let services = sources.services.by_index(&OURS, "");
+        let election = Election { own, may_preempt, dead: &dead, previous: announced.roles.as_ref() };
+        let desired = if services.is_empty() {
+            BTreeMap::new()
+        } else {
+            election.roles(&services, &sources.slices_of_all(&services), &context.node.list())
+        };
         let retry = announced.update(&context.data_plane, desired).await.err().map(|error| {
             tracing::warn!(%error, "cannot announce load balancer IPs; retrying");
             ANNOUNCE_RETRY_DELAY
@@ -88,9 +98,12 @@ async fn run(context: &LoadBalancerContext) {
         let next_check = publish_ports_in_use(context, &services, &proxy_ports).await;
         let pause = [next_check, retry, recheck].into_iter().flatten().min();
         previous_proxy_ports = proxy_ports;
+        let is_relevant = |change: &Change<NodeObject>| {
+            node_changes::affects_network(change, own) || node_changes::affects_readiness(change)
+        };
         let is_alive = tokio::select! {
-            is_alive = changes.next() => is_alive,
-            change = nodes.next() => change.is_some(),
+            is_alive = services_changed(&mut changes, &sources, !services.is_empty()) => is_alive,
+            is_alive = node_changes::next(&mut nodes, is_relevant) => is_alive,
             changed = lease_freshness.changed() => changed.is_ok(),
             changed = dead_peers.changed() => changed.is_ok(),
             changed = proxy.changed() => changed.is_ok(),
@@ -100,8 +113,23 @@ async fn run(context: &LoadBalancerContext) {
         if !is_alive {
             return;
         }
-        while nodes.try_next().is_some() {}
     }
+}
+
+/// Waits for a change that can affect the election or the ports in use. Endpoints only matter with
+/// `externalTrafficPolicy: Local`. Returns false if the informers have stopped.
+async fn services_changed(changes: &mut ServiceChanges, sources: &ServiceInformers, has_load_balancers: bool) -> bool {
+    while changes.next().await {
+        let changed = changes.take();
+        let is_relevant = |key: &ObjectKey| {
+            sources.service(key).is_some_and(|service| is_ours(&service) && (changed.has_service || is_local(&service)))
+        };
+        // Any Service may take a node port that a load balancer needs.
+        if (changed.has_service && has_load_balancers) || changed.keys.iter().any(is_relevant) {
+            return true;
+        }
+    }
+    false
 }
 
 /// The configuration of the announcer process.

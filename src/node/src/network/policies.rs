@@ -7,12 +7,13 @@
 //!
 //! The loop is level-triggered, like the one for Services. A pod gets its network only after its policies have been
 //! evaluated ([`PolicyCoverage`]), and `net` installs the rules before the pod's address. While no policy exists, only
-//! policies are watched.
+//! policies are watched. Changes that cannot affect the tables, such as pods that no local rule selects, are ignored.
 
 pub mod admin_policies;
 pub mod admin_policy_stream;
 pub mod compile;
 pub mod model;
+mod peer_filter;
 pub mod peer_info;
 pub mod pod_index;
 
@@ -23,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::backoff::Backoff;
-use client::{EventType, Informer, Informers, Observed, Subscription, format_error};
+use client::{Change, EventType, Informer, Informers, Observed, Subscription, format_error};
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use net::{Net, NetError, PolicyTable};
@@ -33,11 +34,12 @@ use self::admin_policies::ClusterPolicy;
 use self::admin_policy_stream::AdminPolicyStream;
 use self::compile::PolicyName;
 use self::model::PolicyModel;
+use self::peer_filter::PeerFilter;
 use self::peer_info::{NodePeerInfo, PodPeerInfo};
 use self::pod_index::{PodIndex, PodIndexCache};
 use crate::context::{Context, deref_to_base};
 use crate::network::rebuild_throttle::RebuildThrottle;
-use crate::network::sleep;
+use crate::network::{node_changes, sleep};
 
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -209,6 +211,8 @@ struct PolicyInputs {
     /// `None` if no rule selects nodes.
     nodes: Option<Vec<NodePeerInfo>>,
     pod_index: PodIndex,
+    /// The pods that the tables depend on. `None` means all.
+    peer_filter: Option<PeerFilter>,
     /// The oversized policies that have already been reported.
     too_large: BTreeSet<PolicyName>,
     /// Dropping this stops the Namespace informer.
@@ -232,6 +236,7 @@ impl PolicyInputs {
             proxies: Vec::new(),
             nodes: None,
             pod_index,
+            peer_filter: None,
             too_large: BTreeSet::new(),
             _informers: informers,
         }
@@ -247,6 +252,7 @@ impl PolicyInputs {
         drain(&mut self.namespace_changes);
         drain(&mut self.local_pod_changes);
         drain(&mut self.node_changes);
+        self.peer_filter = None;
         self.gateways = gateways(context);
         self.proxies = proxies(context);
         self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(context));
@@ -278,6 +284,10 @@ impl PolicyInputs {
         let model = PolicyModel::new(namespaces, pods.into_iter().chain(dns).chain(proxies), &here);
         let model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
         let (tables, too_large) = PolicyTables::build(context, &model, &own);
+        // Whether a policy is too large also depends on the pods that it does not select.
+        if too_large.is_empty() && self.pod_index.is_synced() {
+            self.peer_filter = PeerFilter::new(model, own.iter().map(|(_, pod)| pod));
+        }
         self.report_too_large(context, policies, admin_policies, too_large);
         (tables, CoveredPods::Some(uids))
     }
@@ -339,17 +349,24 @@ async fn policies_changed(changes: &mut Subscription<NetworkPolicy>, admin_strea
 /// Waits for a change to the objects that policies refer to. Never resolves while there is no policy.
 async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyContext) -> bool {
     let Some(inputs) = inputs else { return std::future::pending().await };
+    let is_peer = |pod: &PodPeerInfo| inputs.peer_filter.as_ref().is_none_or(|filter| filter.matches(pod));
+    let affects_network = |change: &Change<NodeObject>| node_changes::affects_network(change, &context.config.name);
     loop {
         tokio::select! {
-            () = inputs.pod_index.changed() => return true,
-            alive = next(&mut inputs.namespace_changes) => return alive,
-            change = inputs.local_pod_changes.next() => match change {
-                None => return false,
-                Some(change) if context.is_bound_here(change.object()) => return true,
-                Some(_) => {}
-            },
-            alive = next(&mut inputs.node_changes) => {
-                // Nodes change often, but their CIDRs and labels rarely do.
+            () = inputs.pod_index.changed(is_peer) => return true,
+            change = inputs.namespace_changes.next() => {
+                let Some(change) = change else { return false };
+                if change.old().is_none_or(|old| old.metadata.labels != change.object().metadata.labels) {
+                    return true;
+                }
+            }
+            change = inputs.local_pod_changes.next() => {
+                let Some(change) = change else { return false };
+                if affects_local_pod(context, &change) {
+                    return true;
+                }
+            }
+            alive = node_changes::next(&mut inputs.node_changes, affects_network) => {
                 let others = inputs.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
                 if !alive || others || gateways(context) != inputs.gateways || proxies(context) != inputs.proxies {
                     return alive;
@@ -357,6 +374,15 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
             }
         }
     }
+}
+
+/// Most updates of a pod concern only its containers.
+fn affects_local_pod(context: &PolicyContext, change: &Change<Pod>) -> bool {
+    let new = change.object();
+    context.is_bound_here(new)
+        && change
+            .old()
+            .is_none_or(|old| !context.is_bound_here(old) || PodPeerInfo::from_pod(old) != PodPeerInfo::from_pod(new))
 }
 
 async fn next<K: Observed>(changes: &mut Subscription<K>) -> bool {

@@ -1,13 +1,13 @@
-//! Throttles tables that are rebuilt in full on every change in the cluster: Services, DNS records and network
-//! policies. Users control both the cost and the frequency of a rebuild. Continuous changes get at most half of one
-//! thread on each node, while a short burst, as in a rollout, is applied without extra delay.
+//! Throttles the updates of Services, DNS records and network policies. Users control both the cost and the frequency
+//! of an update. Continuous changes get at most half of one thread on each node, while a short burst, as in a rollout,
+//! is applied without extra delay.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Changes within this time are handled together.
-const DEBOUNCE: Duration = Duration::from_millis(10);
+/// The minimum time between the starts of two rebuilds. A change after a quiet period does not wait.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The idle time that may be owed before throttling starts. Each rebuild owes as much idle time as it took.
 const BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
@@ -17,6 +17,8 @@ pub(crate) struct RebuildThrottle {
     rebuild_started: Option<Instant>,
     /// When the owed idle time is paid off.
     idle_until: Option<Instant>,
+    /// The earliest start of the next rebuild.
+    next_start: Option<Instant>,
 }
 
 impl RebuildThrottle {
@@ -24,11 +26,13 @@ impl RebuildThrottle {
     /// finished.
     pub(crate) async fn after<T>(&mut self, change: impl Future<Output = T>) -> T {
         if let Some(began) = self.rebuild_started.take() {
+            self.next_start = Some(began + MIN_INTERVAL);
             self.idle_until = Some(self.idle_until.map_or(began, |rested| rested.max(began)) + began.elapsed() * 2);
         }
         let changed = change.await;
-        let owed = self.idle_until.map(|rested| rested.saturating_duration_since(Instant::now())).unwrap_or_default();
-        sleep(owed.saturating_sub(BURST_ALLOWANCE).max(DEBOUNCE)).await;
+        let [owed, interval] = [self.idle_until, self.next_start]
+            .map(|until| until.map(|until| until.saturating_duration_since(Instant::now())).unwrap_or_default());
+        sleep(owed.saturating_sub(BURST_ALLOWANCE).max(interval)).await;
         self.rebuild_started = Some(Instant::now());
         changed
     }
@@ -62,8 +66,17 @@ mod tests {
                 pace.after(async {}).await;
                 advance(work).await;
             }
-            assert!(start.elapsed() < (work + DEBOUNCE * 2) * 10, "round {round}: {:?}", start.elapsed());
+            assert!(start.elapsed() < (work + MIN_INTERVAL * 2) * 10, "round {round}: {:?}", start.elapsed());
             pace.after(advance(BURST_ALLOWANCE * 2)).await;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_change_that_follows_another_waits() {
+        let (mut pace, start) = (RebuildThrottle::default(), Instant::now());
+        pace.after(async {}).await;
+        assert!(start.elapsed() < MIN_INTERVAL / 2, "{:?}", start.elapsed());
+        pace.after(async {}).await;
+        assert!(start.elapsed() >= MIN_INTERVAL, "{:?}", start.elapsed());
     }
 }

@@ -1,8 +1,9 @@
-//! The Service proxy, rk's counterpart of kube-proxy. [`table`] builds the whole service table from Services,
-//! EndpointSlices, the node's zone and its dead peers, and it is passed to the `net` crate whenever it changes. A
-//! dual-stack cluster has two tables.
+//! The Service proxy, rk's counterpart of kube-proxy. [`table`] translates Services and EndpointSlices into entries of
+//! the service table, and the `net` crate gets the entries of the Services that have changed. A dual-stack cluster has
+//! two tables.
 //!
-//! The loop is level-triggered: only the informers' contents matter, not individual events.
+//! The loop is level-triggered: events only name the Services to read from the informers. If an input of all Services
+//! changes, such as the node's zone or its dead peers, all of them count as changed.
 
 pub mod endpoints;
 mod health_check_node_port;
@@ -11,30 +12,33 @@ pub(crate) mod kubelet_port;
 mod own_addresses;
 mod programming_latency;
 pub mod table;
+mod translation;
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::backoff::Backoff;
-use client::{EventType, Informer, Informers, ObjectKey, Observed, Subscription, format_error};
+use client::{Change, EventType, ObjectKey, Subscription, format_error};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use net::{Net, NetError, Protocol, ServiceTable};
+use k8s_openapi::api::core::v1::Node as NodeObject;
+use net::{Net, NetError, Protocol, ServicePort, ServiceTable, ServiceUpdates};
+use objects::endpoints::SlicesByService;
 
+use self::health_check_node_port::HealthCheckServers;
 pub(crate) use self::kube_proxy_compat::ProxyStatus;
 use self::programming_latency::LatencyTracker;
 use self::table::{NodeTopology, SkippedServices};
+use self::translation::{CommonInputs, NODE_ENTRIES, Translation};
 pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::dns::replacement;
 use crate::network::ingress::{Ingresses, ProxyRedirects};
 use crate::network::ip_family::Family;
-use crate::network::peer_liveness::PeerLiveness;
-use crate::network::rebuild_throttle::RebuildThrottle;
-use crate::network::{dual_stack, proxy_service, sleep};
+use crate::network::peer_liveness::{DeadPeers, PeerLiveness};
+use crate::network::service_changes::{ServiceInformers, ServiceSource as _};
+use crate::network::{dual_stack, node_changes, proxy_service, sleep};
 
 const TOO_LARGE_MESSAGE: &str = "some or all ports of this Service are not served: the Services of this namespace exceed the limit on \
      ports times endpoints";
@@ -68,65 +72,11 @@ pub(crate) fn spawn(context: &Arc<ServiceContext>) {
     tasks.spawn(async move { stop.run_until_cancelled(work).await });
 }
 
-/// The Services and EndpointSlices from which the service table and the DNS zone are built.
-pub(crate) struct ServiceInformers {
-    pub(crate) services: Informer<Service>,
-    pub(crate) slices: Informer<EndpointSlice>,
-}
-
-/// A throttled subscription to changes of Services and EndpointSlices.
-pub(crate) struct ServiceChanges {
-    services: Subscription<Service>,
-    slices: Subscription<EndpointSlice>,
-    throttle: RebuildThrottle,
-}
-
-impl ServiceInformers {
-    pub(crate) fn new(informers: &Informers) -> ServiceInformers {
-        ServiceInformers { services: informers.of(), slices: informers.of() }
-    }
-
-    pub(crate) fn subscribe(&self) -> ServiceChanges {
-        let (services, slices) = (self.services.subscribe(), self.slices.subscribe());
-        ServiceChanges { services, slices, throttle: RebuildThrottle::default() }
-    }
-
-    pub(crate) async fn synced(&self) {
-        tokio::join!(self.services.synced(), self.slices.synced());
-    }
-}
-
-impl ServiceChanges {
-    /// Waits for a change and drains those that follow it. Returns false if the informers have stopped.
-    pub(crate) async fn next(&mut self) -> bool {
-        self.next_or(std::future::pending()).await
-    }
-
-    /// Like `next`, but also resolves with `other`, whose result says whether to continue.
-    pub(crate) async fn next_or(&mut self, other: impl Future<Output = bool>) -> bool {
-        let ServiceChanges { services, slices, throttle } = self;
-        let change = async {
-            tokio::select! {
-                change = services.next() => change.is_some(),
-                change = slices.next() => change.is_some(),
-                alive = other => alive,
-            }
-        };
-        let alive = throttle.after(change).await;
-        drain(services);
-        drain(slices);
-        alive
-    }
-}
-
-fn drain<K: Observed>(changes: &mut Subscription<K>) {
-    while changes.try_next().is_some() {}
-}
-
-/// The current inputs of the tables, other than Services and EndpointSlices.
+/// This node's inputs of the tables. Computing them does not read other Nodes.
 #[derive(PartialEq, Eq)]
 struct NodeInputs {
     zone: Option<String>,
+    own_addresses: Vec<IpAddr>,
     ipv4: FamilyInputs<Ipv4Addr>,
     /// `None` in an IPv4-only cluster.
     ipv6: Option<FamilyInputs<Ipv6Addr>>,
@@ -138,7 +88,7 @@ struct FamilyInputs<A: Family> {
     gateway: Option<A>,
     /// The node's own address, which may change.
     node_ip: Option<A>,
-    cluster_cidrs: Vec<A::Net>,
+    cluster_cidr: A::Net,
     nat_addresses: kubelet_port::NatAddresses<A>,
     /// The address, protocol and port of each Gateway listener, and the port of the node's proxy that serves it.
     gateway_listeners: Vec<(A, Protocol, u16, u16)>,
@@ -148,36 +98,29 @@ struct FamilyInputs<A: Family> {
 
 impl NodeInputs {
     fn current(context: &ServiceContext) -> NodeInputs {
-        let (config, node, nodes) = (context.net.config(), context.own_node(), context.node.list());
+        let (config, node) = (context.net.config(), context.own_node());
         let (own, gateway) = (Ipv4Addr::from_ip(context.net.node_ip()), context.net.gateway());
         let led = context.ingresses.subscribe_redirects().borrow().clone();
         let ipv6 = config.second.as_ref().map(|ipv6| {
             let here = *context.dual_stack.borrow();
-            FamilyInputs::new(&nodes, node.as_deref(), ipv6.cluster_cidr, here.ip, here.gateway())
-                .with_gateway_listeners(&led)
+            FamilyInputs::new(node.as_deref(), ipv6.cluster_cidr, here.ip, here.gateway()).with_gateway_listeners(&led)
         });
         NodeInputs {
             zone: node.as_deref().and_then(zone_of),
-            ipv4: FamilyInputs::new(&nodes, node.as_deref(), config.cluster_cidr, own, gateway)
-                .with_gateway_listeners(&led),
+            own_addresses: own_addresses::of(node.as_deref(), &context.ips()),
+            ipv4: FamilyInputs::new(node.as_deref(), config.cluster_cidr, own, gateway).with_gateway_listeners(&led),
             ipv6,
         }
     }
 }
 
 impl<A: Family> FamilyInputs<A> {
-    fn new(
-        nodes: &[Arc<NodeObject>],
-        node: Option<&NodeObject>,
-        pods: A::Net,
-        node_ip: Option<A>,
-        gateway: Option<A>,
-    ) -> Self {
+    fn new(node: Option<&NodeObject>, cluster_cidr: A::Net, node_ip: Option<A>, gateway: Option<A>) -> Self {
         let nat_addresses = node.map(kubelet_port::NatAddresses::from_node).unwrap_or_default();
         Self {
             gateway,
             node_ip,
-            cluster_cidrs: kubelet_port::cluster_cidrs(nodes, pods, node_ip),
+            cluster_cidr,
             nat_addresses,
             gateway_listeners: Vec::new(),
             proxy_ports: BTreeSet::new(),
@@ -196,65 +139,131 @@ impl<A: Family> FamilyInputs<A> {
         }
     }
 
-    /// Adds the node's own entries. `port` is the kubelet port, or 0.
-    fn add_node_entries(&self, mut table: ServiceTable<A>, port: u16) -> ServiceTable<A> {
-        self.nat_addresses.add_internal_ips(&mut table);
+    /// Adds this node's addresses and its proxy to the entries of a Service.
+    fn adjust(&self, table: &mut ServiceTable<A>) {
+        self.nat_addresses.add_internal_ips(table);
         if let Some(proxy) = self.gateway.or(self.node_ip) {
-            proxy_service::add_endpoints(&mut table, proxy, &self.proxy_ports);
+            proxy_service::add_endpoints(table, proxy, &self.proxy_ports);
         }
-        if let Some(own) = self.node_ip {
-            // They must precede the Services that own these addresses, which have no endpoints.
-            table.ports.splice(0..0, self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)));
-        }
-        if let (Some(own), Some(gateway)) = (self.node_ip, self.gateway)
-            && port != 0
-        {
-            // It comes first, so that no Service can take the port.
-            table.ports.insert(0, kubelet_port::kubelet_entry(own, gateway, port, self.cluster_cidrs.clone()));
-        }
-        table
+    }
+
+    /// The node's own entries. `port` is the kubelet port, or 0.
+    fn node_entries(&self, nodes: &[Arc<NodeObject>], port: u16) -> Vec<ServicePort<A>> {
+        let Some(own) = self.node_ip else { return Vec::new() };
+        let kubelet = self.gateway.filter(|_| port != 0).map(|gateway| {
+            kubelet_port::kubelet_entry(
+                own,
+                gateway,
+                port,
+                kubelet_port::cluster_cidrs(nodes, self.cluster_cidr, Some(own)),
+            )
+        });
+        kubelet
+            .into_iter()
+            .chain(self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)))
+            .collect()
     }
 }
 
-/// The tables that have been applied.
-#[derive(Default)]
-struct AppliedTables {
-    ipv4: Option<ServiceTable>,
-    ipv6: Option<ServiceTable<Ipv6Addr>>,
+fn common_inputs(
+    context: &ServiceContext,
+    sources: &ServiceInformers,
+    node: &NodeInputs,
+    dead: DeadPeers,
+) -> CommonInputs {
+    let config = &context.config;
+    let own_dns = replacement::find(&sources.in_namespace(replacement::NAMESPACE));
+    let own_dns = own_dns.filter(|(address, _)| config.cluster_dns.contains(address));
+    let dns_address = own_dns.as_ref().map(|(address, _)| *address);
+    let built_in = config.cluster_dns.iter().copied().filter(|address| dns_address != Some(*address));
+    let api_slices = sources.slices_of(&ObjectKey::new("default", "kubernetes"));
+    CommonInputs {
+        topology: NodeTopology { node: config.name.clone(), zone: node.zone.clone() },
+        skip: SkippedServices { dns: built_in.collect() },
+        dead,
+        api_servers: SlicesByService::new(&api_slices).api(),
+        own_addresses: node.own_addresses.clone(),
+        dns_replacement: own_dns.map(|(address, service)| (address, ObjectKey::of(&*service))),
+        dns_fallback: config.dns_elsewhere,
+        is_proxy_disabled: !context.net.config().services,
+    }
 }
 
-impl AppliedTables {
-    /// Applies the tables that have changed.
-    async fn apply(
+/// The updates of the IPv4 table and, in a cluster with IPv6, of the IPv6 table.
+type TableUpdates = (ServiceUpdates, Option<ServiceUpdates<Ipv6Addr>>);
+
+/// What has been translated so far.
+struct Tables {
+    inputs: Option<(NodeInputs, CommonInputs)>,
+    ipv4: Translation,
+    ipv6: Translation,
+    health_checks: HealthCheckServers,
+    /// The omitted Services that have been reported.
+    reported: BTreeSet<ObjectKey>,
+}
+
+impl Tables {
+    fn new(context: &ServiceContext) -> Self {
+        let health_checks = HealthCheckServers::new(Arc::clone(&context.proxy_status));
+        let (ipv4, ipv6) = (Translation::default(), Translation::default());
+        Self { inputs: None, ipv4, ipv6, health_checks, reported: BTreeSet::new() }
+    }
+
+    fn update(
         &mut self,
-        net: &Net,
-        first: ServiceTable,
-        second: Option<ServiceTable<Ipv6Addr>>,
-    ) -> Result<(), NetError> {
-        if self.ipv4.as_ref() != Some(&first) {
-            net.set_services(first.clone()).await?;
-            tracing::debug!(ports = first.ports.len(), "service table set");
-            self.ipv4 = Some(first);
+        context: &ServiceContext,
+        sources: &ServiceInformers,
+        mut changed: BTreeSet<ObjectKey>,
+        nodes_differ: bool,
+        dead: DeadPeers,
+    ) -> TableUpdates {
+        let node = NodeInputs::current(context);
+        let common = common_inputs(context, sources, &node, dead);
+        let inputs_differ = self.inputs.as_ref().is_none_or(|old| old.0 != node || old.1 != common);
+        if inputs_differ {
+            changed.extend(sources.keys());
         }
-        if let Some(second) = second.filter(|wanted| self.ipv6.as_ref() != Some(wanted)) {
-            net.set_services6(second.clone()).await?;
-            tracing::debug!(ports = second.ports.len(), "service table for IPv6 set");
-            self.ipv6 = Some(second);
+        self.health_checks.update(sources, &changed, &common, dual_stack::wildcard_address(&context.net));
+        let mut ipv4 = self.ipv4.update(sources, &changed, &common, |table| node.ipv4.adjust(table));
+        let mut ipv6 =
+            node.ipv6.as_ref().map(|inputs| self.ipv6.update(sources, &changed, &common, |table| inputs.adjust(table)));
+        if inputs_differ || nodes_differ {
+            let (nodes, port) = (context.node.list(), context.config.kubelet_port);
+            ipv4.insert(NODE_ENTRIES, node.ipv4.node_entries(&nodes, port));
+            if let (Some(updates), Some(inputs)) = (&mut ipv6, &node.ipv6) {
+                updates.insert(NODE_ENTRIES, inputs.node_entries(&nodes, port));
+            }
         }
-        Ok(())
+        let omitted: BTreeSet<ObjectKey> = self.ipv4.omitted.union(&self.ipv6.omitted).cloned().collect();
+        report_omitted(context, sources, &self.reported, &omitted);
+        (self.reported, self.inputs) = (omitted, Some((node, common)));
+        (ipv4, ipv6)
+    }
+
+    fn node_inputs_differ(&self, context: &ServiceContext) -> bool {
+        self.inputs.as_ref().is_none_or(|(node, _)| *node != NodeInputs::current(context))
+    }
+}
+
+/// Passes on the updates of both families even if one fails, because they are not translated again. The network keeps
+/// failed updates, and retries them with the next ones.
+async fn apply(net: &Net, (ipv4, ipv6): TableUpdates) -> Result<(), NetError> {
+    tracing::debug!(services = ipv4.len(), "updating the service table");
+    let result = net.update_services(ipv4).await;
+    match ipv6 {
+        Some(ipv6) => result.and(net.update_services6(ipv6).await),
+        None => result,
     }
 }
 
 async fn run(context: &ServiceContext) {
-    let (config, sources) = (&context.config, ServiceInformers::new(&context.informers));
+    let (own, sources) = (context.config.name.as_str(), ServiceInformers::new(&context.informers));
     let (mut changes, mut nodes) = (sources.subscribe(), context.node.subscribe());
     let (mut here, mut led) = (context.dual_stack.subscribe(), context.ingresses.subscribe_redirects());
     let mut dead_peers = context.peer_liveness.subscribe();
     tokio::join!(sources.synced(), context.node.synced());
-    let mut place = NodeTopology { node: config.name.clone(), zone: None };
-    let (mut set, mut latency) = (AppliedTables::default(), LatencyTracker::new(Timestamp::now()));
-    let (mut checks, mut reported) =
-        (health_check_node_port::HealthCheckServers::new(Arc::clone(&context.proxy_status)), BTreeSet::new());
+    let (mut tables, mut latency) = (Tables::new(context), LatencyTracker::new(Timestamp::now()));
+    let (mut unapplied_slices, mut nodes_differ) = (BTreeMap::new(), false);
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         here.mark_unchanged();
@@ -262,38 +271,15 @@ async fn run(context: &ServiceContext) {
         context.proxy_status.sync_started(began);
         led.mark_unchanged();
         let is_proxy_configured = context.ingresses.is_proxy_configured();
-        let inputs = NodeInputs::current(context);
-        let dead = dead_peers.borrow_and_update().clone();
-        place.zone.clone_from(&inputs.zone);
-        let (mut services, slices) = (sources.services.list(), sources.slices.list());
-        // The address that pods query is served even if another program proxies all other Services.
-        let own_dns = replacement::find(&services).filter(|(address, _)| config.cluster_dns.contains(address));
-        let (dns_address, dns_service) = own_dns.unzip();
-        if !context.net.config().services {
-            services = dns_service.into_iter().collect();
-        }
-        let built_in = config.cluster_dns.iter().copied().filter(|address| dns_address != Some(*address));
-        let skip = SkippedServices { dns: built_in.collect() };
-        own_addresses::retain(&mut services, context.own_node().as_deref(), &context.ips());
-        checks.set(
-            health_check_node_port::health_by_port(&services, &slices, &place.node),
-            dual_stack::wildcard_address(&context.net),
-        );
-        let (mut first, mut omitted) = table::build_reachable(&services, &slices, &place, &skip, &dead);
-        replacement::redirect_queries(&mut first, dns_address, config.dns_elsewhere);
-        let first = inputs.ipv4.add_node_entries(first, config.kubelet_port);
-        let second = inputs.ipv6.as_ref().map(|side| {
-            let (mut second, more) = table::build_reachable(&services, &slices, &place, &skip, &dead);
-            replacement::redirect_queries(&mut second, dns_address, config.dns_elsewhere);
-            omitted.extend(more);
-            side.add_node_entries(second, config.kubelet_port)
-        });
-        report_omitted(context, &services, &reported, &omitted);
-        reported = omitted;
-        let retry = match set.apply(&context.net, first, second).await {
+        let (changed, dead) = (changes.take(), DeadPeers::clone(&dead_peers.borrow_and_update()));
+        nodes_differ |= node_changes::drain(&mut nodes, own);
+        unapplied_slices.extend(changed.slices);
+        let updates = tables.update(context, &sources, changed.keys, std::mem::take(&mut nodes_differ), dead);
+        let retry = match apply(&context.net, updates).await {
             Ok(()) => {
                 backoff.reset();
                 context.ingresses.set_rules_applied(is_proxy_configured);
+                let slices: Vec<_> = std::mem::take(&mut unapplied_slices).into_values().collect();
                 context.proxy_status.record_latencies(&latency.record_applied(&slices, Timestamp::now()));
                 None
             }
@@ -301,13 +287,20 @@ async fn run(context: &ServiceContext) {
                 let delay = backoff.next_delay();
                 tracing::warn!(error = %format_error(&error), ?delay, "cannot apply the forwarding rules for \
                     Services; retrying");
+                unapplied_slices.retain(|key, _| sources.has_slice(key));
                 Some(delay)
             }
         };
         context.proxy_status.sync_finished(began.elapsed(), retry.is_none());
+        let is_relevant = |change: &Change<NodeObject>| {
+            node_changes::affects_network(change, own) || tables.node_inputs_differ(context)
+        };
         let other = async {
             tokio::select! {
-                alive = nodes_changed(&mut nodes, || NodeInputs::current(context) != inputs) => alive,
+                alive = node_changes::next(&mut nodes, is_relevant) => {
+                    nodes_differ = true;
+                    alive
+                }
                 Ok(()) = here.changed() => true,
                 Ok(()) = led.changed() => true,
                 Ok(()) = dead_peers.changed() => true,
@@ -323,7 +316,7 @@ async fn run(context: &ServiceContext) {
 /// Reports the Services that are newly omitted. All nodes omit the same ones, so only one node records the events.
 fn report_omitted(
     context: &ServiceContext,
-    services: &[Arc<Service>],
+    sources: &ServiceInformers,
     reported: &BTreeSet<ObjectKey>,
     omitted: &BTreeSet<ObjectKey>,
 ) {
@@ -331,14 +324,10 @@ fn report_omitted(
         return;
     }
     let first = context.node.list().iter().filter_map(|node| node.metadata.name.clone()).min();
-    let is_new = |service: &&Arc<Service>| {
-        let key = ObjectKey::of(&***service);
-        omitted.contains(&key) && !reported.contains(&key)
-    };
-    for service in services.iter().filter(is_new).take(MAX_REPORTED_SERVICES) {
-        tracing::warn!(service = %ObjectKey::of(&**service), "{TOO_LARGE_MESSAGE}");
+    for service in omitted.difference(reported).filter_map(|key| sources.service(key)).take(MAX_REPORTED_SERVICES) {
+        tracing::warn!(service = %ObjectKey::of(&*service), "{TOO_LARGE_MESSAGE}");
         if first.as_ref() == Some(&context.config.name) {
-            context.events.event(&**service, EventType::Warning, "ServiceTooLarge", TOO_LARGE_MESSAGE);
+            context.events.event(&*service, EventType::Warning, "ServiceTooLarge", TOO_LARGE_MESSAGE);
         }
     }
 }
@@ -346,12 +335,7 @@ fn report_omitted(
 /// Waits until `differs` is true after a Node change; most changes are irrelevant. Returns false if the informers have
 /// stopped.
 pub(crate) async fn nodes_changed(changes: &mut Subscription<NodeObject>, differs: impl Fn() -> bool) -> bool {
-    while changes.next().await.is_some() {
-        if differs() {
-            return true;
-        }
-    }
-    false
+    node_changes::next(changes, move |_| differs()).await
 }
 
 fn zone_of(node: &NodeObject) -> Option<String> {

@@ -14,6 +14,7 @@ use net::dns::{Custom, Zone};
 
 use super::coredns_custom::{self, CustomDnsConfig, HostRecord};
 use crate::context::Context;
+use crate::network::node_changes::{self, affects_network};
 
 /// The name of the ConfigMap in `kube-system`.
 const NAME: &str = "coredns-custom";
@@ -67,10 +68,11 @@ impl<'a> ExtraRecords<'a> {
 
     /// Waits until the records or the configuration change.
     pub(super) async fn changed(&mut self) {
+        let own = self.context.config.name.clone();
         loop {
             let alive = tokio::select! {
                 change = self.map_changes.next() => change.is_some(),
-                change = self.node_changes.next() => change.is_some(),
+                alive = node_changes::next(&mut self.node_changes, |change| affects_network(change, &own)) => alive,
             };
             if !alive {
                 // The informers have stopped because the node is shutting down.
@@ -84,6 +86,7 @@ impl<'a> ExtraRecords<'a> {
 
     /// Returns whether anything changed. Most Node updates do not affect DNS.
     fn refresh(&mut self) -> bool {
+        node_changes::drain(&mut self.node_changes, &self.context.config.name);
         let node_hosts = node_records(&self.nodes.list());
         let map = self.maps.get(NAMESPACE, NAME);
         let version = |map: &Option<Arc<ConfigMap>>| map.as_ref().and_then(|map| map.metadata.resource_version.clone());

@@ -5,15 +5,18 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use client::ObjectKey;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use net::dns::{Record, Zone};
 
 use objects::endpoints::{self, SlicesByService};
 
+use crate::network::service_changes::Translated;
+
 /// The maximum number of records per namespace. A headless Service has records for every combination of port and
 /// endpoint, which can be tens of thousands, and every node holds the whole zone.
-const MAX_RECORDS_PER_NAMESPACE: usize = 100_000;
+pub(super) const MAX_RECORDS_PER_NAMESPACE: usize = 100_000;
 
 /// Builds the whole zone.
 pub fn build(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Zone {
@@ -28,12 +31,7 @@ pub fn build_within_bounds(
 ) -> (Zone, BTreeSet<String>) {
     let mut zone = Zone::new(domain);
     let (entries, full) = entries_within_bounds(domain, services, slices);
-    for entry in entries {
-        match entry {
-            Entry::Name(name, record) => zone.add(&name, record),
-            Entry::Reverse(ip, name) => zone.add_reverse(ip, &name),
-        }
-    }
+    entries.iter().for_each(|(_, entry)| entry.add_to(&mut zone));
     (zone, full)
 }
 
@@ -46,35 +44,62 @@ pub(super) fn address_record(ip: IpAddr) -> Record {
 }
 
 /// One record of the zone.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Entry {
     Name(String, Record),
     /// A PTR record: the address and its name.
     Reverse(IpAddr, String),
 }
 
-/// Returns all records, grouped by Service. The result may contain duplicates.
-pub fn entries(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Vec<Entry> {
-    entries_within_bounds(domain, services, slices).0
+impl Entry {
+    pub(super) fn add_to(&self, zone: &mut Zone) {
+        match self {
+            Self::Name(name, record) => zone.add(name, record.clone()),
+            Self::Reverse(ip, name) => zone.add_reverse(*ip, name),
+        }
+    }
 }
 
+/// Returns all records, grouped by Service. The result may contain duplicates.
+pub fn entries(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Vec<Entry> {
+    entries_within_bounds(domain, services, slices).0.into_iter().map(|(_, entry)| entry).collect()
+}
+
+/// The records of each Service. The limit per namespace counts only these Services.
+pub(super) fn translate(
+    domain: &str,
+    services: &[Arc<Service>],
+    slices: &[Arc<EndpointSlice>],
+) -> Vec<Translated<Vec<Entry>>> {
+    let empty =
+        |service: &Arc<Service>| Translated { key: ObjectKey::of(&**service), output: Vec::<Entry>::new(), cost: 0 };
+    let mut all: Vec<_> = services.iter().map(empty).collect();
+    for (index, entry) in entries_within_bounds(domain, services, slices).0 {
+        all[index].output.push(entry);
+        all[index].cost += 1;
+    }
+    all
+}
+
+/// The records, each with the index of its Service, and the namespaces that exceed the limit.
 fn entries_within_bounds(
     domain: &str,
     services: &[Arc<Service>],
     slices: &[Arc<EndpointSlice>],
-) -> (Vec<Entry>, BTreeSet<String>) {
+) -> (Vec<(usize, Entry)>, BTreeSet<String>) {
     let slices = SlicesByService::new(slices);
-    let mut records = RecordBuilder { entries: Vec::new(), remaining: 0, domain };
+    let mut records = RecordBuilder { entries: Vec::new(), index: 0, remaining: 0, domain };
     let mut remaining_by_namespace: HashMap<&str, usize> = HashMap::new();
     // The endpoints of Services with a cluster IP come last, so that Service names survive if the limit is reached.
-    let parts = [false, true].into_iter().flat_map(|pods| services.iter().map(move |service| (service, pods)));
-    for (service, pods) in parts {
+    let parts =
+        [false, true].into_iter().flat_map(|pods| services.iter().enumerate().map(move |service| (service, pods)));
+    for ((index, service), pods) in parts {
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let remaining = remaining_by_namespace.entry(namespace).or_insert(MAX_RECORDS_PER_NAMESPACE);
         if *remaining == 0 {
             continue;
         }
-        records.remaining = *remaining;
+        (records.index, records.remaining) = (index, *remaining);
         if pods {
             records.endpoint_names(service, slices.for_service(service));
         } else {
@@ -90,7 +115,9 @@ fn entries_within_bounds(
 }
 
 struct RecordBuilder<'a> {
-    entries: Vec<Entry>,
+    entries: Vec<(usize, Entry)>,
+    /// The index of the current Service.
+    index: usize,
     /// The number of records that this namespace may still add.
     remaining: usize,
     domain: &'a str,
@@ -100,7 +127,7 @@ impl RecordBuilder<'_> {
     fn push(&mut self, entry: Entry) {
         if let Some(left) = self.remaining.checked_sub(1) {
             self.remaining = left;
-            self.entries.push(entry);
+            self.entries.push((self.index, entry));
         }
     }
 

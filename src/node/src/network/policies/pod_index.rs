@@ -24,6 +24,8 @@ use crate::network::server_stream::{self, ServerStreamError};
 
 /// The stream's path on the API port.
 pub const PATH: &str = "/rk/v1/pods";
+/// After more unread changes, all pods count as changed.
+const MAX_CHANGED_PODS: usize = 256;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -65,6 +67,17 @@ struct IndexState {
     pods: PodsByName,
     /// Set if rk does not enforce network policies.
     disabled: bool,
+    /// The old and new versions of the pods that have changed since they were last read. `None`: any pod may have.
+    changed: Option<Vec<Arc<PodPeerInfo>>>,
+}
+
+impl IndexState {
+    fn note_changed(&mut self, pods: impl IntoIterator<Item = Arc<PodPeerInfo>>) {
+        if let Some(changed) = &mut self.changed {
+            changed.extend(pods);
+        }
+        self.changed.take_if(|changed| changed.len() > MAX_CHANGED_PODS);
+    }
 }
 
 /// Follows the stream until it is dropped.
@@ -108,17 +121,22 @@ impl PodIndex {
         *self.changes.borrow() > 0
     }
 
-    /// Waits for a change since the last snapshot.
-    pub(super) async fn changed(&mut self) {
-        if self.changes.changed().await.is_err() {
-            std::future::pending().await
+    /// Waits until a pod has changed since the last snapshot, and `is_relevant` holds for its old or new version.
+    pub(super) async fn changed(&mut self, is_relevant: impl Fn(&PodPeerInfo) -> bool) {
+        while self.changes.changed().await.is_ok() {
+            let changed = lock(&self.state).changed.replace(Vec::new());
+            if changed.is_none_or(|pods| pods.iter().any(|pod| is_relevant(pod))) {
+                return;
+            }
         }
+        std::future::pending().await
     }
 
     /// All pods, or `None` if rk does not enforce network policies.
     pub(super) fn snapshot(&mut self) -> Option<Vec<Arc<PodPeerInfo>>> {
         self.changes.mark_unchanged();
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
+        state.changed = Some(Vec::new());
         (!state.disabled).then(|| state.pods.values().cloned().collect())
     }
 }
@@ -158,11 +176,11 @@ impl StreamReader {
         let mut state = lock(&self.state);
         match line {
             PodIndexEvent::Complete => {
-                *state = IndexState { pods: fresh.take().unwrap_or_default(), disabled: false };
+                *state = IndexState { pods: fresh.take().unwrap_or_default(), disabled: false, changed: None };
                 self.cache.replace_all(&state);
             }
             PodIndexEvent::Off => {
-                *state = IndexState { pods: PodsByName::new(), disabled: true };
+                *state = IndexState { pods: PodsByName::new(), disabled: true, changed: None };
                 self.cache.replace_all(&state);
             }
             PodIndexEvent::Pod(pod) => {
@@ -170,13 +188,16 @@ impl StreamReader {
                     self.cache.store(&pod);
                 }
                 let key = (pod.namespace.clone(), pod.name.clone());
-                fresh.as_mut().unwrap_or(&mut state.pods).insert(key, Arc::new(pod));
+                let new = Arc::new(pod);
+                let old = fresh.as_mut().unwrap_or(&mut state.pods).insert(key, Arc::clone(&new));
+                state.note_changed(old.into_iter().chain([new]));
             }
             PodIndexEvent::Gone(namespace, name) => {
                 if fresh.is_none() {
                     self.cache.forget(&namespace, &name);
                 }
-                fresh.as_mut().unwrap_or(&mut state.pods).remove(&(namespace, name));
+                let old = fresh.as_mut().unwrap_or(&mut state.pods).remove(&(namespace, name));
+                state.note_changed(old);
             }
         }
         let tells = fresh.is_none() || state.disabled;

@@ -1,13 +1,14 @@
 //! Serves `healthCheckNodePort`, on which load balancers ask each node whether it has endpoints of a Service with
 //! `externalTrafficPolicy: Local`. Each port has its own small HTTP server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::ObjectKey;
 use client::backoff::Backoff;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -21,6 +22,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::ProxyStatus;
+use super::translation::CommonInputs;
+use crate::network::service_changes::ServiceSource;
 use objects::endpoints::{SlicesByService, address, is_ready};
 
 /// The timeout for reading a request, so that idle connections cannot lock out load balancers.
@@ -32,14 +35,14 @@ const BIND_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Durati
 
 /// The health of one Service on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ServiceHealth {
+struct ServiceHealth {
     namespace: String,
     name: String,
     endpoints: usize,
 }
 
 /// The health of each Service that has a health check port, by port.
-pub(super) fn health_by_port(
+fn health_by_port(
     services: &[Arc<Service>],
     slices: &[Arc<EndpointSlice>],
     node: &str,
@@ -72,17 +75,45 @@ fn port(service: &Service) -> Option<u16> {
 
 /// The health check servers. Each stops when its entry is removed.
 pub(super) struct HealthCheckServers {
+    /// The port and health of each Service that has a health check port.
+    services: BTreeMap<ObjectKey, (u16, ServiceHealth)>,
     all: BTreeMap<u16, (watch::Sender<ServiceHealth>, DropGuard)>,
     proxy_status: Arc<ProxyStatus>,
 }
 
 impl HealthCheckServers {
     pub(super) fn new(proxy_status: Arc<ProxyStatus>) -> HealthCheckServers {
-        HealthCheckServers { all: BTreeMap::new(), proxy_status }
+        HealthCheckServers { services: BTreeMap::new(), all: BTreeMap::new(), proxy_status }
     }
 
-    /// Updates the servers. New ones listen on `ip`.
-    pub(super) fn set(&mut self, desired: BTreeMap<u16, ServiceHealth>, ip: IpAddr) {
+    /// Updates the servers of the changed Services. New ones listen on `ip`.
+    pub(super) fn update(
+        &mut self,
+        source: &impl ServiceSource,
+        changed: &BTreeSet<ObjectKey>,
+        inputs: &CommonInputs,
+        ip: IpAddr,
+    ) {
+        let mut differs = false;
+        for key in changed {
+            let service = source.service(key).filter(|service| port(service).is_some() && inputs.serves(key));
+            let new = service.and_then(|service| {
+                health_by_port(&[service], &source.slices_of(key), &inputs.topology.node).pop_first()
+            });
+            differs |= self.services.remove(key) != new;
+            self.services.extend(new.map(|new| (key.clone(), new)));
+        }
+        if differs {
+            // If two Services have the same port, the first one wins.
+            let mut desired = BTreeMap::new();
+            for (port, health) in self.services.values() {
+                desired.entry(*port).or_insert_with(|| health.clone());
+            }
+            self.set(desired, ip);
+        }
+    }
+
+    fn set(&mut self, desired: BTreeMap<u16, ServiceHealth>, ip: IpAddr) {
         self.all.retain(|port, _| desired.contains_key(port));
         for (port, health) in desired {
             if let Some((told, _)) = self.all.get(&port) {

@@ -7,11 +7,15 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use objects::load_balancers::{REASON_NODE_ADDRESSES, served_by};
 
-/// Removes the addresses of other nodes from the Services' status. `ips` are the node's local addresses.
-pub(super) fn retain(services: &mut [Arc<Service>], node: Option<&Node>, ips: &[IpAddr]) {
+/// The addresses in the node's status, and its local addresses `ips`.
+pub(super) fn of(node: Option<&Node>, ips: &[IpAddr]) -> Vec<IpAddr> {
     let status = node.and_then(|node| node.status.as_ref());
     let reported = status.into_iter().flat_map(|status| status.addresses.iter().flatten());
-    let own: Vec<IpAddr> = reported.filter_map(|one| one.address.parse().ok()).chain(ips.iter().copied()).collect();
+    reported.filter_map(|one| one.address.parse().ok()).chain(ips.iter().copied()).collect()
+}
+
+/// Removes the addresses of other nodes from the Services' status.
+pub(super) fn retain(services: &mut [Arc<Service>], own: &[IpAddr]) {
     let is_own = |text: &str| text.parse::<IpAddr>().is_ok_and(|ip| own.contains(&ip));
     for service in services.iter_mut().filter(|service| served_by(service) == Some(REASON_NODE_ADDRESSES)) {
         let balancer = Arc::make_mut(service).status.as_mut().and_then(|status| status.load_balancer.as_mut());
@@ -38,7 +42,7 @@ mod tests {
         };
         let node = json!({"status": {"addresses": [{"type": "ExternalIP", "address": "198.51.100.1"}]}});
         let mut services = [service(REASON_NODE_ADDRESSES), service(REASON_POOL_ADDRESS)];
-        retain(&mut services, Some(&serde_json::from_value(node).unwrap()), &[[192, 0, 2, 1].into()]);
+        retain(&mut services, &of(Some(&serde_json::from_value(node).unwrap()), &[[192, 0, 2, 1].into()]));
         assert_eq!(all_published(&services[0]), [[192, 0, 2, 1], [198, 51, 100, 1]].map(IpAddr::from));
         assert_eq!(all_published(&services[1]).len(), 3);
     }

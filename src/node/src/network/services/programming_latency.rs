@@ -23,7 +23,7 @@ impl LatencyTracker {
 
     /// Records that these slices are applied, and returns the latency of each new one.
     pub(super) fn record_applied(&mut self, slices: &[Arc<EndpointSlice>], now: Timestamp) -> Vec<Duration> {
-        let before = std::mem::take(&mut self.newest);
+        let before = self.newest;
         let mut delays = Vec::new();
         for slice in slices {
             let revision = slice.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);

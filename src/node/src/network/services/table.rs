@@ -15,6 +15,7 @@ use objects::endpoints::{self, SlicesByService};
 use super::endpoints::{protocol, target_ports};
 use crate::network::ip_family::Family;
 use crate::network::peer_liveness::DeadPeers;
+use crate::network::service_changes::Translated;
 
 /// Another proxy handles a Service with this label.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
@@ -27,7 +28,7 @@ const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 /// user-written lists such as ports and endpoints, each with up to tens of thousands of items, and every node holds the
 /// whole table. Unready endpoints also count, because they must be examined. A port without endpoints counts as one
 /// address.
-const MAX_ADDRESSES_PER_NAMESPACE: usize = 100_000;
+pub(super) const MAX_ADDRESSES_PER_NAMESPACE: usize = 100_000;
 
 /// The node's name and topology zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub struct NodeTopology {
 }
 
 /// The Services to omit from the table.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkippedServices {
     /// The cluster DNS addresses, which the node serves itself.
     pub dns: Vec<IpAddr>,
@@ -65,36 +66,63 @@ pub fn build_within_bounds<A: Family>(
 }
 
 /// Like [`build_within_bounds`], and omits the endpoints on dead peers from each port that has other endpoints.
-pub(crate) fn build_reachable<A: Family>(
+fn build_reachable<A: Family>(
     services: &[Arc<Service>],
     slices: &[Arc<EndpointSlice>],
     topology: &NodeTopology,
     skip: &SkippedServices,
     dead: &DeadPeers,
 ) -> (ServiceTable<A>, BTreeSet<ObjectKey>) {
-    let slices = SlicesByService::new(slices);
-    let api = slices.api::<A>();
-    let mut services: Vec<&Arc<Service>> = services.iter().collect();
-    services.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
-    let (mut taken, mut omitted) = (HashMap::<&str, usize>::new(), BTreeSet::new());
-    let ports = services.iter().flat_map(|service| {
-        let addresses = taken.entry(service.metadata.namespace.as_deref().unwrap_or_default()).or_default();
-        let (rows, is_complete) = rows::<A>(service, slices.for_service(service), topology, skip, dead, addresses);
-        if !is_complete {
-            omitted.insert(ObjectKey::of(&***service));
+    let api_servers = SlicesByService::new(slices).api();
+    let (mut ports, mut omitted) = (Vec::new(), BTreeSet::new());
+    for Translated { key, output, .. } in translate::<A>(services, slices, topology, skip, dead, &api_servers) {
+        ports.extend(output.ports);
+        if !output.is_complete {
+            omitted.insert(key);
         }
-        rows
-    });
-    // A Service that intercepts an API server's address would cut this node off from that server, so it would never see
-    // the Service's deletion.
-    let ports = ports.map(|mut row| {
-        let is_other = |ip: &A| !api.contains(&(*ip, row.port));
-        row.external_ips.retain(is_other);
-        row.load_balancer_ips.retain(is_other);
-        row
-    });
-    let ports = ports.collect();
+    }
     (ServiceTable { ports }, omitted)
+}
+
+/// The entries of one Service.
+pub(super) struct ServiceEntries<A: Family> {
+    /// The Service's creation time in microseconds.
+    pub(super) created: i64,
+    pub(super) ports: Vec<ServicePort<A>>,
+    /// False if the Service lost ports because its namespace exceeds the limit.
+    pub(super) is_complete: bool,
+}
+
+/// Translates the Services in order of age. The limit per namespace counts only these Services.
+pub(super) fn translate<A: Family>(
+    services: &[Arc<Service>],
+    slices: &[Arc<EndpointSlice>],
+    topology: &NodeTopology,
+    skip: &SkippedServices,
+    dead: &DeadPeers,
+    api_servers: &BTreeSet<(IpAddr, u16)>,
+) -> Vec<Translated<ServiceEntries<A>>> {
+    let slices = SlicesByService::new(slices);
+    let mut services: Vec<&Service> = services.iter().map(Arc::as_ref).collect();
+    services.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
+    let (mut taken, mut all) = (HashMap::<&str, usize>::new(), Vec::new());
+    for service in services {
+        let addresses = taken.entry(service.metadata.namespace.as_deref().unwrap_or_default()).or_default();
+        let before = *addresses;
+        let (mut ports, is_complete) = rows::<A>(service, slices.for_service(service), topology, skip, dead, addresses);
+        // A Service that intercepts an API server's address would cut this node off from that server, so it would never
+        // see the Service's deletion.
+        for row in &mut ports {
+            let port = row.port;
+            let is_other = |ip: &A| !api_servers.contains(&((*ip).into(), port));
+            row.external_ips.retain(is_other);
+            row.load_balancer_ips.retain(is_other);
+        }
+        let created = service.metadata.creation_timestamp.as_ref().map_or(i64::MIN, |at| at.0.as_microsecond());
+        let output = ServiceEntries { created, ports, is_complete };
+        all.push(Translated { key: ObjectKey::of(service), output, cost: *addresses - before });
+    }
+    all
 }
 
 fn age_order(service: &Service) -> impl Ord + '_ {

@@ -63,6 +63,7 @@ impl PodIndexCache {
         IndexState {
             pods: pods.map(|pod| ((pod.namespace.clone(), pod.name.clone()), Arc::new(pod))).collect(),
             disabled: objects.iter().any(|object| object.as_slice() == OFF),
+            changed: None,
         }
     }
 }
