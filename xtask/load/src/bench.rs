@@ -23,6 +23,7 @@ mod proxies;
 mod pvcs;
 mod python;
 mod report;
+mod scale;
 pub(crate) mod server;
 mod services;
 pub(crate) mod start;
@@ -39,6 +40,7 @@ use rk_tests::need::{Need, met};
 
 use load::Load;
 use report::Report;
+use server::UPSTREAM;
 use subject::Subject;
 use upstream::Upstream;
 
@@ -72,6 +74,8 @@ enum Step {
     Keyboard,
     /// Overhead of recording pod usage history
     History,
+    /// Whole workloads on hollow nodes, compared with upstream's control plane if it is installed; not run by default
+    Scale,
     /// The store alone, compared with etcd if it is installed; not run by default
     Store,
 }
@@ -87,7 +91,7 @@ pub(crate) struct Args {
     /// Directory on the disk to measure; temporary directories in it are removed afterwards
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Only these steps, in their usual order [default: all]
+    /// Only these steps, in their usual order [default: all except scale and store]
     #[arg(long, value_enum, value_delimiter = ',')]
     steps: Vec<Step>,
     /// Number of startups to measure
@@ -105,13 +109,16 @@ pub(crate) struct Args {
     /// Number of PVCs with pods to create at once on ten nodes; a node holds 110 pods
     #[arg(long, default_value_t = 200)]
     claims: usize,
-    /// An upstream kube-apiserver to compare with, using the etcd on the PATH [default: the one on the PATH]
+    /// An upstream kube-apiserver to compare with, using the etcd on the PATH; kube-scheduler and
+    /// kube-controller-manager are taken from its directory or from the PATH [default: the one on the PATH]
     #[arg(long, value_name = "PATH", conflicts_with = "load_client")]
     peer_apiserver: Option<PathBuf>,
     /// A Python load client to use for the API rows instead of the built-in one, so that peers can be measured with
     /// the same: called with --kubeconfig, --n, --clients, --pids and --json
     #[arg(long)]
     load_client: Option<PathBuf>,
+    #[command(flatten)]
+    scale: scale::Options,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -189,7 +196,7 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
         progress("Services");
         let latencies = subject.inside(services::run(&subject))?;
         let what = format!("EndpointSlice changed → in force, one of {} Services", services::SERVICES);
-        report.add_latencies(&what, &latencies, [200.0, 200.0]);
+        report.add_latencies(&what, &latencies, [20.0, 20.0]);
     }
     subject.stop()?;
     drop(subject);
@@ -205,6 +212,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     if wanted(Step::History) {
         history::run(rk, &args.dir, args.idle, report)?;
     }
+    if args.steps.contains(&Step::Scale) {
+        scale::run(rk, &args.dir, args.peer_apiserver.as_deref(), &args.scale, report)?;
+    }
     Ok(())
 }
 
@@ -212,6 +222,10 @@ fn ingress(subject: &Subject, report: &mut Report) -> anyhow::Result<()> {
     progress("Ingresses");
     let measured = subject.inside(ingress::run(subject))?;
     report.add_phases(measured.phases);
+    for what in ingress::PHASES {
+        report.add_rate_ratio(what, proxies::NGINX, 1.0);
+        report.add_p99_ratio(what, proxies::NGINX, 1.0);
+    }
     report.add_size("memory of all of rk's processes before the first Ingress, PSS", measured.before_kib);
     report.add_size("… after the Ingress load", measured.after_kib);
     for (name, kib) in measured.memory {
@@ -226,17 +240,20 @@ fn api(args: &Args, subject: &Subject, report: &mut Report) -> anyhow::Result<()
         report.add_phases(python::run(subject, script, args.objects, &CLIENTS)?);
     } else {
         let program = upstream::find(args.peer_apiserver.as_deref())?;
-        let mut peer = program.map(|program| Upstream::start(subject, &program)).transpose()?;
+        let start = |program: PathBuf| Upstream::start_apiserver(subject.host(), subject.folder(), &program);
+        let mut peer = program.map(start).transpose()?;
         let (phases, peer_kib) = subject.inside(async {
             let mut servers = vec![Load::for_subject(subject)?];
             if let Some(peer) = &mut peer {
-                servers.push(peer.load().await?);
+                let (target, server) = peer.ready().await?;
+                servers.push(Load::new(target, server));
             }
             let phases = load::run(&servers, args.objects, &CLIENTS).await?;
             let peer_kib = servers.get(1).map(|peer| peer.server.memory_kib()).transpose()?;
             anyhow::Ok((phases, peer_kib))
         })?;
         report.add_phases(phases);
+        report.add_rate_ratio(load::CREATE_POD, UPSTREAM, 5.0);
         if let Some(kib) = peer_kib {
             report.add_size("memory of upstream's API server and etcd after the load, PSS", kib);
         }

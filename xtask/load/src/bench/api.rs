@@ -14,14 +14,17 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use serde_json::json;
+use tokio_rustls::rustls::client::Resumption;
 
 use super::polling::Poller;
 
 /// The server's URL and the client's credentials.
 #[derive(Clone)]
 pub(crate) struct Target {
-    server: String,
+    pub(super) server: String,
     dialer: Arc<Dialer>,
+    /// Negotiates HTTP/2. Each connection makes a full TLS handshake, as if it came from another machine.
+    pub(super) http2_dialer: Arc<Dialer>,
 }
 
 impl Target {
@@ -32,7 +35,11 @@ impl Target {
 
     pub(crate) fn new(config: Kubeconfig) -> anyhow::Result<Self> {
         let tls = client::tls::trusting(&config.ca_pem, Some(config.identity()))?;
-        Ok(Self { server: config.server, dialer: Arc::new(Dialer::new(tls)) })
+        let mut http2 = tls.clone();
+        http2.alpn_protocols = vec![b"h2".to_vec()];
+        http2.resumption = Resumption::disabled();
+        let [dialer, http2_dialer] = [tls, http2].map(|tls| Arc::new(Dialer::new(tls)));
+        Ok(Self { server: config.server, dialer, http2_dialer })
     }
 }
 
@@ -53,7 +60,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn open(target: &Target) -> anyhow::Result<Self> {
-        let Target { server, dialer } = target;
+        let Target { server, dialer, .. } = target;
         let stream = dialer.dial(server).await.with_context(|| format!("connect to {server}"))?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         // A connection error also fails the pending request.

@@ -23,6 +23,8 @@ use super::proxies::{Peer, Ports, ProxyConfig};
 use super::server::{RK, Server};
 use super::subject::Subject;
 
+/// The names of the phases without and with TLS.
+pub(super) const PHASES: [&str; 2] = ["proxy, HTTP", "proxy, HTTPS"];
 const CLIENTS: usize = 64;
 const REQUESTS: usize = 30_000;
 /// Each proxy's round with the median throughput is reported.
@@ -136,7 +138,7 @@ impl ProxyClient {
                 patience.pause().await.with_context(|| format!("{error:#}"))?;
             }
         }
-        Ok([("proxy, HTTP", plain), ("proxy, HTTPS", tls)])
+        Ok([(PHASES[0], plain), (PHASES[1], tls)])
     }
 }
 

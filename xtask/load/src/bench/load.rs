@@ -23,6 +23,8 @@ const LISTS_PER_CLIENT: usize = 5;
 const LEAST_LISTS: usize = 20;
 const PAYLOAD: usize = 1024;
 pub(super) const NAMESPACES: &str = "/api/v1/namespaces";
+/// The name of the phase that creates pods.
+pub(super) const CREATE_POD: &str = "create Pod";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 /// The label selector for all objects of a load.
 const SELECTOR: &str = "labelSelector=app%3Dload";
@@ -177,7 +179,7 @@ impl Load {
         self.make_namespace("load-pods").await?;
         let base = "/api/v1/namespaces/load-pods/pods";
         let creates = (0..objects).map(|number| post(base, &pod(&format!("load-{number:05}")))).collect();
-        let mut phases = vec![self.phase("create Pod", 16, creates).await?];
+        let mut phases = vec![self.phase(CREATE_POD, 16, creates).await?];
         for &clients in clients {
             let count = LEAST_LISTS.max(clients * LISTS_PER_CLIENT);
             for (form, accept) in [("JSON", JSON), ("protobuf", PROTOBUF)] {

@@ -6,6 +6,7 @@ use anyhow::ensure;
 
 /// The poll interval, which bounds the measurement error.
 const PAUSE: Duration = Duration::from_millis(5);
+const PRECISE: Duration = Duration::from_millis(1);
 const RELAXED: Duration = Duration::from_millis(100);
 
 /// A named wait with a timeout.
@@ -19,6 +20,11 @@ pub(crate) struct Poller {
 impl Poller {
     pub(crate) fn new(what: &'static str, limit: Duration) -> Self {
         Self { what, limit, pause: PAUSE, since: Instant::now() }
+    }
+
+    /// Polls more often, for waits of a few milliseconds.
+    pub(crate) fn precise(what: &'static str, limit: Duration) -> Self {
+        Self { pause: PRECISE, ..Self::new(what, limit) }
     }
 
     /// Polls less often, for waits that are not measured.

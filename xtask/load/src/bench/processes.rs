@@ -45,7 +45,7 @@ pub(super) fn totals(subject: &Subject) -> anyhow::Result<Totals> {
     let mut pids = shims(subject.state_dir());
     pids.extend(named(subject, &data_plane::PROCESSES));
     pids.push(subject.pid()?);
-    let written = pids.iter().filter_map(|&pid| field(&format!("/proc/{pid}/io"), "write_bytes")).sum();
+    let written = pids.iter().filter_map(|&pid| written_bytes(pid)).sum();
     let cpu = pids.iter().filter_map(|&pid| cpu_seconds(pid)).sum();
     Ok(Totals { cpu_seconds: cpu, written_bytes: written })
 }
@@ -77,6 +77,11 @@ fn ticks(stat: &str) -> Option<u64> {
 /// The proportional set size, in KiB.
 pub(super) fn pss(pid: u32) -> Option<u64> {
     field(&format!("/proc/{pid}/smaps_rollup"), "Pss")
+}
+
+/// The bytes that a process has written to disk.
+pub(super) fn written_bytes(pid: u32) -> Option<u64> {
+    field(&format!("/proc/{pid}/io"), "write_bytes")
 }
 
 fn field(path: &str, name: &str) -> Option<u64> {

@@ -1,7 +1,9 @@
-//! Runs Debian's nginx and HAProxy as minimal reverse proxies for the backend.
+//! Runs Debian's nginx and HAProxy as reverse proxies for the backend, configured to do the same work as rk's proxy: the
+//! same number of workers, the same forwarding headers, TLS 1.3, keep-alive on both sides, and no access log.
 
 use std::fs;
 use std::net::SocketAddr;
+use std::num::NonZero;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -12,6 +14,11 @@ use rk_tests::process::Background;
 
 use super::processes;
 use super::server::Server;
+
+pub(super) const NGINX: &str = "nginx";
+/// The limits of rk's proxy on worker threads and on idle connections to one endpoint.
+const MAX_WORKERS: usize = 8;
+const MAX_IDLE_CONNECTIONS: usize = 256;
 
 /// A proxy's HTTP and HTTPS ports.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +46,7 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn nginx(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
         let ports = Ports { plain: 8080, tls: 8443 };
-        Self::start(task, "nginx", ports, &nginx(task, ports), &["-e", "stderr", "-c"])
+        Self::start(task, NGINX, ports, &nginx(task, ports), &["-e", "stderr", "-c"])
     }
 
     pub(super) fn haproxy(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
@@ -85,13 +92,19 @@ impl Drop for Peer {
     }
 }
 
+/// The number of worker threads of rk's proxy. Unlike nginx's `auto`, it respects the CPU affinity and cgroup limits.
+fn workers() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_WORKERS)
+}
+
+/// Without `reuseport`, one worker would accept most connections.
 fn nginx(task: &ProxyConfig<'_>, Ports { plain, tls }: Ports) -> String {
     let (address, folder) = (&task.host.address, task.folder.display());
-    let (certificate, backend) = (task.certificate.display(), task.backend);
+    let (certificate, backend, workers) = (task.certificate.display(), task.backend, workers());
     format!(
         "daemon off;
 user root;
-worker_processes auto;
+worker_processes {workers};
 pid {folder}/nginx.pid;
 error_log stderr;
 events {{ worker_connections 1024; }}
@@ -105,12 +118,12 @@ http {{
   keepalive_requests 1000000;
   upstream backend {{
     server {backend};
-    keepalive 64;
+    keepalive {MAX_IDLE_CONNECTIONS};
     keepalive_requests 1000000;
   }}
   server {{
-    listen {address}:{plain};
-    listen {address}:{tls} ssl;
+    listen {address}:{plain} reuseport;
+    listen {address}:{tls} ssl reuseport;
     ssl_protocols TLSv1.3;
     ssl_certificate {certificate};
     ssl_certificate_key {certificate};
@@ -120,6 +133,10 @@ http {{
       proxy_set_header Connection \"\";
       proxy_set_header Host $host;
       proxy_set_header X-Forwarded-For $remote_addr;
+      proxy_set_header X-Real-IP $remote_addr;
+      proxy_set_header X-Forwarded-Host $host;
+      proxy_set_header X-Forwarded-Proto $scheme;
+      proxy_set_header X-Forwarded-Port $server_port;
     }}
   }}
 }}
@@ -129,9 +146,12 @@ http {{
 
 fn haproxy(task: &ProxyConfig<'_>, Ports { plain, tls }: Ports) -> String {
     let (address, certificate, backend) = (&task.host.address, task.certificate.display(), task.backend);
+    let workers = workers();
     format!(
         "global
   maxconn 4096
+  nbthread {workers}
+  ssl-default-bind-options ssl-min-ver TLSv1.3
 defaults
   mode http
   option forwardfor
@@ -141,6 +161,10 @@ defaults
 frontend clients
   bind {address}:{plain}
   bind {address}:{tls} ssl crt {certificate}
+  http-request set-header X-Real-IP %[src]
+  http-request set-header X-Forwarded-Host %[req.hdr(host)]
+  http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
+  http-request set-header X-Forwarded-Port %[dst_port]
   default_backend pods
 backend pods
   server one {backend}

@@ -10,6 +10,7 @@ use super::latency::Latencies;
 use super::load::Phase;
 use super::machine::Machine;
 use super::processes::Memory;
+use super::scale::results::{self, PhaseResult};
 use super::server::RK;
 use super::start::Start;
 
@@ -20,6 +21,8 @@ struct Row {
     unit: &'static str,
     /// The maximum acceptable value.
     budget: Option<f64>,
+    /// The minimum acceptable value.
+    minimum: Option<f64>,
     met: Option<bool>,
 }
 
@@ -29,6 +32,7 @@ pub(super) struct Report {
     executable: Executable,
     results: Vec<Row>,
     api: Vec<Phase>,
+    scale: Vec<PhaseResult>,
 }
 
 const MIB: f64 = 1024.0;
@@ -36,14 +40,20 @@ const MIB: f64 = 1024.0;
 impl Report {
     pub(super) fn new(machine: Machine, executable: Executable) -> Self {
         let megabytes = u32::try_from(executable.bytes / 1_000).map_or(f64::INFINITY, |kb| f64::from(kb) / 1e3);
-        let mut report = Self { machine, executable, results: Vec::new(), api: Vec::new() };
+        let mut report = Self { machine, executable, results: Vec::new(), api: Vec::new(), scale: Vec::new() };
         report.add("executable", megabytes, "MB", Some(80.0));
         report
     }
 
     pub(super) fn add(&mut self, what: &str, value: f64, unit: &'static str, budget: Option<f64>) {
         let met = budget.map(|most| value <= most);
-        self.results.push(Row { what: what.to_owned(), value, unit, budget, met });
+        self.results.push(Row { what: what.to_owned(), value, unit, budget, minimum: None, met });
+    }
+
+    /// Adds a value of work that did not finish. It misses its budget, however low it is.
+    pub(super) fn add_timed_out(&mut self, what: &str, value: f64, unit: &'static str, budget: Option<f64>) {
+        let met = budget.map(|_| false);
+        self.results.push(Row { what: format!("{what}, timed out"), value, unit, budget, minimum: None, met });
     }
 
     pub(super) fn add_starts(&mut self, starts: &[Start]) {
@@ -91,6 +101,32 @@ impl Report {
         self.api.extend(phases);
     }
 
+    /// Adds rk's throughput in a phase divided by a peer's, if the peer was measured.
+    pub(super) fn add_rate_ratio(&mut self, phase: &str, peer: &str, minimum: f64) {
+        let Some(value) = self.ratio(phase, peer, |phase| phase.per_second) else { return };
+        let (what, met) = (format!("{phase}, rk's rate ÷ {peer}'s"), Some(value >= minimum));
+        self.results.push(Row { what, value, unit: "×", budget: None, minimum: Some(minimum), met });
+    }
+
+    /// Adds rk's p99 latency in a phase divided by a peer's, if the peer was measured.
+    pub(super) fn add_p99_ratio(&mut self, phase: &str, peer: &str, budget: f64) {
+        let Some(value) = self.ratio(phase, peer, |phase| phase.p99_ms) else { return };
+        self.add(&format!("{phase}, rk's p99 latency ÷ {peer}'s"), value, "×", Some(budget));
+    }
+
+    fn ratio(&self, what: &str, peer: &str, value: fn(&Phase) -> f64) -> Option<f64> {
+        let other = self.api.iter().find(|phase| phase.server == peer && phase.what == what)?;
+        Some(value(self.same_phase_of_rk(other)?) / value(other))
+    }
+
+    fn same_phase_of_rk(&self, phase: &Phase) -> Option<&Phase> {
+        self.api.iter().find(|own| own.server == RK && own.what == phase.what && own.clients == phase.clients)
+    }
+
+    pub(super) fn add_scale(&mut self, results: Vec<PhaseResult>) {
+        self.scale.extend(results);
+    }
+
     pub(super) fn json(&self) -> anyhow::Result<String> {
         Ok(serde_json::to_string_pretty(self)? + "\n")
     }
@@ -112,7 +148,8 @@ impl Report {
         writeln!(out, "Executable: {}, {linkage}\n", self.executable.version)?;
         writeln!(out, "| what | measured | budget | |\n|---|---|---|---|")?;
         for row in &self.results {
-            let budget = row.budget.map(|most| format!("≤ {most} {}", row.unit)).unwrap_or_default();
+            let limit = row.budget.map(|most| ('≤', most)).or(row.minimum.map(|least| ('≥', least)));
+            let budget = limit.map(|(sign, limit)| format!("{sign} {limit} {}", row.unit)).unwrap_or_default();
             let verdict = match row.met {
                 Some(true) => "met",
                 Some(false) => "missed",
@@ -120,7 +157,8 @@ impl Report {
             };
             writeln!(out, "| {} | {} {} | {budget} | {verdict} |", row.what, figure(row.value), row.unit)?;
         }
-        self.write_phases(out)
+        self.write_phases(out)?;
+        results::write_table(&self.scale, out)
     }
 
     /// For a peer, the last two columns give rk's throughput divided by the peer's, and the peer's CPU time divided by
@@ -146,8 +184,7 @@ impl Report {
 
     /// Compares a peer's phase with rk's.
     fn beside_rk(&self, phase: &Phase) -> Option<[String; 2]> {
-        let is_same = |own: &&Phase| own.server == RK && own.what == phase.what && own.clients == phase.clients;
-        let own = self.api.iter().find(is_same).filter(|_| phase.server != RK)?;
+        let own = self.same_phase_of_rk(phase).filter(|_| phase.server != RK)?;
         let pairs = [(own.per_second, phase.per_second), (phase.server_cpu_seconds, own.server_cpu_seconds)];
         Some(pairs.map(|(one, other)| if other > 0.0 { format!("{:.1}", one / other) } else { String::new() }))
     }
@@ -158,7 +195,7 @@ pub(super) fn mib(kib: u64) -> f64 {
 }
 
 /// Formats a value with about three significant digits.
-fn figure(value: f64) -> String {
+pub(super) fn figure(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
         size if size >= 10.0 => format!("{value:.1}"),
@@ -170,23 +207,25 @@ fn figure(value: f64) -> String {
 mod tests {
     use super::*;
 
-    fn report() -> Report {
-        let machine = Machine {
-            cpu: "Test CPU".into(),
-            cores: 2,
-            memory_mib: 1024,
-            kernel: "6.1".into(),
-            fdatasync_p50_ms: 0.5,
-            load: "0.10".into(),
-        };
-        let executable =
-            Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 85_500_000, is_static: true };
-        Report::new(machine, executable)
+    impl Report {
+        pub(in crate::bench) fn for_tests() -> Self {
+            let machine = Machine {
+                cpu: "Test CPU".into(),
+                cores: 2,
+                memory_mib: 1024,
+                kernel: "6.1".into(),
+                fdatasync_p50_ms: 0.5,
+                load: "0.10".into(),
+            };
+            let executable =
+                Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 85_500_000, is_static: true };
+            Self::new(machine, executable)
+        }
     }
 
     #[test]
     fn result_over_budget_is_missed_in_table_and_json() {
-        let mut report = report();
+        let mut report = Report::for_tests();
         let start = |node_ready_ms| Start { api_ready_ms: 100.0, node_ready_ms };
         report.add_starts(&[start(9000.0), start(900.0), start(1200.0)]);
         let text = report.text();
@@ -213,7 +252,7 @@ mod tests {
             server_cpu_seconds,
             answer_bytes: None,
         };
-        let mut report = report();
+        let mut report = Report::for_tests();
         assert!(!report.text().contains("CPU-s"));
         report.add_phases(vec![
             phase(RK, 1, 100.0, 1.0),
@@ -225,11 +264,21 @@ mod tests {
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("| get")).collect();
         assert!(lines[2].ends_with("| 2.0 |  | 3.0 | 4.0 |"), "{text}");
         assert!([0, 1, 3].iter().all(|&line| lines[line].ends_with("|  |  |  |")), "{text}");
+
+        report.add_rate_ratio("get", "peer", 5.0);
+        report.add_rate_ratio("get", "peer", 3.0);
+        report.add_p99_ratio("get", "peer", 1.0);
+        report.add_rate_ratio("get", "absent", 1.0);
+        let text = report.text();
+        assert!(text.contains("| get, rk's rate ÷ peer's | 3.00 × | ≥ 5 × | missed |"), "{text}");
+        assert!(text.contains("| get, rk's rate ÷ peer's | 3.00 × | ≥ 3 × | met |"), "{text}");
+        assert!(text.contains("| get, rk's p99 latency ÷ peer's | 1.00 × | ≤ 1 × | met |"), "{text}");
+        assert!(!text.contains("absent"), "{text}");
     }
 
     #[test]
     fn shims_are_shown_per_pod() {
-        let mut report = report();
+        let mut report = Report::for_tests();
         report.add_memory(
             "memory",
             &Memory { server_kib: 10 * 1024, data_plane_kib: 1024, shims_kib: 4 * 1024, shims: 2 },

@@ -6,8 +6,9 @@ use anyhow::Context as _;
 
 use super::processes;
 
-/// What rk is called in the report.
+/// The names of rk and of upstream's control plane in the report.
 pub(crate) const RK: &str = "rk";
+pub(super) const UPSTREAM: &str = "upstream";
 /// The sampling window, and the CPU time per window (5 % of a core) up to which a server counts as idle.
 const WINDOW: Duration = Duration::from_millis(500);
 const IDLE_CPU_SECONDS: f64 = 0.025;
@@ -35,6 +36,12 @@ impl Server {
     pub(crate) fn memory_kib(&self) -> anyhow::Result<u64> {
         let sizes: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::pss(pid)).collect();
         Ok(sizes.with_context(|| format!("read the memory of {}", self.name))?.iter().sum())
+    }
+
+    /// The bytes that its processes have written to disk.
+    pub(super) fn written_bytes(&self) -> anyhow::Result<u64> {
+        let sum: Option<u64> = self.pids.iter().map(|&pid| processes::written_bytes(pid)).sum();
+        sum.with_context(|| format!("read the disk writes of {}", self.name))
     }
 
     /// Whether the server is idle for one window.

@@ -83,7 +83,7 @@ async fn listen(address: IpAddr, number: u8) -> anyhow::Result<SocketAddr> {
 
 /// Waits until connections to a Service reach this endpoint.
 async fn until(service_address: SocketAddr, endpoint: u8, limit: Duration) -> anyhow::Result<()> {
-    let patience = Poller::new("reaching a Service's endpoint", limit);
+    let patience = Poller::precise("reaching a Service's endpoint", limit);
     while query_endpoint(service_address).await != Some(endpoint) {
         patience.pause().await?;
     }

@@ -68,7 +68,14 @@ impl Installation {
         fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
         // This machine's own configuration must not be read.
         fs::write(folder.join("config.yaml"), "{}\n").context("write an empty configuration")?;
-        Ok(Self { rk: rk.to_owned(), host, folder, state: make(Path::new("/run"))?, cgroup, low_priority: false })
+        Ok(Self {
+            rk: rk.to_owned(),
+            host,
+            folder,
+            state: temporary_directory(Path::new("/run"))?,
+            cgroup,
+            low_priority: false,
+        })
     }
 
     fn data_dir(&self) -> PathBuf {
@@ -115,7 +122,7 @@ impl Drop for Installation {
     }
 }
 
-fn make(dir: &Path) -> anyhow::Result<TempDir> {
+pub(super) fn temporary_directory(dir: &Path) -> anyhow::Result<TempDir> {
     let made = tempfile::Builder::new().prefix("rkb").tempdir_in(dir);
     made.with_context(|| format!("create a directory in {}", dir.display()))
 }
@@ -123,7 +130,7 @@ fn make(dir: &Path) -> anyhow::Result<TempDir> {
 impl Subject {
     /// Creates the host and the directories, without starting the server.
     pub(crate) fn prepare(rk: &Path, dir: &Path) -> anyhow::Result<Self> {
-        let folder = make(dir)?;
+        let folder = temporary_directory(dir)?;
         let mut network = Network::new();
         let name = folder.path().file_name().context("the folder has a name")?.to_string_lossy().into_owned();
         let place = Installation::new(rk, network.host(), folder.path().to_owned(), format!("/{name}"))?;

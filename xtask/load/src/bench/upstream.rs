@@ -1,9 +1,9 @@
-//! Upstream's API server with its own etcd. It runs on the host of the server under test, so that the same client loads
-//! both.
+//! Upstream's API server with its own etcd, and optionally its scheduler and controller manager.
 
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -11,45 +11,119 @@ use client::Kubeconfig;
 use http::Method;
 use jiff::Timestamp;
 use pki::{Ca, Identity, Leaf};
+use rk_tests::Host;
 use rk_tests::need::{Need, met};
 use rk_tests::process::Background;
+use serde_json::json;
 
 use super::api::{Connection, Target};
-use super::load::Load;
 use super::polling::Poller;
-use super::server::Server;
-use super::subject::Subject;
+use super::server::{Server, UPSTREAM};
 
 const APISERVER: &str = "kube-apiserver";
+const SCHEDULER: &str = "kube-scheduler";
+const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 const ETCD: &str = "etcd";
 /// Ports that rk does not use.
 const PORT: u16 = 16443;
 const STORE: &str = "http://127.0.0.1:12379";
 const STORE_PEERS: &str = "http://127.0.0.1:12380";
 const START: Duration = Duration::from_secs(120);
+/// The client-side rate limit of the scheduler and the controllers. It is too high to have an effect, as rk has none.
+const QPS: u32 = 5000;
+const CONTROL_PLANE_FLAGS: [&str; 3] = [
+    "--authorization-mode=Node,RBAC",
+    "--enable-admission-plugins=NodeRestriction",
+    // These features need a newer etcd than Debian's.
+    "--feature-gates=WatchList=false,SizeBasedListCostEstimate=false",
+];
 
-/// Both processes stop on drop, the API server first.
+/// The processes are killed on drop.
 pub(super) struct Upstream {
-    server: Background,
-    store: Background,
+    processes: Vec<(&'static str, Background)>,
+    /// The commands to start when the API server is ready.
+    pending: Vec<(&'static str, Command)>,
+    directory: PathBuf,
     kubeconfig: Kubeconfig,
+}
+
+/// The programs of a whole control plane, other than etcd.
+pub(super) struct Programs {
+    apiserver: PathBuf,
+    scheduler: PathBuf,
+    controller_manager: PathBuf,
 }
 
 /// Finds upstream's API server. Prints what is missing if it cannot run.
 pub(super) fn find(given: Option<&Path>) -> anyhow::Result<Option<PathBuf>> {
-    let test = "bench of upstream's API server";
-    let Some(given) = given else {
-        let is_there = met(test, &[Need::Program(APISERVER), Need::Program(ETCD)]);
-        return Ok(is_there.then(|| APISERVER.into()));
-    };
-    let program = given.canonicalize().with_context(|| format!("find {}", given.display()))?;
-    Ok(met(test, &[Need::Program(ETCD)]).then_some(program))
+    let mut needs = vec![Need::Program(ETCD)];
+    let apiserver = locate_apiserver(given, &mut needs)?;
+    Ok(met("bench of upstream's API server", &needs).then_some(apiserver))
+}
+
+/// Finds upstream's control plane. Prints what is missing if it cannot run. Programs in the API server's directory take
+/// precedence over the PATH, because they have the same version.
+pub(super) fn find_control_plane(given: Option<&Path>) -> anyhow::Result<Option<Programs>> {
+    let mut needs = vec![Need::Program(ETCD)];
+    let apiserver = locate_apiserver(given, &mut needs)?;
+    let [scheduler, controller_manager] = [SCHEDULER, CONTROLLER_MANAGER].map(|name| {
+        let sibling = apiserver.with_file_name(name);
+        if sibling.is_absolute() && sibling.exists() {
+            return sibling;
+        }
+        needs.push(Need::Program(name));
+        name.into()
+    });
+    let programs = Programs { apiserver, scheduler, controller_manager };
+    Ok(met("bench of upstream's control plane", &needs).then_some(programs))
+}
+
+/// Returns the API server's path without symbolic links, or adds the program to `needs`.
+fn locate_apiserver(given: Option<&Path>, needs: &mut Vec<Need>) -> anyhow::Result<PathBuf> {
+    if let Some(given) = given {
+        return given.canonicalize().with_context(|| format!("find {}", given.display()));
+    }
+    needs.push(Need::Program(APISERVER));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).find_map(|directory| directory.join(APISERVER).canonicalize().ok());
+    Ok(found.unwrap_or_else(|| APISERVER.into()))
 }
 
 impl Upstream {
-    pub(super) fn start(subject: &Subject, program: &Path) -> anyhow::Result<Self> {
-        let folder = subject.folder().join("upstream");
-        fs::create_dir(&folder).with_context(|| format!("make {}", folder.display()))?;
+    /// Starts etcd and the API server, with their files in a new directory in `parent`.
+    pub(super) fn start_apiserver(host: &Host, parent: &Path, program: &Path) -> anyhow::Result<Self> {
+        Self::start(host, parent, program, &["--authorization-mode=RBAC"])
+    }
+
+    /// Like [`Upstream::start_apiserver`], and [`Upstream::ready`] then starts the scheduler and the controllers.
+    pub(super) fn start_control_plane(
+        host: &Host,
+        parent: &Path,
+        programs: &Programs,
+        cluster_cidr_flag: &str,
+    ) -> anyhow::Result<Self> {
+        let mut upstream = Self::start(host, parent, &programs.apiserver, &CONTROL_PLANE_FLAGS)?;
+        let configuration = json!({
+            "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
+            "clientConnection": {"kubeconfig": "kubeconfig", "qps": QPS, "burst": QPS},
+            "leaderElection": {"leaderElect": false},
+        });
+        upstream.write("scheduler.json", &configuration.to_string())?;
+        upstream.write("kubeconfig", &upstream.kubeconfig.render())?;
+        let mut scheduler = host.command(&programs.scheduler);
+        scheduler.args(["--config=scheduler.json", "--secure-port=0"]);
+        let mut controllers = host.command(&programs.controller_manager);
+        controllers.args(["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"]);
+        controllers.arg(format!("--kube-api-qps={QPS}")).arg(format!("--kube-api-burst={QPS}"));
+        controllers.args(["--service-account-private-key-file=own.key", "--root-ca-file=ca.crt"]);
+        controllers.args(["--allocate-node-cidrs", cluster_cidr_flag]);
+        upstream.pending = vec![(SCHEDULER, scheduler), (CONTROLLER_MANAGER, controllers)];
+        Ok(upstream)
+    }
+
+    fn start(host: &Host, parent: &Path, program: &Path, flags: &[&str]) -> anyhow::Result<Self> {
+        let directory = parent.join("upstream");
+        fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
         let now = Timestamp::now();
         let ca = Ca::from_pem(&Ca::generate("upstream", now)?)?;
         let names = vec!["kubernetes.default.svc".to_owned()];
@@ -57,57 +131,71 @@ impl Upstream {
         let own = Leaf::Server { common_name: APISERVER.to_owned(), dns_names: names, addresses };
         let own = ca.issue(&own, now)?;
         let user = ca.issue(&Leaf::Client(Identity::new("bench", &["system:masters"])), now)?;
-        let files = [("ca.crt", ca.cert_pem()), ("own.crt", own.cert_pem.as_str()), ("own.key", own.key_pem.as_str())];
-        for (name, text) in files {
-            fs::write(folder.join(name), text).with_context(|| format!("write {name}"))?;
-        }
-        let mut store = subject.host().command(ETCD);
-        store.arg("--data-dir").arg(folder.join("db")).arg("--name=bench");
-        store.arg(format!("--listen-client-urls={STORE}")).arg(format!("--advertise-client-urls={STORE}"));
-        store.arg(format!("--listen-peer-urls={STORE_PEERS}"));
-        store.arg(format!("--initial-advertise-peer-urls={STORE_PEERS}"));
-        store.arg(format!("--initial-cluster=bench={STORE_PEERS}"));
-        let store = Background::start(store, &folder.join("etcd.log"));
-        let mut server = subject.host().command(program);
-        server.arg(format!("--etcd-servers={STORE}")).arg(format!("--secure-port={PORT}"));
-        server.arg("--bind-address=127.0.0.1").arg(format!("--advertise-address={}", subject.host().address));
-        server.args(["--authorization-mode=RBAC", "--service-cluster-ip-range=10.43.0.0/16"]);
-        server.arg("--service-account-issuer=https://kubernetes.default.svc");
-        let flags = [
-            ("client-ca-file", "ca.crt"),
-            ("tls-cert-file", "own.crt"),
-            ("tls-private-key-file", "own.key"),
-            // kube-apiserver cannot derive the public key from this kind of private key.
-            ("service-account-key-file", "own.crt"),
-            ("service-account-signing-key-file", "own.key"),
-        ];
-        for (flag, file) in flags {
-            server.arg(format!("--{flag}={}", folder.join(file).display()));
-        }
-        let server = Background::start(server, &folder.join("apiserver.log"));
         let kubeconfig = Kubeconfig {
             server: format!("https://127.0.0.1:{PORT}"),
             ca_pem: ca.cert_pem().into(),
             cert_pem: user.cert_pem.into(),
             key_pem: user.key_pem.into(),
         };
-        Ok(Self { server, store, kubeconfig })
+        let mut upstream = Self { processes: Vec::new(), pending: Vec::new(), directory, kubeconfig };
+        upstream.write("ca.crt", ca.cert_pem())?;
+        upstream.write("own.crt", &own.cert_pem)?;
+        upstream.write("own.key", &own.key_pem)?;
+
+        let mut store = host.command(ETCD);
+        store.args(["--data-dir=db", "--name=bench", "--quota-backend-bytes=8589934592"]);
+        store.arg(format!("--listen-client-urls={STORE}")).arg(format!("--advertise-client-urls={STORE}"));
+        store.arg(format!("--listen-peer-urls={STORE_PEERS}"));
+        store.arg(format!("--initial-advertise-peer-urls={STORE_PEERS}"));
+        store.arg(format!("--initial-cluster=bench={STORE_PEERS}"));
+        upstream.spawn(ETCD, store);
+
+        let mut server = host.command(program);
+        server.arg(format!("--etcd-servers={STORE}")).arg(format!("--secure-port={PORT}"));
+        server.arg("--bind-address=127.0.0.1").arg(format!("--advertise-address={}", host.address));
+        server.args(flags).arg("--service-cluster-ip-range=10.43.0.0/16");
+        server.args(["--client-ca-file=ca.crt", "--tls-cert-file=own.crt", "--tls-private-key-file=own.key"]);
+        server.arg("--service-account-issuer=https://kubernetes.default.svc");
+        // kube-apiserver cannot derive the public key from this kind of private key.
+        server.args(["--service-account-key-file=own.crt", "--service-account-signing-key-file=own.key"]);
+        upstream.spawn(APISERVER, server);
+        Ok(upstream)
     }
 
-    /// Waits until the server is ready, and returns its load generator.
-    pub(super) async fn load(&mut self) -> anyhow::Result<Load> {
+    fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        Ok(pki::files::write_private(&self.directory.join(name), text.as_bytes())?)
+    }
+
+    fn spawn(&mut self, name: &'static str, mut command: Command) {
+        command.current_dir(&self.directory);
+        self.processes.push((name, Background::start(command, &self.directory.join(format!("{name}.log")))));
+    }
+
+    /// Waits until the API server is ready and starts the remaining processes. Returns the API server's address and
+    /// all processes.
+    pub(super) async fn ready(&mut self) -> anyhow::Result<(Target, Server)> {
         let target = Target::new(self.kubeconfig.clone())?;
-        let patience = Poller::new("the start of upstream's API server", START);
+        let poller = Poller::relaxed("the start of upstream's API server", START);
         while !is_ready(&target).await {
-            for process in [&mut self.store, &mut self.server] {
-                if let Some(status) = process.ended() {
-                    bail!("a process of upstream's ended with {status}; log:\n{}", process.log());
-                }
-            }
-            patience.pause().await.with_context(|| self.server.log())?;
+            self.ensure_running()?;
+            let logs = || self.processes.iter().map(|(_, process)| process.log()).collect::<String>();
+            poller.pause().await.with_context(logs)?;
         }
-        let server = Server::new("upstream", vec![self.server.pid(), self.store.pid()]);
-        Ok(Load::new(target, server))
+        for (name, command) in std::mem::take(&mut self.pending) {
+            self.spawn(name, command);
+        }
+        let pids = self.processes.iter().map(|(_, process)| process.pid()).collect();
+        Ok((target, Server::new(UPSTREAM, pids)))
+    }
+
+    /// Fails if one of the processes has exited.
+    pub(super) fn ensure_running(&mut self) -> anyhow::Result<()> {
+        for (name, process) in &mut self.processes {
+            if let Some(status) = process.ended() {
+                bail!("{name} exited with {status}; log:\n{}", process.log());
+            }
+        }
+        Ok(())
     }
 }
 
