@@ -114,7 +114,10 @@ pub(crate) fn set_name(name: &std::ffi::CStr) {
 /// Returns unused heap memory to the kernel.
 pub(crate) fn trim_heap() {
     // SAFETY: only touches the allocator's free lists.
-    unsafe { libc::malloc_trim(0) };
+    unsafe {
+        mimalloc::sys::mi_collect(true);
+        libc::malloc_trim(0);
+    }
 }
 
 /// Asks the kernel to evict this executable's code, and to read it back page by page instead of in large blocks.
