@@ -5,6 +5,7 @@
 //! and in watches. Objects whose type is only known at run time go through [`kube::Api`].
 
 mod page;
+mod written;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -19,6 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::page::{Header, Page};
+pub use self::written::Written;
 
 /// A client for objects of type `K` in one namespace or in all. Cheap to clone.
 pub struct Api<K> {
@@ -133,6 +135,48 @@ impl<K: DeserializeOwned> Api<K> {
     }
 }
 
+/// Writes that decode only the identity and revision of the response. Use these unless you need the written object.
+impl<K> Api<K> {
+    pub async fn create_meta(&self, params: &PostParams, object: &K) -> Result<Written>
+    where
+        K: Serialize,
+    {
+        write(&self.client, self.request.create(params, encode(object)?)).await
+    }
+
+    pub async fn replace_meta(&self, name: &str, params: &PostParams, object: &K) -> Result<Written>
+    where
+        K: Serialize,
+    {
+        write(&self.client, self.request.replace(name, params, encode(object)?)).await
+    }
+
+    pub async fn replace_status_meta(&self, name: &str, params: &PostParams, object: &K) -> Result<Written>
+    where
+        K: Serialize,
+    {
+        write(&self.client, self.request.replace_subresource("status", name, params, encode(object)?)).await
+    }
+
+    pub async fn patch_meta<P: Serialize + fmt::Debug>(
+        &self,
+        name: &str,
+        params: &PatchParams,
+        patch: &Patch<P>,
+    ) -> Result<Written> {
+        write(&self.client, self.request.patch(name, params, patch)).await
+    }
+
+    pub async fn patch_status_meta<P: Serialize + fmt::Debug>(
+        &self,
+        name: &str,
+        params: &PatchParams,
+        patch: &Patch<P>,
+    ) -> Result<Written> {
+        write(&self.client, self.request.patch_subresource("status", name, params, patch)).await
+    }
+}
+
 impl<K> Api<K> {
     /// Requests deletion of the object. The server decides whether it is removed immediately.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<()> {
@@ -160,6 +204,13 @@ impl Api<ServiceAccount> {
 
 async fn send(client: &Client, request: std::result::Result<http::Request<Vec<u8>>, request::Error>) -> Result<String> {
     client.request_text(request.map_err(Error::BuildRequest)?).await
+}
+
+async fn write(
+    client: &Client,
+    request: std::result::Result<http::Request<Vec<u8>>, request::Error>,
+) -> Result<Written> {
+    Written::parse(send(client, request).await?.as_bytes())
 }
 
 fn encode(object: &impl Serialize) -> Result<Vec<u8>> {

@@ -4,6 +4,7 @@
 mod batching;
 mod event;
 mod feed;
+mod index;
 mod list_watch;
 mod object;
 mod offline_cache;
@@ -12,6 +13,7 @@ mod store;
 mod subscription;
 
 pub use crate::compat::in_informer::*;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -26,9 +28,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 pub use self::feed::Feed;
+pub use self::index::Index;
 pub use self::list_watch::{Endpoint, escape};
 pub use self::offline_cache::{ObjectCacheBackend, OfflineCache};
-pub use self::store::Index;
 use self::store::Store;
 pub use self::subscription::{Change, Subscription};
 use crate::key::ObjectKey;
@@ -91,6 +93,15 @@ impl<K: Observed> Informer<K> {
         self.store.get(key)
     }
 
+    /// The number of objects, in constant time.
+    pub fn len(&self) -> usize {
+        self.store.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// All objects, ordered by namespace and name.
     pub fn list(&self) -> Vec<Arc<K>> {
         self.store.list()
@@ -100,15 +111,21 @@ impl<K: Observed> Informer<K> {
         self.store.in_namespace(namespace)
     }
 
-    /// Objects of `namespace` (of all namespaces when `None`) whose labels match.
+    /// Objects of `namespace` (of all namespaces when `None`) whose labels match, ordered by namespace and name.
+    /// The cost follows the matches of the most selective `matchLabels` or `In` term. Without such a term, every object
+    /// of the namespace is checked.
     pub fn by_label(
         &self,
         namespace: Option<&str>,
         selector: &LabelSelector,
     ) -> Result<Vec<Arc<K>>, ParseExpressionError> {
-        let selector: Selector = selector.clone().try_into()?;
-        let mut objects = namespace.map_or_else(|| self.list(), |ns| self.in_namespace(ns));
-        objects.retain(|o| selector.matches(o.meta().labels.as_ref().unwrap_or(&Default::default())));
+        let parsed: Selector = selector.clone().try_into()?;
+        let mut objects: Vec<Arc<K>> = match self.store.label_candidates(namespace, selector) {
+            Some(candidates) => candidates.into_iter().filter_map(object::typed).collect(),
+            None => namespace.map_or_else(|| self.list(), |namespace| self.in_namespace(namespace)),
+        };
+        let no_labels = BTreeMap::new();
+        objects.retain(|object| parsed.matches(object.meta().labels.as_ref().unwrap_or(&no_labels)));
         Ok(objects)
     }
 
@@ -125,6 +142,11 @@ impl<K: Observed> Informer<K> {
     /// Returns the objects that `index` maps to `value`. The index is built on first use and maintained from then on.
     pub fn by_index(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
         self.store.by_index(index, value)
+    }
+
+    /// The number of objects that [`Self::by_index`] would return, in constant time once the index is built.
+    pub fn count_by_index(&self, index: &Index<K>, value: &str) -> usize {
+        self.store.count_by_index(index, value)
     }
 
     /// Every object as `Added`, then every change. A slow subscriber sees the changes of one key coalesced, and

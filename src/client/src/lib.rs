@@ -30,7 +30,7 @@ pub mod testing;
 pub mod tls;
 pub mod transport;
 
-pub use api::Api;
+pub use api::{Api, Written};
 pub use compat::*;
 pub use dial::{DialError, Dialer};
 pub use election::Election;

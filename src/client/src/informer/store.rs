@@ -6,32 +6,18 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use tokio::sync::watch;
 
 use super::Observed;
+use super::index::{Index, Keys, Postings, label_terms};
 use super::object::{Shared, typed};
 use super::subscription::Queue;
 use crate::key::ObjectKey;
 
-/// A named secondary index. The name identifies it, so one name must always mean the same function.
-pub struct Index<K> {
-    pub name: &'static str,
-    pub values: fn(&K) -> Vec<String>,
-}
-
-type Postings = HashMap<String, BTreeSet<ObjectKey>>;
-
-type Values = Box<dyn Fn(&Shared) -> Vec<String> + Send + Sync>;
-
-struct BuiltIndex {
-    values: Values,
-    postings: Postings,
-}
-
 struct Tables {
-    objects: BTreeMap<ObjectKey, Shared>,
-    indexes: HashMap<&'static str, BuiltIndex>,
+    objects: BTreeMap<Arc<ObjectKey>, Shared>,
+    indexes: HashMap<&'static str, Postings>,
     queues: Vec<std::sync::Weak<Queue>>,
     closed: bool,
 }
@@ -52,20 +38,12 @@ pub(super) struct Store {
 }
 
 const OWNER: &str = "\0owner";
-
-fn owner_uids(object: &Shared) -> Vec<String> {
-    object.head().owner_references.iter().flatten().map(|owner| owner.uid.clone()).collect()
-}
+const LABEL: &str = "\0label";
+const NAMESPACE_AND_LABEL: &str = "\0namespace and label";
 
 impl Store {
     pub(super) fn new() -> Self {
-        let owners = BuiltIndex { values: Box::new(owner_uids), postings: Postings::new() };
-        let tables = Tables {
-            objects: BTreeMap::new(),
-            indexes: HashMap::from([(OWNER, owners)]),
-            queues: Vec::new(),
-            closed: false,
-        };
+        let tables = Tables { objects: BTreeMap::new(), indexes: HashMap::new(), queues: Vec::new(), closed: false };
         Self {
             tables: RwLock::new(tables),
             observed: AtomicU64::new(0),
@@ -96,38 +74,57 @@ impl Store {
     pub(super) fn in_namespace<K: Observed>(&self, namespace: &str) -> Vec<Arc<K>> {
         let from = Bound::Included(ObjectKey::new(namespace, ""));
         let tables = self.read();
-        let range = tables.objects.range((from, Bound::Unbounded));
+        let range = tables.objects.range::<ObjectKey, _>((from, Bound::Unbounded));
         range
             .take_while(|(key, _)| key.namespace == namespace)
             .filter_map(|(_, object)| typed(object.clone()))
             .collect()
     }
 
+    /// Locks the tables for reading, after building the index `name` if this is its first use.
+    fn read_indexed(&self, name: &'static str, new: &dyn Fn() -> Postings) -> RwLockReadGuard<'_, Tables> {
+        let tables = self.read();
+        if tables.indexes.contains_key(name) {
+            return tables;
+        }
+        drop(tables);
+        self.write().build(name, new());
+        self.read()
+    }
+
     pub(super) fn by_owner<K: Observed>(&self, uid: &str) -> Vec<Arc<K>> {
-        self.read().lookup(OWNER, uid).unwrap_or_default()
+        self.read_indexed(OWNER, &Postings::owners).lookup(OWNER, uid)
     }
 
     pub(super) fn has_owner(&self, uid: &str) -> bool {
-        self.read().indexes.get(OWNER).is_some_and(|built| built.postings.contains_key(uid))
+        self.read_indexed(OWNER, &Postings::owners).keys(OWNER, uid).is_some()
     }
 
     pub(super) fn by_index<K: Observed>(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
-        if let Some(found) = self.read().lookup(index.name, value) {
-            return found;
+        self.read_indexed(index.name, &|| Postings::custom(index)).lookup(index.name, value)
+    }
+
+    pub(super) fn count_by_index<K: Observed>(&self, index: &Index<K>, value: &str) -> usize {
+        self.read_indexed(index.name, &|| Postings::custom(index)).keys(index.name, value).map_or(0, Keys::len)
+    }
+
+    /// Returns an ordered superset of the objects that match `selector`, or `None` if no term can use an index.
+    pub(super) fn label_candidates(&self, namespace: Option<&str>, selector: &LabelSelector) -> Option<Vec<Shared>> {
+        let terms = label_terms(selector);
+        if terms.is_empty() {
+            return None;
         }
-        let values = index.values;
-        let values =
-            move |object: &Shared| typed::<K>(object.clone()).map(|object| values(&object)).unwrap_or_default();
-        let mut tables = self.write();
-        tables.build(index.name, Box::new(values));
-        tables.lookup(index.name, value).unwrap_or_default()
+        let name = if namespace.is_some() { NAMESPACE_AND_LABEL } else { LABEL };
+        let tables = self.read_indexed(name, &|| Postings::labels(namespace.is_some()));
+        let keys = tables.indexes.get(name)?.label_candidates(namespace.unwrap_or_default(), &terms);
+        Some(keys.into_iter().filter_map(|key| tables.objects.get(key).cloned()).collect())
     }
 
     pub(super) fn subscribe(&self) -> Arc<Queue> {
         let mut tables = self.write();
         let queue = Arc::new(Queue::new());
         for (key, object) in &tables.objects {
-            queue.push(&Arc::new(key.clone()), None, Some(object.clone()));
+            queue.push(key, None, Some(object.clone()));
         }
         if tables.closed {
             queue.close();
@@ -196,7 +193,8 @@ impl Store {
         let mut tables = self.write();
         let listed: BTreeSet<ObjectKey> =
             objects.iter().map(|object| ObjectKey::named(object.head())).chain(unreadable).collect();
-        let gone: Vec<ObjectKey> = tables.objects.keys().filter(|key| !listed.contains(key)).cloned().collect();
+        let gone: Vec<Arc<ObjectKey>> =
+            tables.objects.keys().filter(|key| !listed.contains::<ObjectKey>(key)).cloned().collect();
         for key in gone {
             tables.remove(&key);
         }
@@ -229,58 +227,47 @@ impl Store {
 }
 
 impl Tables {
-    fn lookup<K: Observed>(&self, index: &str, value: &str) -> Option<Vec<Arc<K>>> {
-        let built = self.indexes.get(index)?;
-        let keys = built.postings.get(value).into_iter().flatten();
-        Some(keys.filter_map(|key| self.objects.get(key).cloned().and_then(typed)).collect())
+    fn keys(&self, index: &str, value: &str) -> Option<&Keys> {
+        self.indexes.get(index)?.get(value)
     }
 
-    fn build(&mut self, index: &'static str, values: Values) {
-        let mut postings = Postings::new();
+    fn lookup<K: Observed>(&self, index: &str, value: &str) -> Vec<Arc<K>> {
+        let keys = self.keys(index, value).into_iter().flatten();
+        keys.filter_map(|key| self.objects.get(key).cloned().and_then(typed)).collect()
+    }
+
+    fn build(&mut self, index: &'static str, mut postings: Postings) {
         for (key, object) in &self.objects {
-            for value in values(object) {
-                postings.entry(value).or_default().insert(key.clone());
-            }
+            postings.update(key, None, Some(object));
         }
-        self.indexes.insert(index, BuiltIndex { values, postings });
+        self.indexes.insert(index, postings);
     }
 
     fn put(&mut self, object: Shared) {
-        let key = ObjectKey::named(object.head());
-        let old = self.objects.insert(key.clone(), object.clone());
-        if old.as_ref().is_some_and(|old| same_version(old.head(), object.head())) {
-            return;
+        let entry = self.objects.entry(Arc::new(ObjectKey::named(object.head())));
+        // For an occupied entry this is the stored key, which the indexes share.
+        let key = entry.key().clone();
+        let mut old = None;
+        let new = entry.and_modify(|stored| old = Some(std::mem::replace(stored, object.clone()))).or_insert(object);
+        let new = new.clone();
+        if !old.as_ref().is_some_and(|old| same_version(old.head(), new.head())) {
+            self.publish(&key, old.as_ref(), Some(&new));
         }
-        self.reindex(&key, old.as_ref(), Some(&object));
-        self.notify(&key, old, Some(object));
     }
 
     fn remove(&mut self, key: &ObjectKey) {
-        let Some(old) = self.objects.remove(key) else { return };
-        self.reindex(key, Some(&old), None);
-        self.notify(key, Some(old), None);
-    }
-
-    fn reindex(&mut self, key: &ObjectKey, old: Option<&Shared>, new: Option<&Shared>) {
-        for built in self.indexes.values_mut() {
-            for value in old.into_iter().flat_map(&built.values) {
-                if let Some(keys) = built.postings.get_mut(&value) {
-                    keys.remove(key);
-                    if keys.is_empty() {
-                        built.postings.remove(&value);
-                    }
-                }
-            }
-            for value in new.into_iter().flat_map(&built.values) {
-                built.postings.entry(value).or_default().insert(key.clone());
-            }
+        if let Some((key, old)) = self.objects.remove_entry(key) {
+            self.publish(&key, Some(&old), None);
         }
     }
 
-    fn notify(&mut self, key: &ObjectKey, old: Option<Shared>, new: Option<Shared>) {
-        let key = Arc::new(key.clone());
+    /// Passes a change to the indexes and the subscribers.
+    fn publish(&mut self, key: &Arc<ObjectKey>, old: Option<&Shared>, new: Option<&Shared>) {
+        for postings in self.indexes.values_mut() {
+            postings.update(key, old, new);
+        }
         for queue in self.queues.iter().filter_map(std::sync::Weak::upgrade) {
-            queue.push(&key, old.clone(), new.clone());
+            queue.push(key, old.cloned(), new.cloned());
         }
     }
 }
