@@ -78,6 +78,9 @@ pub fn disk_usage_until(dir: &std::path::Path, end: std::time::Instant) -> statu
     runtime::measure(dir, Some(end))
 }
 
+/// The global allocator that [`bound_heap`] and [`trim_heap`] manage.
+pub use mimalloc::MiMalloc as Allocator;
+
 /// Configures the allocator to return memory after load spikes. Call before starting other threads.
 pub fn bound_heap() {
     sys::process::bound_heap();

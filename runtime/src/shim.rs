@@ -35,8 +35,6 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     if let Err(error) = crate::open_files::lower() {
         eprintln!("cannot set the open file limit: {error}");
     }
-    // Transparent huge pages are only disabled for rk itself.
-    crate::sys::process::allow_huge_pages(true);
     let mut args = args.into_iter();
     let code = match (args.next(), args.next()) {
         (Some(pod_dir), None) => launch::from_runtime(&PathBuf::from(pod_dir)),

@@ -116,6 +116,8 @@ impl Launcher {
         let args = c_strings(&self.plan.args)?;
         let env = c_strings(&self.plan.env)?;
         process::reset_signals();
+        // Transparent huge pages are only disabled for rk's own processes.
+        process::allow_huge_pages(true);
         self.confine()?;
         let errno = match nix::unistd::execve(&path, &args, &env) {
             Ok(never) => match never {},

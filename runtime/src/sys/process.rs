@@ -113,11 +113,9 @@ pub(crate) fn set_name(name: &std::ffi::CStr) {
 
 /// Returns unused heap memory to the kernel.
 pub(crate) fn trim_heap() {
+    mimalloc::collect(true);
     // SAFETY: only touches the allocator's free lists.
-    unsafe {
-        mimalloc::sys::mi_collect(true);
-        libc::malloc_trim(0);
-    }
+    unsafe { libc::malloc_trim(0) };
 }
 
 /// Asks the kernel to evict this executable's code, and to read it back page by page instead of in large blocks.
@@ -134,19 +132,15 @@ pub(crate) fn evict_code() {
     }
 }
 
-/// Tunes the allocator for a multi-threaded process with occasional large responses. By default it keeps an arena per
-/// thread and retains more and more freed memory.
+/// Tunes the allocators for a multi-threaded process that is idle most of the time.
 pub(crate) fn bound_heap() {
     const MAX_ARENAS: i32 = 2;
-    const THRESHOLD_BYTES: i32 = 32 << 20;
-    for (setting, value) in [
-        (libc::M_ARENA_MAX, MAX_ARENAS),
-        (libc::M_TRIM_THRESHOLD, THRESHOLD_BYTES),
-        (libc::M_MMAP_THRESHOLD, THRESHOLD_BYTES),
-    ] {
-        // SAFETY: only sets integer options of the allocator, before other threads exist. A rejected option keeps its
-        // old value.
-        unsafe { libc::mallopt(setting, value) };
+    // SAFETY: only sets integer options, before other threads exist. A rejected option keeps its old value.
+    unsafe {
+        // A full page that no thread owns is released by the thread that empties it. An idle owner would keep it.
+        mimalloc::sys::mi_option_set_default(mimalloc::sys::mi_option_page_full_retain, 0);
+        // C libraries, such as zstd, use glibc's allocator, which otherwise keeps an arena per thread.
+        libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
     }
     // With transparent huge pages always on, the kernel would soon refill the freed pages.
     allow_huge_pages(false);

@@ -19,6 +19,9 @@ use process::threads;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
+#[global_allocator]
+static ALLOCATOR: runtime::Allocator = runtime::Allocator;
+
 /// Exit status of a server that was removed from its cluster.
 const EXIT_REMOVED: u8 = 78;
 

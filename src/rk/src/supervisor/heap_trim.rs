@@ -1,11 +1,10 @@
-//! Periodically returns free heap memory to the kernel. The allocator only releases the end of the heap, and after pod
-//! churn most free memory lies between live allocations.
+//! Periodically returns free heap memory to the kernel. The allocator releases free pages only while the process
+//! allocates, so an idle process would keep them.
 
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// With little to release, a trim takes 0.2 ms for a 25 MB heap and 25 ms for 1 GB.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Trims the heap periodically until `stop`.
