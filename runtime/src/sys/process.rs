@@ -185,10 +185,9 @@ mod tests {
     fn huge_pages_can_be_reenabled() {
         let status = || std::fs::read_to_string("/proc/self/status").unwrap();
         let allowed = || status().lines().any(|line| line.starts_with("THP_enabled:") && line.ends_with('1'));
-        let before = allowed();
         allow_huge_pages(false);
         assert!(!allowed());
         allow_huge_pages(true);
-        assert_eq!(allowed(), before);
+        assert_eq!(allowed(), std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists());
     }
 }
