@@ -11,6 +11,8 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
 use tokio::sync::mpsc;
 
+use self::correlate::Correlator;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventType {
     Normal,
@@ -44,15 +46,25 @@ const MAX_MESSAGE_BYTES: usize = 4 << 10;
 /// Records events as one component (such as `deployment-controller`) of one host. Cheap to clone.
 #[derive(Clone)]
 pub struct EventRecorder {
-    sender: Arc<mpsc::Sender<Occurrence>>,
+    /// Boxed, because even an empty channel allocates room for 32 items.
+    sender: Arc<mpsc::Sender<Box<Occurrence>>>,
 }
 
 impl EventRecorder {
     /// Starts the writer task, which ends when the last clone is dropped. `host` is empty for components that do not
     /// belong to a node. Must be called within a tokio runtime.
     pub fn new(client: kube::Client, component: &str, host: &str) -> Self {
+        Self::start(client, component, host, Correlator::default())
+    }
+
+    /// Like [`Self::new`], but never combines events with different messages. Use this if a program reads the messages.
+    pub fn without_aggregation(client: kube::Client, component: &str, host: &str) -> Self {
+        Self::start(client, component, host, Correlator::without_aggregation())
+    }
+
+    fn start(client: kube::Client, component: &str, host: &str, correlator: Correlator) -> Self {
         let (sender, receiver) = mpsc::channel(BACKLOG);
-        tokio::spawn(write::run(client, component.to_owned(), host.to_owned(), receiver));
+        tokio::spawn(write::run(client, component.to_owned(), host.to_owned(), correlator, receiver));
         Self { sender: Arc::new(sender) }
     }
 
@@ -78,7 +90,7 @@ impl EventRecorder {
     pub fn event_for(&self, object: ObjectReference, kind: EventType, reason: &str, message: impl Into<String>) {
         let (reason, message, at) = (reason.to_owned(), shortened(message.into()), Timestamp::now());
         let occurrence = Occurrence { object, kind, reason, message, at };
-        if let Err(error) = self.sender.try_send(occurrence) {
+        if let Err(error) = self.sender.try_send(Box::new(occurrence)) {
             tracing::debug!(error = %error, "event dropped");
         }
     }

@@ -263,7 +263,11 @@ impl FailureReporter {
         let told = Api::<Event>::namespaced(client.clone(), "default").list(&params).await.unwrap_or_default();
         let files = told.iter().filter_map(|event| file_of(event.message.as_deref()?));
         let failing = files.map(|(file, _)| (PathBuf::from(file), false)).collect();
-        Self { events: EventRecorder::new(client.clone(), EVENT_SOURCE, node), node: node.to_owned(), failing }
+        Self {
+            events: EventRecorder::without_aggregation(client.clone(), EVENT_SOURCE, node),
+            node: node.to_owned(),
+            failing,
+        }
     }
 
     fn mark_reread(&mut self, file: &Path) {

@@ -1,8 +1,8 @@
 //! The event correlator: decides whether to create an Event, increment an existing one, or drop it.
 //!
-//! The limits are client-go's: a burst of 25 per object, then one every five minutes. More than ten messages for one
-//! reason within ten minutes become one "combined" event. The module does no I/O and takes the time from the
-//! occurrence.
+//! The limits are client-go's: a burst of 25 per object and event type, then one every five minutes. From the tenth
+//! distinct message for one reason within ten minutes, all new messages update one "combined" Event. The module does no
+//! I/O and takes the time from the occurrence.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -13,7 +13,8 @@ use super::Occurrence;
 
 const BURST: f64 = 25.0;
 const REFILL_SECONDS: f64 = 300.0;
-const SIMILAR_LIMIT: usize = 10;
+/// The number of distinct messages that get their own Event.
+const SIMILAR_LIMIT: usize = 9;
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 /// Capacity of each cache. The oldest keys are evicted first.
 const CACHE_CAPACITY: usize = 2_048;
@@ -64,6 +65,7 @@ struct Similar {
 
 #[derive(Default)]
 pub(super) struct Correlator {
+    separates_messages: bool,
     sums: RandomState,
     series: FifoCache<SeriesKey, Series>,
     buckets: FifoCache<TextHash, Bucket>,
@@ -71,14 +73,26 @@ pub(super) struct Correlator {
 }
 
 impl Correlator {
+    pub(super) fn without_aggregation() -> Self {
+        Self { separates_messages: true, ..Self::default() }
+    }
+
     pub(super) fn correlate(&mut self, event: &Occurrence) -> Correlation {
         let object = &event.object;
         let about = [&object.kind, &object.namespace, &object.name, &object.uid];
-        let about = self.sums.hash_one(about.map(|text| text.as_deref().unwrap_or_default()));
-        let message = self.combine(about, event);
-        let place = object.field_path.as_deref().unwrap_or_default();
-        let key = SeriesKey { about, event: self.sums.hash_one((place, event.kind, &event.reason, &message)) };
+        let about = self.sums.hash_one((about.map(|text| text.as_deref().unwrap_or_default()), event.kind));
+        let group = self.sums.hash_one(&event.reason);
+        let (message, series) = if !self.separates_messages && self.is_combined((about, group), event) {
+            (format!("(combined from similar events): {}", event.message), group)
+        } else {
+            (event.message.clone(), self.sums.hash_one((group, &object.field_path, &event.message)))
+        };
+        let key = SeriesKey { about, event: series };
         if !self.take_token(about, event.at) {
+            // The next write of the series includes this occurrence in its count.
+            if let Some(series) = self.series.map.get_mut(&key) {
+                series.count = series.count.saturating_add(1).min(i32::MAX - 1);
+            }
             return Correlation::Drop;
         }
         Correlation::Write { message, key, repeat: self.series.get(&key) }
@@ -113,22 +127,20 @@ impl Correlator {
         allowed
     }
 
-    fn combine(&mut self, about: TextHash, event: &Occurrence) -> String {
-        let (group, message) = ((about, self.sums.hash_one(&event.reason)), self.sums.hash_one(&event.message));
+    fn is_combined(&mut self, group: (TextHash, TextHash), event: &Occurrence) -> bool {
+        let message = self.sums.hash_one(&event.message);
         let similar = self.similar.entry(group, || Similar { messages: [0; SIMILAR_LIMIT], count: 0, at: event.at });
         if event.at.duration_since(similar.at) > SIMILAR_WINDOW {
             similar.count = 0;
         }
         similar.at = event.at;
         if similar.messages[..similar.count].contains(&message) {
-            return event.message.clone();
+            return false;
         }
-        let Some(free) = similar.messages.get_mut(similar.count) else {
-            return format!("(combined from similar events): {}", event.message);
-        };
+        let Some(free) = similar.messages.get_mut(similar.count) else { return true };
         *free = message;
         similar.count += 1;
-        event.message.clone()
+        false
     }
 }
 
@@ -237,11 +249,39 @@ mod tests {
     #[test]
     fn many_messages_for_one_reason_are_combined() {
         let mut correlator = Correlator::default();
-        for i in 0..10 {
-            correlator.correlate(&event(&format!("m{i}"), 0));
+        for i in 0..9 {
+            let written = correlator.correlate(&event(&format!("m{i}"), 0));
+            assert!(matches!(written, Correlation::Write { message, .. } if message == format!("m{i}")));
         }
-        let Correlation::Write { message, .. } = correlator.correlate(&event("m10", 0)) else { panic!("dropped") };
-        assert_eq!(message, "(combined from similar events): m10");
+        let Correlation::Write { message, key, .. } = correlator.correlate(&event("m9", 0)) else { panic!("dropped") };
+        assert_eq!(message, "(combined from similar events): m9");
+        correlator.written(key, series(1));
+        let message = "(combined from similar events): m10".to_owned();
+        assert_eq!(
+            correlator.correlate(&event("m10", 0)),
+            Correlation::Write { message, key, repeat: Some(series(1)) }
+        );
+    }
+
+    #[test]
+    fn aggregation_can_be_disabled() {
+        let mut correlator = Correlator::without_aggregation();
+        for text in (0..20).map(|i| format!("m{i}")) {
+            let written = correlator.correlate(&event(&text, 0));
+            assert!(matches!(written, Correlation::Write { message, repeat: None, .. } if message == text));
+        }
+    }
+
+    #[test]
+    fn dropped_repeats_are_counted() {
+        let mut correlator = Correlator::default();
+        for count in 1..=30 {
+            if let Correlation::Write { key, .. } = correlator.correlate(&event("a", 0)) {
+                correlator.written(key, series(count));
+            }
+        }
+        let Correlation::Write { repeat, .. } = correlator.correlate(&event("a", 301)) else { panic!("dropped") };
+        assert_eq!(repeat, Some(series(30)));
     }
 
     #[test]
@@ -251,6 +291,8 @@ mod tests {
             assert_ne!(correlator.correlate(&event("a", 0)), Correlation::Drop);
         }
         assert_eq!(correlator.correlate(&event("a", 0)), Correlation::Drop);
+        let warning = Occurrence { kind: EventType::Warning, ..event("a", 0) };
+        assert_ne!(correlator.correlate(&warning), Correlation::Drop);
         assert_ne!(correlator.correlate(&event("a", 301)), Correlation::Drop);
     }
 }

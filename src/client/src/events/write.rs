@@ -21,9 +21,9 @@ pub(super) async fn run(
     client: kube::Client,
     component: String,
     host: String,
-    mut occurrences: mpsc::Receiver<Occurrence>,
+    mut correlator: Correlator,
+    mut occurrences: mpsc::Receiver<Box<Occurrence>>,
 ) {
-    let mut correlator = Correlator::default();
     let mut tidied = Instant::now();
     loop {
         // With an empty correlator there is nothing to evict, so no timer is needed.
@@ -65,20 +65,26 @@ async fn write(
     let namespace = occurrence.object.namespace.clone().filter(|ns| !ns.is_empty()).unwrap_or_else(|| "default".into());
     let api: Api<Event> = Api::namespaced(client.clone(), &namespace);
     if let Some(series) = repeat {
-        match increment_count(&api, occurrence, &series).await {
+        match increment_count(&api, occurrence, &message, &series).await {
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error),
-            Ok(_) => return Ok(Series { count: series.count + 1, ..series }),
+            Ok(()) => return Ok(Series { count: series.count + 1, ..series }),
         }
     }
     let series = Series { count: 1, first: occurrence.at };
-    api.create(&PostParams::default(), &event(&namespace, source, occurrence, message, &series)).await?;
+    api.create_meta(&PostParams::default(), &event(&namespace, source, occurrence, message, &series)).await?;
     Ok(series)
 }
 
-async fn increment_count(api: &Api<Event>, occurrence: &Occurrence, series: &Series) -> kube::Result<Event> {
-    let patch = json!({"count": series.count + 1, "lastTimestamp": Time(occurrence.at)});
-    api.patch(&event_name(occurrence, series), &PatchParams::default(), &Patch::Merge(&patch)).await
+/// Also writes the message, because a combined Event shows the latest one.
+async fn increment_count(
+    api: &Api<Event>,
+    occurrence: &Occurrence,
+    message: &str,
+    series: &Series,
+) -> kube::Result<()> {
+    let patch = json!({"count": series.count + 1, "lastTimestamp": Time(occurrence.at), "message": message});
+    api.patch_meta(&event_name(occurrence, series), &PatchParams::default(), &Patch::Merge(&patch)).await.map(drop)
 }
 
 /// Names the Event as client-go does: the object's name and the first occurrence's time in hexadecimal nanoseconds.
