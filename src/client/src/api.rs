@@ -19,7 +19,7 @@ use kube::{Client, Error, Resource, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(crate) use self::page::{Header, Page};
+pub(crate) use self::page::{Header, Page, log_undecodable};
 pub use self::written::Written;
 
 /// A client for objects of type `K` in one namespace or in all. Cheap to clone.
@@ -77,7 +77,8 @@ impl<K: DeserializeOwned> Api<K> {
             match decode(item) {
                 Ok(object) => objects.push(object),
                 Err(error) => {
-                    Header::from_undecodable(item, &error)?;
+                    let header = Header::parse(item)?;
+                    log_undecodable(&header.kind, &header.key(), &error);
                 }
             }
         }

@@ -2,6 +2,8 @@
 //! number of readers and subscribers (`subscription`).
 
 mod batching;
+mod compact;
+mod encoded;
 mod event;
 mod feed;
 mod index;
@@ -11,6 +13,7 @@ mod offline_cache;
 mod reflector;
 mod store;
 mod subscription;
+mod writer;
 
 pub use crate::compat::in_informer::*;
 use std::collections::BTreeMap;
@@ -33,6 +36,8 @@ pub use self::list_watch::{Endpoint, escape};
 pub use self::offline_cache::{ObjectCacheBackend, OfflineCache};
 use self::store::Store;
 pub use self::subscription::{Change, Subscription};
+pub(crate) use self::writer::StoreGroup;
+use self::writer::StoreWriter;
 use crate::key::ObjectKey;
 
 /// The object types that an informer can cache.
@@ -79,8 +84,21 @@ impl<K: Observed> Informer<K> {
         stop: CancellationToken,
         kept: Option<OfflineCache>,
     ) -> Self {
+        Self::start_in_group(client, endpoint, tasks, stop, kept, StoreGroup::default())
+    }
+
+    /// Like `start_with_cache`, but shares decoded objects with the other informers of `group`.
+    pub(crate) fn start_in_group(
+        client: &kube::Client,
+        endpoint: Endpoint,
+        tasks: &TaskTracker,
+        stop: CancellationToken,
+        kept: Option<OfflineCache>,
+        group: StoreGroup,
+    ) -> Self {
         let store = Arc::new(Store::new());
-        let reflector = reflector::Reflector::new::<K>(client.clone(), endpoint, store.clone(), kept);
+        let writer = StoreWriter::new::<K>(store.clone(), group, endpoint.is_metadata_only());
+        let reflector = reflector::Reflector::new(client.clone(), endpoint, writer, kept);
         tasks.spawn(reflector.run_until(stop));
         Self::from_store(store)
     }
@@ -157,12 +175,7 @@ impl<K: Observed> Informer<K> {
 
     /// Notifies `wake` after every change, until the returned handle is dropped.
     pub fn notify_on_change(&self, wake: &Arc<Notify>) -> AbortOnDropHandle<()> {
-        let (mut changes, wake) = (self.subscribe(), Arc::clone(wake));
-        AbortOnDropHandle::new(tokio::spawn(async move {
-            while changes.next().await.is_some() {
-                wake.notify_one();
-            }
-        }))
+        self.store.notify_on_change(wake)
     }
 
     /// Waits until the object exists and satisfies `holds`. Returns false if the informer stops first.

@@ -13,7 +13,7 @@ use tokio::runtime::{EnterGuard, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::informer::{Endpoint, Informer, Observed, OfflineCache};
+use crate::informer::{Endpoint, Informer, Observed, OfflineCache, StoreGroup};
 
 /// Which objects of a kind an informer sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -55,6 +55,9 @@ struct Entry {
     holders: HashSet<Holder>,
 }
 
+/// For each type, the informers of all its objects in a factory and its siblings.
+type Groups = Arc<Mutex<HashMap<TypeId, StoreGroup>>>;
+
 type Registry = HashMap<(TypeId, Scope), Entry>;
 
 /// Cheap to clone; all clones share the informers. Dropping the last one stops them.
@@ -70,6 +73,7 @@ struct Shared {
     /// The runtime for the informers. `None` means the first caller's runtime.
     threads: Option<Handle>,
     registry: Mutex<Registry>,
+    groups: Groups,
     views: AtomicU64,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -78,6 +82,14 @@ struct Shared {
 impl Shared {
     fn registry(&self) -> MutexGuard<'_, Registry> {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Scoped informers share no objects. They can be many, and each event would be looked up in all of them.
+    fn group(&self, kind: TypeId, scope: &Scope) -> StoreGroup {
+        if *scope != Scope::all() {
+            return StoreGroup::default();
+        }
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner).entry(kind).or_default().clone()
     }
 
     /// Tasks spawned while the guard lives run on the informers' runtime.
@@ -112,25 +124,33 @@ impl Drop for View {
 
 impl Informers {
     pub fn new(client: kube::Client) -> Self {
-        Self::build(client, None, None)
+        Self::build(client, None, None, Groups::default())
     }
 
     /// Creates a factory whose informers all run on the given runtime.
     pub fn on(threads: Handle, client: kube::Client) -> Self {
-        Self::build(client, None, Some(threads))
+        Self::build(client, None, Some(threads), Groups::default())
     }
 
     /// Creates a factory whose informers persist their objects and fall back to them when no server responds.
     pub fn with_offline_cache(client: kube::Client, kept: Option<OfflineCache>) -> Self {
-        Self::build(client, kept, None)
+        Self::build(client, kept, None, Groups::default())
     }
 
-    fn build(client: kube::Client, cache: Option<OfflineCache>, threads: Option<Handle>) -> Self {
+    /// Like [`Self::with_offline_cache`], for another client of the same cluster. The new factory has its own watches,
+    /// but where both factories watch all objects of a kind, they decode and store each object once.
+    #[must_use]
+    pub fn sibling(&self, client: kube::Client, cache: Option<OfflineCache>) -> Self {
+        Self::build(client, cache, None, self.shared.groups.clone())
+    }
+
+    fn build(client: kube::Client, cache: Option<OfflineCache>, threads: Option<Handle>, groups: Groups) -> Self {
         let shared = Shared {
             client,
             cache,
             threads,
             registry: Mutex::default(),
+            groups,
             views: AtomicU64::new(OWN),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -188,9 +208,10 @@ impl Informers {
         let endpoint = Endpoint::new(K::url_path(&(), key.1.namespace.as_deref())).scoped(&key.1);
         let stop = self.shared.stop.child_token();
         let kept = self.shared.cache.clone();
+        let group = self.shared.group(key.0, &key.1);
         let _inside = self.shared.enter();
         let informer =
-            Informer::start_with_cache(&self.shared.client, endpoint, &self.shared.tasks, stop.clone(), kept);
+            Informer::start_in_group(&self.shared.client, endpoint, &self.shared.tasks, stop.clone(), kept, group);
         let entry = Entry { informer: Box::new(informer.clone()), stop, holders: HashSet::from([holder]) };
         registry.insert(key, entry);
         informer

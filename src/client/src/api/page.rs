@@ -30,48 +30,32 @@ impl<'a> Page<'a> {
     }
 }
 
-/// The name, namespace and resourceVersion of an object.
+/// The kind, name and namespace of an object.
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
 pub(crate) struct Header {
-    name: String,
     #[serde(default)]
-    namespace: Option<String>,
-    #[serde(default)]
-    pub(crate) resource_version: Option<String>,
+    pub(crate) kind: String,
+    metadata: Name,
 }
 
 #[derive(Deserialize)]
-struct ObjectWithHeader {
-    #[serde(default)]
-    kind: String,
-    metadata: Header,
-}
-
-impl ObjectWithHeader {
-    fn parse(object: &[u8]) -> Result<Self> {
-        serde_json::from_slice(object).map_err(Error::SerdeError)
-    }
+struct Name {
+    name: String,
+    namespace: Option<String>,
 }
 
 impl Header {
     /// Decodes only the header of an object.
     pub(crate) fn parse(object: &[u8]) -> Result<Self> {
-        ObjectWithHeader::parse(object).map(|headed| headed.metadata)
-    }
-
-    /// Logs that an object is skipped because of `error`, and returns its header.
-    pub(crate) fn from_undecodable(object: &[u8], error: &Error) -> Result<Self> {
-        let ObjectWithHeader { kind, metadata } = ObjectWithHeader::parse(object)?;
-        tracing::warn!(kind, object = %metadata.key(), %error, "cannot decode object; skipping it");
-        Ok(metadata)
+        serde_json::from_slice(object).map_err(Error::SerdeError)
     }
 
     pub(crate) fn key(&self) -> ObjectKey {
-        ObjectKey::new(self.namespace.clone().unwrap_or_default(), self.name.clone())
+        ObjectKey::new(self.metadata.namespace.clone().unwrap_or_default(), self.metadata.name.clone())
     }
+}
 
-    pub(crate) fn revision(&self) -> u64 {
-        self.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
-    }
+/// Logs that an object is skipped because of `error`.
+pub(crate) fn log_undecodable(kind: &str, object: &ObjectKey, error: &Error) {
+    tracing::warn!(kind, %object, %error, "cannot decode object; skipping it");
 }

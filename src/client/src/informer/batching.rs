@@ -1,7 +1,11 @@
-//! Batches watch events for metadata-only informers. These watch every object and are not latency-sensitive, so they
+//! Reads watch events in batches: the next event and all that are already waiting behind it.
+//!
+//! Metadata-only informers also pause between reads. They watch every object and are not latency-sensitive, so they
 //! should not wake up for each write. Other informers read events immediately.
 
+use std::future::poll_fn;
 use std::io;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::io::Lines;
@@ -10,6 +14,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// Minimum interval between reads. An event after a longer idle period is read immediately.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// A batch ends with the line that reaches this size.
+const BATCH_BYTES: usize = 256 << 10;
 
 pub(super) struct EventBatcher {
     enabled: bool,
@@ -21,8 +27,31 @@ impl EventBatcher {
         Self { enabled, last_read: None }
     }
 
+    /// Appends the next lines to `batch` once they are due. Returns false at the end of the stream. In that case, and
+    /// after an error, `batch` still holds the lines that were read.
+    pub(super) async fn read<R: AsyncBufRead + Unpin>(
+        &mut self,
+        lines: &mut Lines<R>,
+        batch: &mut Vec<String>,
+    ) -> io::Result<bool> {
+        let (mut next, mut bytes) = (self.next(lines).await, 0);
+        while let Some(line) = next.transpose()? {
+            bytes += line.len() + 1;
+            batch.push(line);
+            if bytes >= BATCH_BYTES {
+                return Ok(true);
+            }
+            // This polls with the task's waker, which stays registered if no line is waiting.
+            let Poll::Ready(waiting) = poll_fn(|cx| Poll::Ready(lines.poll_next_unpin(cx))).await else {
+                return Ok(true);
+            };
+            next = waiting;
+        }
+        Ok(false)
+    }
+
     /// Returns the next line once it is due.
-    pub(super) async fn next<R: AsyncBufRead + Unpin>(&mut self, lines: &mut Lines<R>) -> Option<io::Result<String>> {
+    async fn next<R: AsyncBufRead + Unpin>(&mut self, lines: &mut Lines<R>) -> Option<io::Result<String>> {
         if !self.enabled {
             return lines.next().await;
         }
@@ -71,6 +100,24 @@ mod tests {
             }
         );
         times
+    }
+
+    #[tokio::test]
+    async fn batch_takes_waiting_lines_up_to_the_size_limit() {
+        let (sender, receiver) = mpsc::unbounded::<io::Result<Vec<u8>>>();
+        let (mut lines, mut batcher) = (receiver.into_async_read().lines(), EventBatcher::new(false));
+        for line in ["a".repeat(BATCH_BYTES - 2), "b".into(), "c".into(), "d".into()] {
+            sender.unbounded_send(Ok(format!("{line}\n").into_bytes())).unwrap();
+        }
+        let mut batch = Vec::new();
+        assert!(batcher.read(&mut lines, &mut batch).await.unwrap());
+        assert_eq!(std::mem::take(&mut batch).len(), 2);
+        assert!(batcher.read(&mut lines, &mut batch).await.unwrap());
+        assert_eq!(std::mem::take(&mut batch), ["c", "d"]);
+        sender.unbounded_send(Ok(b"e\n".to_vec())).unwrap();
+        drop(sender);
+        assert!(!batcher.read(&mut lines, &mut batch).await.unwrap());
+        assert_eq!(batch, ["e"]);
     }
 
     #[tokio::test(start_paused = true)]

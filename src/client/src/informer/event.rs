@@ -6,14 +6,27 @@ use serde::Deserialize;
 use serde::de::Error;
 use serde_json::value::RawValue;
 
+use super::encoded::Encoded;
+
 #[derive(Debug)]
 pub(super) enum Event<'a> {
     /// Added or modified: the encoded object.
-    Present(&'a [u8]),
-    Deleted(&'a [u8]),
+    Present(Encoded<'a>),
+    Deleted(Encoded<'a>),
     /// All events up to and including this revision have been sent.
     Bookmark(String),
     Error(Box<Status>),
+}
+
+impl Event<'_> {
+    /// The resourceVersion from which a watch resumes after this event.
+    pub(super) fn resource_version(&self) -> Option<&str> {
+        match self {
+            Self::Present(object) | Self::Deleted(object) => object.resource_version.as_deref(),
+            Self::Bookmark(revision) => Some(revision),
+            Self::Error(_) => None,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -36,11 +49,25 @@ struct BookmarkMeta {
 
 /// Reads one line.
 pub(super) fn parse(line: &str) -> serde_json::Result<Event<'_>> {
+    if let Some(Ok(event)) = split_compact(line).map(|(kind, object)| from_parts(kind, object)) {
+        return Ok(event);
+    }
     let Line { r#type, object } = serde_json::from_slice(line.as_bytes())?;
-    let object = object.get().as_bytes();
-    match r#type {
-        "ADDED" | "MODIFIED" => Ok(Event::Present(object)),
-        "DELETED" => Ok(Event::Deleted(object)),
+    from_parts(r#type, object.get())
+}
+
+/// Splits a line in the form that API servers write, which saves one pass over the object. If the line has further
+/// fields, the second part is not valid JSON.
+fn split_compact(line: &str) -> Option<(&str, &str)> {
+    let (kind, rest) = line.strip_prefix(r#"{"type":""#)?.split_once('"')?;
+    Some((kind, rest.strip_prefix(r#","object":"#)?.strip_suffix('}')?))
+}
+
+fn from_parts<'a>(kind: &str, object: &'a str) -> serde_json::Result<Event<'a>> {
+    let object = object.as_bytes();
+    match kind {
+        "ADDED" | "MODIFIED" => Encoded::scan(object).map(Event::Present),
+        "DELETED" => Encoded::scan(object).map(Event::Deleted),
         "BOOKMARK" => serde_json::from_slice(object).map(|bookmark: Bookmark| {
             let BookmarkMeta { resource_version } = bookmark.metadata;
             Event::Bookmark(resource_version)
@@ -60,10 +87,10 @@ mod tests {
         let line = |kind: &str, object: &str| format!(r#"{{"type":"{kind}","object":{object}}}"#);
         for kind in ["ADDED", "MODIFIED"] {
             let line = line(kind, object);
-            assert!(matches!(parse(&line).unwrap(), Event::Present(found) if found == object.as_bytes()));
+            assert!(matches!(parse(&line).unwrap(), Event::Present(found) if found.json == object.as_bytes()));
         }
         assert!(
-            matches!(parse(&line("DELETED", object)).unwrap(), Event::Deleted(found) if found == object.as_bytes())
+            matches!(parse(&line("DELETED", object)).unwrap(), Event::Deleted(found) if found.json == object.as_bytes())
         );
         assert!(matches!(parse(&line("BOOKMARK", object)).unwrap(), Event::Bookmark(revision) if revision == "7"));
         let gone = r#"{"kind":"Status","status":"Failure","message":"too old","reason":"Expired","code":410}"#;
@@ -71,8 +98,20 @@ mod tests {
     }
 
     #[test]
+    fn parses_lines_with_other_layouts() {
+        let object = r#"{"metadata":{"name":"a"}}"#;
+        for line in [
+            format!(r#"{{"object": {object}, "type": "ADDED"}}"#),
+            format!(r#"{{"type":"ADDED","object":{object},"more":{{}}}}"#),
+        ] {
+            assert!(matches!(parse(&line).unwrap(), Event::Present(found) if found.json == object.as_bytes()));
+        }
+    }
+
+    #[test]
     fn truncated_line_is_unexpected_eof() {
         assert!(parse(r#"{"type":"ADDED","obj"#).unwrap_err().is_eof());
+        assert!(parse(r#"{"type":"ADDED","object":{"metadata":{}}"#).unwrap_err().is_eof());
         assert!(parse(r#"{"type":"ODD","object":{}}"#).is_err());
     }
 }

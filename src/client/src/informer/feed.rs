@@ -5,7 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use super::store::Store;
+use super::store::{Store, Update};
 use super::{Informer, Observed};
 use crate::key::ObjectKey;
 
@@ -30,11 +30,11 @@ impl<K: Observed> Feed<K> {
     }
 
     pub fn put(&self, object: Arc<K>) {
-        self.store.share(object);
+        self.store.apply(vec![Update::Put(object)], 0);
     }
 
     pub fn remove(&self, key: &ObjectKey) {
-        self.store.delete(key, 0);
+        self.store.apply(vec![Update::Delete(key)], 0);
     }
 
     /// Marks the informer as synced. `from_server` is false if the objects derive from the offline cache.

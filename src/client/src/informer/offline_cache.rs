@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::event::Event;
 use crate::api::{Header, Page};
 use crate::key::ObjectKey;
 
@@ -134,15 +135,17 @@ impl CachedCollection {
         self.kept.keeper.complete(&self.name, listed);
     }
 
-    pub(super) fn apply(&self, object: &[u8], deleted: bool) -> kube::Result<()> {
-        self.record_response(Duration::ZERO);
-        let key = Header::parse(object)?.key();
-        if deleted {
-            self.kept.keeper.forget(&self.name, &key);
-        } else {
-            self.kept.keeper.keep(&self.name, &key, object);
+    pub(super) fn apply(&self, events: &[Event<'_>]) {
+        if events.iter().any(|event| matches!(event, Event::Present(_) | Event::Deleted(_))) {
+            self.record_response(Duration::ZERO);
         }
-        Ok(())
+        for event in events {
+            match event {
+                Event::Present(object) => self.kept.keeper.keep(&self.name, &object.key, object.json),
+                Event::Deleted(object) => self.kept.keeper.forget(&self.name, &object.key),
+                Event::Bookmark(_) | Event::Error(_) => {}
+            }
+        }
     }
 
     /// Records a response. The next request will not be sent for `pause`.

@@ -2,100 +2,24 @@
 //! connection it resumes from the last resourceVersion; after 410 Gone it lists again.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{AsyncBufReadExt, FutureExt as _};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::Endpoint;
 use super::batching::EventBatcher;
 use super::event::{self, Event};
-use super::object::Shared;
 use super::offline_cache::{CachedCollection, OfflineCache};
-use super::store::Store;
-use super::{Endpoint, Observed};
-use crate::api::{Header, Page, decode};
+use super::writer::{Pages, StoreWriter};
 use crate::backoff::Backoff;
 use crate::error_chain::format_error;
-use crate::key::ObjectKey;
 use crate::retry::is_not_found;
 
 const PAGE: u32 = 500;
 const SHORT_WATCH: Duration = Duration::from_secs(1);
-
-/// Decodes objects of one kind into the store.
-struct StoreWriter {
-    store: Arc<Store>,
-    /// The only type-specific code.
-    read: fn(&[u8], bool) -> kube::Result<Shared>,
-    metadata_only: bool,
-}
-
-/// A paginated list in progress.
-#[derive(Default)]
-struct Pages {
-    objects: Vec<Shared>,
-    unreadable: Vec<ObjectKey>,
-}
-
-/// Drops `managedFields`, which only the server needs and which is often more than half of an object. Metadata-only
-/// informers also drop labels and annotations, because they only track owners and finalizers.
-fn read<K: Observed>(object: &[u8], metadata_only: bool) -> kube::Result<Shared> {
-    let mut object: K = decode(object)?;
-    let meta = object.meta_mut();
-    meta.managed_fields = None;
-    if metadata_only {
-        (meta.labels, meta.annotations) = (None, None);
-    }
-    Ok(Arc::new(object))
-}
-
-impl StoreWriter {
-    fn new<K: Observed>(store: Arc<Store>, metadata_only: bool) -> Self {
-        Self { store, read: read::<K>, metadata_only }
-    }
-
-    fn read(&self, object: &[u8]) -> kube::Result<Shared> {
-        (self.read)(object, self.metadata_only)
-    }
-
-    /// Stores or deletes an encoded object and returns its resourceVersion. If it cannot be decoded, the stored version
-    /// is left unchanged.
-    fn apply(&self, object: &[u8], deleted: bool) -> kube::Result<Option<String>> {
-        if deleted {
-            let header = Header::parse(object)?;
-            self.store.delete(&header.key(), header.revision());
-            return Ok(header.resource_version);
-        }
-        match self.read(object) {
-            Ok(object) => {
-                let revision = object.head().resource_version.clone();
-                self.store.apply(object);
-                Ok(revision)
-            }
-            Err(error) => Header::from_undecodable(object, &error).map(|header| header.resource_version),
-        }
-    }
-
-    fn page(&self, page: &[u8], pages: &mut Pages) -> kube::Result<ListMeta> {
-        let page = Page::parse(page)?;
-        for item in page.items() {
-            match self.read(item) {
-                Ok(object) => pages.objects.push(object),
-                Err(error) => pages.unreadable.push(Header::from_undecodable(item, &error)?.key()),
-            }
-        }
-        Ok(page.metadata)
-    }
-
-    /// Loads objects from the offline cache into the store.
-    fn load_offline_cache(&self, objects: &[Vec<u8>]) {
-        self.store.seed_from_offline_cache(objects.iter().filter_map(|object| self.read(object).ok()).collect());
-    }
-}
 
 pub(super) struct Reflector {
     client: kube::Client,
@@ -137,13 +61,12 @@ impl ReflectError {
 }
 
 impl Reflector {
-    pub(super) fn new<K: Observed>(
+    pub(super) fn new(
         client: kube::Client,
         endpoint: Endpoint,
-        store: Arc<Store>,
+        kind: StoreWriter,
         cache: Option<OfflineCache>,
     ) -> Self {
-        let kind = StoreWriter::new::<K>(store, endpoint.is_metadata_only());
         let cache = cache.map(|cache| CachedCollection::new(cache, endpoint.name()));
         Self { client, endpoint, kind, cache }
     }
@@ -263,7 +186,7 @@ impl Reflector {
             token = header.continue_.filter(|token| !token.is_empty());
             if token.is_none() {
                 let revision = header.resource_version.unwrap_or_default();
-                self.kind.store.replace(pages.objects, pages.unreadable, revision.parse().unwrap_or(0));
+                self.kind.replace(pages, revision.parse().unwrap_or(0));
                 if let Some(kept) = &self.cache {
                     kept.complete(&listed);
                 }
@@ -273,107 +196,54 @@ impl Reflector {
     }
 
     /// Runs one watch until it ends and returns the number of events.
-    async fn watch(&self, from: &mut String, failing: &mut bool) -> Result<u64, ReflectError> {
+    async fn watch(&self, from: &mut String, failing: &mut bool) -> Result<usize, ReflectError> {
         let mut count = 0;
         let body = self.client.request_stream(self.endpoint.watch(from)?).await?;
         let mut lines = Box::pin(body).lines();
-        let mut pace = EventBatcher::new(self.endpoint.is_metadata_only());
-        while let Some(line) = pace.next(&mut lines).await {
-            let line = match line {
-                Ok(line) => line,
-                // The connection is lost. The next watch resumes from here or reports the cause.
-                Err(error) => {
-                    tracing::debug!(path = self.endpoint.path(), %error, "watch connection lost");
-                    break;
-                }
-            };
-            let event = match event::parse(&line) {
-                // The last line is truncated.
-                Err(error) if error.is_eof() => break,
-                event => event?,
-            };
-            count += 1;
-            self.handle_event(event, from)?;
-            self.log_recovery(failing);
-        }
-        Ok(count)
-    }
-
-    fn put(&self, object: &[u8], deleted: bool) -> kube::Result<Option<String>> {
-        if let Some(kept) = &self.cache {
-            kept.apply(object, deleted)?;
-        }
-        self.kind.apply(object, deleted)
-    }
-
-    fn handle_event(&self, event: Event<'_>, from: &mut String) -> Result<(), ReflectError> {
-        let revision = match event {
-            Event::Present(object) => self.put(object, false)?,
-            Event::Deleted(object) => self.put(object, true)?,
-            Event::Bookmark(revision) => {
-                self.kind.store.observe(revision.parse().unwrap_or(0));
-                Some(revision)
+        let mut batcher = EventBatcher::new(self.endpoint.is_metadata_only());
+        loop {
+            let mut batch = Vec::new();
+            let is_open = batcher.read(&mut lines, &mut batch).await.unwrap_or_else(|error| {
+                // The next watch resumes from here or reports the cause.
+                tracing::debug!(path = self.endpoint.path(), %error, "watch connection lost");
+                false
+            });
+            let (events, error) = parse_until_error(&batch);
+            if !events.is_empty() {
+                count += events.len();
+                self.apply(&events, from);
+                self.log_recovery(failing);
             }
-            Event::Error(status) => return Err(kube::Error::Api(status).into()),
-        };
-        if let Some(revision) = revision {
-            *from = revision;
+            match error {
+                // The last line is truncated.
+                Some(ReflectError::Event(error)) if error.is_eof() => return Ok(count),
+                Some(error) => return Err(error),
+                None if is_open => {}
+                None => return Ok(count),
+            }
         }
-        Ok(())
+    }
+
+    fn apply(&self, events: &[Event<'_>], from: &mut String) {
+        if let Some(kept) = &self.cache {
+            kept.apply(events);
+        }
+        self.kind.apply(events);
+        if let Some(revision) = events.iter().rev().find_map(Event::resource_version) {
+            revision.clone_into(from);
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use k8s_openapi::api::core::v1::Pod;
-
-    use super::*;
-
-    /// Builds a pod whose metadata is nested `levels` deep.
-    fn pod(name: &str, revision: u64, levels: usize) -> String {
-        let fields = ["{\"f:a\":".repeat(levels), "1".into(), "}".repeat(levels)].concat();
-        format!(
-            r#"{{"metadata":{{"name":"{name}","namespace":"ns","uid":"{name}","resourceVersion":"{revision}",
-                "managedFields":[{{"manager":"m","fieldsV1":{fields}}}]}}}}"#
-        )
+/// Returns the events before the first invalid line or `ERROR` event, and that error.
+fn parse_until_error(lines: &[String]) -> (Vec<Event<'_>>, Option<ReflectError>) {
+    let mut events = Vec::with_capacity(lines.len());
+    for line in lines {
+        match event::parse(line) {
+            Ok(Event::Error(status)) => return (events, Some(kube::Error::Api(status).into())),
+            Ok(event) => events.push(event),
+            Err(error) => return (events, Some(error.into())),
+        }
     }
-
-    fn list(items: &[String]) -> String {
-        format!(r#"{{"metadata":{{"resourceVersion":"9"}},"items":[{}]}}"#, items.join(","))
-    }
-
-    fn pods() -> StoreWriter {
-        StoreWriter::new::<Pod>(Arc::new(Store::new()), false)
-    }
-
-    fn names(kind: &StoreWriter) -> Vec<String> {
-        kind.store.list::<Pod>().iter().filter_map(|pod| pod.metadata.name.clone()).collect()
-    }
-
-    fn take_list(kind: &StoreWriter, items: &[String]) {
-        let mut pages = Pages::default();
-        kind.page(list(items).as_bytes(), &mut pages).unwrap();
-        kind.store.replace(pages.objects, pages.unreadable, 9);
-    }
-
-    #[test]
-    fn list_skips_only_undecodable_objects() {
-        let kind = pods();
-        // The second pod would exceed the parser's depth limit if the enclosing list counted. The third exceeds it
-        // anyway.
-        take_list(&kind, &[pod("a", 1, 1), pod("b", 2, 122), pod("c", 3, 5_000), pod("d", 4, 1)]);
-        assert_eq!(names(&kind), ["a", "b", "d"]);
-        assert!(kind.store.is_synced());
-    }
-
-    #[test]
-    fn undecodable_update_keeps_the_old_object_until_deletion() {
-        let kind = pods();
-        take_list(&kind, &[pod("a", 1, 1)]);
-        assert_eq!(kind.apply(pod("a", 10, 5_000).as_bytes(), false).unwrap().as_deref(), Some("10"));
-        take_list(&kind, &[pod("a", 10, 5_000)]);
-        assert_eq!(kind.store.list::<Pod>()[0].metadata.resource_version.as_deref(), Some("1"));
-        assert_eq!(kind.apply(pod("a", 11, 5_000).as_bytes(), true).unwrap().as_deref(), Some("11"));
-        assert_eq!((names(&kind).len(), kind.store.observed()), (0, 11));
-    }
+    (events, None)
 }

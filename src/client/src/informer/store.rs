@@ -1,13 +1,15 @@
 //! The store behind an informer. The reflector is its only writer; readers take short read locks and share
 //! the objects by reference count. Locks are never held across an await.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Observed;
 use super::index::{Index, Keys, Postings, label_terms};
@@ -15,10 +17,20 @@ use super::object::{Shared, typed};
 use super::subscription::Queue;
 use crate::key::ObjectKey;
 
+/// One change to a store.
+pub(super) enum Update<'a> {
+    Put(Shared),
+    Delete(&'a ObjectKey),
+}
+
+/// A subscriber that only needs to know that something changed.
+struct Listener(Arc<Notify>);
+
 struct Tables {
     objects: BTreeMap<Arc<ObjectKey>, Shared>,
     indexes: HashMap<&'static str, Postings>,
-    queues: Vec<std::sync::Weak<Queue>>,
+    queues: Vec<Weak<Queue>>,
+    listeners: Vec<Weak<Listener>>,
     closed: bool,
 }
 
@@ -43,7 +55,13 @@ const NAMESPACE_AND_LABEL: &str = "\0namespace and label";
 
 impl Store {
     pub(super) fn new() -> Self {
-        let tables = Tables { objects: BTreeMap::new(), indexes: HashMap::new(), queues: Vec::new(), closed: false };
+        let tables = Tables {
+            objects: BTreeMap::new(),
+            indexes: HashMap::new(),
+            queues: Vec::new(),
+            listeners: Vec::new(),
+            closed: false,
+        };
         Self {
             tables: RwLock::new(tables),
             observed: AtomicU64::new(0),
@@ -64,7 +82,11 @@ impl Store {
     }
 
     pub(super) fn get<K: Observed>(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        self.read().objects.get(key).cloned().and_then(typed)
+        self.get_shared(key).and_then(typed)
+    }
+
+    pub(super) fn get_shared(&self, key: &ObjectKey) -> Option<Shared> {
+        self.read().objects.get(key).cloned()
     }
 
     pub(super) fn list<K: Observed>(&self) -> Vec<Arc<K>> {
@@ -134,6 +156,30 @@ impl Store {
         queue
     }
 
+    /// Notifies `wake` now if the store has objects, and after every change until the handle is dropped.
+    pub(super) fn notify_on_change(&self, wake: &Arc<Notify>) -> AbortOnDropHandle<()> {
+        let listener = Arc::new(Listener(wake.clone()));
+        let mut tables = self.write();
+        tables.listeners.retain(|listener| listener.strong_count() > 0);
+        tables.listeners.push(Arc::downgrade(&listener));
+        if !tables.objects.is_empty() {
+            wake.notify_one();
+        }
+        drop(tables);
+        // The task only owns the listener. The writer notifies it directly.
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            std::future::pending::<()>().await;
+            drop(listener);
+        }))
+    }
+
+    /// Wakes the subscribers once for all changes of a write. The write lock is released by then, so they do not block.
+    fn wake(&self) {
+        let tables = self.read();
+        tables.queues.iter().filter_map(Weak::upgrade).for_each(|queue| queue.wake());
+        tables.listeners.iter().filter_map(Weak::upgrade).for_each(|listener| listener.0.notify_one());
+    }
+
     pub(super) fn is_synced(&self) -> bool {
         *self.sync_state.borrow() >= SyncState::FromCache
     }
@@ -162,30 +208,26 @@ impl Store {
         self.observed.load(Ordering::Acquire)
     }
 
-    /// Records that everything up to `revision` is in the store.
-    pub(super) fn observe(&self, revision: u64) {
+    /// Applies `updates` in one step and records that everything up to `revision` is in the store.
+    pub(super) fn apply(&self, updates: Vec<Update<'_>>, revision: u64) {
+        let mut changed = false;
+        let mut tables = self.write();
+        for update in updates {
+            changed |= match update {
+                Update::Put(object) => tables.put(object),
+                Update::Delete(key) => tables.remove(key),
+            };
+        }
+        drop(tables);
         self.observed.fetch_max(revision, Ordering::AcqRel);
-    }
-
-    pub(super) fn apply(&self, object: Shared) {
-        let revision = revision_of(object.head());
-        self.write().put(object);
-        self.observe(revision);
-    }
-
-    /// Stores an object that is shared with another store.
-    pub(super) fn share(&self, object: Shared) {
-        self.write().put(object);
+        if changed {
+            self.wake();
+        }
     }
 
     /// Marks the store as synced, from a server or from the offline cache.
     pub(super) fn complete(&self, from_server: bool) {
         self.sync_state.send_replace(if from_server { SyncState::FromServer } else { SyncState::FromCache });
-    }
-
-    pub(super) fn delete(&self, key: &ObjectKey, revision: u64) {
-        self.write().remove(key);
-        self.observe(revision);
     }
 
     /// Replaces the contents with a complete list. Objects in `unreadable` keep their stored version.
@@ -195,32 +237,40 @@ impl Store {
             objects.iter().map(|object| ObjectKey::named(object.head())).chain(unreadable).collect();
         let gone: Vec<Arc<ObjectKey>> =
             tables.objects.keys().filter(|key| !listed.contains::<ObjectKey>(key)).cloned().collect();
+        let mut changed = false;
         for key in gone {
-            tables.remove(&key);
+            changed |= tables.remove(&key);
         }
         for object in objects {
-            tables.put(object);
+            changed |= tables.put(object);
         }
         drop(tables);
         // A cluster restored from a snapshot may have a lower revision, so always accept the list's.
         self.observed.store(revision, Ordering::Release);
         self.sync_state.send_replace(SyncState::FromServer);
+        if changed {
+            self.wake();
+        }
     }
 
     /// Fills an unsynced store from the offline cache.
     pub(super) fn seed_from_offline_cache(&self, objects: Vec<Shared>) {
         let mut tables = self.write();
+        let mut changed = false;
         for object in objects {
-            tables.put(object);
+            changed |= tables.put(object);
         }
         drop(tables);
         self.sync_state.send_replace(SyncState::FromCache);
+        if changed {
+            self.wake();
+        }
     }
 
     pub(super) fn close(&self) {
         let mut tables = self.write();
         tables.closed = true;
-        for queue in tables.queues.iter().filter_map(std::sync::Weak::upgrade) {
+        for queue in tables.queues.iter().filter_map(Weak::upgrade) {
             queue.close();
         }
     }
@@ -243,22 +293,28 @@ impl Tables {
         self.indexes.insert(index, postings);
     }
 
-    fn put(&mut self, object: Shared) {
-        let entry = self.objects.entry(Arc::new(ObjectKey::named(object.head())));
-        // For an occupied entry this is the stored key, which the indexes share.
-        let key = entry.key().clone();
-        let mut old = None;
-        let new = entry.and_modify(|stored| old = Some(std::mem::replace(stored, object.clone()))).or_insert(object);
-        let new = new.clone();
-        if !old.as_ref().is_some_and(|old| same_version(old.head(), new.head())) {
-            self.publish(&key, old.as_ref(), Some(&new));
+    /// Returns whether the object is new or has a different version.
+    fn put(&mut self, object: Shared) -> bool {
+        let (key, old) = match self.objects.entry(Arc::new(ObjectKey::named(object.head()))) {
+            Entry::Occupied(mut entry) => (entry.key().clone(), Some(entry.insert(object.clone()))),
+            Entry::Vacant(entry) => {
+                let key = entry.key().clone();
+                entry.insert(object.clone());
+                (key, None)
+            }
+        };
+        let changed = old.as_ref().is_none_or(|old| !same_version(old.head(), object.head()));
+        if changed {
+            self.publish(&key, old.as_ref(), Some(&object));
         }
+        changed
     }
 
-    fn remove(&mut self, key: &ObjectKey) {
-        if let Some((key, old)) = self.objects.remove_entry(key) {
-            self.publish(&key, Some(&old), None);
-        }
+    /// Returns whether the object existed.
+    fn remove(&mut self, key: &ObjectKey) -> bool {
+        let Some((key, old)) = self.objects.remove_entry(key) else { return false };
+        self.publish(&key, Some(&old), None);
+        true
     }
 
     /// Passes a change to the indexes and the subscribers.
@@ -266,7 +322,7 @@ impl Tables {
         for postings in self.indexes.values_mut() {
             postings.update(key, old, new);
         }
-        for queue in self.queues.iter().filter_map(std::sync::Weak::upgrade) {
+        for queue in self.queues.iter().filter_map(Weak::upgrade) {
             queue.push(key, old.cloned(), new.cloned());
         }
     }
@@ -276,17 +332,15 @@ fn same_version(a: &ObjectMeta, b: &ObjectMeta) -> bool {
     a.uid == b.uid && a.resource_version == b.resource_version && a.resource_version.is_some()
 }
 
-fn revision_of(object: &ObjectMeta) -> u64 {
-    object.resource_version.as_deref().and_then(|v| v.parse().ok()).unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
     use k8s_openapi::api::core::v1::{Pod, PodSpec};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+    use kube::core::{Selector, SelectorExt};
+    use serde_json::json;
 
-    use super::super::{BY_NODE, Change, Subscription};
+    use super::super::{BY_NODE, Change, Informer, Subscription};
     use super::*;
 
     fn pod(namespace: &str, name: &str, revision: u64, node: &str) -> Shared {
@@ -304,6 +358,83 @@ mod tests {
         })
     }
 
+    fn put(store: &Store, object: Shared) {
+        store.apply(vec![Update::Put(object)], 0);
+    }
+
+    fn labelled(namespace: &str, name: usize, labels: &[(&str, String)]) -> Shared {
+        let mut pod = Pod::default();
+        (pod.metadata.namespace, pod.metadata.name) = (Some(namespace.into()), Some(name.to_string()));
+        pod.metadata.labels = Some(labels.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect());
+        Arc::new(pod)
+    }
+
+    fn selector(value: serde_json::Value) -> LabelSelector {
+        crate::api::decode(value.to_string()).unwrap()
+    }
+
+    #[test]
+    fn label_lookup_does_not_grow_with_the_store() {
+        for size in [10, 1_000] {
+            let store = Store::new();
+            for number in 0..size {
+                let labels = [("all", "x".to_owned()), ("app", (number / 2).to_string())];
+                put(&store, labelled("ns", number, &labels));
+                put(&store, labelled(&format!("other-{number}"), 0, &[("app", "1".to_owned())]));
+            }
+            let selector = selector(json!({"matchLabels": {"all": "x", "app": "1"}}));
+            assert_eq!(store.label_candidates(Some("ns"), &selector).unwrap().len(), 2);
+        }
+    }
+
+    #[test]
+    fn label_index_agrees_with_a_scan() {
+        let selectors = [
+            json!({}),
+            json!({"matchLabels": {"a": "0", "b": "1"}}),
+            json!({"matchExpressions": [{"key": "a", "operator": "In", "values": ["2", "0", "2"]}]}),
+            json!({"matchLabels": {"b": "2"}, "matchExpressions": [{"key": "a", "operator": "DoesNotExist"}]}),
+        ]
+        .map(selector);
+        let store = Arc::new(Store::new());
+        let informer = Informer::<Pod>::from_store(store.clone());
+        let mut seed = 1_usize;
+        let mut random = |limit: usize| {
+            seed = (seed * 75 + 74) % 65_537;
+            seed % limit
+        };
+        for _ in 0..300 {
+            let (namespace, name) = (["m", "n"][random(2)], random(8));
+            let labels = [("b", random(3).to_string()), ("a", random(3).to_string())];
+            match random(4) {
+                3 => store.apply(vec![Update::Delete(&ObjectKey::new(namespace, name.to_string()))], 0),
+                count => put(&store, labelled(namespace, name, &labels[..count])),
+            }
+            for (selector, namespace) in selectors.iter().flat_map(|one| [(one, None), (one, Some("n"))]) {
+                let parsed: Selector = selector.clone().try_into().unwrap();
+                let mut expected = namespace.map_or_else(|| informer.list(), |name| informer.in_namespace(name));
+                expected.retain(|pod| parsed.matches(pod.metadata.labels.as_ref().unwrap()));
+                assert_eq!(informer.by_label(namespace, selector).unwrap(), expected);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn listener_is_notified_only_of_changes() {
+        let (store, wake) = (Store::new(), Arc::new(Notify::new()));
+        let is_notified = || wake.notified().now_or_never().is_some();
+        let handle = store.notify_on_change(&wake);
+        assert!(!is_notified());
+        put(&store, pod("ns", "a", 1, "n"));
+        assert!(is_notified());
+        put(&store, pod("ns", "a", 1, "n"));
+        assert!(!is_notified());
+        handle.abort();
+        assert!(handle.await.unwrap_err().is_cancelled());
+        put(&store, pod("ns", "a", 2, "n"));
+        assert!(!is_notified());
+    }
+
     fn next(subscription: &mut Subscription<Pod>) -> Option<Change<Pod>> {
         subscription.next().now_or_never().flatten()
     }
@@ -311,13 +442,13 @@ mod tests {
     #[test]
     fn indexes_track_object_changes() {
         let store = Store::new();
-        store.apply(pod("ns", "a", 1, "n1"));
+        put(&store, pod("ns", "a", 1, "n1"));
         assert_eq!(store.by_index(&BY_NODE, "n1").len(), 1);
-        store.apply(pod("ns", "a", 2, "n2"));
+        put(&store, pod("ns", "a", 2, "n2"));
         assert!(store.by_index(&BY_NODE, "n1").is_empty());
-        assert_eq!(store.by_index(&BY_NODE, "n2").len(), 1);
+        assert_eq!((store.by_index(&BY_NODE, "n2").len(), store.count_by_index(&BY_NODE, "n2")), (1, 1));
         assert!(store.by_owner::<Pod>("owner").len() == 1 && store.has_owner("owner") && !store.has_owner("other"));
-        store.delete(&ObjectKey::new("ns", "a"), 3);
+        store.apply(vec![Update::Delete(&ObjectKey::new("ns", "a"))], 3);
         assert!(store.by_owner::<Pod>("owner").is_empty() && !store.has_owner("owner"));
         assert_eq!(store.observed(), 3);
     }
@@ -339,7 +470,7 @@ mod tests {
     fn lists_objects_by_namespace() {
         let store = Store::new();
         for namespace in ["m", "n", "na"] {
-            store.apply(pod(namespace, "a", 1, "x"));
+            put(&store, pod(namespace, "a", 1, "x"));
         }
         assert_eq!(store.in_namespace::<Pod>("n").len(), 1);
         assert_eq!(store.list::<Pod>().len(), 3);

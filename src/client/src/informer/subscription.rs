@@ -4,6 +4,7 @@
 //! only intermediate states are lost. An object that is deleted before delivery is still delivered as `Deleted`,
 //! because the subscriber may have read it from the store.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -86,19 +87,26 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The key is shared by all queues that the change goes to.
+    /// Queues a change without waking the subscriber. The key is shared by all queues that the change goes to.
     pub(super) fn push(&self, key: &Arc<ObjectKey>, old: Option<Shared>, new: Option<Shared>) {
         let mut state = self.lock();
-        if let Some(pending) = state.pending.get_mut(key) {
-            let before = std::mem::replace(&mut pending.new, new);
-            if pending.new.is_none() && pending.old.is_none() {
-                (pending.old, pending.is_unseen) = (before, true);
+        let State { order, pending, .. } = &mut *state;
+        match pending.entry(key.clone()) {
+            Entry::Occupied(entry) => {
+                let pending = entry.into_mut();
+                let before = std::mem::replace(&mut pending.new, new);
+                if pending.new.is_none() && pending.old.is_none() {
+                    (pending.old, pending.is_unseen) = (before, true);
+                }
             }
-        } else {
-            state.order.push_back(key.clone());
-            state.pending.insert(key.clone(), Pending { old, new, is_unseen: false });
+            Entry::Vacant(entry) => {
+                order.push_back(key.clone());
+                entry.insert(Pending { old, new, is_unseen: false });
+            }
         }
-        drop(state);
+    }
+
+    pub(super) fn wake(&self) {
         self.waker.wake();
     }
 

@@ -1,8 +1,10 @@
 //! The API client, informers and offline cache of a server's own node.
 //!
 //! The node has its own informers, as on an agent. It therefore caches only the objects that an agent would, and the
-//! controllers never see cached objects. A single server always has quorum, so its cache stays on standby until a
-//! second server joins. With `--no-offline-start`, it stays on standby permanently.
+//! controllers never see cached objects. Objects that both receive from the API server are held in memory once.
+//!
+//! A single server always has quorum, so its cache stays on standby until a second server joins. With
+//! `--no-offline-start`, it stays on standby permanently.
 
 use super::Server;
 use super::local_node::NodeSignals;
@@ -51,7 +53,7 @@ impl Server {
             tokio::spawn(activate_when_a_server_joins(cache.clone(), self.store.member_changes()));
         }
         let offline = OfflineCache::new(Arc::new(cache.clone()));
-        let informers = Informers::with_offline_cache(self.node_client(&node.name, signals), Some(offline));
+        let informers = self.informers.sibling(self.node_client(&node.name, signals), Some(offline));
         Ok(NodeConnection { informers, cache })
     }
 
