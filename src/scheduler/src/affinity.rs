@@ -102,6 +102,15 @@ impl PodSelector {
         Self { labels, namespaces: BTreeSet::from([namespace.to_owned()]), namespace_selector: None }
     }
 
+    /// The approximate memory that the selector uses, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let selectors = std::iter::once(&self.labels).chain(&self.namespace_selector);
+        let requirements = selectors.flat_map(Selector::requirements);
+        let strings =
+            requirements.flat_map(|one| std::iter::once(one.key()).chain(one.values().iter().map(String::as_str)));
+        strings.chain(self.namespaces.iter().map(String::as_str)).map(|text| size_of::<String>() + text.len()).sum()
+    }
+
     pub(crate) fn reads_namespace_labels(&self) -> bool {
         self.namespace_selector.is_some()
     }

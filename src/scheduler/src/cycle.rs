@@ -560,4 +560,16 @@ pub(crate) mod tests {
             assert_eq!(said(&cluster, &scratch), foreign);
         }
     }
+
+    #[test]
+    fn anti_affinity_applies_to_nominated_pods() {
+        let (plain, repelling) = (json!({}), inter_pod("podAntiAffinity", "zone"));
+        for (nominee, incoming) in [(&plain, &repelling), (&repelling, &plain)] {
+            let mut cluster = cluster(&["a1"]);
+            cluster.nominate(Arc::new(pod("nominee", nominee)), "a1");
+            assert!(message(&pod("p", incoming), &cluster).contains("anti-affinity rules"));
+            cluster.clear_nomination("nominee");
+            assert_eq!(schedule(&pod("p", incoming), &cluster, 0).unwrap(), "a1");
+        }
+    }
 }

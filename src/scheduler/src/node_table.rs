@@ -22,6 +22,9 @@ pub(crate) const SAMPLE_SIZE: usize = 100;
 /// The cache is emptied when it has this many entries.
 const MAX_CACHED: usize = 512;
 
+/// A cache is also emptied when its keys are this large. They come from pod specs and outlive the pods.
+pub(crate) const MAX_CACHED_KEY_BYTES: usize = 8 << 20;
+
 /// The nodes that pass a filter.
 #[derive(Debug)]
 pub(crate) struct NodeSet {
@@ -68,6 +71,8 @@ struct Cache {
     sets: HashMap<String, Arc<NodeSet>>,
     /// By label key and the ID of the eligible nodes.
     domains: HashMap<(Option<String>, Option<u64>), Arc<Domains>>,
+    /// The size of the keys of `sets`.
+    key_bytes: usize,
     generation: u64,
     last_id: u64,
 }
@@ -76,12 +81,13 @@ impl Cache {
     fn clear(&mut self) {
         self.sets.clear();
         self.domains.clear();
+        self.key_bytes = 0;
         self.generation += 1;
     }
 
     /// Frees space for a new entry and returns its ID.
     fn reserve(&mut self) -> u64 {
-        if self.sets.len() + self.domains.len() >= MAX_CACHED {
+        if self.sets.len() + self.domains.len() >= MAX_CACHED || self.key_bytes >= MAX_CACHED_KEY_BYTES {
             self.clear();
         }
         self.last_id += 1;
@@ -181,6 +187,7 @@ impl NodeTable {
             false => nodes.iter().map(|node| node.id).collect(),
         };
         let set = Arc::new(NodeSet { id: cache.reserve(), members, is_member });
+        cache.key_bytes += description.len();
         cache.sets.insert(description, set.clone());
         set
     }
@@ -271,6 +278,14 @@ mod tests {
         for number in 0..=MAX_CACHED {
             table.subset(number.to_string(), |_| true);
         }
+        assert_eq!(table.cache.lock().unwrap().sets.len(), 1);
+    }
+
+    #[test]
+    fn large_keys_empty_the_cache() {
+        let table = NodeTable::default();
+        table.subset("x".repeat(MAX_CACHED_KEY_BYTES), |_| true);
+        table.subset(String::new(), |_| true);
         assert_eq!(table.cache.lock().unwrap().sets.len(), 1);
     }
 }

@@ -139,6 +139,9 @@ impl<'a> CycleState<'a> {
             let mut crowded = node.clone();
             nominated.for_each(|nominee| crowded.add(nominee.clone()));
             self.run_filters(&crowded)?;
+            for nominee in crowded.pods.iter().skip(node.pods.len()) {
+                interpod::filter_nominee(self.pod, nominee, node, self.cluster.namespaces())?;
+            }
         }
         self.run_filters(node)
     }

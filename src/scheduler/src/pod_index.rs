@@ -5,7 +5,7 @@
 
 use crate::affinity::{Namespaces, PlacedTerm, PodSelector};
 use crate::label_index::{Property, SelectorIndex, Token, TokenIndex, TokenLists, tokens_of};
-use crate::node_table::{DomainId, Domains, NodeId};
+use crate::node_table::{DomainId, Domains, MAX_CACHED_KEY_BYTES, NodeId};
 use crate::state::PodInfo;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -45,6 +45,16 @@ impl PodQuery {
             Self::ActiveSelected(selector) => selector.token_lists(),
             Self::Selected(selectors) => selectors.iter().flat_map(|selector| selector.token_lists()).collect(),
             Self::Having(term) => vec![vec![Property::Term(term).token()]],
+        }
+    }
+
+    /// The approximate memory that the query keeps allocated, in bytes.
+    fn size(&self) -> usize {
+        match self {
+            Self::ActiveOwned(uid) => uid.len(),
+            Self::ActiveSelected(selector) => selector.size(),
+            Self::Selected(selectors) => selectors.iter().map(|selector| selector.size()).sum(),
+            Self::Having(term) => term.term.pods.size(),
         }
     }
 
@@ -159,6 +169,8 @@ struct CountCache {
     /// The generation of the counters' domains.
     generation: u64,
     reads_namespace_labels: bool,
+    /// The size of the counters' queries.
+    key_bytes: usize,
 }
 
 /// A term of placed pods, and the number of pods that have it.
@@ -268,7 +280,8 @@ impl PodIndex {
         if let Some(counter) = cache.counters.get_mut(&key) {
             return counter.table.clone();
         }
-        if cache.generation != domains.generation || cache.counters.len() >= MAX_CACHED_COUNTS {
+        let is_full = cache.counters.len() >= MAX_CACHED_COUNTS || cache.key_bytes >= MAX_CACHED_KEY_BYTES;
+        if cache.generation != domains.generation || is_full {
             *cache = CountCache { generation: domains.generation, ..CountCache::default() };
         }
         let lists = query.token_lists();
@@ -280,6 +293,7 @@ impl PodIndex {
         }
         let table = Arc::new(table);
         cache.reads_namespace_labels |= query.reads_namespace_labels();
+        cache.key_bytes += query.size();
         cache.counters.insert(key, lists, Counter { query: query.clone(), table: table.clone() });
         table
     }
@@ -434,5 +448,15 @@ mod tests {
             let index = cluster.index();
             assert!(index.pods.is_empty() && index.terms.is_empty() && index.priorities.is_empty());
         }
+    }
+
+    #[test]
+    fn large_queries_empty_the_cache() {
+        let cluster = Cluster::default();
+        let large =
+            PodSelector::in_namespace(objects::selector::Selector::nothing(), &"x".repeat(MAX_CACHED_KEY_BYTES));
+        cluster.counts(PodQuery::ActiveSelected(Arc::new(large)), None, None);
+        cluster.counts(PodQuery::ActiveOwned("o".to_owned()), None, None);
+        assert_eq!(cluster.index().cache.lock().unwrap().counters.len(), 1);
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::fair_order::{FairOrder, Rank};
 use crate::metrics::Pending;
-use crate::pod_groups::{GroupKey, GroupMembers};
+use crate::pod_groups::{GroupKey, GroupMembers, group_of};
 use crate::state::PodInfo;
 use crate::work_count;
 use jiff::{SignedDuration, Timestamp};
@@ -20,8 +20,12 @@ const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 pub(crate) enum Trigger {
     /// A pod was bound to a node.
     PodBound,
-    /// The labels of a bound pod or of a namespace changed.
+    /// A bound, assumed or nominated pod left its node, or its requests decreased.
+    PodRemoved,
+    /// A bound pod's labels changed or it started terminating, or a namespace's labels changed.
     Labels,
+    /// This PodGroup changed, or another scheduler bound one of its pods.
+    Group(GroupKey),
     /// A PV, StorageClass or CSI object changed.
     Storage,
     /// The PVC with this namespace and name changed.
@@ -30,12 +34,14 @@ pub(crate) enum Trigger {
     Devices,
 }
 
-/// The changes that can help a pod. Most pods have none: only a deleted pod or a changed node can help them.
+/// The changes that can help a pod. A changed node can help every pod, so it needs no trigger.
 fn triggers(pod: &PodInfo) -> Vec<Trigger> {
     let mut spread = pod.spec().into_iter().flat_map(|spec| spec.topology_spread_constraints.iter().flatten());
     let needs_pods =
         !pod.terms.required_affinity.is_empty() || spread.any(|one| one.when_unsatisfiable == "DoNotSchedule");
     let general = [
+        Some(Trigger::PodRemoved),
+        group_of(pod).map(Trigger::Group),
         needs_pods.then_some(Trigger::PodBound),
         (needs_pods || !pod.terms.required_anti_affinity.is_empty()).then_some(Trigger::Labels),
         (!pod.claims.is_empty()).then_some(Trigger::Storage),
@@ -236,6 +242,15 @@ impl SchedulingQueue {
     /// The pod waits for a cluster change.
     pub(crate) fn mark_unschedulable(&mut self, uid: &str, now: Timestamp) {
         self.change(uid, |waiting| QueueState::Unschedulable(now + backoff(waiting.attempts)));
+    }
+
+    /// Records that preemption cannot resolve any node's rejection of this unschedulable pod. Removed pods then do not
+    /// requeue it, unless it has another trigger: it may depend on other pods through affinity, volumes or devices.
+    pub(crate) fn mark_unresolvable(&mut self, uid: &str) {
+        if self.unschedulable.all.get(uid).is_some_and(|triggers| triggers.as_slice() == [Trigger::PodRemoved]) {
+            self.unschedulable.remove(uid);
+            self.unschedulable.all.insert(uid.to_owned(), Vec::new());
+        }
     }
 
     /// Parks the pod until [`SchedulingQueue::release`] reports a change of its claims.

@@ -5,6 +5,7 @@
 mod claim_prebind;
 mod devices;
 mod gangs;
+mod requeue;
 mod volumes;
 mod writes;
 
@@ -191,7 +192,6 @@ impl Scheduler {
         let ended = is_terminal(pod) || matches!(change, Change::Deleted(_));
         let spec = pod.spec.as_ref();
         let node = spec.and_then(|spec| spec.node_name.as_deref()).filter(|node| !node.is_empty());
-        let now = Timestamp::now();
         if ended {
             let freed = self.abandon(uid) || self.cluster.is_placed(uid);
             self.cluster.forget(uid);
@@ -199,12 +199,12 @@ impl Scheduler {
             self.cluster.devices.finish_pod(uid);
             // Its nominated capacity is freed too.
             if self.cluster.clear_nomination(uid) || freed {
-                self.queue.requeue_unschedulable(now, |_| true);
+                self.capacity_freed();
             }
             return;
         }
         if let Some(node) = node {
-            return self.bound_pod_changed(change, node, now);
+            return self.bound_pod_changed(change, node);
         }
         let ours =
             spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or("default-scheduler") == self.config.name;
@@ -214,7 +214,7 @@ impl Scheduler {
             self.queue.remove(uid);
             let freed = self.abandon(uid);
             if self.cluster.clear_nomination(uid) || freed {
-                self.queue.requeue_unschedulable(now, |_| true);
+                self.capacity_freed();
             }
         } else if !self.cluster.is_placed(uid) {
             let info = Arc::new(PodInfo::new(pod.clone()));
@@ -224,39 +224,37 @@ impl Scheduler {
         }
     }
 
-    fn bound_pod_changed(&mut self, change: &Change<Pod>, node: &str, now: Timestamp) {
+    fn bound_pod_changed(&mut self, change: &Change<Pod>, node: &str) {
         let (pod, old) = (Arc::new(PodInfo::new(change.object().clone())), change.old());
         let uid = pod.uid();
-        let has_shrunk =
-            self.cluster.placed_pod(uid).is_some_and(|known| pod.requests.has_shrunk_from(&known.requests));
+        let was_bound = old.and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
+        let triggers = requeue::bound_pod_triggers(&self.cluster, &pod, node, was_bound);
         self.abandon(uid);
         self.member_placed(&pod);
         self.cluster.place(pod.clone(), node);
         self.queue.remove(uid);
         self.cluster.devices.finish_pod(uid);
-        let was_bound = old.and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
-        if has_shrunk {
-            self.queue.requeue_unschedulable(now, |_| true);
-        } else if old.is_some_and(|old| old.metadata.labels.as_ref() != pod.labels()) {
-            self.queue.requeue_for(&Trigger::Labels, now, |_| true);
-        } else if !was_bound {
-            self.queue.requeue_for(&Trigger::PodBound, now, |_| true);
+        for trigger in triggers.into_iter().flatten() {
+            self.queue.requeue_for(&trigger, Timestamp::now(), |_| true);
         }
     }
 
     /// Syncs the pod's `nominatedNodeName`. A nomination that is not written yet is kept.
     fn take_nomination(&mut self, change: &Change<Pod>, pod: &Arc<PodInfo>) {
         let before = change.old().and_then(|old| old.status.as_ref()?.nominated_node_name.as_deref());
+        let reserved = self.cluster.nomination(pod.uid()).map(str::to_owned);
         match pod.nominated_node() {
             Some(node) => self.cluster.nominate(pod.clone(), node),
             None if before.is_some_and(|node| !node.is_empty()) => drop(self.cluster.clear_nomination(pod.uid())),
             None => {}
         }
+        self.requeue_if_nomination_moved(pod, reserved.as_deref());
     }
 
     fn node_changed(&mut self, change: Change<Node>) {
         let worth_a_try = match (&change, change.old()) {
-            (Change::Deleted(_), _) => false,
+            // The node's pods and topology domain no longer count for affinity and topology spread.
+            (Change::Deleted(_), _) => true,
             (_, Some(old)) => differs(old, change.object()),
             (_, None) => true,
         };
@@ -275,13 +273,17 @@ impl Scheduler {
     }
 
     fn namespace_changed(&mut self, change: Change<Namespace>) {
-        let name = change.object().name_any();
+        let (name, is_update) = (change.object().name_any(), change.old().is_some());
         let namespace = match change {
             Change::Deleted(_) => None,
             Change::Added(new) | Change::Modified { new, .. } => Some(new),
         };
         if self.cluster.set_namespace(&name, namespace) {
             self.queue.requeue_for(&Trigger::Labels, Timestamp::now(), |_| true);
+            if is_update {
+                // The anti-affinity of a bound pod may no longer select this namespace.
+                self.queue.requeue_for(&Trigger::PodRemoved, Timestamp::now(), |pod| pod.namespace() == name);
+            }
         }
     }
 
@@ -294,13 +296,14 @@ impl Scheduler {
     }
 
     async fn schedule_one(&mut self, pod: &Arc<PodInfo>, sources: &mut EventSources) {
-        if self.schedule_gang(pod, sources).await {
-            return;
+        let reserved = self.cluster.nomination(pod.uid()).map(str::to_owned);
+        if !self.schedule_gang(pod, sources).await {
+            match self.select_and_assume(pod) {
+                Ok(placed) => self.start_binding(placed),
+                Err(fit_error) => self.handle_unschedulable(pod, &fit_error),
+            }
         }
-        match self.select_and_assume(pod) {
-            Ok(placed) => self.start_binding(placed),
-            Err(fit_error) => self.handle_unschedulable(pod, &fit_error),
-        }
+        self.requeue_if_nomination_moved(pod, reserved.as_deref());
     }
 
     /// Selects a node and assumes the pod on it.
@@ -344,6 +347,9 @@ impl Scheduler {
         if self.awaits_victims(pod) {
             return;
         }
+        if !fit_error.rejections.values().any(|rejection| rejection.preemptable) {
+            self.queue.mark_unresolvable(pod.uid());
+        }
         let begun = Instant::now();
         let extent = SearchLimits { from: self.round, timed_out: &|| begun.elapsed() > PREEMPTION_TIMEOUT };
         let has_victims = self.cluster.has_pod_below(pod.priority());
@@ -366,6 +372,10 @@ impl Scheduler {
     fn nominate(&mut self, pod: &Arc<PodInfo>, node: &str) {
         let others = self.cluster.nominated_on(node, pod.uid());
         let lesser: Vec<_> = others.filter(|other| other.priority() < pod.priority()).cloned().collect();
+        if !lesser.is_empty() {
+            // The displaced pods must find other nodes, and they may have reserved more than this pod needs.
+            self.queue.requeue_for(&Trigger::PodRemoved, Timestamp::now(), |other| other.uid() != pod.uid());
+        }
         for other in lesser {
             self.cluster.clear_nomination(other.uid());
             self.writer.clear_nomination(other);
@@ -385,6 +395,8 @@ impl Scheduler {
     fn finished(&mut self, outcome: WriteOutcome) {
         match outcome {
             WriteOutcome::NotBound { uid, key } => self.not_bound(&uid, &key),
+            // No deletion will requeue the preemptor.
+            WriteOutcome::EvictionFailed => self.capacity_freed(),
             WriteOutcome::VolumesWritten { uid, written } => self.volumes_written(&uid, written),
         }
     }
@@ -394,6 +406,9 @@ impl Scheduler {
         let bound = current.as_ref().is_some_and(|pod| pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some()));
         if bound {
             return;
+        }
+        if self.cluster.is_placed(uid) {
+            self.capacity_freed();
         }
         self.cluster.forget(uid);
         self.revert_devices(uid);

@@ -396,9 +396,10 @@ impl Cluster {
         Some(domain.nodes.iter().filter_map(|name| Some(self.nodes.get(name)?.id)).collect())
     }
 
-    /// How many pods of a group have a node, and are not about to leave it.
-    pub(crate) fn running(&self, group: &GroupKey) -> usize {
-        self.members.in_group(group).filter(|pod| !pod.is_terminating() && self.node_of(pod).is_some()).count()
+    /// How many pods of a group have a node, and are not about to leave it. Counting stops at `limit`.
+    pub(crate) fn running(&self, group: &GroupKey, limit: usize) -> usize {
+        let members = self.members.in_group(group).inspect(|_| crate::work_count::add(1));
+        members.filter(|pod| !pod.is_terminating() && self.node_of(pod).is_some()).take(limit).count()
     }
 
     /// All pods of a group that are counted on a node.
@@ -448,13 +449,14 @@ mod tests {
         for (uid, at) in [("a", "n1"), ("b", "n2"), ("c", "n2")] {
             cluster.place(member(uid, "one"), at);
         }
-        assert_eq!(cluster.running(&key("one")), 0, "nobody knows the nodes yet");
+        assert_eq!(cluster.running(&key("one"), 9), 0, "nobody knows the nodes yet");
         cluster.set_node(node("n1"));
         cluster.set_node(node("n2"));
         cluster.place(member("b", "one"), "n1");
-        assert_eq!((cluster.running(&key("one")), cluster.running(&key("two"))), (3, 0));
+        assert_eq!((cluster.running(&key("one"), 9), cluster.running(&key("two"), 9)), (3, 0));
+        assert_eq!(crate::work_count::measure(|| assert_eq!(cluster.running(&key("one"), 1), 1)), 1);
         cluster.remove_node("n1");
         cluster.forget("c");
-        assert_eq!(cluster.running(&key("one")), 0);
+        assert_eq!(cluster.running(&key("one"), 9), 0);
     }
 }

@@ -1,10 +1,12 @@
-//! A PV cache indexed by name and by `claimRef`, so that matching a PVC does not scan the bound PVs.
+//! A PV cache indexed by name, `claimRef` and StorageClass, so that a PVC is compared only with the unclaimed PVs of
+//! its class.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use objects::volumes::{class_of, class_of_volume};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Namespace and name of a PVC; empty for unclaimed PVs.
+/// Namespace and name of a PVC. For unclaimed PVs, an empty namespace and the StorageClass.
 type Owner = (String, String);
 
 #[derive(Debug, Default)]
@@ -16,7 +18,12 @@ pub(crate) struct VolumeCache {
 
 fn owner(volume: &PersistentVolume) -> Owner {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-    owner.map(|owner| key(owner.namespace.as_ref(), owner.name.as_ref())).unwrap_or_default()
+    let owner = owner.map(|owner| key(owner.namespace.as_ref(), owner.name.as_ref()));
+    owner.filter(|owner| *owner != Owner::default()).unwrap_or_else(|| unclaimed(class_of_volume(volume)))
+}
+
+fn unclaimed(class: &str) -> Owner {
+    (String::new(), class.to_owned())
 }
 
 fn key(namespace: Option<&String>, name: Option<&String>) -> Owner {
@@ -45,10 +52,10 @@ impl VolumeCache {
         }
     }
 
-    /// The PVs pre-bound to this PVC's name, and the unclaimed ones.
+    /// The PVs pre-bound to this PVC's name, and the unclaimed ones of its class.
     pub(crate) fn candidates_for(&self, claim: &PersistentVolumeClaim) -> Vec<&Arc<PersistentVolume>> {
         let own = self.by_owner.get(&key(claim.metadata.namespace.as_ref(), claim.metadata.name.as_ref()));
-        let free = self.by_owner.get(&Owner::default());
+        let free = self.by_owner.get(&unclaimed(class_of(claim)));
         own.into_iter().chain(free).flatten().filter_map(|name| self.all.get(name)).collect()
     }
 }
@@ -83,5 +90,17 @@ mod tests {
         volumes.remove("own");
         assert_eq!(names(&volumes), ["free"]);
         assert!(volumes.get("taken").is_some() && volumes.get("own").is_none());
+    }
+
+    #[test]
+    fn candidates_exclude_unclaimed_pvs_of_other_classes() {
+        let mut volumes = VolumeCache::default();
+        for class in ["fast", "slow", ""] {
+            let volume = json!({"metadata": {"name": class}, "spec": {"storageClassName": class}});
+            volumes.insert(class.to_owned(), Arc::new(serde_json::from_value(volume).unwrap()));
+        }
+        let claim = json!({"metadata": {"namespace": "ns", "name": "data"}, "spec": {"storageClassName": "fast"}});
+        let found = volumes.candidates_for(&serde_json::from_value(claim).unwrap());
+        assert_eq!(found.into_iter().map(|volume| class_of_volume(volume)).collect::<Vec<_>>(), ["fast"]);
     }
 }

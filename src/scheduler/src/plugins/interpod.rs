@@ -7,6 +7,9 @@ use crate::state::{Cluster, NodeInfo, PodInfo};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
+const EXISTING_ANTI_AFFINITY: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
+
 /// The domains that the required terms allow and forbid.
 #[derive(Debug)]
 pub(super) struct InterPodState {
@@ -66,13 +69,33 @@ impl InterPodState {
             return Err(Rejection::unresolvable("node(s) didn't match pod affinity rules"));
         }
         if self.anti_affinity.iter().any(is_near) {
-            return Err(Rejection::resolvable("node(s) didn't match pod anti-affinity rules"));
+            return Err(Rejection::resolvable(ANTI_AFFINITY));
         }
         if self.existing_anti_affinity.iter().any(is_near) {
-            return Err(Rejection::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"));
+            return Err(Rejection::resolvable(EXISTING_ANTI_AFFINITY));
         }
         Ok(())
     }
+}
+
+/// Checks required anti-affinity between the pod and a pod that is nominated to the node, in both directions.
+pub(super) fn filter_nominee(
+    pod: &PodInfo,
+    nominee: &PodInfo,
+    node: &NodeInfo,
+    namespaces: &Namespaces,
+) -> Result<(), Rejection> {
+    let repels = |owner: &PodInfo, other: &PodInfo| {
+        let mut terms = owner.terms.required_anti_affinity.iter();
+        terms.any(|term| node.label(&term.topology_key).is_some() && term.pods.matches(other, namespaces))
+    };
+    if repels(pod, nominee) {
+        return Err(Rejection::resolvable(ANTI_AFFINITY));
+    }
+    if repels(nominee, pod) {
+        return Err(Rejection::resolvable(EXISTING_ANTI_AFFINITY));
+    }
+    Ok(())
 }
 
 /// The pod's preferred terms and those of placed pods, each with its weight per pod.

@@ -8,6 +8,7 @@ use super::writes::GroupStatus;
 use super::{AssumedPod, EventSources, Scheduler};
 use crate::cycle::FitError;
 use crate::pod_groups::{GroupKey, TopologyDomain, domains, group_of, min_count};
+use crate::queue::Trigger;
 use crate::state::PodInfo;
 use client::{Change, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
@@ -70,7 +71,7 @@ impl Scheduler {
         }
         if !same {
             self.queue.release_members(&key);
-            self.queue.requeue_unschedulable(Timestamp::now(), |pod| group_of(pod).as_ref() == Some(&key));
+            self.queue.requeue_for(&Trigger::Group(key), Timestamp::now(), |_| true);
         }
     }
 
@@ -78,6 +79,7 @@ impl Scheduler {
     pub(super) fn member_placed(&mut self, pod: &PodInfo) {
         if let Some(key) = group_of(pod).filter(|_| !self.cluster.is_placed(pod.uid())) {
             self.queue.release_members(&key);
+            self.queue.requeue_for(&Trigger::Group(key), Timestamp::now(), |_| true);
         }
     }
 
@@ -100,7 +102,7 @@ impl Scheduler {
             return true;
         }
         let Some(least) = min_count(&group) else { return false };
-        let running = self.cluster.running(&key);
+        let running = self.cluster.running(&key, least);
         if running >= least {
             return false;
         }

@@ -40,6 +40,8 @@ pub(super) enum WriteOutcome {
         uid: String,
         key: ObjectKey,
     },
+    /// A preemption victim was not deleted.
+    EvictionFailed,
     /// The resource versions of the volume binding writes, in order, or the error.
     VolumesWritten {
         uid: String,
@@ -296,6 +298,9 @@ impl ApiWriter {
                 }
                 Err(error) => {
                     tracing::warn!(namespace = victim.namespace(), name = victim.name(), %error, "cannot preempt pod");
+                    if self.outcomes.send(WriteOutcome::EvictionFailed).is_err() {
+                        tracing::trace!("the scheduler has stopped");
+                    }
                 }
             }
         }
