@@ -72,6 +72,7 @@ fn set_urgency(change: &Change<ReplicaSet>) -> Urgency {
     };
     Urgency::immediate_if(change.old().is_none_or(|old| {
         progress(old) != progress(new)
+            || accessors::may_overcount(old)
             || old.metadata.labels != new.metadata.labels
             || old.metadata.owner_references != new.metadata.owner_references
     }))
@@ -224,7 +225,8 @@ impl Controller {
         before: &ReplicaSet,
         after: &ReplicaSet,
     ) -> Result<(), ReconcileError> {
-        if before.spec == after.spec && before.metadata.annotations == after.metadata.annotations {
+        let scale = |set: &ReplicaSet| (set.spec.replicas, set.spec.min_ready_seconds);
+        if scale(before) == scale(after) && before.metadata.annotations == after.metadata.annotations {
             return Ok(());
         }
         let had = before.metadata.annotations.clone().unwrap_or_default();
@@ -286,7 +288,9 @@ impl Reconcile for Controller {
             return Ok(Next::StaleCache);
         }
         let before = self.claimed(&deployment).await?;
-        let sets: Vec<ReplicaSet> = before.iter().map(|set| (**set).clone()).collect();
+        let new = revision::find_new(&deployment, before.as_slice());
+        let sets: Vec<ReplicaSet> =
+            before.iter().enumerate().map(|(at, set)| accessors::working_copy(set, new == Some(at))).collect();
         let old_pods_running = accessors::is_recreate(&deployment) && self.old_pods_running(&deployment, &sets);
         let state = plan::DeploymentState { deployment: &deployment, sets, old_pods_running, now: Timestamp::now() };
         let mut plan = plan::plan(state)?;

@@ -6,9 +6,9 @@ mod plan;
 
 use std::time::Duration;
 
-use client::{Informer, ObjectKey};
+use client::{Change, Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
+use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus, Pod};
 use kube::api::PostParams;
 
 use self::content::RemainingContent;
@@ -23,6 +23,16 @@ pub(crate) fn is_active(namespace: &Namespace) -> bool {
         && namespace.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Terminating")
 }
 
+pub(crate) fn is_terminating(namespaces: &Informer<Namespace>, name: &str) -> bool {
+    namespaces.get("", name).is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
+}
+
+/// Terminating pods by namespace.
+const TERMINATING_PODS: Index<Pod> = Index {
+    name: "terminating pods by namespace",
+    values: |pod| pod.metadata.namespace.iter().filter(|_| crate::pods::is_terminating(pod)).cloned().collect(),
+};
+
 struct Controller {
     context: Context,
     namespaces: Informer<Namespace>,
@@ -31,7 +41,22 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     let namespaces = context.informers.of::<Namespace>();
     let queue = context.queue("namespace");
-    context.feed_own(&namespaces, &queue);
+    // A status write must not trigger the next pass: each pass reads all remaining objects and changes the status.
+    context.feed(&namespaces, &queue, |change| {
+        let new = change.object();
+        let is_same = change.old().is_some_and(|old| {
+            old.spec == new.spec && old.metadata.deletion_timestamp == new.metadata.deletion_timestamp
+        });
+        if is_same { Vec::new() } else { vec![ObjectKey::of(&**new)] }
+    });
+    let (known, pods) = (namespaces.clone(), context.informers.of::<Pod>());
+    context.feed_pods(&queue, move |change| {
+        let name = change.object().metadata.namespace.as_deref().unwrap_or_default();
+        let was_last = matches!(change, Change::Deleted(_))
+            && is_terminating(&known, name)
+            && pods.count_by_index(&TERMINATING_PODS, name) == 0;
+        if was_last { vec![ObjectKey::cluster(name)] } else { Vec::new() }
+    });
     let ready = vec![synced(&namespaces)];
     context.run(queue, Controller { context: context.clone(), namespaces }, ready);
 }
@@ -215,5 +240,36 @@ mod tests {
         let content = super::content::delete_all(&fake.client(), "team").await;
         assert_eq!((content.failures.len(), content.remaining.values().sum::<usize>()), (0, 1), "{content:?}");
         assert!(super::content::delete_all(&fake.client(), "team").await.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passes_do_not_grow_with_the_pods() {
+        for size in [3, 30] {
+            let fake = FakeApi::new();
+            let namespaces: Api<Namespace> = Api::all(fake.client());
+            let namespace = Namespace { metadata: meta("team"), ..Namespace::default() };
+            namespaces.create(&PostParams::default(), &namespace).await.unwrap();
+            let pods: Api<Pod> = Api::namespaced(fake.client(), "team");
+            for number in 0..size {
+                let mut held = Pod { metadata: meta(&format!("p{number}")), ..Pod::default() };
+                held.metadata.finalizers = Some(vec!["example.com/hold".into()]);
+                pods.create(&PostParams::default(), &held).await.unwrap();
+            }
+            let config = Config::new("PEM".into(), "10.42.0.0/16".parse().unwrap());
+            super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+            namespaces.delete("team", &DeleteParams::default()).await.unwrap();
+            fake.wait_for(|f| f.get::<Namespace>("", "team")?.status?.conditions).await.expect("the first pass");
+            let mut ticks = tokio::time::interval(std::time::Duration::from_millis(2));
+            let (started, patch) = (tokio::time::Instant::now(), json!({"metadata": {"finalizers": null}}));
+            for number in 0..size {
+                ticks.tick().await;
+                pods.patch(&format!("p{number}"), &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap();
+            }
+            fake.wait_for(|f| f.get::<Namespace>("", "team").is_none().then_some(())).await.expect("deleted");
+            assert!(started.elapsed().as_millis() < 250, "the last pod triggers the second pass");
+            let writes = fake.writes();
+            let passes = writes.iter().filter(|write| write.starts_with("DELETE ") && write.ends_with("/team/pods"));
+            assert!(passes.count() <= 1, "{writes:?}");
+        }
     }
 }

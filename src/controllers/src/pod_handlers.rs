@@ -1,12 +1,21 @@
 //! Delivers pod changes to all controllers from one subscription and one task. Pods change most often and about twenty
 //! handlers read each change, so a subscription for each would cost as many queue operations and task wake-ups.
 
-use client::{Change, Informer};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use client::{Change, Informer, ObjectKey};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::consume_budget;
 
 type Handler = Box<dyn FnMut(&Change<Pod>) + Send>;
+
+/// A panic in one handler must not stop the pod changes of all controllers.
+fn call(handler: &mut Handler, change: &Change<Pod>) {
+    if catch_unwind(AssertUnwindSafe(|| handler(change))).is_err() {
+        tracing::error!(pod = %ObjectKey::of(&**change.object()), "internal error: pod event handler panicked");
+    }
+}
 
 pub(crate) struct PodHandlers(UnboundedSender<Handler>);
 
@@ -25,14 +34,14 @@ impl PodHandlers {
                     biased;
                     Some(mut handler) = added.recv() => {
                         for pod in pods.list() {
-                            handler(&Change::Added(pod));
+                            call(&mut handler, &Change::Added(pod));
                             consume_budget().await;
                         }
                         handlers.push(handler);
                     }
                     change = changes.next() => {
                         let Some(change) = change else { return };
-                        handlers.iter_mut().for_each(|handler| handler(&change));
+                        handlers.iter_mut().for_each(|handler| call(handler, &change));
                     }
                 }
                 // Yield: there may be thousands of changes, and node informers share these threads.
@@ -66,6 +75,7 @@ mod tests {
         informers.of::<Pod>().synced().await;
         let (handlers, task) = PodHandlers::new(informers.of());
         tokio::spawn(task);
+        handlers.add(Box::new(|_: &Change<Pod>| panic!("this must not affect the other handlers")));
         let mut receivers = Vec::new();
         for _ in 0..2 {
             let (sender, mut names) = unbounded_channel();

@@ -146,6 +146,13 @@ pub(crate) mod fixture {
         pod
     }
 
+    /// A running pod that has not been ready since second `since`.
+    pub(crate) fn unready(name: &str, since: i64) -> Pod {
+        let mut pod = ready(name, "n", since);
+        pod.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = "False".into();
+        pod
+    }
+
     pub(crate) fn labelled(mut pod: Pod, labels: &[(&str, &str)]) -> Pod {
         pod.metadata.labels = Some(labels.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect());
         pod

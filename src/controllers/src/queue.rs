@@ -2,7 +2,8 @@
 //! requeued if it was added during processing, and backs off exponentially after failures.
 //!
 //! A busy queue batches changes that are not urgent: their key waits for at most [`MAX_BATCH_DELAY`], so that one sync
-//! and one write cover many changes. A leaky bucket measures the load, so a quiet queue delays nothing.
+//! and one write cover many changes. A leaky bucket measures the load, so a quiet queue delays nothing. Each
+//! namespace has a bucket too, so that a busy namespace does not delay a quiet one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,6 +26,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(120);
 const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// The load that one batched change adds. Up to 20 changes per second are not delayed.
 const CHANGE_COST: Duration = Duration::from_millis(50);
+/// The load that one batched change adds to its namespace. A namespace is not delayed within a burst of 8 changes, or
+/// at up to 4 changes per second.
+const NAMESPACE_CHANGE_COST: Duration = Duration::from_millis(250);
 /// The load that causes no delay: a burst of 40 changes.
 const BURST_ALLOWANCE: Duration = Duration::from_secs(2);
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -50,6 +54,8 @@ struct QueueState {
     stale_since: HashMap<ObjectKey, Instant>,
     /// When the load of the batched changes so far will have drained.
     busy_until: Option<Instant>,
+    /// Like `busy_until`, by namespace.
+    namespaces_busy_until: HashMap<String, Instant>,
 }
 
 impl QueueState {
@@ -78,17 +84,37 @@ impl QueueState {
     /// Adds the key after the delay that the load requires. Returns false if a sync already covers the change.
     fn add_batched(&mut self, key: ObjectKey, now: Instant) -> bool {
         let load = self.busy_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        if load.is_zero() {
+            self.namespaces_busy_until.clear();
+        }
+        let namespace_load = self.add_namespace_load(&key.namespace, now);
         let load = (load + CHANGE_COST).min(BURST_ALLOWANCE + MAX_BATCH_DELAY);
         self.busy_until = Some(now + load);
         if self.dirty.contains_key(&key) {
             return false;
         }
-        let delay = load.saturating_sub(BURST_ALLOWANCE);
+        let delay = load.min(namespace_load).saturating_sub(BURST_ALLOWANCE);
         if delay.is_zero() {
             self.add(key, now);
             return true;
         }
         self.add_at(key, now + delay)
+    }
+
+    /// Records one change in the namespace and returns the namespace's load.
+    fn add_namespace_load(&mut self, namespace: &str, now: Instant) -> Duration {
+        let all = &mut self.namespaces_busy_until;
+        if let Some(until) = all.get_mut(namespace) {
+            let load = until.saturating_duration_since(now) + NAMESPACE_CHANGE_COST;
+            *until = now + load.min(BURST_ALLOWANCE + MAX_BATCH_DELAY);
+            return *until - now;
+        }
+        // Drop the namespaces without load before the map grows.
+        if all.len() == all.capacity() {
+            all.retain(|_, until| *until > now);
+        }
+        all.insert(namespace.to_owned(), now + NAMESPACE_CHANGE_COST);
+        NAMESPACE_CHANGE_COST
     }
 
     /// Requeues the key after half of the time that it has waited so far. Unlike the back-off of failures, the delay
@@ -425,5 +451,22 @@ mod tests {
         assert_eq!(taken(&mut state, later), Some(key("a")));
         state.wait_for_cache(key("a"), later);
         assert_eq!(state.next_due(), Some(later + Duration::from_secs(1)));
+    }
+
+    #[test]
+    fn busy_namespace_does_not_delay_a_quiet_one() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
+        syncs(&mut state, now, 1_000, Duration::ZERO);
+        state.add_batched(ObjectKey::new("quiet", "web"), now);
+        assert_eq!(taken(&mut state, now), Some(ObjectKey::new("quiet", "web")));
+    }
+
+    #[test]
+    fn forgets_namespaces_without_load() {
+        let (mut state, start) = (QueueState::default(), Instant::now());
+        for number in 0..5_000_u32 {
+            state.add_batched(ObjectKey::new(number.to_string(), "web"), start + Duration::from_millis(25) * number);
+        }
+        assert!(state.namespaces_busy_until.len() < 100);
     }
 }

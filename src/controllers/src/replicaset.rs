@@ -33,6 +33,7 @@ struct Controller<K: Replicated> {
     context: Context,
     owners: Informer<K>,
     pods: Informer<Pod>,
+    namespaces: Informer<Namespace>,
     expectations: Expectations,
     status_writes: Expectations,
     failure_backoff: FailureBackoff,
@@ -52,6 +53,15 @@ impl<K: Replicated> Controller<K> {
         let queue: Queue = context.queue(name);
         context.feed_own_batched(&owners, &queue);
         let namespaces = context.informers.of::<Namespace>();
+        let waiting = owners.clone();
+        // The cache may still show a terminating namespace after a new one with the same name was created.
+        context.feed(&namespaces, &queue, move |change| match change {
+            Change::Deleted(namespace) => {
+                let owners = waiting.in_namespace(namespace.metadata.name.as_deref().unwrap_or_default());
+                owners.iter().map(|owner| ObjectKey::of(&**owner)).collect()
+            }
+            Change::Added(_) | Change::Modified { .. } => Vec::new(),
+        });
         context.feed_pod_owners(&owners, &queue, move |change, all| {
             pod_urgency(change, all).unless_terminating(&namespaces, change.object())
         });
@@ -62,6 +72,7 @@ impl<K: Replicated> Controller<K> {
             context: context.clone(),
             owners,
             pods,
+            namespaces: context.informers.of(),
             expectations,
             status_writes: Expectations::default(),
             failure_backoff,
@@ -156,6 +167,10 @@ impl<K: Replicated> Reconcile for Controller<K> {
         let (mut refused, mut again) = (None, None);
         if owner.meta().deletion_timestamp.is_none() {
             let mut plan = plan::plan(owner.replicas(), &pods, || self.related_pods(&owner), now);
+            // Admission rejects new pods in a terminating namespace.
+            if plan.create > 0 && crate::namespace::is_terminating(&self.namespaces, &key.namespace) {
+                plan.create = 0;
+            }
             if plan.create > 0 {
                 let (room, wait) = self.failure_backoff.creation_budget(&key, &pods, now);
                 plan.create = plan.create.min(room);
@@ -350,5 +365,21 @@ mod tests {
         assert!(last_ready.elapsed().as_millis() < 100, "{:?}", last_ready.elapsed());
         let written = fake.writes().iter().filter(|w| w.ends_with("/replicasets/web/status")).count();
         assert!(written < 12, "{written} status writes for 120 pods");
+    }
+
+    #[tokio::test]
+    async fn creates_no_pods_in_a_terminating_namespace() {
+        use k8s_openapi::api::core::v1::Namespace;
+        let fake = FakeApi::new();
+        let namespace = json!({"metadata": {"name": "ns", "deletionTimestamp": "2026-01-01T00:00:00Z"},
+            "spec": {"finalizers": ["kubernetes"]}});
+        fake.put(&serde_json::from_value::<Namespace>(namespace).unwrap()).unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        context.informers.of::<Namespace>().synced().await;
+        super::start(&context);
+        fake.put(&replica_set(2)).unwrap();
+        fake.wait_for(status).await.expect("a sync");
+        assert!(fake.list::<Pod>().is_empty());
     }
 }

@@ -77,8 +77,9 @@ pub(crate) fn of_pod_update(old: &Pod, new: &Pod) -> Urgency {
     {
         return Urgency::Immediate;
     }
+    // Changes are coalesced: a sync may have read a ready state between two unready ones.
     let has_progressed = pods::is_ready(old) != pods::is_ready(new)
-        || pods::ready_since(old) != pods::ready_since(new)
+        || pods::ready_transition_time(old) != pods::ready_transition_time(new)
         || pods::phase(old) != pods::phase(new)
         || pods::node_name(old) != pods::node_name(new);
     // The failure back-off reads the container statuses of failed pods.
@@ -131,5 +132,11 @@ mod tests {
         };
         assert_eq!(of_owned_pod(&becomes_ready("waiting"), &all), Urgency::Batched);
         assert_eq!(of_owned_pod(&becomes_ready("complete"), &all), Urgency::Immediate);
+    }
+
+    #[test]
+    fn coalesced_readiness_changes_are_not_ignored() {
+        use crate::pods::fixture::unready;
+        assert_eq!(of_pod_update(&unready("a", 0), &unready("a", 5)), Urgency::Batched);
     }
 }

@@ -1,6 +1,6 @@
 //! Accessors for Deployment and ReplicaSet fields, with defaults applied.
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -61,6 +61,24 @@ pub(super) fn set_replicas(set: &ReplicaSet) -> i32 {
 
 pub(super) fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|s| s.available_replicas).unwrap_or(0)
+}
+
+/// Whether the ReplicaSet may have been scaled down and up again since its status was written. The status would then
+/// count deleted pods as available.
+pub(super) fn may_overcount(set: &ReplicaSet) -> bool {
+    let observed = set.status.as_ref().and_then(|s| s.observed_generation).unwrap_or(0);
+    available(set) > 0 && set.metadata.generation.unwrap_or(0).saturating_sub(observed) > 1
+}
+
+/// A copy for planning. The plan reads only the template of the new ReplicaSet, and templates are large.
+pub(super) fn working_copy(set: &ReplicaSet, is_new: bool) -> ReplicaSet {
+    let spec = ReplicaSetSpec {
+        replicas: set.spec.replicas,
+        min_ready_seconds: set.spec.min_ready_seconds,
+        template: if is_new { set.spec.template.clone() } else { None },
+        ..ReplicaSetSpec::default()
+    };
+    ReplicaSet { metadata: set.metadata.clone(), spec, status: set.status.clone() }
 }
 
 /// The sum may exceed `i32`.

@@ -406,4 +406,16 @@ mod tests {
         revision::set_sizes(&deployment, &mut new);
         assert_eq!(sizes(&step(&deployment, vec![old, new])), [2, 2]);
     }
+
+    #[test]
+    fn rollback_waits_for_the_status_of_a_set_that_was_scaled_down_and_up() {
+        let (deployment, old, mut new) = (deployment(4, "v1"), set("v2", 1, 2), set("v1", 4, 1));
+        new.status.as_mut().unwrap().observed_generation = Some(1);
+        new.metadata.generation = Some(3);
+        let mut old = accessors::working_copy(&old, false);
+        revision::set_sizes(&deployment, &mut old);
+        assert_eq!(sizes(&step(&deployment, vec![old.clone(), new.clone()])), [4, 1]);
+        new.status.as_mut().unwrap().observed_generation = Some(3);
+        assert_eq!(sizes(&step(&deployment, vec![old, accessors::working_copy(&new, true)])), [4, 0]);
+    }
 }

@@ -24,13 +24,13 @@ const NOT_COPIED: &[&str] = &[
 
 /// The position in `sets` of the oldest one whose template is the deployment's. An exact match comes first, so that a
 /// Deployment never moves between two ReplicaSets that differ only in empty fields.
-pub(super) fn find_new(deployment: &Deployment, sets: &[ReplicaSet]) -> Option<usize> {
+pub(super) fn find_new<S: std::borrow::Borrow<ReplicaSet>>(deployment: &Deployment, sets: &[S]) -> Option<usize> {
     let template = &deployment.spec.template;
     let oldest = |is_exact: bool| {
         let same = |set: &ReplicaSet| {
             set.spec.template.as_ref().is_some_and(|t| accessors::same_template(t, template, is_exact))
         };
-        let candidates = sets.iter().enumerate().filter(|(_, set)| same(set));
+        let candidates = sets.iter().map(<S as std::borrow::Borrow<ReplicaSet>>::borrow).enumerate().filter(|(_, set)| same(set));
         candidates.min_by_key(|(_, set)| age_key(set)).map(|(position, _)| position)
     };
     oldest(true).or_else(|| oldest(false))

@@ -69,7 +69,7 @@ pub(super) fn grow(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
 }
 
 fn shrink(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
-    if total_replicas(&sets.old) == 0 {
+    if total_replicas(&sets.old) == 0 || sets.new.as_ref().is_some_and(accessors::may_overcount) {
         return false;
     }
     let least = i64::from(accessors::replicas(deployment)) - i64::from(accessors::max_unavailable(deployment));

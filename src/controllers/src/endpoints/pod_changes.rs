@@ -43,10 +43,11 @@ fn states(change: &Change<Pod>) -> (Option<&Pod>, Option<&Pod>) {
 /// The Services that select, or selected, a changed pod.
 fn affected_services(change: &Change<Pod>, services: &Informer<Service>) -> Vec<Arc<Service>> {
     let (pod, old) = (change.object(), change.old());
-    // The last delivered state of a deleted pod may be older than the one that a sync has read.
+    // Changes are coalesced, so a sync may have read a state that is not delivered.
+    let has_started = |pod: &Pod| pods::is_terminal(pod) || !pods::addresses(pod).is_empty();
     let is_relevant = match change {
-        Change::Added(pod) => has_endpoint(pod),
-        Change::Modified { old, new } => (has_endpoint(old) || has_endpoint(new)) && affects_endpoints(old, new),
+        Change::Added(pod) => has_started(pod),
+        Change::Modified { old, new } => (has_endpoint(old) || has_started(new)) && affects_endpoints(old, new),
         Change::Deleted(_) => true,
     };
     if !is_relevant {
@@ -67,6 +68,7 @@ fn has_endpoint(pod: &Pod) -> bool {
 fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
     let state = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
     state(old) != state(new)
+        || pods::ready_transition_time(old) != pods::ready_transition_time(new)
         || pods::addresses(old) != pods::addresses(new)
         || pods::node_name(old) != pods::node_name(new)
         || old.metadata.labels != new.metadata.labels
@@ -97,7 +99,9 @@ fn slice_urgency(change: &Change<Pod>, service: &Service, has_ready: impl FnOnce
     let ready_addresses =
         |pod: Option<&Pod>| pod.filter(|pod| is_ready_endpoint(service, pod)).map(|pod| pods::addresses(pod).join(","));
     let (before, after) = (ready_addresses(old), ready_addresses(new));
-    if before.is_some() && before != after {
+    // The EndpointSlice may list the pod as ready even if that state was never delivered.
+    let has_stopped = old.is_none_or(pods::is_active) && !new.is_some_and(pods::is_active);
+    if has_stopped || (before.is_some() && before != after) {
         return Urgency::Immediate;
     }
     // A node without ready endpoints needs the first one, and until then uses terminating pods that still serve. With
@@ -148,5 +152,26 @@ mod tests {
             assert_eq!(slice_urgency(&change, &service(), || false), Urgency::Immediate);
             assert_eq!(slice_urgency(&change, &local, || true), Urgency::Immediate);
         }
+    }
+
+    #[tokio::test]
+    async fn coalesced_changes_do_not_leave_a_ready_endpoint() {
+        let fake = client::testing::FakeApi::new();
+        fake.put(&service()).unwrap();
+        let informers = client::Informers::new(fake.client());
+        let services = informers.of::<Service>();
+        services.synced().await;
+        let pending = labelled(pods::fixture::pod("a", "Pending"), &[("app", "web")]);
+        let failed = labelled(pods::fixture::pod("a", "Failed"), &[("app", "web")]);
+        for change in [
+            update(&pending, &failed),
+            update(&pending, &terminating()),
+            Change::Added(Arc::new(failed.clone())),
+            Change::Deleted(Arc::new(pending.clone())),
+        ] {
+            assert_eq!(affected_services(&change, &services).len(), 1, "{change:?}");
+            assert_eq!(slice_urgency(&change, &service(), || true), Urgency::Immediate, "{change:?}");
+        }
+        assert!(affects_endpoints(&pods::fixture::unready("a", 0), &pods::fixture::unready("a", 5)));
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct RemainingContent {
     pub(super) failures: Vec<String>,
     /// The longest grace period of the remaining pods, in seconds.
     pub(super) grace_seconds: u64,
+    /// Whether a deletion timed out, so that the next pass has work to do at once.
+    pub(super) timed_out: bool,
 }
 
 impl RemainingContent {
@@ -36,6 +38,9 @@ impl RemainingContent {
     /// The delay before the next pass. Most objects disappear quickly, but pods may use a long grace period and an
     /// aggregated API may stay unavailable. Each pass lists everything that remains, so the delay grows with the count.
     pub(super) fn wait_millis(&self) -> u64 {
+        if self.timed_out {
+            return 250;
+        }
         let left = u64::try_from(self.remaining.values().sum::<usize>()).unwrap_or(u64::MAX);
         let least = match self.grace_seconds {
             _ if left == 0 => 5_000,
@@ -53,6 +58,7 @@ impl RemainingContent {
             self.remaining.insert(left.resource, left.count);
         }
         self.failures.extend(left.failure);
+        self.timed_out |= left.timed_out;
         self.grace_seconds = self.grace_seconds.max(left.grace_seconds);
     }
 }
@@ -63,6 +69,7 @@ struct RemainingObjects {
     count: usize,
     finalizers: Vec<String>,
     failure: Option<String>,
+    timed_out: bool,
     grace_seconds: u64,
 }
 
@@ -100,7 +107,7 @@ async fn discover(client: &kube::Client, content: &mut RemainingContent) -> Vec<
 }
 
 async fn delete_collection(client: kube::Client, namespace: String, resource: ApiResource) -> RemainingObjects {
-    let api: Api<DynamicObject> = Api::namespaced_with(client, &namespace, &resource);
+    let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), &namespace, &resource);
     let name = if resource.group.is_empty() {
         format!("{}.", resource.plural)
     } else {
@@ -116,7 +123,8 @@ async fn delete_collection(client: kube::Client, namespace: String, resource: Ap
             return left;
         }
     }
-    let deleted = api.delete_collection(&DeleteParams::background(), &ListParams::default()).await.map(drop);
+    let deleted = delete_without_decoding(&client, api.resource_url()).await;
+    left.timed_out = deleted.as_ref().is_err_and(is_timeout);
     left.failure = deleted.err().filter(|error| !absent(error) && !is_timeout(error)).map(|error| message(&error));
     match api.list_metadata(&ListParams::default()).await {
         Ok(list) => {
@@ -131,6 +139,12 @@ async fn delete_collection(client: kube::Client, namespace: String, resource: Ap
         Err(error) => left.failure = Some(message(&error)),
     }
     left
+}
+
+/// The response lists all deleted objects, and decoding them would take many times its size.
+async fn delete_without_decoding(client: &kube::Client, path: &str) -> kube::Result<()> {
+    let request = kube::core::Request::new(path).delete_collection(&DeleteParams::background(), &ListParams::default());
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
 }
 
 /// Whether the resource itself is not, or no longer, served in this way.
