@@ -8,6 +8,7 @@ mod failure;
 mod limits;
 mod metric_replicas;
 mod metrics_client;
+mod overlap;
 mod replicas;
 mod target;
 
@@ -32,6 +33,7 @@ use self::failure::HpaError;
 use self::limits::{ScaleHistory, min_replicas};
 use self::metric_replicas::{MetricError, MetricEvaluator, Proposal};
 use self::metrics_client::MetricsClient;
+use self::overlap::Selectors;
 use self::replicas::{CurrentScale, Tolerances};
 use self::target::ScaleTarget;
 use crate::conditions;
@@ -57,8 +59,6 @@ const SCALED_TO_ZERO: &str = "ScaledToZero";
 #[derive(Default)]
 struct HpaState {
     history: ScaleHistory,
-    /// Selects the HPA's pods.
-    selector: Option<Selector>,
 }
 
 struct Controller {
@@ -66,6 +66,7 @@ struct Controller {
     autoscalers: Informer<HorizontalPodAutoscaler>,
     pods: Informer<Pod>,
     states: Mutex<HashMap<ObjectKey, HpaState>>,
+    selectors: Mutex<Selectors>,
     events: EventRecorder,
 }
 
@@ -79,7 +80,14 @@ pub(crate) fn start(context: &Context) {
     });
     let ready = vec![synced(&autoscalers), synced(&pods)];
     let events = context.recorder("horizontal-pod-autoscaler");
-    let controller = Controller { context: context.clone(), autoscalers, pods, states: Mutex::default(), events };
+    let controller = Controller {
+        context: context.clone(),
+        autoscalers,
+        pods,
+        states: Mutex::default(),
+        selectors: Mutex::default(),
+        events,
+    };
     context.run(queue, controller, ready);
 }
 
@@ -90,14 +98,9 @@ impl Controller {
 
     /// Records `selector` for this HPA and returns all HPAs that select any of `pods`.
     fn hpas_selecting(&self, key: &ObjectKey, selector: &Selector, pods: &[Arc<Pod>]) -> Vec<ObjectKey> {
-        self.with_state(key, |memory| memory.selector = Some(selector.clone()));
-        let memories = self.states.lock().unwrap_or_else(PoisonError::into_inner);
-        let near = memories.iter().filter(|(other, _)| other.namespace == key.namespace);
-        let has = |selector: &Selector| pods.iter().any(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
-        let mut masters: Vec<ObjectKey> =
-            near.filter(|(_, memory)| memory.selector.as_ref().is_some_and(has)).map(|(key, _)| key.clone()).collect();
-        masters.sort();
-        masters
+        let mut selectors = self.selectors.lock().unwrap_or_else(PoisonError::into_inner);
+        selectors.insert(key, selector);
+        selectors.selecting(&key.namespace, pods)
     }
 
     async fn write(
@@ -120,6 +123,7 @@ impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(autoscaler) = self.autoscalers.get_key(&key) else {
             self.states.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            self.selectors.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
             return Ok(Next::Done);
         };
         let status = autoscaler.status.clone().unwrap_or_default();

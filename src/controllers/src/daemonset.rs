@@ -2,26 +2,41 @@
 
 mod daemon_pod;
 mod plan;
+mod summary;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use client::informer::Observed;
 use client::retry::optional;
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, PostParams};
 
+use self::summary::NodeSummary;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
 use crate::failure_backoff::FailureBackoff;
+use crate::incremental::Incremental;
 use crate::runner::{Next, Reconcile};
 use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods, revisions};
+
+/// Daemon pods by `owner UID/node` and by `owner UID#template hash`.
+const DAEMON_PODS: Index<Pod> = Index {
+    name: "daemon pods",
+    values: |pod| {
+        let owner = controller_ref::controller_of(&pod.metadata).filter(|owner| owner.kind == "DaemonSet");
+        let Some(owner) = owner else { return Vec::new() };
+        let node = daemon_pod::node_of(pod).map(|node| format!("{}/{node}", owner.uid));
+        let hash = pods::label(pod, revisions::HASH).map(|hash| format!("{}#{hash}", owner.uid));
+        node.into_iter().chain(hash).collect()
+    },
+};
 
 struct Controller {
     context: Context,
@@ -33,6 +48,7 @@ struct Controller {
     history: Expectations,
     status_writes: Expectations,
     failure_backoff: FailureBackoff,
+    summaries: Incremental<NodeSummary>,
     events: EventRecorder,
 }
 
@@ -41,11 +57,15 @@ pub(crate) fn start(context: &Context) {
     let (nodes, revisions) = (context.informers.of::<Node>(), context.informers.of::<ControllerRevision>());
     let queue = context.queue("daemonset");
     context.feed_own_batched(&sets, &queue);
+    let summaries: Incremental<NodeSummary> = Incremental::new();
+    let (owners, changed) = (sets.clone(), summaries.clone());
+    context.on_pod_change(move |change| mark_pod(change, &owners, &changed));
     context.feed_pod_owners(&sets, &queue, urgency::of_owned_pod);
     context.feed(&revisions, &queue, controller_ref::controller_keys::<ControllerRevision, DaemonSet>);
-    let (all, later) = (sets.clone(), queue.clone());
-    // A sync reads all nodes, so one sync covers the nodes that join or change together.
+    let (all, later, changed) = (sets.clone(), queue.clone(), summaries.clone());
+    // One sync covers the nodes that join or change together.
     context.on_change(&nodes, move |change| {
+        changed.mark_all(change.object().metadata.name.as_deref().unwrap_or_default());
         sets_concerned(change, &all).into_iter().for_each(|key| later.add_with(Urgency::Batched, key));
     });
     let ready = vec![synced(&sets), synced(&pods), synced(&nodes), synced(&revisions)];
@@ -62,9 +82,28 @@ pub(crate) fn start(context: &Context) {
         history,
         status_writes: Expectations::default(),
         failure_backoff,
+        summaries,
         events,
     };
     context.run(queue, controller, ready);
+}
+
+/// Whether the DaemonSet controls the pod and need not release it.
+fn owns(set: &DaemonSet, pod: &Pod) -> bool {
+    pod.metadata.namespace == set.metadata.namespace
+        && controller_ref::is_controlled_by(&pod.metadata, set.metadata.uid.as_deref().unwrap_or_default())
+        && controller_ref::selects(&set.spec.selector, &pod.metadata)
+}
+
+/// Marks the pod's node as changed. Only a sync that reads all pods adopts or releases one.
+fn mark_pod(change: &Change<Pod>, sets: &Informer<DaemonSet>, summaries: &Incremental<NodeSummary>) {
+    for key in controller_ref::owner_keys(change, sets) {
+        if !sets.get_key(&key).is_some_and(|set| owns(&set, change.object())) {
+            summaries.forget(&key);
+        }
+        let states = [Some(change.object()), change.old()].into_iter().flatten();
+        states.filter_map(|pod| daemon_pod::node_of(pod)).for_each(|node| summaries.mark(&key, node));
+    }
 }
 
 /// The DaemonSets whose eligibility for the node changed.
@@ -102,6 +141,43 @@ impl Controller {
         controller_ref::adopt_and_release(&self.context.api(namespace), &self.context.api(namespace), set, claims).await
     }
 
+    /// The named nodes, and the DaemonSet's pods on them.
+    fn read_nodes(&self, set: &DaemonSet, names: &BTreeSet<String>) -> (Vec<Arc<Node>>, Vec<Arc<Pod>>) {
+        let uid = set.metadata.uid.as_deref().unwrap_or_default();
+        let pods = names.iter().flat_map(|name| self.pods.by_index(&DAEMON_PODS, &format!("{uid}/{name}")));
+        let nodes = names.iter().filter_map(|name| self.nodes.get("", name));
+        (nodes.collect(), pods.filter(|pod| owns(set, pod)).collect())
+    }
+
+    /// Plans the nodes that need it, or all nodes if there is no summary. Also returns the pods that it has read.
+    async fn plan_nodes(
+        &self,
+        key: &ObjectKey,
+        set: &DaemonSet,
+        hash: &str,
+    ) -> Result<(plan::Plan, Vec<Arc<Pod>>), ReconcileError> {
+        let known = self.summaries.begin(key).filter(|(summary, _)| summary.is_for(set, hash));
+        let (mut summary, (nodes, owned)) = if let Some((mut summary, changed)) = known {
+            let names = summary.take_nodes(set, changed);
+            (summary, self.read_nodes(set, &names))
+        } else {
+            let owned = self.claimed(set, &self.pods).await?;
+            // The index does not have an adopted pod yet, so the next sync must read all pods too.
+            let is_adopted = |pod: &Arc<Pod>| self.pods.get_key(&ObjectKey::of(&**pod)).is_some_and(|p| !owns(set, &p));
+            if owned.iter().any(is_adopted) {
+                self.summaries.forget(key);
+            }
+            (NodeSummary::new(set, hash), (self.nodes.list(), owned))
+        };
+        let (omitted, now) = (summary.omitted(), Timestamp::now());
+        let pause = |pod: &Pod| self.failure_backoff.delay(key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
+        let state = plan::DaemonSetState { set, nodes: &nodes, pods: &owned, omitted, hash, backoff: &pause, now };
+        let plan = plan::plan(&state);
+        summary.record(&state, &plan);
+        self.summaries.commit(key, summary);
+        Ok((plan, owned))
+    }
+
     /// The hash of the current template. Creates its ControllerRevision if needed.
     async fn current_hash(
         &self,
@@ -137,7 +213,11 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         let mut in_use: HashSet<&str> = owned.iter().filter_map(|pod| pods::label(pod, revisions::HASH)).collect();
         in_use.insert(hash);
-        let used = |revision: &ControllerRevision| in_use.contains(revisions::hash(revision));
+        let uid = set.metadata.uid.as_deref().unwrap_or_default();
+        let used = |revision: &ControllerRevision| {
+            let hash = revisions::hash(revision);
+            in_use.contains(hash) || self.pods.count_by_index(&DAEMON_PODS, &format!("{uid}#{hash}")) > 0
+        };
         let limit = set.spec.revision_history_limit;
         let api = self.context.api::<ControllerRevision>(set.metadata.namespace.as_deref().unwrap_or_default());
         for revision in revisions::surplus(existing, used, limit) {
@@ -190,9 +270,11 @@ impl Reconcile for Controller {
             self.expectations.forget(&key);
             self.history.forget(&key);
             self.failure_backoff.forget(&key);
+            self.summaries.forget(&key);
             return Ok(Next::Done);
         };
         if set.metadata.deletion_timestamp.is_some() {
+            self.summaries.forget(&key);
             return Ok(Next::Done);
         }
         if !is_current
@@ -201,15 +283,9 @@ impl Reconcile for Controller {
         {
             return Ok(Next::StaleCache);
         }
-        let owned = self.claimed(&set, &self.pods).await?;
         let history = self.claimed(&set, &self.revisions).await?;
         let hash = self.current_hash(&key, &set, &history).await?;
-        let nodes = self.nodes.list();
-        let (pods, now) = (&owned, Timestamp::now());
-        let pause =
-            |pod: &Pod| self.failure_backoff.delay(&key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
-        let plan =
-            plan::plan(&plan::DaemonSetState { set: &set, nodes: &nodes, pods, hash: &hash, backoff: &pause, now });
+        let (plan, owned) = self.plan_nodes(&key, &set, &hash).await?;
         let done = self.apply_plan(&key, &set, &hash, &plan).await;
         self.write_status(&set, plan.status).await?;
         done?;

@@ -24,7 +24,7 @@ use objects::pods::is_selectable;
 
 use self::backend::{Backend, PortResolver};
 use self::hint_events::HintEvents;
-use self::hints::ZoneTopology;
+use self::hints::{CapacityCache, ZoneTopology};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
@@ -62,6 +62,7 @@ struct Controller {
     events: EventRecorder,
     expectations: Expectations,
     hint_events: HintEvents,
+    capacity: CapacityCache,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -72,7 +73,10 @@ pub(crate) fn start(context: &Context) {
     context.feed_own(&services, &queue);
     pod_changes::feed(context, &queue, &legacy::start(context));
     let (behind, running, later) = (services.clone(), pods.clone(), queue.clone());
+    let capacity = CapacityCache::default();
+    let cached = capacity.clone();
     context.on_change(&nodes, move |change| {
+        cached.observe(change.old().map(|old| &**old), change.object());
         for key in services_affected_by_node(change, &behind, &running) {
             later.add_with(Urgency::Batched, key);
         }
@@ -92,7 +96,7 @@ pub(crate) fn start(context: &Context) {
     let runner = context.clone();
     let (events, expectations) = (context.recorder("endpoint-slice-controller"), Expectations::default());
     let hint_events = HintEvents::default();
-    let controller = Controller { context, services, pods, nodes, slices, events, expectations, hint_events };
+    let controller = Controller { context, services, pods, nodes, slices, events, expectations, hint_events, capacity };
     runner.run(queue, controller, ready);
 }
 
@@ -169,7 +173,7 @@ impl Controller {
         let zones: HashMap<String, String> =
             backends.iter().filter_map(|(_, backend)| zone(backend.node.as_ref()?)).collect();
         match hints::is_topology_aware(service) {
-            true => ZoneTopology { zones, capacity: hints::capacity(&self.nodes.list()) },
+            true => ZoneTopology { zones, capacity: self.capacity.get(|| self.nodes.list()) },
             false => ZoneTopology { zones, ..ZoneTopology::default() },
         }
     }

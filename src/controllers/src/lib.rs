@@ -19,6 +19,7 @@ mod disruption_target;
 mod error;
 mod expectations;
 mod failure_backoff;
+mod incremental;
 mod intstr;
 mod metrics;
 mod pod_control;

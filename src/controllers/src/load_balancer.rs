@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -80,17 +80,47 @@ pub(crate) fn start(context: &Context) {
     context.run(queue, Controller { context: context.clone(), services, nodes, slices, events, reported }, ready);
 }
 
+fn is_of_interest(service: &Service) -> bool {
+    // A node port may conflict with a load balancer's port.
+    let has_node_port = || {
+        let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        ports.any(|port| port.node_port.is_some_and(|number| number > 0))
+    };
+    shared::is_ours(service) || own_condition(service).is_some() || has_node_port()
+}
+
 /// Whether a Service change can affect address assignment.
 fn affects_assignment(change: &Change<Service>) -> bool {
-    let is_of_interest = |service: &Service| {
-        // A node port may conflict with a load balancer's port.
-        let has_node_port = || {
-            let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-            ports.any(|port| port.node_port.is_some_and(|number| number > 0))
-        };
-        shared::is_ours(service) || own_condition(service).is_some() || has_node_port()
-    };
     is_of_interest(change.object()) || change.old().is_some_and(|old| is_of_interest(old))
+}
+
+/// The Services that affect address assignment, under the empty name.
+const OF_INTEREST: Index<Service> = Index {
+    name: "load balancer input",
+    values: |service| if is_of_interest(service) { vec![String::new()] } else { Vec::new() },
+};
+
+/// All EndpointSlices by `namespace/service`.
+const BY_SERVICE: Index<EndpointSlice> = Index {
+    name: "load balancer slices",
+    values: |slice| {
+        let name = slice.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/service-name"));
+        let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+        name.map(|name| format!("{namespace}/{name}")).into_iter().collect()
+    },
+};
+
+type Inputs = (Vec<Arc<Service>>, Vec<Arc<Node>>, Vec<Arc<EndpointSlice>>);
+
+/// The objects that the plan reads. It needs nodes only for a LoadBalancer Service, and EndpointSlices only for one
+/// with `externalTrafficPolicy: Local`.
+fn inputs(services: &Informer<Service>, nodes: &Informer<Node>, slices: &Informer<EndpointSlice>) -> Inputs {
+    let services = services.by_index(&OF_INTEREST, "");
+    let nodes = if services.iter().any(|service| shared::is_ours(service)) { nodes.list() } else { Vec::new() };
+    let local = services.iter().filter(|service| shared::is_ours(service) && shared::is_local(service));
+    let slices =
+        local.flat_map(|service| slices.by_index(&BY_SERVICE, &ObjectKey::of(&**service).to_string())).collect();
+    (services, nodes, slices)
 }
 
 /// Whether a Node change is more than a heartbeat.
@@ -112,7 +142,7 @@ fn is_relevant_node_change(change: &Change<Node>) -> bool {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, _key: ObjectKey) -> Result<Next, ReconcileError> {
-        let (services, nodes, slices) = (self.services.list(), self.nodes.list(), self.slices.list());
+        let (services, nodes, slices) = inputs(&self.services, &self.nodes, &self.slices);
         let (mut ours, mut served) = (services.clone(), services.clone());
         let is_on = self.context.config.load_balancers.is_some();
         ours.retain(|service| is_on && shared::is_ours(service));
@@ -429,5 +459,27 @@ mod tests {
         assert_eq!(written["conditions"].as_array().map(Vec::len), Some(2));
         assert_eq!(written["loadBalancer"], json!({"ingress": [{"ip": "192.0.2.1", "ipMode": "VIP"}]}));
         assert_eq!(status(&service, &[], None)["conditions"], other);
+    }
+
+    #[tokio::test]
+    async fn inputs_do_not_grow_with_other_services() {
+        for size in [2, 60] {
+            let fake = FakeApi::new();
+            for name in (0..size).map(|number: u32| format!("s{number}")) {
+                let local = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"});
+                let mut one = service(if name == "s0" { local } else { json!({}) });
+                one.metadata.name = Some(name.clone());
+                fake.put(&one).unwrap();
+                let meta = json!({"name": name, "namespace": "n", "labels": {"kubernetes.io/service-name": name}});
+                let slice = json!({"metadata": meta, "addressType": "IPv4", "endpoints": []});
+                fake.put(&serde_json::from_value::<EndpointSlice>(slice).unwrap()).unwrap();
+            }
+            let informers = Informers::new(fake.client());
+            let (services, slices) = (informers.of::<Service>(), informers.of::<EndpointSlice>());
+            services.synced().await;
+            slices.synced().await;
+            let (services, _, slices) = inputs(&services, &informers.of(), &slices);
+            assert_eq!((services.len(), slices.len()), (1, 1));
+        }
     }
 }

@@ -256,8 +256,8 @@ mod tests {
                 pods.create(&PostParams::default(), &held).await.unwrap();
             }
             let config = Config::new("PEM".into(), "10.42.0.0/16".parse().unwrap());
-            super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
             namespaces.delete("team", &DeleteParams::default()).await.unwrap();
+            super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
             fake.wait_for(|f| f.get::<Namespace>("", "team")?.status?.conditions).await.expect("the first pass");
             let mut ticks = tokio::time::interval(std::time::Duration::from_millis(2));
             let (started, patch) = (tokio::time::Instant::now(), json!({"metadata": {"finalizers": null}}));
@@ -269,7 +269,7 @@ mod tests {
             assert!(started.elapsed().as_millis() < 250, "the last pod triggers the second pass");
             let writes = fake.writes();
             let passes = writes.iter().filter(|write| write.starts_with("DELETE ") && write.ends_with("/team/pods"));
-            assert!(passes.count() <= 1, "{writes:?}");
+            assert_eq!(passes.count(), 1, "{writes:?}");
         }
     }
 }

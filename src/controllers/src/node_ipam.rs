@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use client::retry::is_not_found;
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -108,7 +108,42 @@ fn uid_of(node: &Node) -> &str {
     node.metadata.uid.as_deref().unwrap_or_default()
 }
 
+fn size_value(max_prefix_len: u8, prefix_len: u8) -> String {
+    format!("{prefix_len} of {max_prefix_len} bits")
+}
+
+/// Nodes by each of their pod CIDRs, and by the size of each.
+const BY_CIDR: Index<Node> = Index {
+    name: "pod CIDRs",
+    values: |node| {
+        let ranges = ranges_of(node).into_iter().filter_map(|range| range.parse::<IpNet>().ok());
+        ranges.flat_map(|net| [net.trunc().to_string(), size_value(net.max_prefix_len(), net.prefix_len())]).collect()
+    },
+};
+
+/// Whether no node has a CIDR that contains `range`, or a smaller CIDR, which might lie within it.
+fn is_certainly_free(range: IpNet, nodes: &Informer<Node>) -> bool {
+    let supernets = std::iter::successors(Some(range), IpNet::supernet).map(|net| net.to_string());
+    let smaller = (range.prefix_len() + 1..=range.max_prefix_len()).map(|len| size_value(range.max_prefix_len(), len));
+    supernets.chain(smaller).all(|value| nodes.count_by_index(&BY_CIDR, &value) == 0)
+}
+
 impl CidrAllocator {
+    /// The range at the cursor, if the index shows that it is free. It usually is.
+    fn next_if_free(&self, nodes: &Informer<Node>) -> Option<(u128, IpNet)> {
+        let range = self.pool.nth(self.cursor)?;
+        let is_free = self.pending.values().all(|given| given.range != range) && is_certainly_free(range, nodes);
+        is_free.then_some((self.cursor, range))
+    }
+
+    /// Reads all nodes to find a free range.
+    fn search(&self, nodes: &Informer<Node>) -> Option<(u128, IpNet)> {
+        let nodes = nodes.list();
+        let listed = nodes.iter().flat_map(|node| ranges_of(node));
+        let taken = listed.filter_map(|range| range.parse().ok()).chain(self.pending.values().map(|given| given.range));
+        self.pool.first_free(taken, self.cursor)
+    }
+
     fn new(pool: CidrSet) -> Self {
         Self { pool, pending: HashMap::new(), waiting: HashSet::new(), cursor: 0 }
     }
@@ -119,22 +154,18 @@ impl CidrAllocator {
     }
 
     /// The pod CIDR for `node`. Repeated calls return the same CIDR until it is written.
-    fn assign(&mut self, node: &Node, nodes: &[Arc<Node>]) -> Allocation {
+    fn assign(&mut self, node: &Node, nodes: &Informer<Node>) -> Allocation {
         let key = ObjectKey::of(node);
-        let unwritten: HashMap<&str, &str> = nodes
-            .iter()
-            .filter(|n| !self.has_cidr(n))
-            .map(|n| (n.metadata.name.as_deref().unwrap_or_default(), uid_of(n)))
-            .collect();
-        self.pending.retain(|name, given| unwritten.get(name.as_str()) == Some(&given.uid.as_str()));
+        let mut pending = std::mem::take(&mut self.pending);
+        pending
+            .retain(|name, given| nodes.get("", name).is_some_and(|n| uid_of(&n) == given.uid && !self.has_cidr(&n)));
+        self.pending = pending;
         match self.pending.get(&key.name) {
             Some(PendingAssignment { written: true, .. }) => return Allocation::Written,
             Some(given) => return Allocation::Write(given.range),
             None => {}
         }
-        let listed = nodes.iter().flat_map(|node| ranges_of(node));
-        let taken = listed.filter_map(|range| range.parse().ok()).chain(self.pending.values().map(|given| given.range));
-        let Some((index, range)) = self.pool.first_free(taken, self.cursor) else {
+        let Some((index, range)) = self.next_if_free(nodes).or_else(|| self.search(nodes)) else {
             self.waiting.insert(key);
             return Allocation::Exhausted;
         };
@@ -156,9 +187,8 @@ impl Controller {
     fn desired_cidrs(&self, node: &Node) -> Option<DesiredCidrs> {
         let mut ranges: Vec<String> = ranges_of(node).into_iter().map(str::to_owned).collect();
         let (known, mut exhausted) = (ranges.len(), false);
-        let nodes = self.nodes.list();
         for allocator in lock(&self.allocators).iter_mut().filter(|allocator| !allocator.has_cidr(node)) {
-            match allocator.assign(node, &nodes) {
+            match allocator.assign(node, &self.nodes) {
                 Allocation::Write(range) => ranges.push(range.to_string()),
                 Allocation::Written => return None,
                 Allocation::Exhausted => {
@@ -294,26 +324,61 @@ mod tests {
         assert_eq!(fake.wait_for(ranges).await.expect("ranges"), ["fd42::/64", "10.42.0.0/24"]);
     }
 
-    #[test]
-    fn does_not_reassign_while_informer_lags() {
-        let pool = CidrSet::new("10.0.0.0/16".parse().unwrap(), 24);
-        let mut ledger = CidrAllocator::new(pool);
+    async fn synced_nodes(nodes: &[Node]) -> (Informers, Informer<Node>) {
+        let fake = FakeApi::new();
+        nodes.iter().for_each(|node| fake.put(node).unwrap());
+        let informers = Informers::new(fake.client());
+        let informer = informers.of::<Node>();
+        informer.synced().await;
+        (informers, informer)
+    }
+
+    fn allocator() -> CidrAllocator {
+        CidrAllocator::new(CidrSet::new("10.0.0.0/16".parse().unwrap(), 24))
+    }
+
+    #[tokio::test]
+    async fn does_not_reassign_while_informer_lags() {
+        let mut ledger = allocator();
         let with_uid = |uid: &str| {
             let mut node = node("a", None);
             node.metadata.uid = Some(uid.into());
-            Arc::new(node)
+            node
         };
-        let first = with_uid("1");
-        let share = ledger.assign(&first, std::slice::from_ref(&first));
+        let (first, second) = (with_uid("1"), with_uid("2"));
+        let (_informers, nodes) = synced_nodes(std::slice::from_ref(&first)).await;
+        let share = ledger.assign(&first, &nodes);
         assert_eq!(share, Allocation::Write("10.0.0.0/24".parse().unwrap()));
-        assert_eq!(ledger.assign(&first, std::slice::from_ref(&first)), share, "the write has failed: the same again");
+        assert_eq!(ledger.assign(&first, &nodes), share, "the write has failed: the same again");
         ledger.wrote(&first);
-        assert_eq!(ledger.assign(&first, std::slice::from_ref(&first)), Allocation::Written);
-        let second = with_uid("2");
+        assert_eq!(ledger.assign(&first, &nodes), Allocation::Written);
+        let (_informers, nodes) = synced_nodes(std::slice::from_ref(&second)).await;
         assert_eq!(
-            ledger.assign(&second, std::slice::from_ref(&second)),
+            ledger.assign(&second, &nodes),
             Allocation::Write("10.0.1.0/24".parse().unwrap()),
             "another node of the name has a share of its own"
         );
+    }
+
+    #[tokio::test]
+    async fn only_the_first_allocation_reads_all_nodes() {
+        for size in [2, 100] {
+            let old: Vec<_> = (0..size).map(|n| node(&format!("n{n}"), Some(&format!("10.0.{n}.0/24")))).collect();
+            let (_informers, nodes) = synced_nodes(&old).await;
+            let mut ledger = allocator();
+            assert_eq!(ledger.next_if_free(&nodes), None);
+            ledger.assign(&node("new", None), &nodes);
+            assert_eq!(ledger.next_if_free(&nodes).map(|(index, _)| index), Some(size + 1));
+        }
+    }
+
+    #[tokio::test]
+    async fn index_agrees_with_the_search() {
+        for (taken, free) in [("10.0.1.0/24", 7), ("10.0.5.9/22", 4), ("10.0.2.128/26", 0), ("fd00::/64", 8)] {
+            let (_informers, nodes) = synced_nodes(&[node("old", Some(taken))]).await;
+            let all = (0..8).map(|cursor| CidrAllocator { cursor, ..allocator() });
+            let found: Vec<_> = all.filter_map(|one| Some((one.next_if_free(&nodes)?, one.search(&nodes)?))).collect();
+            assert!(found.len() == free && found.iter().all(|(fast, slow)| fast == slow), "{taken}: {found:?}");
+        }
     }
 }

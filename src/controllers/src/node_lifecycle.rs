@@ -33,6 +33,7 @@ use crate::error::ReconcileError;
 use crate::pods;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
+use crate::urgency::Urgency;
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
@@ -47,6 +48,7 @@ struct Controller {
     pods: Informer<Pod>,
     health: Arc<Mutex<NodeHealthMap>>,
     zones: Mutex<ZoneRateLimiter>,
+    queue: Queue,
     events: EventRecorder,
 }
 
@@ -74,20 +76,28 @@ pub(crate) fn start(context: &Context) {
     // Upstream's default tolerations leave enough time to reconnect after an outage. Short ones do not.
     let recovery_period = context.config.fast_failover.map_or(Duration::ZERO, |_| context.config.node_grace);
     let zones = Mutex::new(ZoneRateLimiter::new(recovery_period));
-    context.run(queue, Controller { context: context.clone(), nodes, leases, pods, health, zones, events }, ready);
+    context.run(
+        queue.clone(),
+        Controller { context: context.clone(), nodes, leases, pods, health, zones, queue, events },
+        ready,
+    );
 }
 
-/// Enqueues a changed node. A readiness change also enqueues all NotReady nodes, because their handling depends on how
-/// many there are.
+/// The queue key that enqueues all NotReady nodes. It cannot collide, because it is not a valid node name.
+fn not_ready_key() -> ObjectKey {
+    ObjectKey::cluster("not ready nodes")
+}
+
+/// Enqueues a changed node. A readiness change also concerns all NotReady nodes, because their handling depends on how
+/// many there are. That is batched, so that many nodes that fail or join together do not cause quadratic work.
 fn feed_nodes(context: &Context, nodes: &Informer<Node>, queue: &Queue) {
-    let all = nodes.clone();
-    context.feed(nodes, queue, move |change| {
+    let queue = queue.clone();
+    context.on_change(nodes, move |change| {
         let node = change.object();
-        let mut keys = vec![ObjectKey::of(&**node)];
+        queue.add(ObjectKey::of(&**node));
         if change.old().is_none_or(|old| is_ready(old) != is_ready(node)) {
-            keys.extend(all.by_index(&NOT_READY, "").iter().map(|n| ObjectKey::of(&**n)));
+            queue.add_with(Urgency::Batched, not_ready_key());
         }
-        keys
     });
 }
 
@@ -187,6 +197,10 @@ impl Controller {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
+        if key == not_ready_key() {
+            self.nodes.by_index(&NOT_READY, "").iter().for_each(|node| self.queue.add(ObjectKey::of(&**node)));
+            return Ok(Next::Done);
+        }
         let Some(node) = self.nodes.get_key(&key) else {
             self.forget(&key.name);
             return Ok(Next::Done);
@@ -441,5 +455,24 @@ mod tests {
         let _stop = started_with(&fake, Config { node_grace: Duration::from_secs(20), ..config });
         tokio::time::sleep(Duration::from_secs(30)).await;
         assert!(health::is_unknown(&fake.get::<Node>("", "lone").unwrap()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queue_operations_per_node_do_not_grow_with_not_ready_nodes() {
+        for size in [10, 150] {
+            let fake = FakeApi::new();
+            (0..size).for_each(|number| fake.put(&node(&format!("n{number}"), "False")).unwrap());
+            let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+            let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+            let (nodes, queue) = (context.informers.of::<Node>(), context.queue("test"));
+            nodes.synced().await;
+            feed_nodes(&context, &nodes, &queue);
+            for _ in 0..=size {
+                let key = queue.next().await;
+                queue.succeeded(&key);
+            }
+            let label = crate::metrics::QueueLabel { name: "test" };
+            assert!(context.config.metrics.adds.get_or_create(&label).get() <= 2 * size);
+        }
     }
 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use client::informer::Observed;
 use client::retry::{is_conflict, optional};
-use client::{Change, Index, Informer, ObjectKey};
+use client::{Change, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
-use self::plan::GcAction;
 pub(crate) use self::plan::is_out_of_service;
+use self::plan::{GcAction, TerminatedPods};
 use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
@@ -32,22 +32,19 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 
 const NODE_GONE: Disruption = Disruption { reason: "DeletionByPodGC", message: "PodGC: node no longer exists" };
 
-/// Ended pods.
-const ENDED: Index<Pod> =
-    Index { name: "ended", values: |pod| if pods::is_terminal(pod) { vec![String::new()] } else { Vec::new() } };
-
 struct Controller {
     context: Context,
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     missing: Missing,
+    terminated: Arc<Mutex<TerminatedPods>>,
 }
 
 /// When each pod's node was first found missing, by pod.
 type Missing = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 
-fn lock(missing: &Missing) -> MutexGuard<'_, HashMap<ObjectKey, Instant>> {
-    missing.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The queue key for limiting terminated pods. It cannot collide, because pods always have a namespace.
@@ -59,6 +56,7 @@ pub(crate) fn start(context: &Context) {
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let queue = context.queue("pod-garbage-collector");
     let missing = Missing::default();
+    let terminated = track_terminated(context, &queue);
     feed_pods(context, &nodes, &queue, missing.clone());
     let (on, returned) = (pods.clone(), missing.clone());
     context.feed(&nodes, &queue, move |change| {
@@ -75,11 +73,29 @@ pub(crate) fn start(context: &Context) {
         name.map(|name| keys(&on.on_node(name))).unwrap_or_default()
     });
     let ready = vec![synced(&nodes), synced(&pods)];
-    context.run(queue, Controller { context: context.clone(), nodes, pods, missing }, ready);
+    context.run(queue, Controller { context: context.clone(), nodes, pods, missing, terminated }, ready);
 }
 
 fn keys<K: Observed>(objects: &[Arc<K>]) -> Vec<ObjectKey> {
     objects.iter().map(|object| ObjectKey::of(&**object)).collect()
+}
+
+/// Keeps the terminated pods in order, and enqueues their count when a pod terminates.
+fn track_terminated(context: &Context, queue: &Queue) -> Arc<Mutex<TerminatedPods>> {
+    let terminated: Arc<Mutex<TerminatedPods>> = Arc::default();
+    let tracked = Arc::clone(&terminated);
+    if context.config.terminated_pod_threshold > 0 {
+        context.feed_pods(queue, move |change| {
+            let pod: &Pod = change.object();
+            if matches!(change, Change::Deleted(_)) || !pods::is_terminal(pod) {
+                lock(&tracked).remove(&ObjectKey::of(pod));
+                return Vec::new();
+            }
+            lock(&tracked).insert(pod);
+            if change.old().is_some_and(|old| pods::is_terminal(old)) { Vec::new() } else { vec![count_key()] }
+        });
+    }
+    terminated
 }
 
 fn feed_pods(context: &Context, nodes: &Informer<Node>, queue: &Queue, missing: Missing) {
@@ -100,9 +116,6 @@ fn feed_pods(context: &Context, nodes: &Informer<Node>, queue: &Queue, missing: 
         };
         if suspicious {
             keys.push(ObjectKey::of(&**pod));
-        }
-        if pods::is_terminal(pod) && !change.old().is_some_and(|old| pods::is_terminal(old)) {
-            keys.push(count_key());
         }
         keys
     });
@@ -141,13 +154,10 @@ impl Controller {
     }
 
     async fn limit_ended(&self) -> Result<(), ReconcileError> {
-        if self.pods.count_by_index(&ENDED, "") <= self.context.config.terminated_pod_threshold {
-            return Ok(());
-        }
-        let ended = self.pods.by_index(&ENDED, "");
-        let surplus = plan::surplus(ended, self.context.config.terminated_pod_threshold);
+        let surplus = lock(&self.terminated).surplus(self.context.config.terminated_pod_threshold);
         let mut failure = Ok(());
-        for pod in surplus {
+        for key in surplus {
+            let Some(pod) = self.pods.get_key(&key).filter(|pod| pods::is_terminal(pod)) else { continue };
             if let Err(error) = self.remove(&pod, None).await {
                 failure = Err(error);
             }

@@ -378,7 +378,9 @@ mod tests {
         let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
         context.informers.of::<Namespace>().synced().await;
         super::start(&context);
-        fake.put(&replica_set(2)).unwrap();
+        let mut set = replica_set(2);
+        set.metadata.generation = Some(1);
+        fake.put(&set).unwrap();
         fake.wait_for(status).await.expect("a sync");
         assert!(fake.list::<Pod>().is_empty());
     }

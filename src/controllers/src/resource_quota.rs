@@ -2,6 +2,7 @@
 //! admission (`objects::quota`). Admission does not read the status; it computes usage itself.
 
 mod object_counts;
+mod pod_usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,9 +19,12 @@ use objects::quota::{self, Scopes, Source};
 use objects::resources::{Amounts, add};
 
 use self::object_counts::ObjectCounter;
+use self::pod_usage::PodUsage;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
+use crate::incremental::Incremental;
+use crate::pods;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 use crate::urgency::Urgency;
@@ -32,6 +36,7 @@ struct Controller {
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
     object_counter: ObjectCounter,
+    pod_usage: Incremental<PodUsage>,
     status_writes: Expectations,
 }
 
@@ -41,6 +46,12 @@ pub(crate) fn start(context: &Context) {
     let services = context.informers.of::<Service>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let queue = context.queue("resourcequota");
+    let pod_usage: Incremental<PodUsage> = Incremental::new();
+    let changed = pod_usage.clone();
+    context.on_pod_change(move |change| {
+        let pod = change.object();
+        changed.mark_in(pod.metadata.namespace.as_deref().unwrap_or_default(), pods::name(pod));
+    });
     let later = queue.clone();
     context.on_change(&quotas, move |change| {
         let is_new_spec = change.old().is_none_or(|old| old.spec != change.object().spec);
@@ -60,7 +71,16 @@ pub(crate) fn start(context: &Context) {
     let status_writes = Expectations::default();
     context.run(
         queue,
-        Controller { context: context.clone(), quotas, pods, services, claims, object_counter, status_writes },
+        Controller {
+            context: context.clone(),
+            quotas,
+            pods,
+            services,
+            claims,
+            object_counter,
+            pod_usage,
+            status_writes,
+        },
         ready,
     );
 }
@@ -99,17 +119,47 @@ struct QuotaUsage {
     failure: Option<ReconcileError>,
 }
 
+/// Updates the quota's running total. Reads all pods of the namespace only if the quota is new or its spec has changed.
+/// Also returns the number of pods that it has read.
+fn count_pods(
+    quota: &ResourceQuota,
+    all: &Informer<Pod>,
+    known: Option<(PodUsage, BTreeSet<String>)>,
+    now: Timestamp,
+) -> (PodUsage, usize) {
+    let namespace = quota.metadata.namespace.as_deref().unwrap_or_default();
+    let (mut usage, mut names) = known.filter(|(usage, _)| usage.is_for(quota)).unwrap_or_else(|| {
+        let names = all.in_namespace(namespace).iter().map(|pod| pods::name(pod).to_owned()).collect();
+        (PodUsage::new(quota), names)
+    });
+    names.extend(usage.expired(now));
+    for name in &names {
+        usage.update(name, all.get(namespace, name).as_deref(), now);
+    }
+    (usage, names.len())
+}
+
 impl Controller {
-    async fn count(&self, namespace: &str, scopes: &Scopes, sources: BTreeSet<Source>, now: Timestamp) -> QuotaUsage {
-        let mut count = QuotaUsage::default();
+    async fn count(
+        &self,
+        quota: &ResourceQuota,
+        scopes: &Scopes,
+        sources: BTreeSet<Source>,
+        now: Timestamp,
+    ) -> QuotaUsage {
+        let (key, mut count) = (ObjectKey::of(quota), QuotaUsage::default());
+        let namespace = key.namespace.as_str();
+        if !sources.contains(&Source::Pods) {
+            self.pod_usage.forget(&key);
+        }
         for source in sources {
             match source {
                 Source::Pods => {
-                    for pod in self.pods.in_namespace(namespace).iter().filter(|pod| scopes.cover_pod(pod)) {
-                        add(&mut count.used, &quota::of_pod(pod, now));
-                        count.changes_at =
-                            [count.changes_at, quota::overdue(pod).filter(|at| *at >= now)].into_iter().flatten().min();
-                    }
+                    let (usage, pods_read) = count_pods(quota, &self.pods, self.pod_usage.begin(&key), now);
+                    tracing::trace!(quota = %key, pods_read, "counted pods");
+                    add(&mut count.used, usage.totals());
+                    count.changes_at = usage.changes_at();
+                    self.pod_usage.commit(&key, usage);
                 }
                 Source::Claims => {
                     for claim in self.claims.in_namespace(namespace).iter().filter(|claim| scopes.cover_claim(claim)) {
@@ -162,12 +212,15 @@ impl Reconcile for Controller {
         if !self.status_writes.satisfied(&key, &self.quotas) {
             return Ok(Next::StaleCache);
         }
-        let Some(quota) = self.quotas.get_key(&key) else { return Ok(Next::Done) };
+        let Some(quota) = self.quotas.get_key(&key) else {
+            self.pod_usage.forget(&key);
+            return Ok(Next::Done);
+        };
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
         let sources = hard.keys().filter_map(|name| Source::of(name)).collect();
         let now = Timestamp::now();
-        let count = self.count(&key.namespace, &Scopes::of(&spec), sources, now).await;
+        let count = self.count(&quota, &Scopes::of(&spec), sources, now).await;
         let wanted = status(&hard, &count, quota.status.as_ref());
         if quota.status.as_ref() != Some(&wanted) {
             let mut written = (*quota).clone();
@@ -293,5 +346,21 @@ mod tests {
             Patch::Merge(json!({"spec": {"hard": {"configmaps": null, "services": null, "requests.cpu": null}}}));
         quotas.patch("q", &PatchParams::default(), &fewer).await.unwrap();
         until(&fake, "", &["pods=0"]).await;
+    }
+
+    #[tokio::test]
+    async fn sync_reads_only_changed_pods() {
+        for size in [3, 100] {
+            let fake = FakeApi::new();
+            (0..size).for_each(|n| fake.put(&crate::pods::fixture::pod(&format!("p{n}"), "Running")).unwrap());
+            let informers = Informers::new(fake.client());
+            let (pods, now) = (informers.of::<Pod>(), jiff::Timestamp::now());
+            pods.synced().await;
+            let quota: ResourceQuota = read(json!({"metadata": {"namespace": "ns"}, "spec": {"hard": {"pods": "2"}}}));
+            let (usage, first) = super::count_pods(&quota, &pods, None, now);
+            let (usage, second) = super::count_pods(&quota, &pods, Some((usage, ["p1".to_owned()].into())), now);
+            assert_eq!((first, second), (size, 1));
+            assert_eq!(usize::try_from(usage.totals()["pods"].value()), Ok(size));
+        }
     }
 }

@@ -22,13 +22,22 @@ const BURST: usize = 250;
 pub(super) struct DaemonSetState<'a> {
     pub(super) set: &'a DaemonSet,
     pub(super) nodes: &'a [Arc<Node>],
-    /// The pods it owns.
+    /// The pods it owns, except on the omitted nodes.
     pub(super) pods: &'a [Arc<Pod>],
+    pub(super) omitted: OmittedNodes,
     /// The hash of the present template.
     pub(super) hash: &'a str,
     /// The remaining back-off before a terminated pod is replaced.
     pub(super) backoff: &'a dyn Fn(&Pod) -> Option<Duration>,
     pub(super) now: Timestamp,
+}
+
+/// Counts the nodes that need a pod but are left out of the plan, because they have exactly one, which is available.
+#[derive(Clone, Copy, Default)]
+pub(super) struct OmittedNodes {
+    pub(super) available: i32,
+    /// Those whose pod has the current template.
+    pub(super) updated: i32,
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +99,12 @@ fn update(set: &DaemonSet, desired: i32) -> UpdateLimits {
     UpdateLimits { rolling, surge, unavailable }
 }
 
+/// The most available pods that one sync replaces, if at most `nodes` nodes need a pod.
+pub(super) fn max_updates(set: &DaemonSet, nodes: usize) -> usize {
+    let limits = update(set, i32::try_from(nodes).unwrap_or(i32::MAX));
+    if limits.rolling { usize::try_from(limits.surge.max(limits.unavailable)).unwrap_or(0).min(BURST) } else { 0 }
+}
+
 /// The pods of one node.
 struct NodePods<'a> {
     node: &'a str,
@@ -116,6 +131,7 @@ pub(super) fn plan(state: &DaemonSetState<'_>) -> Plan {
         locals.push(NodePods { node: name, should_run, may_stay, pods });
     }
     let desired = i32::try_from(locals.iter().filter(|local| local.should_run).count()).unwrap_or(i32::MAX);
+    let desired = desired.saturating_add(state.omitted.available);
     let update = update(state.set, desired);
     for local in &locals {
         manage(&mut plan, state, &update, local);
@@ -166,11 +182,11 @@ fn manage(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, lo
     }
 }
 
-fn is_new(pod: &Pod, hash: &str) -> bool {
+pub(super) fn is_new(pod: &Pod, hash: &str) -> bool {
     pods::label(pod, revisions::HASH) == Some(hash)
 }
 
-fn min_ready(set: &DaemonSet) -> i32 {
+pub(super) fn min_ready(set: &DaemonSet) -> i32 {
     set.spec.min_ready_seconds.unwrap_or(0)
 }
 
@@ -227,8 +243,8 @@ fn status(
         observed_generation: state.set.metadata.generation,
         ..state.set.status.clone().unwrap_or_default()
     };
-    (status.current_number_scheduled, status.number_misscheduled, status.number_ready) = (0, 0, 0);
-    let (mut available, mut updated) = (0, 0);
+    let OmittedNodes { mut available, mut updated } = state.omitted;
+    (status.current_number_scheduled, status.number_misscheduled, status.number_ready) = (available, 0, available);
     for local in locals {
         let oldest = local.pods.iter().min_by_key(|p| (!pods::is_ready(p), p.metadata.creation_timestamp.clone()));
         match oldest {
@@ -277,7 +293,15 @@ mod tests {
     }
 
     fn run(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Plan {
-        plan(&DaemonSetState { set, nodes, pods, hash: "new", backoff: &|_| None, now: at(100) })
+        plan(&DaemonSetState {
+            set,
+            nodes,
+            pods,
+            omitted: OmittedNodes::default(),
+            hash: "new",
+            backoff: &|_| None,
+            now: at(100),
+        })
     }
 
     fn names(pods: &[Arc<Pod>]) -> Vec<&str> {
@@ -383,8 +407,15 @@ mod tests {
         assert_eq!((names(&plan.delete), plan.failed.len()), (vec!["p"], 1));
         let pause = Some(Duration::from_secs(2));
         let (nodes, pods) = ([node("a", None)], [failed]);
-        let state =
-            DaemonSetState { set: &set, nodes: &nodes, pods: &pods, hash: "old", backoff: &|_| pause, now: at(100) };
+        let state = DaemonSetState {
+            set: &set,
+            nodes: &nodes,
+            pods: &pods,
+            omitted: OmittedNodes::default(),
+            hash: "old",
+            backoff: &|_| pause,
+            now: at(100),
+        };
         let waits = super::plan(&state);
         assert_eq!((waits.delete.len(), waits.create.len(), waits.requeue_after), (0, 0, pause), "it failed at once");
     }

@@ -30,7 +30,8 @@ pub(super) fn find_new<S: std::borrow::Borrow<ReplicaSet>>(deployment: &Deployme
         let same = |set: &ReplicaSet| {
             set.spec.template.as_ref().is_some_and(|t| accessors::same_template(t, template, is_exact))
         };
-        let candidates = sets.iter().map(<S as std::borrow::Borrow<ReplicaSet>>::borrow).enumerate().filter(|(_, set)| same(set));
+        let candidates =
+            sets.iter().map(<S as std::borrow::Borrow<ReplicaSet>>::borrow).enumerate().filter(|(_, set)| same(set));
         candidates.min_by_key(|(_, set)| age_key(set)).map(|(position, _)| position)
     };
     oldest(true).or_else(|| oldest(false))

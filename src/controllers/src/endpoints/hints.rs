@@ -3,7 +3,7 @@
 //! follow the hints if a matching endpoint exists. No I/O.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{EndpointHints, ForNode, ForZone};
@@ -72,6 +72,28 @@ pub(super) fn capacity(nodes: &[Arc<Node>]) -> BTreeMap<String, i64> {
         *all = all.saturating_add(cpu);
     }
     zones
+}
+
+/// Caches [`capacity`] until a node's zone or CPU changes, so that a pod change does not read all nodes.
+#[derive(Clone, Default)]
+pub(super) struct CapacityCache(Arc<Mutex<Option<BTreeMap<String, i64>>>>);
+
+impl CapacityCache {
+    pub(super) fn get(&self, nodes: impl FnOnce() -> Vec<Arc<Node>>) -> BTreeMap<String, i64> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| capacity(&nodes())).clone()
+    }
+
+    /// Call it before enqueuing the Services that the change affects.
+    pub(super) fn observe(&self, old: Option<&Node>, node: &Node) {
+        // Changes are coalesced: the cache may be from a NotReady state between two Ready ones.
+        let transition = |node: &Node| {
+            let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+            conditions.find(|one| one.type_ == "Ready").and_then(|one| one.last_transition_time.clone())
+        };
+        if old.is_none_or(|old| zone_and_cpu(old) != zone_and_cpu(node) || transition(old) != transition(node)) {
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+    }
 }
 
 /// The hints of the backends of one family, in their order; an error says why there are none.
@@ -246,5 +268,20 @@ mod tests {
         assert_eq!(capacity(&nodes)["b"], i64::MAX);
         nodes.push(node("", "True", "x"));
         assert!(capacity(&nodes).is_empty());
+    }
+
+    #[test]
+    fn capacity_is_computed_once_per_node_change() {
+        for syncs in [2, 200] {
+            let (cache, node, mut scans) = (CapacityCache::default(), Node::default(), 0);
+            for sync in 0..syncs {
+                cache.observe((sync != 1).then_some(&node), &node);
+                cache.get(|| {
+                    scans += 1;
+                    Vec::new()
+                });
+            }
+            assert_eq!(scans, 2);
+        }
     }
 }

@@ -38,6 +38,11 @@ impl CidrSet {
         u32::from(self.cluster.max_prefix_len() - self.mask)
     }
 
+    /// The range with this index, if there is one.
+    pub(super) fn nth(&self, index: u128) -> Option<IpNet> {
+        if index <= self.last()? { self.range(index) } else { None }
+    }
+
     fn range(&self, index: u128) -> Option<IpNet> {
         let start = number(self.cluster.network()) + index.checked_shl(self.host_bits()).unwrap_or(0);
         let address = match self.cluster {

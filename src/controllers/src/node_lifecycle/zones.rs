@@ -3,6 +3,7 @@
 //! time is a parameter.
 
 use std::collections::HashMap;
+#[cfg(test)]
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,6 +66,8 @@ fn is_excluded(node: &Node) -> bool {
 
 /// The index value of all ready nodes.
 const ANY_READY: &str = "ready";
+/// The index value of all other nodes.
+const ANY_NOT_READY: &str = "not ready";
 
 fn index_value((region, zone): &Zone, is_ready: bool) -> String {
     format!("{region}/{zone}/{is_ready}")
@@ -76,16 +79,17 @@ const BY_HEALTH: Index<Node> = Index {
     values: |node| match (is_excluded(node), is_ready(node)) {
         (true, _) => Vec::new(),
         (false, true) => vec![index_value(&zone_of(node), true), ANY_READY.to_owned()],
-        (false, false) => vec![index_value(&zone_of(node), false)],
+        (false, false) => vec![index_value(&zone_of(node), false), ANY_NOT_READY.to_owned()],
     },
 };
 
-/// The counts that decide about `node`. It reads all nodes only if none is ready. Otherwise the other zones matter only
-/// because they show that the cluster is not down, so they are counted as one.
+/// The counts that decide about `node`. The other zones matter only because they show whether the cluster is down, so
+/// they are counted as one.
 pub(super) fn count_for(nodes: &Informer<Node>, node: &Node) -> HashMap<Zone, ZoneCounts> {
     let all_ready = nodes.count_by_index(&BY_HEALTH, ANY_READY);
     if all_ready == 0 {
-        return count(&nodes.list());
+        let not_ready = nodes.count_by_index(&BY_HEALTH, ANY_NOT_READY);
+        return HashMap::from([(zone_of(node), ZoneCounts { ready: 0, not_ready })]);
     }
     let zone = zone_of(node);
     let [ready, not_ready] = [true, false].map(|ready| nodes.count_by_index(&BY_HEALTH, &index_value(&zone, ready)));
@@ -94,6 +98,8 @@ pub(super) fn count_for(nodes: &Informer<Node>, node: &Node) -> HashMap<Zone, Zo
     HashMap::from([(zone, ZoneCounts { ready, not_ready }), (("*".to_owned(), "*".to_owned()), others)])
 }
 
+/// The scan that [`count_for`] replaces.
+#[cfg(test)]
 fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, ZoneCounts> {
     let mut counts: HashMap<Zone, ZoneCounts> = HashMap::new();
     for node in nodes {

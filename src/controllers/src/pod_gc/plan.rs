@@ -1,8 +1,10 @@
 //! Decides which pods to garbage-collect. No I/O.
 
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use client::ObjectKey;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use objects::nodes::is_ready;
 
@@ -44,18 +46,37 @@ pub(super) fn decide<'a>(
     }
 }
 
-/// The ended pods beyond `threshold`: evicted ones first, then the oldest. A threshold of zero keeps all.
-pub(super) fn surplus(mut ended: Vec<Arc<Pod>>, threshold: usize) -> Vec<Arc<Pod>> {
-    if threshold == 0 || ended.len() <= threshold {
-        return Vec::new();
+/// Evicted pods are deleted first, then the oldest.
+type Rank = (bool, Option<Timestamp>);
+
+/// The terminated pods in the order of deletion.
+#[derive(Default)]
+pub(super) struct TerminatedPods {
+    ranks: HashMap<ObjectKey, Rank>,
+    ordered: BTreeSet<(Rank, ObjectKey)>,
+}
+
+impl TerminatedPods {
+    pub(super) fn insert(&mut self, pod: &Pod) {
+        let key = ObjectKey::of(pod);
+        self.remove(&key);
+        let is_evicted = pod.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
+        let rank = (!is_evicted, pod.metadata.creation_timestamp.as_ref().map(|t| t.0));
+        self.ranks.insert(key.clone(), rank);
+        self.ordered.insert((rank, key));
     }
-    let evicted = |pod: &Pod| pod.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
-    ended.sort_by_cached_key(|pod| {
-        let created = pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
-        (!evicted(pod), created, pod.metadata.name.clone())
-    });
-    ended.truncate(ended.len() - threshold);
-    ended
+
+    pub(super) fn remove(&mut self, key: &ObjectKey) {
+        if let Some(rank) = self.ranks.remove(key) {
+            self.ordered.remove(&(rank, key.clone()));
+        }
+    }
+
+    /// The pods beyond `threshold`. A threshold of zero keeps all.
+    pub(super) fn surplus(&self, threshold: usize) -> Vec<ObjectKey> {
+        let count = if threshold == 0 { 0 } else { self.ordered.len().saturating_sub(threshold) };
+        self.ordered.iter().take(count).map(|(_, key)| key.clone()).collect()
+    }
 }
 
 #[cfg(test)]
@@ -102,12 +123,25 @@ mod tests {
             let mut pod = pod(name, "Failed");
             pod.metadata.creation_timestamp = Some(Time(at(second)));
             pod.status.as_mut().unwrap().reason = reason.map(str::to_owned);
-            Arc::new(pod)
+            pod
         };
-        let all = vec![aged("young", 30, None), aged("old", 10, None), aged("evicted", 20, Some("Evicted"))];
-        let names = |keep| surplus(all.clone(), keep).iter().map(|p| pods::name(p).to_owned()).collect::<Vec<_>>();
+        let all = [aged("young", 30, None), aged("old", 10, None), aged("evicted", 20, Some("Evicted"))];
+        let mut terminated = TerminatedPods::default();
+        all.iter().chain(&all).for_each(|pod| terminated.insert(pod));
+        let names = |keep| terminated.surplus(keep).into_iter().map(|key| key.name).collect::<Vec<_>>();
         assert_eq!(names(2), ["evicted"]);
         assert_eq!(names(1), ["evicted", "old"]);
         assert!(names(3).is_empty() && names(0).is_empty());
+    }
+
+    #[test]
+    fn returns_only_the_surplus() {
+        for size in [3, 300] {
+            let mut terminated = TerminatedPods::default();
+            (0..=size).for_each(|number| terminated.insert(&pod(&format!("p{number}"), "Failed")));
+            assert_eq!(terminated.surplus(size), [ObjectKey::new("ns", "p0")]);
+            terminated.remove(&ObjectKey::new("ns", "p1"));
+            assert!(terminated.surplus(size).is_empty());
+        }
     }
 }
