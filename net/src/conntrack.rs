@@ -18,7 +18,7 @@ use tracing::debug;
 use crate::config::Protocol;
 use crate::error::NetError;
 use crate::family::Address;
-use crate::netlink::conntrack::Flow;
+use crate::netlink::conntrack::{Flow, FlowFilter};
 use crate::netlink::{self, Conntrack};
 use crate::netns::Netns;
 use crate::nft::port_conflicts::PortArbiter;
@@ -113,6 +113,13 @@ impl<A: Address> Stale<A> {
         self.0.is_empty()
     }
 
+    /// The flows to list. Established TCP connections, which are most flows, are never copied from the kernel.
+    fn queries(&self) -> Vec<(Protocol, FlowFilter)> {
+        let all =
+            [(Protocol::Udp, FlowFilter::Protocol(Protocol::Udp.number())), (Protocol::Tcp, FlowFilter::Unanswered)];
+        all.into_iter().filter(|(protocol, _)| self.0.keys().any(|(of, ..)| of == protocol)).collect()
+    }
+
     fn covers_flow(&self, protocol: Protocol, flow: &Flow) -> bool {
         let Some((to, served_by)) = ends::<A>(flow) else { return false };
         // A flow with replies may be routed through this node to the same port on another machine.
@@ -137,25 +144,19 @@ impl<A: Address> Stale<A> {
 
 /// Deletes the stale flows; returns how many.
 pub(crate) async fn delete_stale<A: Address>(connection: &Conntrack, stale: &Stale<A>) -> netlink::Result<usize> {
-    let concerns = |protocol| stale.0.keys().any(|(of, ..)| *of == protocol);
-    let (udp, tcp) = (concerns(Protocol::Udp), concerns(Protocol::Tcp));
-    if !udp && !tcp {
-        return Ok(0);
-    }
-    let is_wanted = move |flow: &Flow| match protocol(flow) {
-        Some(Protocol::Udp) => udp,
-        Some(Protocol::Tcp) => tcp && !flow.is_answered,
-        _ => false,
-    };
     let mut deleted = 0;
-    for flow in connection.flows(A::IS_IPV6, is_wanted).await? {
-        if !protocol(&flow).is_some_and(|protocol| stale.covers_flow(protocol, &flow)) {
-            continue;
-        }
-        match connection.delete(&flow).await {
-            Ok(()) => deleted += 1,
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
+    for (wanted, filter) in stale.queries() {
+        let is_wanted =
+            move |flow: &Flow| protocol(flow) == Some(wanted) && (wanted == Protocol::Udp || !flow.is_answered);
+        for flow in connection.flows(A::IS_IPV6, filter, is_wanted).await? {
+            if !stale.covers_flow(wanted, &flow) {
+                continue;
+            }
+            match connection.delete(&flow).await {
+                Ok(()) => deleted += 1,
+                Err(error) if error.is_not_found() => {}
+                Err(error) => return Err(error),
+            }
         }
     }
     Ok(deleted)
@@ -302,5 +303,17 @@ mod tests {
         let node = Ipv4Addr::new(192, 0, 2, 2);
         assert!(stale.covers(UDP, (node, 30053), A));
         assert!(!stale.covers(UDP, (node, 30053), (node, 30053)));
+    }
+
+    #[test]
+    fn one_filtered_query_covers_any_number_of_services() {
+        let queries = |protocol, services: u16| {
+            let before = (0..services).map(|port| ((protocol, Some(VIP), port), Arc::new(Backends::from([A]))));
+            stale(&Flows(before.collect()), &Flows::default()).queries()
+        };
+        for services in [1, 1_000] {
+            assert_eq!(queries(Protocol::Tcp, services), [(Protocol::Tcp, FlowFilter::Unanswered)]);
+            assert_eq!(queries(UDP, services), [(UDP, FlowFilter::Protocol(17))]);
+        }
     }
 }

@@ -300,6 +300,13 @@ impl Net {
         }
     }
 
+    pub(crate) async fn set_peer_rules6(&self, peers: (Vec<Ipv6Addr>, Vec<Ipv6Addr>)) -> Result<(), NetError> {
+        match &self.inner.ipv6 {
+            Some(second) => second.rules.lock().await.set_peers(peers).await,
+            None => Ok(()),
+        }
+    }
+
     pub(crate) async fn apply_host_ports6(&self) -> Result<(), NetError> {
         let Some(second) = &self.inner.ipv6 else { return Ok(()) };
         let mut rules = second.rules.lock().await;

@@ -14,6 +14,7 @@ use rtnetlink::{LinkVxlan, LinkWireguard};
 use crate::Net;
 use crate::error::NetError;
 use crate::links::{NetlinkContext as _, index_of, pod};
+use crate::netlink::conntrack::FlowFilter;
 use crate::netlink::nftables::{Batch, Family};
 use crate::netlink::route::{Change as Link, bridge, pair};
 use crate::netlink::{self, Conntrack, Nftables, RouteSocket};
@@ -207,7 +208,7 @@ async fn attempt(what: Attempt) -> netlink::Result<()> {
             RouteSocket::open()?.add_link(link).await
         }
         Attempt::Wireguard => RouteSocket::open()?.add_link(LinkWireguard::new("probe-wg")).await,
-        Attempt::Conntrack => Conntrack::open()?.flows(false, |_| false).await.map(drop),
+        Attempt::Conntrack => Conntrack::open()?.flows(false, FlowFilter::Unanswered, |_| false).await.map(drop),
         Attempt::Rule(make) => {
             let (kind, rule) = make();
             let connection = Nftables::open()?;

@@ -136,8 +136,8 @@ impl Net {
         let second = (family::all(resolving()), family::all(nodes()));
         fabric.peers = Some(peers);
         drop(fabric);
-        self.inner.rules.lock().await.update(|inputs| (inputs.neighbours, inputs.nodes) = first).await?;
-        self.update_rules6(|inputs| (inputs.neighbours, inputs.nodes) = second).await
+        self.inner.rules.lock().await.set_peers(first).await?;
+        self.set_peer_rules6(second).await
     }
 }
 

@@ -163,20 +163,47 @@ impl<A: Address> ServiceRules<A> {
         self.services_synced = true;
         let change = self.inputs.services.update(updates);
         if !change.old.is_empty() || !change.new.is_empty() {
-            self.refresh_listeners();
+            // Listing the host's sockets takes milliseconds, and they cannot conflict with a cluster IP.
+            let is_exposed =
+                change.new.iter().any(|port| port.frontends().any(|(ip, _)| ip.is_none() || ip != port.cluster_ip));
+            if is_exposed {
+                self.refresh_listeners();
+            }
             let update = self.shared.take().and_then(|shared| shared.update(&self.inputs, &mut self.numbers, &change));
-            if let Some((shared, PartialUpdate { rules: [old, new], flows: [old_flows, new_flows] })) = update
-                && self.firewall.apply_part(&old, new).await
-            {
-                let stale = conntrack::stale(&old_flows, &new_flows);
-                self.flows.replace_part(&old_flows, new_flows);
-                self.shared = Some(shared);
-                self.delete_flows(stale).await;
+            self.apply_partial(update).await;
+            if !is_exposed {
+                self.refresh_listeners();
             }
         } else if self.shared.is_none() {
             self.refresh_listeners();
         }
         self.sync().await
+    }
+
+    /// Sets the other nodes' pod gateway addresses and their own addresses.
+    pub(crate) async fn set_peers(&mut self, (neighbours, nodes): (Vec<A>, Vec<A>)) -> Result<(), NetError> {
+        let neighbours = std::mem::replace(&mut self.inputs.neighbours, neighbours);
+        let nodes = std::mem::replace(&mut self.inputs.nodes, nodes);
+        if !self.is_off() {
+            self.refresh_listeners();
+        }
+        let shared = self.shared.take();
+        let update =
+            shared.and_then(|shared| shared.update_peers(&self.inputs, &mut self.numbers, &neighbours, &nodes));
+        self.apply_partial(update).await;
+        self.sync().await
+    }
+
+    /// If there is no update or it fails, the next [`Self::sync`] renders the whole ruleset.
+    async fn apply_partial(&mut self, update: Option<(SharedKeys<A>, PartialUpdate<A>)>) {
+        if let Some((shared, PartialUpdate { rules: [old, new], flows: [old_flows, new_flows] })) = update
+            && self.firewall.apply_part(&old, new).await
+        {
+            let stale = conntrack::stale(&old_flows, &new_flows);
+            self.flows.replace_part(&old_flows, new_flows);
+            self.shared = Some(shared);
+            self.delete_flows(stale).await;
+        }
     }
 
     /// Rewrites the table if another program removed it, and returns whether it did.

@@ -14,6 +14,34 @@ const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
+const FILTER: u16 = 25;
+const STATUS_MASK: u16 = 26;
+
+/// The status bit of a flow that has had a reply.
+const ANSWERED: u32 = 1 << 1;
+
+/// Selects flows in the kernel, so that the others are not copied. Kernels before 5.15 may return further flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FlowFilter {
+    /// The IP protocol's number.
+    Protocol(u8),
+    Unanswered,
+}
+
+impl FlowFilter {
+    fn attributes(self) -> Attributes {
+        /// The filter flag for the protocol number, which the kernel reads in native byte order.
+        const BY_PROTOCOL: u32 = 1 << 3;
+        match self {
+            Self::Protocol(number) => {
+                let tuple = Attributes::new().nest(2, &Attributes::new().bytes(1, &[number]));
+                let flags = Attributes::new().bytes(1, &BY_PROTOCOL.to_ne_bytes());
+                Attributes::new().nest(ORIGINAL, &tuple).nest(FILTER, &flags)
+            }
+            Self::Unanswered => Attributes::new().number(STATUS, 0).number(STATUS_MASK, ANSWERED),
+        }
+    }
+}
 
 /// One direction of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +66,6 @@ pub(crate) struct Flow {
 impl Flow {
     /// `None` for a flow without ports.
     fn read(body: &[u8]) -> Option<Self> {
-        const ANSWERED: u32 = 1 << 1;
         let ([family, ..], all) = body.split_first_chunk::<4>()?;
         let (protocol, original) = parse_tuple(attributes::find(all, ORIGINAL)?)?;
         let (_, reply) = parse_tuple(attributes::find(all, REPLY)?)?;
@@ -70,15 +97,16 @@ impl Conntrack {
         Socket::open().map(Self)
     }
 
-    /// Lists a family's flows that match the filter.
+    /// Lists a family's flows that match both `filter` and `is_wanted`.
     pub(crate) async fn flows(
         &self,
         is_ipv6: bool,
+        filter: FlowFilter,
         is_wanted: impl Fn(&Flow) -> bool + Send + 'static,
     ) -> Result<Vec<Flow>> {
         let mut request = Request::default();
         let family = if is_ipv6 { 10 } else { 2 };
-        request.push(GET, LIST, (family, 0), &Attributes::new());
+        request.push(GET, LIST, (family, 0), &filter.attributes());
         self.0.request(request, move |body| Flow::read(body).filter(|flow| is_wanted(flow))).await
     }
 
@@ -112,5 +140,18 @@ mod tests {
         assert_eq!((flow.original.to, flow.reply.from), ((service.0.into(), 53), (pod.0.into(), 5353)));
         let name = Attributes::new().bytes(ORIGINAL, original.encoded().unwrap()).number(ID, 7);
         assert_eq!(flow.name, (2, name));
+    }
+
+    #[test]
+    fn filters_encode_protocol_and_status() {
+        let by_protocol = FlowFilter::Protocol(17).attributes();
+        let path = |kinds: &[u16]| {
+            kinds.iter().try_fold(by_protocol.encoded()?, |all, kind| attributes::find(all, *kind)).map(<[u8]>::to_vec)
+        };
+        assert_eq!(path(&[ORIGINAL, 2, 1]), Some(vec![17]));
+        assert_eq!(path(&[FILTER, 1]), Some(8_u32.to_ne_bytes().to_vec()));
+        let unanswered = FlowFilter::Unanswered.attributes();
+        let numbers = [STATUS, STATUS_MASK].map(|kind| attributes::number(unanswered.encoded().unwrap(), kind));
+        assert_eq!(numbers, [Some(0), Some(2)]);
     }
 }

@@ -114,7 +114,7 @@ fn add_set(batch: Batch, table_ref: TableRef<'_>, name: SetName) -> Batch {
         SetName::NodePorts | SetName::UnservedNodePorts => (&by_port, Maps::Verdicts),
         SetName::HostPorts => (&by_port, to_endpoint),
         SetName::HostAddressPorts => (&by_address, to_endpoint),
-        SetName::Endpoints => (&[T::MARK, T::MARK], to_endpoint),
+        SetName::Endpoints | SetName::MoreEndpoints(_) => (&[T::MARK, T::MARK], to_endpoint),
         SetName::EndpointChains => (&[T::MARK, T::MARK], Maps::Verdicts),
         SetName::IngressPods | SetName::EgressPods => (&[address], Maps::Verdicts),
         // The group ID is stored as an IPv4-typed field.
@@ -297,7 +297,7 @@ fn encode_action(rule: &mut Vec<Expression>, layout: &Layout, action: &Action) {
         }
         Action::Balance { group, size } => {
             choice(rule, *group, *size);
-            translate(rule, layout, Some(SetName::Endpoints));
+            translate(rule, layout, Some(SetName::endpoints_of(*group)));
         }
         Action::Choose { group, size } => {
             choice(rule, *group, *size);

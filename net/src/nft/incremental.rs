@@ -3,12 +3,12 @@
 //! A Service's chains and endpoints are its own. Its addresses and ports may also be used by other parts of the table,
 //! and [`SharedKeys`] counts these uses. A change that can affect another part of the table needs the whole ruleset.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 
 use super::model::{Ruleset, SetName, key};
 use super::port_conflicts::PortArbiter;
-use super::render::{Inputs, StableIds, effective_ports, render_ports};
+use super::render::{Inputs, StableIds, effective_ports, fallback_dns_ports, render_ports};
 use crate::config::Protocol;
 use crate::conntrack::Flows;
 use crate::family::Address;
@@ -20,6 +20,10 @@ enum SharedKey<A> {
     Frontend(Protocol, Option<A>, u16),
     ClusterIp(A),
     Hairpin(A),
+    /// An external IP or load balancer IP that a Service has requested, whether or not it may use it.
+    Requested(A),
+    /// A Service replaces the node's DNS server.
+    DnsReplacement,
 }
 
 /// How often the table uses each key that is not private to one Service.
@@ -36,6 +40,7 @@ impl<A: Address> SharedKeys<A> {
     pub(crate) fn new(inputs: &Inputs<A>) -> Self {
         let (guard, mut all) = (PortArbiter::new(inputs), Self(HashMap::new()));
         effective_ports(inputs, &guard).iter().flat_map(keys).for_each(|key| all.add(key));
+        inputs.services.ports().flat_map(requests).for_each(|key| all.add(key));
         for (protocol, ip, port) in guard.host_exceptions() {
             all.add(SharedKey::Frontend(protocol, Some(ip), port));
         }
@@ -76,14 +81,48 @@ impl<A: Address> SharedKeys<A> {
         let guard = PortArbiter::new(inputs);
         let [old, new] =
             [&change.old, &change.new].map(|ports| ports.iter().map(|port| guard.service(port)).collect::<Vec<_>>());
+        change.old.iter().flat_map(requests).for_each(|key| self.remove(key));
+        change.new.iter().flat_map(requests).for_each(|key| self.add(key));
+        self.replace(inputs, ids, &old, &new)
+    }
+
+    /// Like [`Self::update`], for a change of the other nodes.
+    pub(crate) fn update_peers(
+        self,
+        inputs: &Inputs<A>,
+        ids: &mut StableIds<A>,
+        old_neighbours: &[A],
+        old_nodes: &[A],
+    ) -> Option<(Self, PartialUpdate<A>)> {
+        // No Service may use the address of another node.
+        let before: HashSet<&A> = old_nodes.iter().collect();
+        let after: HashSet<&A> = inputs.nodes.iter().collect();
+        if before.symmetric_difference(&after).any(|ip| self.0.contains_key(&SharedKey::Requested(**ip))) {
+            return None;
+        }
+        let is_replaced = self.0.contains_key(&SharedKey::DnsReplacement);
+        let dns = inputs.dns.filter(|dns| !is_replaced && dns.server_endpoint().is_some());
+        let [old, new] = [old_neighbours, inputs.neighbours.as_slice()]
+            .map(|neighbours| dns.map(|dns| fallback_dns_ports(dns, neighbours)).unwrap_or_default());
+        self.replace(inputs, ids, &old, &new)
+    }
+
+    /// Renders the replacement of some effective ports.
+    fn replace(
+        mut self,
+        inputs: &Inputs<A>,
+        ids: &mut StableIds<A>,
+        old: &[ServicePort<A>],
+        new: &[ServicePort<A>],
+    ) -> Option<(Self, PartialUpdate<A>)> {
         old.iter().flat_map(keys).for_each(|key| self.remove(key));
-        let shared: Vec<_> = old.iter().chain(&new).flat_map(keys).filter(|key| self.0.contains_key(key)).collect();
-        let before = render_ports(inputs, &old, ids);
-        ids.release(&old, &new);
-        let mut rules = [before, render_ports(inputs, &new, ids)];
+        let shared: Vec<_> = old.iter().chain(new).flat_map(keys).filter(|key| self.0.contains_key(key)).collect();
+        let before = render_ports(inputs, old, ids);
+        ids.release(old, new);
+        let mut rules = [before, render_ports(inputs, new, ids)];
         for used in shared {
             let (set, element) = match used {
-                SharedKey::Frontend(..) => return None,
+                SharedKey::Frontend(..) | SharedKey::Requested(_) | SharedKey::DnsReplacement => return None,
                 SharedKey::ClusterIp(ip) => (SetName::ClusterIps, key::address(ip)),
                 SharedKey::Hairpin(ip) => (SetName::Hairpin, key::pair(ip, ip)),
             };
@@ -93,7 +132,7 @@ impl<A: Address> SharedKeys<A> {
             }
         }
         new.iter().flat_map(keys).for_each(|key| self.add(key));
-        Some((self, PartialUpdate { rules, flows: [Flows::from_ports(&old), Flows::from_ports(&new)] }))
+        Some((self, PartialUpdate { rules, flows: [Flows::from_ports(old), Flows::from_ports(new)] }))
     }
 }
 
@@ -101,6 +140,12 @@ fn keys<A: Address>(port: &ServicePort<A>) -> Vec<SharedKey<A>> {
     let frontends = port.frontends().map(|(ip, number)| SharedKey::Frontend(port.protocol, ip, number));
     let local = port.endpoints.iter().filter(|endpoint| endpoint.local).map(|endpoint| SharedKey::Hairpin(endpoint.ip));
     frontends.chain(port.cluster_ip.map(SharedKey::ClusterIp)).chain(local).collect()
+}
+
+/// The keys of a port before conflict resolution.
+fn requests<A: Address>(port: &ServicePort<A>) -> Vec<SharedKey<A>> {
+    let addresses = port.external_ips.iter().chain(&port.load_balancer_ips).map(|ip| SharedKey::Requested(*ip));
+    addresses.chain(port.name.starts_with(DNS_REPLACEMENT_PREFIX).then_some(SharedKey::DnsReplacement)).collect()
 }
 
 #[cfg(test)]
@@ -122,6 +167,24 @@ mod tests {
 
     fn empty_inputs() -> Inputs {
         Inputs::new("rk0", "10.42.0.0/16".parse().unwrap(), "10.43.0.0/16".parse().unwrap(), NODE)
+    }
+
+    fn inputs_with_dns() -> Inputs {
+        let (server, elsewhere) =
+            (SocketAddrV4::new(Ipv4Addr::new(10, 42, 0, 1), 53), Some(Ipv4Addr::new(169, 254, 20, 11)));
+        Inputs { dns: Some(DnsRedirect { vip: Ipv4Addr::new(10, 43, 0, 10), server, elsewhere }), ..empty_inputs() }
+    }
+
+    /// Replaces the other nodes, and renders the change.
+    fn set_peers(
+        inputs: &mut Inputs,
+        ids: &mut StableIds,
+        peers: &[u8],
+    ) -> Option<(SharedKeys<Ipv4Addr>, PartialUpdate<Ipv4Addr>)> {
+        let (shared, neighbours, nodes) = (SharedKeys::new(inputs), inputs.neighbours.clone(), inputs.nodes.clone());
+        inputs.neighbours = peers.iter().map(|peer| Ipv4Addr::new(10, 42, *peer, 1)).collect();
+        inputs.nodes = peers.iter().map(|peer| Ipv4Addr::new(192, 0, 2, *peer)).collect();
+        shared.update_peers(inputs, ids, &neighbours, &nodes)
     }
 
     fn endpoint(number: u8) -> Endpoint {
@@ -167,15 +230,18 @@ mod tests {
 
     #[test]
     fn partial_updates_equal_the_whole_ruleset() {
-        let (mut rng, mut inputs, mut ids) = (StdRng::seed_from_u64(1), empty_inputs(), StableIds::default());
-        let server = SocketAddrV4::new(Ipv4Addr::new(10, 42, 0, 1), 53);
-        inputs.dns = Some(DnsRedirect { vip: Ipv4Addr::new(10, 43, 0, 10), server, elsewhere: None });
+        let (mut rng, mut inputs, mut ids) = (StdRng::seed_from_u64(1), inputs_with_dns(), StableIds::default());
         let (mut applied, mut flows, mut partial) = (render(&inputs, &mut ids), Flows::from_inputs(&inputs), 0);
-        for _ in 0..500 {
-            let shared = SharedKeys::new(&inputs);
-            let updates: ServiceUpdates = (0..rng.random_range(1..3)).map(|_| random_service(&mut rng)).collect();
-            let change = inputs.services.update(updates);
-            let update = shared.update(&inputs, &mut ids, &change);
+        for round in 0..500 {
+            let update = if round % 5 == 4 {
+                let peers: Vec<u8> = (4..9).filter(|_| rng.random_bool(0.5)).collect();
+                set_peers(&mut inputs, &mut ids, &peers)
+            } else {
+                let shared = SharedKeys::new(&inputs);
+                let updates: ServiceUpdates = (0..rng.random_range(1..3)).map(|_| random_service(&mut rng)).collect();
+                let change = inputs.services.update(updates);
+                shared.update(&inputs, &mut ids, &change)
+            };
             let known_ids = ids.count();
             let (whole, all_flows) = (render(&inputs, &mut ids), Flows::from_inputs(&inputs));
             if let Some((shared, PartialUpdate { rules: [old, new], flows: [old_flows, new_flows] })) = update {
@@ -208,5 +274,35 @@ mod tests {
             rules.map(|rules| rules.chains.len() + rules.sets.values().flatten().count())
         };
         assert_eq!([rendered_objects(10), rendered_objects(1_000)], [[4, 4]; 2]);
+    }
+
+    /// The inputs and the ruleset of a node with this many Services.
+    fn cluster(services: u16, ids: &mut StableIds) -> (Inputs, Ruleset) {
+        let mut inputs = inputs_with_dns();
+        let all = (100..100 + services).map(|number| service(number, vec![endpoint(7)]));
+        inputs.services.update(all.map(|(key, port)| (key, vec![port])).collect());
+        let rules = render(&inputs, ids);
+        (inputs, rules)
+    }
+
+    #[test]
+    fn a_new_node_renders_only_the_dns_fallback_in_any_cluster() {
+        let rendered_chains = |services| {
+            let mut ids = StableIds::default();
+            let (mut inputs, _) = cluster(services, &mut ids);
+            let (_, PartialUpdate { rules, .. }) = set_peers(&mut inputs, &mut ids, &[2]).unwrap();
+            rules.map(|rules| rules.chains.len())
+        };
+        assert_eq!([rendered_chains(10), rendered_chains(1_000)], [[0, 2]; 2]);
+    }
+
+    #[test]
+    fn endpoints_are_spread_over_maps() {
+        let largest_map = |services| {
+            let (_, rules) = cluster(services, &mut StableIds::default());
+            let is_endpoint_map = |name: &SetName| matches!(name, SetName::Endpoints | SetName::MoreEndpoints(_));
+            rules.sets.iter().filter(|(name, _)| is_endpoint_map(name)).map(|(_, elements)| elements.len()).max()
+        };
+        assert_eq!([largest_map(100), largest_map(1_000)], [Some(64); 2]);
     }
 }

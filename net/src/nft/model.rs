@@ -179,6 +179,8 @@ pub(crate) enum SetName {
     Hairpin,
     /// Group, number → address, port.
     Endpoints,
+    /// Like `Endpoints`, for other groups. Holds an index into [`MORE_ENDPOINTS`].
+    MoreEndpoints(usize),
     /// Group, index → chain, for Services with session affinity.
     EndpointChains,
     /// Endpoint and client pairs for session affinity. The kernel adds them, with timeouts.
@@ -195,8 +197,40 @@ pub(crate) enum SetName {
     PeerRanges,
 }
 
+/// The kernel checks each new element against every rule that uses its map, so the groups are spread over several maps.
+const MORE_ENDPOINTS: [&str; 15] = [
+    "endpoints-1",
+    "endpoints-2",
+    "endpoints-3",
+    "endpoints-4",
+    "endpoints-5",
+    "endpoints-6",
+    "endpoints-7",
+    "endpoints-8",
+    "endpoints-9",
+    "endpoints-10",
+    "endpoints-11",
+    "endpoints-12",
+    "endpoints-13",
+    "endpoints-14",
+    "endpoints-15",
+];
+/// The number of consecutive group IDs that share a map.
+const GROUPS_PER_BLOCK: u32 = 128;
+
 impl SetName {
+    /// The map that holds a group's endpoints.
+    pub(crate) fn endpoints_of(group: u32) -> Self {
+        let block = usize::try_from(group / GROUPS_PER_BLOCK).unwrap_or_default();
+        (block % (MORE_ENDPOINTS.len() + 1)).checked_sub(1).map_or(Self::Endpoints, Self::MoreEndpoints)
+    }
+
     /// The sets of the Service table.
+    pub(crate) fn of_services() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain((0..MORE_ENDPOINTS.len()).map(Self::MoreEndpoints))
+    }
+
+    /// One set of each kind in the Service table.
     pub(crate) const ALL: [SetName; 11] = [
         SetName::ClusterIps,
         SetName::Services,
@@ -226,6 +260,7 @@ impl SetName {
             SetName::HostAddressPorts => "host-address-ports",
             SetName::Hairpin => "hairpin",
             SetName::Endpoints => "endpoints",
+            SetName::MoreEndpoints(index) => MORE_ENDPOINTS[index],
             SetName::EndpointChains => "endpoint-chains",
             SetName::Affinity => "affinity",
             SetName::IngressPods => "ingress-pods",

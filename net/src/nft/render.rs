@@ -2,7 +2,7 @@
 //! [`StableIds`], so that successive rulesets differ only where the inputs do.
 //!
 //! One verdict map lookup finds a Service's chain, regardless of the number of Services. The chain has one rule, which
-//! draws a random number and looks up the endpoint in a map shared by all Services.
+//! draws a random number and looks up the endpoint in a map that it shares with other Services.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -181,7 +181,7 @@ pub(super) fn render_ports<A: Address>(
 }
 
 fn empty_ruleset() -> Ruleset {
-    Ruleset { chains: BTreeMap::new(), sets: SetName::ALL.map(|name| (name, Elements::new())).into() }
+    Ruleset { chains: BTreeMap::new(), sets: SetName::of_services().map(|name| (name, Elements::new())).collect() }
 }
 
 fn add_ports<A: Address>(inputs: &Inputs<A>, ports: &[ServicePort<A>], numbers: &mut StableIds<A>, out: &mut Ruleset) {
@@ -203,11 +203,14 @@ pub(crate) fn effective_ports<A: Address>(inputs: &Inputs<A>, guard: &PortArbite
     let mut ports: Vec<_> = services.filter(|port| !taken(port)).map(|port| guard.service(port)).collect();
     let own = Endpoint { ip, port, local: true };
     ports.extend(dns_ports("dns", dns.vip, &[own]));
-    if let Some(vip) = dns.elsewhere {
-        let others = inputs.neighbours.iter().map(|ip| Endpoint { ip: *ip, port: DNS_PORT, local: false });
-        ports.extend(dns_ports("dns-elsewhere", vip, &others.collect::<Vec<_>>()));
-    }
+    ports.extend(fallback_dns_ports(dns, &inputs.neighbours));
     ports
+}
+
+/// The ports of the fallback IP, which lead to the DNS servers of other nodes.
+pub(super) fn fallback_dns_ports<A: Address>(dns: DnsRedirect<A>, neighbours: &[A]) -> Vec<ServicePort<A>> {
+    let others: Vec<_> = neighbours.iter().map(|ip| Endpoint { ip: *ip, port: DNS_PORT, local: false }).collect();
+    dns.elsewhere.into_iter().flat_map(|vip| dns_ports("dns-elsewhere", vip, &others)).collect()
 }
 
 fn dns_ports<A: Address>(name: &str, vip: A, servers: &[Endpoint<A>]) -> [ServicePort<A>; 2] {
@@ -405,7 +408,7 @@ impl<A: Address> BalancingChains<'_, A> {
         let mut size = 0;
         for endpoint in endpoints {
             let value = Data::Endpoint(endpoint.ip.into(), endpoint.port);
-            insert(self.out, SetName::Endpoints, key::member(group, size), value);
+            insert(self.out, SetName::endpoints_of(group), key::member(group, size), value);
             size += 1;
         }
         Rule::new([], Action::Balance { group, size }).comment(&self.port.name)

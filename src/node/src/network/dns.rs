@@ -21,8 +21,8 @@ use net::dns::{Custom, HostResolvers, Zone};
 use net::{DnsRedirect, Net, NetError};
 use tokio::sync::watch;
 
-use self::extra_records::ExtraRecords;
 pub(crate) use self::extra_records::collection;
+use self::extra_records::{ExtraRecords, ExtrasChange};
 use self::service_records::ServiceRecords;
 pub use crate::compat::dns::*;
 use crate::context::{Context, deref_to_base};
@@ -174,10 +174,9 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     };
     tracing::info!(%address, vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
     loop {
-        let mut extras_differ = false;
+        let mut extras_change = None;
         let other = async {
-            extras.changed().await;
-            extras_differ = true;
+            extras_change = Some(extras.changed().await);
             true
         };
         if !changes.next_or(other).await {
@@ -185,7 +184,10 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
         }
         // After a failure, the supervisor starts another process with the whole zone.
         let delta = records.update(&sources, changes.take().keys);
-        if extras_differ {
+        if let Some(ExtrasChange::Nodes(nodes)) = &extras_change {
+            context.data_plane.dns.update_zone(nodes.clone()).await;
+        }
+        if matches!(extras_change, Some(ExtrasChange::Config)) {
             let config = Config::Dns { zone: whole_zone(&records, &extras), custom: extras.custom() };
             context.data_plane.dns.apply(config, sockets.clone()).await;
         } else if !delta.is_empty() {

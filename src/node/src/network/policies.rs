@@ -8,6 +8,7 @@
 //! The loop is level-triggered, like the one for Services. A pod gets its network only after its policies have been
 //! evaluated ([`PolicyCoverage`]), and `net` installs the rules before the pod's address. While no policy exists, only
 //! policies are watched. Changes that cannot affect the tables, such as pods that no local rule selects, are ignored.
+//! A change to a selected pod is applied to the previous model.
 
 pub mod admin_policies;
 pub mod admin_policy_stream;
@@ -36,7 +37,7 @@ use self::compile::PolicyName;
 use self::model::PolicyModel;
 use self::peer_filter::PeerFilter;
 use self::peer_info::{NodePeerInfo, PodPeerInfo};
-use self::pod_index::{PodIndex, PodIndexCache};
+use self::pod_index::{PodChange, PodIndex, PodIndexCache};
 use crate::context::{Context, deref_to_base};
 use crate::network::rebuild_throttle::RebuildThrottle;
 use crate::network::{node_changes, sleep};
@@ -116,15 +117,21 @@ async fn run(context: &PolicyContext) {
     let mut set = PolicyTables::default();
     let (mut backoff, mut pace) = (Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY), RebuildThrottle::default());
     loop {
-        let (list, admin_policies) = (policies.list(), admin_stream.snapshot());
-        if list.is_empty() && admin_policies.is_empty() {
-            inputs = None;
-        } else if inputs.is_none() {
-            inputs = Some(PolicyInputs::open(context).await);
-        }
-        let (desired, covered) = match &mut inputs {
-            Some(inputs) => inputs.compute_tables(context, &list, &admin_policies),
-            None => (PolicyTables::unrestricted(context), CoveredPods::All),
+        let (desired, covered) = if let Some(updated) = inputs.as_mut().and_then(|inputs| inputs.update_tables(context))
+        {
+            updated
+        } else {
+            drain(&mut changes);
+            let (list, admin_policies) = (policies.list(), admin_stream.snapshot());
+            if list.is_empty() && admin_policies.is_empty() {
+                inputs = None;
+            } else if inputs.is_none() {
+                inputs = Some(PolicyInputs::open(context).await);
+            }
+            match &mut inputs {
+                Some(inputs) => inputs.compute_tables(context, &list, &admin_policies),
+                None => (PolicyTables::unrestricted(context), CoveredPods::All),
+            }
         };
         let retry = match desired.apply(context, &mut set).await {
             Ok(()) => {
@@ -147,7 +154,6 @@ async fn run(context: &PolicyContext) {
         if !pace.after(change).await {
             return;
         }
-        drain(&mut changes);
     }
 }
 
@@ -169,9 +175,9 @@ impl PolicyTables {
     fn build(
         context: &PolicyContext,
         model: &PolicyModel,
-        own: &[(&str, PodPeerInfo)],
+        own: &[(String, PodPeerInfo)],
     ) -> (Self, BTreeSet<PolicyName>) {
-        let own = || own.iter().map(|(uid, pod)| (*uid, pod));
+        let own = || own.iter().map(|(uid, pod)| (uid.as_str(), pod));
         let (first, mut too_large) = compile::table_within_budgets(model, own());
         let ipv6 = context.net.config().second.as_ref().map(|_| {
             let (ipv6, too) = compile::table_within_budgets(model, own());
@@ -206,17 +212,28 @@ struct PolicyInputs {
     namespace_changes: Subscription<Namespace>,
     local_pod_changes: Subscription<Pod>,
     node_changes: Subscription<NodeObject>,
-    gateways: Vec<IpAddr>,
-    proxies: Vec<IpAddr>,
+    gateways: BTreeSet<IpAddr>,
+    proxies: BTreeSet<IpAddr>,
     /// `None` if no rule selects nodes.
     nodes: Option<Vec<NodePeerInfo>>,
     pod_index: PodIndex,
-    /// The pods that the tables depend on. `None` means all.
-    peer_filter: Option<PeerFilter>,
+    /// `None` if every change needs a new model.
+    retained: Option<RetainedModel>,
     /// The oversized policies that have already been reported.
     too_large: BTreeSet<PolicyName>,
     /// Dropping this stops the Namespace informer.
     _informers: Informers,
+}
+
+/// The inputs of the last compilation, with only the peers that the tables depend on.
+struct RetainedModel {
+    model: PolicyModel,
+    filter: PeerFilter,
+    /// This node's pods, by UID.
+    own: Vec<(String, PodPeerInfo)>,
+    covered: BTreeSet<String>,
+    /// Whether peers have changed in `model` since the last compilation.
+    has_new_peers: bool,
 }
 
 impl PolicyInputs {
@@ -232,14 +249,42 @@ impl PolicyInputs {
             namespaces,
             local_pod_changes: context.pods.subscribe(),
             node_changes: context.node.subscribe(),
-            gateways: Vec::new(),
-            proxies: Vec::new(),
+            gateways: BTreeSet::new(),
+            proxies: BTreeSet::new(),
             nodes: None,
             pod_index,
-            peer_filter: None,
+            retained: None,
             too_large: BTreeSet::new(),
             _informers: informers,
         }
+    }
+
+    /// Returns whether the changes need a compilation. `None` means that any peer may have changed.
+    fn change_peers(&mut self, changes: Option<Vec<PodChange>>) -> bool {
+        let (Some(retained), Some(changes)) = (&mut self.retained, changes) else {
+            self.retained = None;
+            return true;
+        };
+        retained.has_new_peers |= retained.filter.apply(&mut retained.model, changes);
+        retained.has_new_peers
+    }
+
+    /// Like [`Self::change_peers`], for the DNS servers and Ingress proxies of the nodes.
+    fn refresh_node_peers(&mut self, context: &PolicyContext) -> bool {
+        let (gateways, proxies) = (gateways(context), proxies(context));
+        let mut changes = peer_changes(&self.gateways, &gateways, PodPeerInfo::dns);
+        changes.extend(peer_changes(&self.proxies, &proxies, PodPeerInfo::ingress_proxy));
+        (self.gateways, self.proxies) = (gateways, proxies);
+        !changes.is_empty() && self.change_peers(Some(changes))
+    }
+
+    /// Like [`Self::compute_tables`], after a change of peers only. Other changes stay queued for the next round.
+    fn update_tables(&mut self, context: &PolicyContext) -> Option<(PolicyTables, CoveredPods)> {
+        let retained = self.retained.as_mut().filter(|retained| retained.has_new_peers)?;
+        retained.has_new_peers = false;
+        let (tables, too_large) = PolicyTables::build(context, &retained.model, &retained.own);
+        // Reporting a policy needs its object.
+        (too_large == self.too_large).then(|| (tables, CoveredPods::Some(retained.covered.clone())))
     }
 
     /// The tables for the current state, and the pods that they cover.
@@ -252,7 +297,7 @@ impl PolicyInputs {
         drain(&mut self.namespace_changes);
         drain(&mut self.local_pod_changes);
         drain(&mut self.node_changes);
-        self.peer_filter = None;
+        self.retained = None;
         self.gateways = gateways(context);
         self.proxies = proxies(context);
         self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(context));
@@ -262,8 +307,8 @@ impl PolicyInputs {
         let mut own = context.pods.list();
         own.retain(|pod| context.is_bound_here(pod));
         let uids: BTreeSet<String> = own.iter().filter_map(|pod| pod.metadata.uid.clone()).collect();
-        let own: Vec<(&str, PodPeerInfo)> =
-            own.iter().filter_map(|pod| Some((pod.metadata.uid.as_deref()?, PodPeerInfo::from_pod(pod)?))).collect();
+        let own: Vec<(String, PodPeerInfo)> =
+            own.iter().filter_map(|pod| Some((pod.metadata.uid.clone()?, PodPeerInfo::from_pod(pod)?))).collect();
         if !self.pod_index.is_synced() {
             // Pods on other nodes are allowed once a server has listed them.
             pods = own.iter().map(|(_, pod)| Arc::new(pod.clone())).collect();
@@ -281,12 +326,18 @@ impl PolicyInputs {
         let here: Vec<Arc<NetworkPolicy>> = policies.iter().filter(is_here).cloned().collect();
         let dns = self.gateways.iter().map(|gateway| Arc::new(PodPeerInfo::dns(*gateway)));
         let proxies = self.proxies.iter().map(|address| Arc::new(PodPeerInfo::ingress_proxy(*address)));
-        let model = PolicyModel::new(namespaces, pods.into_iter().chain(dns).chain(proxies), &here);
-        let model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
+        let peers = pods.into_iter().chain(dns).chain(proxies);
+        let model = PolicyModel::new(namespaces, [], &here);
+        let mut model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
+        let filter = PeerFilter::new(&model, own.iter().map(|(_, pod)| pod));
+        if let Some(filter) = &filter {
+            filter.apply(&mut model, peers.map(PodChange::Added));
+        } else {
+            peers.for_each(|pod| model.add_pod(pod));
+        }
         let (tables, too_large) = PolicyTables::build(context, &model, &own);
-        // Whether a policy is too large also depends on the pods that it does not select.
-        if too_large.is_empty() && self.pod_index.is_synced() {
-            self.peer_filter = PeerFilter::new(model, own.iter().map(|(_, pod)| pod));
+        if let Some(filter) = filter.filter(|_| self.pod_index.is_synced()) {
+            self.retained = Some(RetainedModel { model, filter, own, covered: uids.clone(), has_new_peers: false });
         }
         self.report_too_large(context, policies, admin_policies, too_large);
         (tables, CoveredPods::Some(uids))
@@ -317,19 +368,28 @@ impl PolicyInputs {
     }
 }
 
+/// The changes from the peers at the addresses `old` to those at the addresses `new`.
+fn peer_changes(
+    old: &BTreeSet<IpAddr>,
+    new: &BTreeSet<IpAddr>,
+    peer: impl Fn(IpAddr) -> PodPeerInfo,
+) -> Vec<PodChange> {
+    let removed = old.difference(new).map(|ip| PodChange::Removed(Arc::new(peer(*ip))));
+    removed.chain(new.difference(old).map(|ip| PodChange::Added(Arc::new(peer(*ip))))).collect()
+}
+
 /// The addresses of the nodes' DNS servers.
-fn gateways(context: &PolicyContext) -> Vec<IpAddr> {
-    let mut all: Vec<IpAddr> = context.node.list().iter().filter_map(|node| peer_info::name_server(node)).collect();
+fn gateways(context: &PolicyContext) -> BTreeSet<IpAddr> {
+    let mut all: BTreeSet<IpAddr> =
+        context.node.list().iter().filter_map(|node| peer_info::name_server(node)).collect();
     all.extend(crate::network::dns::server_ip(context, &context.net));
-    all.sort_unstable();
-    all.dedup();
     all
 }
 
 /// The addresses of the nodes' Ingress proxies. There are none with a CNI plugin, which may assign them to pods.
-fn proxies(context: &PolicyContext) -> Vec<IpAddr> {
+fn proxies(context: &PolicyContext) -> BTreeSet<IpAddr> {
     if context.net.config().stand.is_some() {
-        return Vec::new();
+        return BTreeSet::new();
     }
     context.node.list().iter().flat_map(|node| peer_info::proxy_addresses(node)).collect()
 }
@@ -349,11 +409,14 @@ async fn policies_changed(changes: &mut Subscription<NetworkPolicy>, admin_strea
 /// Waits for a change to the objects that policies refer to. Never resolves while there is no policy.
 async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyContext) -> bool {
     let Some(inputs) = inputs else { return std::future::pending().await };
-    let is_peer = |pod: &PodPeerInfo| inputs.peer_filter.as_ref().is_none_or(|filter| filter.matches(pod));
     let affects_network = |change: &Change<NodeObject>| node_changes::affects_network(change, &context.config.name);
     loop {
         tokio::select! {
-            () = inputs.pod_index.changed(is_peer) => return true,
+            changes = inputs.pod_index.changed() => {
+                if inputs.change_peers(changes) {
+                    return true;
+                }
+            }
             change = inputs.namespace_changes.next() => {
                 let Some(change) = change else { return false };
                 if change.old().is_none_or(|old| old.metadata.labels != change.object().metadata.labels) {
@@ -368,7 +431,7 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
             }
             alive = node_changes::next(&mut inputs.node_changes, affects_network) => {
                 let others = inputs.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
-                if !alive || others || gateways(context) != inputs.gateways || proxies(context) != inputs.proxies {
+                if !alive || others || inputs.refresh_node_peers(context) {
                     return alive;
                 }
             }

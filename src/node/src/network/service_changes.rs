@@ -1,12 +1,12 @@
 //! Finds the Services that have changed, so that the service table and the DNS zone translate only those.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use client::informer::Index;
 use client::{Change, Informer, Informers, ObjectKey, Subscription};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::network::rebuild_throttle::RebuildThrottle;
 
@@ -34,16 +34,28 @@ pub(crate) trait ServiceSource {
 pub(crate) struct ServiceInformers {
     pub(crate) services: Informer<Service>,
     slices: Informer<EndpointSlice>,
+    read: ReadSlices,
 }
+
+/// The EndpointSlices that were read since the subscriber last waited for a change.
+type ReadSlices = Arc<Mutex<Vec<Arc<EndpointSlice>>>>;
 
 impl ServiceInformers {
     pub(crate) fn new(informers: &Informers) -> ServiceInformers {
-        ServiceInformers { services: informers.of(), slices: informers.of() }
+        ServiceInformers { services: informers.of(), slices: informers.of(), read: ReadSlices::default() }
     }
 
     pub(crate) fn subscribe(&self) -> ServiceChanges {
         let (services, slices) = (self.services.subscribe(), self.slices.subscribe());
-        ServiceChanges { services, slices, pending: ChangedServices::default(), throttle: RebuildThrottle::default() }
+        let (store, read) = (self.slices.clone(), Arc::clone(&self.read));
+        ServiceChanges {
+            services,
+            slices,
+            store,
+            read,
+            pending: ChangedServices::default(),
+            throttle: RebuildThrottle::default(),
+        }
     }
 
     pub(crate) async fn synced(&self) {
@@ -52,6 +64,13 @@ impl ServiceInformers {
 
     pub(crate) fn has_slice(&self, key: &ObjectKey) -> bool {
         self.slices.get_key(key).is_some()
+    }
+
+    /// The keys of the Services that have such an endpoint.
+    pub(crate) fn keys_with_endpoint(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Vec<ObjectKey> {
+        let mut slices = self.slices.list();
+        slices.retain(|slice| slice.endpoints.iter().flatten().any(&is_wanted));
+        slices.iter().filter_map(|slice| service_of(slice)).collect()
     }
 
     /// The keys of all Services.
@@ -70,7 +89,9 @@ impl ServiceSource for ServiceInformers {
     }
 
     fn slices_of(&self, service: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
-        self.slices.by_index(&BY_SERVICE, &service.to_string())
+        let slices = self.slices.by_index(&BY_SERVICE, &service.to_string());
+        self.read.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&slices);
+        slices
     }
 }
 
@@ -91,6 +112,14 @@ impl ChangedServices {
         self.has_service = true;
     }
 
+    /// A subscription skips intermediate states, so it may never name the Service under which a slice was read.
+    fn add_if_moved(&mut self, read: &EndpointSlice, current: Option<&EndpointSlice>) {
+        let service = service_of(read);
+        if service != current.and_then(service_of) {
+            self.keys.extend(service);
+        }
+    }
+
     fn add_slice(&mut self, change: &Change<EndpointSlice>) {
         // An update can move a slice to another Service.
         let slice = change.object();
@@ -105,6 +134,8 @@ impl ChangedServices {
 pub(crate) struct ServiceChanges {
     services: Subscription<Service>,
     slices: Subscription<EndpointSlice>,
+    store: Informer<EndpointSlice>,
+    read: ReadSlices,
     pending: ChangedServices,
     throttle: RebuildThrottle,
 }
@@ -117,9 +148,16 @@ impl ServiceChanges {
 
     /// Like `next`, but also resolves with `other`, whose result says whether to continue.
     pub(crate) async fn next_or(&mut self, other: impl Future<Output = bool>) -> bool {
-        let ServiceChanges { services, slices, pending, throttle } = self;
+        self.drain();
+        let read = std::mem::take(&mut *self.read.lock().unwrap_or_else(PoisonError::into_inner));
+        for slice in read {
+            self.pending.add_if_moved(&slice, self.store.get_key(&ObjectKey::of(&*slice)).as_deref());
+        }
+        let ServiceChanges { services, slices, pending, throttle, .. } = self;
+        let has_pending = !pending.keys.is_empty();
         let change = async {
             tokio::select! {
+                () = std::future::ready(()), if has_pending => true,
                 change = services.next() => change.inspect(|change| pending.add_service(change)).is_some(),
                 change = slices.next() => change.inspect(|change| pending.add_slice(change)).is_some(),
                 alive = other => alive,
@@ -130,13 +168,17 @@ impl ServiceChanges {
 
     /// Consumes all changes. Call it before reading the informers.
     pub(crate) fn take(&mut self) -> ChangedServices {
+        self.drain();
+        std::mem::take(&mut self.pending)
+    }
+
+    fn drain(&mut self) {
         while let Some(change) = self.services.try_next() {
             self.pending.add_service(&change);
         }
         while let Some(change) = self.slices.try_next() {
             self.pending.add_slice(&change);
         }
-        std::mem::take(&mut self.pending)
     }
 }
 
@@ -306,6 +348,10 @@ mod tests {
         let mut changed = ChangedServices::default();
         changed.add_slice(&Change::Modified { old: slice("a"), new: slice("b") });
         assert_eq!(changed.keys, BTreeSet::from(["a", "b"].map(|name| ObjectKey::new("n", name))));
+        changed.add_if_moved(&slice("stayed"), Some(&*slice("stayed")));
+        changed.add_if_moved(&slice("moved"), Some(&*slice("b")));
+        changed.add_if_moved(&slice("deleted"), None);
+        assert_eq!(changed.keys, BTreeSet::from(["a", "b", "deleted", "moved"].map(|name| ObjectKey::new("n", name))));
     }
 
     #[test]

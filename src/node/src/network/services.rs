@@ -3,7 +3,7 @@
 //! two tables.
 //!
 //! The loop is level-triggered: events only name the Services to read from the informers. If an input of all Services
-//! changes, such as the node's zone or its dead peers, all of them count as changed.
+//! changes, such as the node's zone, all of them count as changed.
 
 pub mod endpoints;
 mod health_check_node_port;
@@ -23,14 +23,14 @@ use client::backoff::Backoff;
 use client::{Change, EventType, ObjectKey, Subscription, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node as NodeObject;
-use net::{Net, NetError, Protocol, ServicePort, ServiceTable, ServiceUpdates};
+use net::{Net, NetError, Protocol, ServiceTable, ServiceUpdates};
 use objects::endpoints::SlicesByService;
 
 use self::health_check_node_port::HealthCheckServers;
 pub(crate) use self::kube_proxy_compat::ProxyStatus;
 use self::programming_latency::LatencyTracker;
 use self::table::{NodeTopology, SkippedServices};
-use self::translation::{CommonInputs, NODE_ENTRIES, Translation};
+use self::translation::{CommonInputs, GATEWAY_ENTRIES, KUBELET_ENTRY, Translation};
 pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::dns::replacement;
@@ -148,8 +148,10 @@ impl<A: Family> FamilyInputs<A> {
     }
 
     /// The node's own entries. `port` is the kubelet port, or 0.
-    fn node_entries(&self, nodes: &[Arc<NodeObject>], port: u16) -> Vec<ServicePort<A>> {
-        let Some(own) = self.node_ip else { return Vec::new() };
+    fn node_entries(&self, nodes: &[Arc<NodeObject>], port: u16) -> ServiceUpdates<A> {
+        let Some(own) = self.node_ip else {
+            return BTreeMap::from([(KUBELET_ENTRY, Vec::new()), (GATEWAY_ENTRIES, Vec::new())]);
+        };
         let kubelet = self.gateway.filter(|_| port != 0).map(|gateway| {
             kubelet_port::kubelet_entry(
                 own,
@@ -158,19 +160,12 @@ impl<A: Family> FamilyInputs<A> {
                 kubelet_port::cluster_cidrs(nodes, self.cluster_cidr, Some(own)),
             )
         });
-        kubelet
-            .into_iter()
-            .chain(self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)))
-            .collect()
+        let gateways = self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)).collect();
+        BTreeMap::from([(KUBELET_ENTRY, kubelet.into_iter().collect()), (GATEWAY_ENTRIES, gateways)])
     }
 }
 
-fn common_inputs(
-    context: &ServiceContext,
-    sources: &ServiceInformers,
-    node: &NodeInputs,
-    dead: DeadPeers,
-) -> CommonInputs {
+fn common_inputs(context: &ServiceContext, sources: &ServiceInformers, node: &NodeInputs) -> CommonInputs {
     let config = &context.config;
     let own_dns = replacement::find(&sources.in_namespace(replacement::NAMESPACE));
     let own_dns = own_dns.filter(|(address, _)| config.cluster_dns.contains(address));
@@ -180,7 +175,6 @@ fn common_inputs(
     CommonInputs {
         topology: NodeTopology { node: config.name.clone(), zone: node.zone.clone() },
         skip: SkippedServices { dns: built_in.collect() },
-        dead,
         api_servers: SlicesByService::new(&api_slices).api(),
         own_addresses: node.own_addresses.clone(),
         dns_replacement: own_dns.map(|(address, service)| (address, ObjectKey::of(&*service))),
@@ -195,6 +189,7 @@ type TableUpdates = (ServiceUpdates, Option<ServiceUpdates<Ipv6Addr>>);
 /// What has been translated so far.
 struct Tables {
     inputs: Option<(NodeInputs, CommonInputs)>,
+    dead: DeadPeers,
     ipv4: Translation,
     ipv6: Translation,
     health_checks: HealthCheckServers,
@@ -206,7 +201,7 @@ impl Tables {
     fn new(context: &ServiceContext) -> Self {
         let health_checks = HealthCheckServers::new(Arc::clone(&context.proxy_status));
         let (ipv4, ipv6) = (Translation::default(), Translation::default());
-        Self { inputs: None, ipv4, ipv6, health_checks, reported: BTreeSet::new() }
+        Self { inputs: None, dead: DeadPeers::default(), ipv4, ipv6, health_checks, reported: BTreeSet::new() }
     }
 
     fn update(
@@ -218,25 +213,29 @@ impl Tables {
         dead: DeadPeers,
     ) -> TableUpdates {
         let node = NodeInputs::current(context);
-        let common = common_inputs(context, sources, &node, dead);
+        let common = common_inputs(context, sources, &node);
         let inputs_differ = self.inputs.as_ref().is_none_or(|old| old.0 != node || old.1 != common);
         if inputs_differ {
             changed.extend(sources.keys());
+        } else if dead != self.dead {
+            changed.extend(sources.keys_with_endpoint(|endpoint| dead.differs_for(&self.dead, endpoint)));
         }
         self.health_checks.update(sources, &changed, &common, dual_stack::wildcard_address(&context.net));
-        let mut ipv4 = self.ipv4.update(sources, &changed, &common, |table| node.ipv4.adjust(table));
-        let mut ipv6 =
-            node.ipv6.as_ref().map(|inputs| self.ipv6.update(sources, &changed, &common, |table| inputs.adjust(table)));
+        let mut ipv4 = self.ipv4.update(sources, &changed, &common, &dead, |table| node.ipv4.adjust(table));
+        let mut ipv6 = node
+            .ipv6
+            .as_ref()
+            .map(|inputs| self.ipv6.update(sources, &changed, &common, &dead, |table| inputs.adjust(table)));
         if inputs_differ || nodes_differ {
             let (nodes, port) = (context.node.list(), context.config.kubelet_port);
-            ipv4.insert(NODE_ENTRIES, node.ipv4.node_entries(&nodes, port));
+            ipv4.extend(node.ipv4.node_entries(&nodes, port));
             if let (Some(updates), Some(inputs)) = (&mut ipv6, &node.ipv6) {
-                updates.insert(NODE_ENTRIES, inputs.node_entries(&nodes, port));
+                updates.extend(inputs.node_entries(&nodes, port));
             }
         }
         let omitted: BTreeSet<ObjectKey> = self.ipv4.omitted.union(&self.ipv6.omitted).cloned().collect();
         report_omitted(context, sources, &self.reported, &omitted);
-        (self.reported, self.inputs) = (omitted, Some((node, common)));
+        (self.reported, self.inputs, self.dead) = (omitted, Some((node, common)), dead);
         (ipv4, ipv6)
     }
 

@@ -1,7 +1,7 @@
 //! DNS records other than those of Services: node names, and the administrator's configuration
 //! ([`super::coredns_custom`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use client::informer::Endpoint;
 use client::{EventType, Informer, Scope, Subscription};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::Resource as _;
-use net::dns::{Custom, Zone};
+use net::dns::{Custom, Zone, ZoneDelta};
 
 use super::coredns_custom::{self, CustomDnsConfig, HostRecord};
+use super::zone::address_record;
 use crate::context::Context;
 use crate::network::node_changes::{self, affects_network};
 
@@ -33,6 +34,13 @@ pub(super) struct ExtraRecords<'a> {
     map: Option<Arc<ConfigMap>>,
     custom_config: CustomDnsConfig,
     node_hosts: Vec<HostRecord>,
+}
+
+pub(super) enum ExtrasChange {
+    /// The administrator's configuration has changed, and the server needs the whole zone.
+    Config,
+    /// Only the records of nodes have changed.
+    Nodes(ZoneDelta),
 }
 
 fn scope() -> Scope {
@@ -67,7 +75,7 @@ impl<'a> ExtraRecords<'a> {
     }
 
     /// Waits until the records or the configuration change.
-    pub(super) async fn changed(&mut self) {
+    pub(super) async fn changed(&mut self) -> ExtrasChange {
         let own = self.context.config.name.clone();
         loop {
             let alive = tokio::select! {
@@ -78,14 +86,14 @@ impl<'a> ExtraRecords<'a> {
                 // The informers have stopped because the node is shutting down.
                 std::future::pending::<()>().await;
             }
-            if self.refresh() {
-                return;
+            if let Some(change) = self.refresh() {
+                return change;
             }
         }
     }
 
-    /// Returns whether anything changed. Most Node updates do not affect DNS.
-    fn refresh(&mut self) -> bool {
+    /// Returns what has changed. Most Node updates do not affect DNS.
+    fn refresh(&mut self) -> Option<ExtrasChange> {
         node_changes::drain(&mut self.node_changes, &self.context.config.name);
         let node_hosts = node_records(&self.nodes.list());
         let map = self.maps.get(NAMESPACE, NAME);
@@ -95,9 +103,9 @@ impl<'a> ExtraRecords<'a> {
             self.custom_config = map.as_ref().map(|map| self.read(map)).unwrap_or_default();
             self.map = map;
         }
-        let moved = node_hosts != self.node_hosts;
+        let delta = node_delta(&self.node_hosts, &node_hosts, &self.custom_config.hosts);
         self.node_hosts = node_hosts;
-        is_other || moved
+        if is_other { Some(ExtrasChange::Config) } else { (!delta.is_empty()).then_some(ExtrasChange::Nodes(delta)) }
     }
 
     fn read(&self, map: &ConfigMap) -> CustomDnsConfig {
@@ -119,6 +127,21 @@ impl<'a> ExtraRecords<'a> {
 fn hosts<'a>(node_hosts: &'a [HostRecord], configured: &'a [HostRecord]) -> impl Iterator<Item = &'a HostRecord> {
     let names: BTreeSet<&str> = configured.iter().map(|host| host.name.as_str()).collect();
     node_hosts.iter().filter(move |node_host| !names.contains(node_host.name.as_str())).chain(configured)
+}
+
+/// The difference between two lists of node records, which have no PTR records.
+fn node_delta(old: &[HostRecord], new: &[HostRecord], configured: &[HostRecord]) -> ZoneDelta {
+    let mut counts: BTreeMap<(&str, IpAddr), i32> = BTreeMap::new();
+    for (node_hosts, copies) in [(old, -1), (new, 1)] {
+        for host in hosts(node_hosts, configured) {
+            *counts.entry((host.name.as_str(), host.ip)).or_default() += copies;
+        }
+    }
+    let mut delta = ZoneDelta::default();
+    for ((name, ip), copies) in counts.into_iter().filter(|(_, copies)| *copies != 0) {
+        delta.change(name, address_record(ip), copies);
+    }
+    delta
 }
 
 /// The records of nodes with single-label names. A name with dots could shadow a public domain.
@@ -161,5 +184,18 @@ mod tests {
         let (node_hosts, configured) = ([host("nas", 1), host("edge-1", 2)], [host("nas", 3), host("printer", 4)]);
         let all: Vec<&HostRecord> = hosts(&node_hosts, &configured).collect();
         assert_eq!(all, [&node_hosts[1], &configured[0], &configured[1]]);
+    }
+
+    #[test]
+    fn a_node_that_joins_or_leaves_changes_one_record_in_any_cluster() {
+        let host = |last: u8| HostRecord { name: format!("node-{last}"), ip: [192, 0, 2, last].into(), reverse: false };
+        let mut expected = ZoneDelta::default();
+        expected.change("node-0", address_record(host(0).ip), -1);
+        expected.change("node-255", address_record(host(255).ip), 1);
+        for nodes in [3, 250] {
+            let old: Vec<HostRecord> = (0..nodes).map(host).collect();
+            let new: Vec<HostRecord> = (1..nodes).chain([254, 255]).map(host).collect();
+            assert_eq!(node_delta(&old, &new, &[host(254)]), expected, "a configured name hides node-254");
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use k8s_openapi::api::discovery::v1::Endpoint;
 
 /// The nodes that do not respond to this node's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,15 @@ impl DeadPeers {
     /// Whether this is the address of a dead peer or of one of its pods.
     pub(crate) fn contains_ip(&self, ip: IpAddr) -> bool {
         self.networks.range(..=ip).next_back().is_some_and(|(_, network)| network.contains(&ip))
+    }
+
+    /// Whether the endpoint is on a dead peer in only one of the two sets.
+    pub(crate) fn differs_for(&self, other: &Self, endpoint: &Endpoint) -> bool {
+        if let Some(node) = &endpoint.node_name {
+            return self.contains_node(node) != other.contains_node(node);
+        }
+        let mut ips = endpoint.addresses.iter().filter_map(|address| address.parse::<IpAddr>().ok());
+        ips.any(|ip| self.contains_ip(ip) != other.contains_ip(ip))
     }
 
     /// Removes the endpoints on dead peers, unless none would remain.
@@ -69,5 +79,20 @@ mod tests {
         let mut endpoints = lost.clone();
         dead().retain_reachable(&mut endpoints);
         assert_eq!(endpoints, lost);
+    }
+
+    #[test]
+    fn only_endpoints_on_a_peer_that_died_or_recovered_differ() {
+        let before = DeadPeers::new([("b".to_owned(), vec!["10.42.3.0/24".parse().unwrap()])]);
+        let differs = |ip: &str, node: Option<&str>| {
+            let endpoint =
+                Endpoint { addresses: vec![ip.to_owned()], node_name: node.map(str::to_owned), ..Endpoint::default() };
+            [dead().differs_for(&before, &endpoint), before.differs_for(&dead(), &endpoint)]
+        };
+        assert_eq!([differs("10.42.1.2", Some("a")), differs("192.0.2.1", None)], [[true; 2]; 2]);
+        assert_eq!(
+            [differs("10.42.3.2", Some("b")), differs("10.42.2.2", Some("c")), differs("10.42.3.2", None)],
+            [[false; 2]; 3]
+        );
     }
 }

@@ -106,13 +106,18 @@ impl PolicyModel {
         policies: &[Arc<NetworkPolicy>],
     ) -> Self {
         let mut model = Self { namespaces: namespaces.into_iter().collect(), ..Self::default() };
-        for pod in pods.into_iter().filter(|pod| pod.has_address()) {
-            model.pods.entry(pod.namespace.clone()).or_default().push(pod);
-        }
+        pods.into_iter().for_each(|pod| model.add_pod(pod));
         for policy in policies.iter().map(|policy| Policy::parse(policy)) {
             model.policies.entry(policy.namespace.clone()).or_default().push(policy);
         }
         model
+    }
+
+    /// Ignores a pod without an address.
+    pub(super) fn add_pod(&mut self, pod: Arc<PodPeerInfo>) {
+        if pod.has_address() {
+            self.pods.entry(pod.namespace.clone()).or_default().push(pod);
+        }
     }
 
     /// The pod with this address.

@@ -25,7 +25,7 @@ use crate::network::server_stream::{self, ServerStreamError};
 /// The stream's path on the API port.
 pub const PATH: &str = "/rk/v1/pods";
 /// After more unread changes, all pods count as changed.
-const MAX_CHANGED_PODS: usize = 256;
+const MAX_CHANGED_PODS: usize = 4096;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -62,17 +62,24 @@ impl PodIndexEvent {
 
 type PodsByName = BTreeMap<(String, String), Arc<PodPeerInfo>>;
 
+/// One step of a change. An update removes the old version of a pod and adds the new one.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum PodChange {
+    Added(Arc<PodPeerInfo>),
+    Removed(Arc<PodPeerInfo>),
+}
+
 #[derive(Default)]
 struct IndexState {
     pods: PodsByName,
     /// Set if rk does not enforce network policies.
     disabled: bool,
-    /// The old and new versions of the pods that have changed since they were last read. `None`: any pod may have.
-    changed: Option<Vec<Arc<PodPeerInfo>>>,
+    /// The changes to `pods` since they were last read. `None`: any pod may have changed.
+    changed: Option<Vec<PodChange>>,
 }
 
 impl IndexState {
-    fn note_changed(&mut self, pods: impl IntoIterator<Item = Arc<PodPeerInfo>>) {
+    fn note_changed(&mut self, pods: impl IntoIterator<Item = PodChange>) {
         if let Some(changed) = &mut self.changed {
             changed.extend(pods);
         }
@@ -121,15 +128,12 @@ impl PodIndex {
         *self.changes.borrow() > 0
     }
 
-    /// Waits until a pod has changed since the last snapshot, and `is_relevant` holds for its old or new version.
-    pub(super) async fn changed(&mut self, is_relevant: impl Fn(&PodPeerInfo) -> bool) {
-        while self.changes.changed().await.is_ok() {
-            let changed = lock(&self.state).changed.replace(Vec::new());
-            if changed.is_none_or(|pods| pods.iter().any(|pod| is_relevant(pod))) {
-                return;
-            }
+    /// Waits for the changes since the last call or snapshot. After `None`, take a snapshot. Cancel safe.
+    pub(super) async fn changed(&mut self) -> Option<Vec<PodChange>> {
+        if self.changes.changed().await.is_err() {
+            std::future::pending::<()>().await;
         }
-        std::future::pending().await
+        lock(&self.state).changed.replace(Vec::new())
     }
 
     /// All pods, or `None` if rk does not enforce network policies.
@@ -190,14 +194,18 @@ impl StreamReader {
                 let key = (pod.namespace.clone(), pod.name.clone());
                 let new = Arc::new(pod);
                 let old = fresh.as_mut().unwrap_or(&mut state.pods).insert(key, Arc::clone(&new));
-                state.note_changed(old.into_iter().chain([new]));
+                if fresh.is_none() {
+                    state.note_changed(old.map(PodChange::Removed).into_iter().chain([PodChange::Added(new)]));
+                }
             }
             PodIndexEvent::Gone(namespace, name) => {
                 if fresh.is_none() {
                     self.cache.forget(&namespace, &name);
                 }
                 let old = fresh.as_mut().unwrap_or(&mut state.pods).remove(&(namespace, name));
-                state.note_changed(old);
+                if fresh.is_none() {
+                    state.note_changed(old.map(PodChange::Removed));
+                }
             }
         }
         let tells = fresh.is_none() || state.disabled;
@@ -257,5 +265,22 @@ mod tests {
         let mut directory = PodIndex::open(fake.client(), cache, true);
         directory.synced().await;
         assert_eq!(directory.snapshot().unwrap(), [Arc::new(facts)]);
+    }
+
+    #[tokio::test]
+    async fn an_incomplete_list_is_not_a_change_and_a_complete_list_needs_a_snapshot() {
+        let (changes, state) = (watch::Sender::new(0), Arc::<Mutex<IndexState>>::default());
+        let stop = CancellationToken::new().drop_guard();
+        let mut index = PodIndex { state: Arc::clone(&state), changes: changes.subscribe(), _reader: stop };
+        let (client, cache) = (FakeApi::new().client(), PodIndexCache::default());
+        let reader = StreamReader { client, state, changes, cache, is_offline: false };
+        let peer = |ip| PodPeerInfo::from_pod(&pod(Some(ip), "")).unwrap();
+        index.snapshot();
+        reader.apply(PodIndexEvent::Pod(peer("10.42.0.7")), &mut None);
+        let mut fresh = Some(PodsByName::new());
+        reader.apply(PodIndexEvent::Pod(peer("10.42.0.8")), &mut fresh);
+        assert_eq!(index.changed().await, Some(vec![PodChange::Added(Arc::new(peer("10.42.0.7")))]));
+        reader.apply(PodIndexEvent::Complete, &mut fresh);
+        assert_eq!(index.changed().await, None);
     }
 }

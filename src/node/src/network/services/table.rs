@@ -118,7 +118,7 @@ pub(super) fn translate<A: Family>(
             row.external_ips.retain(is_other);
             row.load_balancer_ips.retain(is_other);
         }
-        let created = service.metadata.creation_timestamp.as_ref().map_or(i64::MIN, |at| at.0.as_microsecond());
+        let created = service.metadata.creation_timestamp.as_ref().map_or(0, |at| at.0.as_microsecond());
         let output = ServiceEntries { created, ports, is_complete };
         all.push(Translated { key: ObjectKey::of(service), output, cost: *addresses - before });
     }

@@ -16,16 +16,17 @@ use crate::network::ip_family::Family;
 use crate::network::peer_liveness::DeadPeers;
 use crate::network::service_changes::{NamespaceCosts, ServiceSource};
 
-/// The key of the node's own entries. They precede all Services, so that no Service can take the kubelet port, and so
-/// that Gateway listeners precede the Services that own their addresses, which have no endpoints.
-pub(super) const NODE_ENTRIES: ServiceKey = ServiceKey { priority: i64::MIN, name: String::new() };
+/// The key of the kubelet port's entry. It precedes all Services, so that none can take that port.
+pub(super) const KUBELET_ENTRY: ServiceKey = ServiceKey { priority: i64::MIN, name: String::new() };
+/// The key of the Gateway listeners. They precede the Services that own their addresses, which have no endpoints. Such
+/// a conflict needs the whole ruleset, so they do not share the kubelet's key, whose entry changes with every new node.
+pub(super) const GATEWAY_ENTRIES: ServiceKey = ServiceKey { priority: i64::MIN + 1, name: String::new() };
 
 /// What the entries of every Service depend on, in both IP families.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct CommonInputs {
     pub(super) topology: NodeTopology,
     pub(super) skip: SkippedServices,
-    pub(super) dead: DeadPeers,
     /// The addresses and ports of the API servers.
     pub(super) api_servers: BTreeSet<(IpAddr, u16)>,
     pub(super) own_addresses: Vec<IpAddr>,
@@ -65,9 +66,10 @@ impl Translation {
         source: &impl ServiceSource,
         changed: &BTreeSet<ObjectKey>,
         inputs: &CommonInputs,
+        dead: &DeadPeers,
         adjust: impl Fn(&mut ServiceTable<A>),
     ) -> ServiceUpdates<A> {
-        let CommonInputs { topology, skip, dead, api_servers, .. } = inputs;
+        let CommonInputs { topology, skip, api_servers, .. } = inputs;
         let translate = |mut services: Vec<Arc<Service>>, slices: &[Arc<EndpointSlice>]| {
             services.retain(|service| inputs.serves(&ObjectKey::of(&**service)));
             own_addresses::retain(&mut services, &inputs.own_addresses);
@@ -111,7 +113,7 @@ mod tests {
     use crate::network::service_changes::testing::Cluster;
 
     fn update(translation: &mut Translation, cluster: &Cluster, changed: &BTreeSet<ObjectKey>) -> ServiceUpdates {
-        translation.update::<Ipv4Addr>(cluster, changed, &CommonInputs::default(), |_| ())
+        translation.update::<Ipv4Addr>(cluster, changed, &CommonInputs::default(), &DeadPeers::default(), |_| ())
     }
 
     #[test]
