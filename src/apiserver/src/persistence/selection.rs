@@ -8,7 +8,11 @@ use objects::{
 
 use crate::{
     persistence::{
-        cache::{CacheEntry, Projector, notify::WatchIndex},
+        cache::{
+            CacheEntry, KindCache, Projector,
+            kind::{Candidates, Listing},
+            notify::WatchIndex,
+        },
         crd::converter,
         registry::Resource,
     },
@@ -23,6 +27,7 @@ pub(crate) struct Selection {
     /// Set for a watch on a single object.
     name: Option<String>,
     needs_conversion: bool,
+    is_namespaced: bool,
 }
 
 /// The selectable fields of a resource. A view of another stored kind has its own.
@@ -45,7 +50,8 @@ impl Selection {
         fields.check(selectable_fields(resource)).map_err(|error| Status::bad_request(error.to_string()))?;
         // Conversion does not change names.
         let needs_conversion = converter::is_needed(resource) && needs_content(&fields);
-        Ok(Selection { labels, fields, projector: resource.projector.clone(), name: None, needs_conversion })
+        let (projector, is_namespaced) = (resource.projector.clone(), resource.kind.is_namespaced());
+        Ok(Selection { labels, fields, projector, name: None, needs_conversion, is_namespaced })
     }
 
     /// Narrows the selection to one name.
@@ -63,19 +69,59 @@ impl Selection {
         self.name.as_deref().or_else(|| self.fields.exact("metadata.name"))
     }
 
+    /// The only key that can match in the namespace (all if empty), if there is one.
+    fn key(&self, namespace: &str) -> Option<String> {
+        let name = self.name()?;
+        if namespace.is_empty() {
+            (!self.is_namespaced).then(|| name.to_owned())
+        } else {
+            Some([namespace, "/", name].concat())
+        }
+    }
+
+    /// The only `spec.nodeName` that stored objects can match, if there is one.
+    pub(crate) fn node(&self) -> Option<&str> {
+        self.fields.exact("spec.nodeName").filter(|node| !node.is_empty() && !self.needs_conversion)
+    }
+
+    /// The cached objects of the namespace (all if empty) that may match.
+    pub(crate) fn list(&self, cache: &KindCache, namespace: &str) -> Listing {
+        self.page(cache, namespace, "", 0, 0)
+    }
+
+    /// A page of the cached objects that may match; see [`KindCache::page`]. A selection by name or by node does not
+    /// examine other objects.
+    pub(crate) fn page(
+        &self,
+        cache: &KindCache,
+        namespace: &str,
+        start: &str,
+        limit: usize,
+        counted: usize,
+    ) -> Listing {
+        let key = self.key(namespace);
+        let candidates = key.as_deref().map(Candidates::Key).or(self.node().map(Candidates::Node));
+        cache.page_of(candidates.unwrap_or(Candidates::All), namespace, start, limit, counted, |entry| {
+            self.may_match(entry)
+        })
+    }
+
     /// An index value that all selected objects in the namespace (all if empty) share in their stored form, if there is
     /// one.
-    pub(crate) fn watch_filter<'s>(&'s self, namespace: &'s str) -> Option<(WatchIndex, &'s str)> {
+    pub(crate) fn watch_filter(&self, namespace: &str) -> Option<(WatchIndex, String)> {
+        if let Some(key) = self.key(namespace) {
+            return Some((WatchIndex::Key, key));
+        }
         if let Some(name) = self.name() {
-            return Some((WatchIndex::Name, name));
+            return Some((WatchIndex::Name, name.to_owned()));
         }
         if !namespace.is_empty() {
-            return Some((WatchIndex::Namespace, namespace));
+            return Some((WatchIndex::Namespace, namespace.to_owned()));
         }
         let mut equal =
             self.fields.requirements().iter().filter(|requirement| !requirement.negated && !self.needs_conversion);
         equal.find_map(|requirement| {
-            Some((WatchIndex::Field(self.projector.position(&requirement.field)?), requirement.value.as_str()))
+            Some((WatchIndex::Field(self.projector.position(&requirement.field)?), requirement.value.clone()))
         })
     }
 
@@ -122,16 +168,17 @@ mod tests {
             projector: Projector::for_built_in("pods"),
             name: None,
             needs_conversion: false,
+            is_namespaced: true,
         };
         let position = Projector::for_built_in("pods").position("spec.nodeName").unwrap();
-        let common =
-            |fields, namespace| selection(fields).watch_filter(namespace).map(|(by, value)| (by, value.to_owned()));
+        let common = |fields, namespace| selection(fields).watch_filter(namespace);
         assert_eq!(
             common("status.phase!=Failed,spec.nodeName=a", ""),
             Some((WatchIndex::Field(position), "a".to_owned()))
         );
         assert_eq!(common("spec.nodeName=a", "n"), Some((WatchIndex::Namespace, "n".to_owned())));
-        assert_eq!(common("metadata.name=x", "n"), Some((WatchIndex::Name, "x".to_owned())));
+        assert_eq!(common("metadata.name=x", "n"), Some((WatchIndex::Key, "n/x".to_owned())));
+        assert_eq!(common("metadata.name=x", ""), Some((WatchIndex::Name, "x".to_owned())));
         assert_eq!(common("spec.nodeName!=a", ""), None);
     }
 

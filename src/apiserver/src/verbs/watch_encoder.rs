@@ -26,6 +26,9 @@ use crate::{
 };
 use std::sync::Arc;
 
+/// About how many bytes an event adds to its stored object.
+const EVENT_OVERHEAD: usize = 256;
+
 /// `type` of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EventType {
@@ -100,6 +103,9 @@ impl WatchEncoder {
             if UndecryptablePolicy::for_resource(&of.group, &of.plural) != UndecryptablePolicy::NameOnly {
                 return;
             }
+        }
+        if self.form.view == View::Full {
+            out.reserve(entry.value.len() + EVENT_OVERHEAD);
         }
         let begin = out.len();
         if let Err(status) = self.object(out, kind, entry, revision) {

@@ -28,6 +28,14 @@ impl Change {
     }
 }
 
+/// Changes that need not be consecutive.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeBatch {
+    /// The sequence number of each change.
+    pub(crate) positions: Vec<u64>,
+    pub(crate) changes: Vec<Change>,
+}
+
 /// The reader's position is no longer in the history.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Expired;
@@ -62,11 +70,9 @@ impl EventHistory {
         }
     }
 
-    /// Whether a reader at this position must advance soon or expire.
-    pub(crate) fn is_lagging(&self, position: u64) -> bool {
-        let held = self.changes.len();
-        let is_filling = held > MAX_CHANGES / 2 || self.bytes > MAX_BYTES / 2;
-        is_filling && self.next().saturating_sub(position) > held as u64 / 2
+    /// The sequence number of the oldest retained change.
+    pub(crate) fn oldest(&self) -> u64 {
+        self.first
     }
 
     /// Drops changes up to `revision`, but only those before `position`.
@@ -108,6 +114,21 @@ impl EventHistory {
         let last = max.checked_sub(1).and_then(|last| self.changes.get(skip.checked_add(last)?));
         let last = last.map_or(Revision::MAX, |change| change.revision);
         Ok(self.changes.iter().skip(skip).take_while(move |change| change.revision <= last))
+    }
+
+    /// About `max` of the changes at these ascending sequence numbers. A revision is never split.
+    pub(crate) fn read_at(&self, positions: impl Iterator<Item = u64>, max: usize) -> Result<ChangeBatch, Expired> {
+        let mut batch = ChangeBatch::default();
+        for position in positions {
+            let index = position.checked_sub(self.first).ok_or(Expired)?;
+            let Some(change) = usize::try_from(index).ok().and_then(|index| self.changes.get(index)) else { break };
+            if batch.changes.len() >= max && batch.changes.last().is_some_and(|last| last.revision != change.revision) {
+                break;
+            }
+            batch.positions.push(position);
+            batch.changes.push(change.clone());
+        }
+        Ok(batch)
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::{
     CacheEntry, Projector,
-    event_history::{Change, EventHistory, Expired},
+    event_history::{Change, ChangeBatch, EventHistory, Expired},
     node_index::NodeIndex,
     notify::{ChangeNotifier, ChangeSubscription, WatchIndex},
 };
@@ -32,6 +32,16 @@ pub(crate) struct Listing {
     pub(crate) next: u64,
 }
 
+/// The objects that a listing examines.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Candidates<'c> {
+    All,
+    /// The object with this key.
+    Key(&'c str),
+    /// The objects with this `spec.nodeName`, which is not empty.
+    Node(&'c str),
+}
+
 struct KindState {
     objects: BTreeMap<Box<str>, Arc<CacheEntry>>,
     nodes: NodeIndex,
@@ -39,8 +49,6 @@ struct KindState {
     revision: Revision,
     /// The revision at which the cache was filled.
     filled_at: Revision,
-    /// The history position at which all watchers were last woken.
-    last_woken: u64,
     /// The position at the last trim. By the next trim, every watcher has passed it.
     trimmed: u64,
 }
@@ -53,7 +61,7 @@ impl KindState {
         first: u64,
     ) -> KindState {
         let (nodes, history) = (NodeIndex::build(&objects, projector), EventHistory::new(revision, first));
-        KindState { objects, nodes, history, revision, filled_at: revision, last_woken: first, trimmed: first }
+        KindState { objects, nodes, history, revision, filled_at: revision, trimmed: first }
     }
 
     /// Applies an event and returns the resulting change, if any.
@@ -71,15 +79,6 @@ impl KindState {
         let change = (before.is_some() || after.is_some()).then_some(Change { revision, before, after })?;
         self.history.push(change.clone());
         Some(change)
-    }
-
-    /// Whether all watchers must be woken, so that idle filtered watchers do not fall out of the history.
-    fn should_wake_all(&mut self) -> bool {
-        let is_lagging = self.history.is_lagging(self.last_woken);
-        if is_lagging {
-            self.last_woken = self.history.next();
-        }
-        is_lagging
     }
 }
 
@@ -133,6 +132,7 @@ impl KindCache {
         let mut state = self.write();
         let first = state.history.next() + 1;
         *state = KindState::new(objects, &self.projector, revision, first);
+        self.notifier.reset(first);
         drop(state);
         self.notifier.notify_all();
     }
@@ -149,15 +149,12 @@ impl KindCache {
         });
         let read: Vec<_> = read.collect();
         let mut state = self.write();
+        let first = state.history.next();
         let changes = read.into_iter().filter_map(|(key, revision, after)| state.apply(key, revision, after));
         let changes: Vec<Change> = changes.collect();
-        let everybody = state.should_wake_all();
+        self.notifier.record(&changes, first, state.history.oldest());
         drop(state);
-        if everybody {
-            self.notifier.notify_all();
-        } else {
-            self.notifier.notify(&changes);
-        }
+        self.notifier.notify(&changes);
     }
 
     /// Whether applying a change would be slow: the cache is being read, or has many watchers.
@@ -182,7 +179,7 @@ impl KindCache {
         if state.trimmed == next {
             return;
         }
-        (state.last_woken, state.trimmed) = (next, next);
+        state.trimmed = next;
         drop(state);
         self.notifier.notify_all();
     }
@@ -210,7 +207,8 @@ impl KindCache {
 
     /// Notifies of changes to objects that match the filter, and only occasionally of others.
     pub(crate) fn subscribe(&self, filter: Option<(WatchIndex, &str)>) -> ChangeSubscription {
-        self.notifier.subscribe(filter)
+        let state = self.read();
+        self.notifier.subscribe(filter, state.history.next())
     }
 
     /// One object by its key (`namespace/name` or `name`).
@@ -262,13 +260,34 @@ impl KindCache {
         counted: usize,
         filter: impl Fn(&CacheEntry) -> bool,
     ) -> Listing {
+        self.page_of(Candidates::All, namespace, start, limit, counted, filter)
+    }
+
+    /// Like [`page`](Self::page), if `filter` accepts only objects that are among `candidates`.
+    pub(crate) fn page_of(
+        &self,
+        candidates: Candidates<'_>,
+        namespace: &str,
+        start: &str,
+        limit: usize,
+        counted: usize,
+        filter: impl Fn(&CacheEntry) -> bool,
+    ) -> Listing {
         let state = self.read();
         let (from, to) = ([namespace, "/"].concat(), [namespace, "0"].concat());
         let bounds = match namespace {
             "" => (Bound::Included(start), Bound::Unbounded),
             _ => (Bound::Included(start.max(&from)), Bound::Excluded(to.as_str())),
         };
-        let mut within = state.objects.range::<str, _>(bounds).map(|(_, entry)| entry).filter(|entry| filter(entry));
+        let (objects, bounds) = match candidates {
+            Candidates::Key(key) => {
+                ((key >= start).then_some(&state.objects), (Bound::Included(key), Bound::Included(key)))
+            }
+            Candidates::Node(node) if state.nodes.is_used() => (state.nodes.objects(node), bounds),
+            Candidates::Node(_) | Candidates::All => (Some(&state.objects), bounds),
+        };
+        let range = objects.map(|objects| objects.range::<str, _>(bounds));
+        let mut within = range.into_iter().flatten().map(|(_, entry)| entry).filter(|entry| filter(entry));
         let max_entries = if limit == 0 { usize::MAX } else { limit };
         let entries = within.by_ref().take(max_entries).cloned().collect();
         Listing {
@@ -298,6 +317,20 @@ impl KindCache {
     pub(crate) fn read_changes(&self, from: u64, max: usize) -> Result<Vec<Change>, Expired> {
         Ok(self.read().history.read(from, max)?.cloned().collect())
     }
+
+    /// About `max` changes from a history position, for a subscription to this cache. Changes that do not match its
+    /// filter are skipped without being read, even if they have left the history, unless they precede the subscription.
+    pub(crate) fn read_matching(
+        &self,
+        subscription: &ChangeSubscription,
+        from: u64,
+        max: usize,
+    ) -> Result<ChangeBatch, Expired> {
+        let state = self.read();
+        let history = &state.history;
+        let matching = subscription.with_positions(from, |positions| history.read_at(positions, max));
+        matching.unwrap_or_else(|| history.read_at(from.., max))
+    }
 }
 
 #[cfg(test)]
@@ -306,6 +339,7 @@ mod tests {
 
     use bytes::Bytes;
     use futures::FutureExt;
+    use rand::{Rng, SeedableRng, rngs::StdRng};
 
     use super::*;
 
@@ -313,6 +347,86 @@ mod tests {
         let value = Bytes::from_static(br#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{}}"#);
         let kv = KeyValue { key: Bytes::new(), value, create_revision: 7, mod_revision: 7, version: 1, lease: 0 };
         Event { kind: EventKind::Put, kv, prev: None }
+    }
+
+    fn pods() -> (KindCache, WatchIndex) {
+        let projector = Projector::for_built_in("pods");
+        let by_node = WatchIndex::Field(projector.position("spec.nodeName").unwrap());
+        (KindCache::new(projector, Arc::new(Encryption::none())), by_node)
+    }
+
+    fn pod_event(node: usize, revision: Revision) -> Event {
+        let value = Bytes::from(format!(r#"{{"metadata":{{}},"spec":{{"nodeName":"{node}"}}}}"#));
+        Event { kv: KeyValue { value, mod_revision: revision, ..event().kv }, ..event() }
+    }
+
+    #[test]
+    fn a_change_is_read_by_one_node_at_any_cluster_size() {
+        for nodes in [10, 500] {
+            let (cache, by_node) = pods();
+            let mut watchers: Vec<_> =
+                (0..nodes).map(|node| cache.subscribe(Some((by_node, node.to_string().as_str())))).collect();
+            for (node, revision) in (0..10).zip(1..) {
+                cache.apply([(format!("n/{node}").as_str(), &pod_event(node, revision))].into_iter());
+            }
+            let woken = watchers.iter_mut().filter_map(|watcher| watcher.next().now_or_never()).count();
+            let read = watchers.iter().map(|watcher| cache.read_matching(watcher, 0, 256).unwrap().changes.len());
+            assert_eq!((woken, read.sum::<usize>()), (10, 10), "{nodes} nodes");
+        }
+    }
+
+    #[test]
+    fn listing_by_node_or_key_examines_only_the_matches_at_any_cluster_size() {
+        for nodes in [10, 500] {
+            let (cache, _) = pods();
+            for (node, revision) in (0..nodes).zip(1..) {
+                let (keys, event) =
+                    (["m", "n"].map(|namespace| format!("{namespace}/{node}")), pod_event(node, revision));
+                cache.apply(keys.iter().map(|key| (key.as_str(), &event)));
+            }
+            let examined = |candidates, namespace, start| {
+                let listing = cache.page_of(candidates, namespace, start, 0, 0, |_| true);
+                listing.entries.iter().map(|entry| entry.key.to_string()).collect::<Vec<_>>()
+            };
+            assert_eq!(examined(Candidates::Node("7"), "", ""), ["m/7", "n/7"]);
+            assert_eq!(examined(Candidates::Node("7"), "m", ""), ["m/7"]);
+            assert_eq!(examined(Candidates::Node("7"), "", "m/8"), ["n/7"]);
+            assert_eq!(examined(Candidates::Key("n/7"), "n", ""), ["n/7"]);
+            assert!(examined(Candidates::Key("n/7"), "n", "n/8").is_empty());
+            assert!(examined(Candidates::Node("none"), "", "").is_empty());
+        }
+    }
+
+    #[test]
+    fn indexed_read_equals_a_scan_of_the_history() {
+        let (mut random, (cache, by_node)) = (StdRng::seed_from_u64(1), pods());
+        let subscription = cache.subscribe(Some((by_node, "0")));
+        let on_node = cache.projector().position("spec.nodeName").unwrap();
+        let matches = |change: &Change| {
+            [&change.before, &change.after].into_iter().flatten().any(|pod| &*pod.projection.fields[on_node] == "0")
+        };
+        let mut from = 0;
+        for revision in 1..2000 {
+            let mut event = pod_event(random.random_range(0..5), revision);
+            if random.random_bool(0.2) {
+                event.kind = EventKind::Delete;
+            }
+            cache.apply([(format!("n/{}", random.random_range(0..20_u8)).as_str(), &event)].into_iter());
+            if random.random_bool(0.1) {
+                let all = (from..).zip(cache.read_changes(from, usize::MAX).unwrap());
+                let expected: Vec<u64> = all.filter(|(_, change)| matches(change)).map(|(at, _)| at).take(8).collect();
+                assert_eq!(cache.read_matching(&subscription, from, 8).unwrap().positions, expected);
+                from = expected.last().map_or(from, |last| last + 1);
+            }
+        }
+    }
+
+    #[test]
+    fn filtered_watcher_expires_when_the_cache_is_refilled() {
+        let (cache, by_node) = pods();
+        let subscription = cache.subscribe(Some((by_node, "0")));
+        cache.reset("pods", Vec::new(), 9);
+        assert!(cache.read_matching(&subscription, 0, 1).is_err());
     }
 
     #[test]
@@ -351,15 +465,18 @@ mod tests {
         assert_eq!(apply("m/b"), [false, false]);
         assert_eq!(apply("n/b"), [false, true]);
         assert_eq!(apply("m/a"), [true, false]);
-        let mut place = cache.read().history.next();
-        for _ in 0..20_000 {
-            if apply("m/b") == [true, true] {
-                assert!(cache.read_changes(place, 1).is_ok(), "the window has moved on without a word");
-                place = cache.read().history.next();
-            }
+        let next = cache.read().history.next();
+        for _ in 0..5000 {
+            assert_eq!(apply("m/b"), [false, false]);
         }
-        assert!(cache.read_changes(place, 1).is_ok());
-        assert!(cache.read_changes(0, 1).is_err());
+        assert_eq!(apply("m/a"), [true, false]);
+        let [by_name, by_namespace] = &subscription;
+        assert!(cache.read_changes(next, 1).is_err());
+        assert_eq!(cache.read_matching(by_name, next, 1).unwrap().positions, [next + 5000]);
+        assert!(cache.read_matching(by_namespace, next, 1).unwrap().changes.is_empty());
+        for unread in &subscription {
+            assert!(cache.read_matching(unread, 0, 1).is_err(), "a matching change has left the history");
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Indexes a kind's objects by `spec.nodeName`. Authorizing a node's request examines all of its pods, and must not
-//! scan the others.
+//! Indexes a kind's objects by `spec.nodeName`. Authorizing a node's request and listing its pods examine all of its
+//! pods, and must not scan the others.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -45,6 +45,16 @@ impl NodeIndex {
         {
             self.by_name.entry(name.into()).or_default().insert(new.key.clone(), new.clone());
         }
+    }
+
+    /// Whether the kind has a `spec.nodeName` field.
+    pub(super) fn is_used(&self) -> bool {
+        self.position.is_some()
+    }
+
+    /// The objects on a node by key; `None` if there are none.
+    pub(super) fn objects(&self, node: &str) -> Option<&Objects> {
+        self.by_name.get(node)
     }
 
     pub(super) fn on(&self, node: &str) -> Vec<Arc<CacheEntry>> {

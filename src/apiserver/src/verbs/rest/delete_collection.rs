@@ -181,7 +181,7 @@ pub(crate) async fn delete_collection(
     call.warnings.extend(options::default_propagation_warning(&scope.resource, &options));
     call.api.watch_cache.linearize().await?;
     let cache = call.api.watch_cache.for_resource(&scope.resource)?;
-    let mut entries = cache.list(scope.namespace, |entry| selection.may_match(entry)).entries;
+    let mut entries = selection.list(&cache, scope.namespace).entries;
     if selection.needs_conversion() {
         entries =
             conversion::selected(&call.api, &scope.resource, &selection, entries, call.reservation.as_ref()).await?;

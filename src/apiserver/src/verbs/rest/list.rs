@@ -213,15 +213,7 @@ fn cached(
     let cache = call.api.watch_cache.for_resource(&scope.resource)?;
     // Read the revision before the list, so that the list covers it.
     let seen = call.api.watch_cache.revision();
-    let listing = match selection.name() {
-        Some(name) if !scope.namespace.is_empty() || !scope.resource.kind.is_namespaced() => {
-            let mut listing = cache.list("\0", |_| false);
-            listing.entries =
-                cache.get_in(scope.namespace, name).filter(|entry| selection.may_match(entry)).into_iter().collect();
-            listing
-        }
-        _ => cache.page(scope.namespace, "", limit, count_limit(selection), |entry| selection.may_match(entry)),
-    };
+    let listing = selection.page(&cache, scope.namespace, "", limit, count_limit(selection));
     let revision = seen.max(listing.revision);
     Ok(page(listing, revision, selection))
 }
@@ -273,8 +265,7 @@ fn page_from_unchanged_cache(
     if cache.revision() > revision {
         return Ok(None);
     }
-    let listing =
-        cache.page(scope.namespace, &from.start, limit, count_limit(selection), |entry| selection.may_match(entry));
+    let listing = selection.page(&cache, scope.namespace, &from.start, limit, count_limit(selection));
     Ok((listing.revision <= revision).then(|| page(listing, revision, selection)))
 }
 

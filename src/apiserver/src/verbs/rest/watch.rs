@@ -6,7 +6,7 @@
 
 mod backlog;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::stream;
@@ -16,14 +16,17 @@ use objects::{
     status::{Qualified, Status},
 };
 use storage::Revision;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use self::backlog::Backlog;
 use super::get::invalid_version;
 use crate::{
     admission::Api,
     persistence::{
-        cache::{CacheEntry, Change, KindCache, notify::ChangeSubscription},
+        cache::{
+            CacheEntry, Change, KindCache, ProtobufBudget, event_history::ChangeBatch, notify::ChangeSubscription,
+        },
         crd::converter,
         registry::Resource,
         selection::Selection,
@@ -129,7 +132,10 @@ pub(crate) async fn watch(call: &RequestContext, scope: &RequestScope<'_>) -> Re
     }
     let cache = api.watch_cache.for_resource(&scope.resource)?;
     let shape = call.json_shape(&scope.resource);
-    let encoder = WatchEncoder::new(&call.query, scope, form, shape, api.watch_cache.protobuf_budget())?;
+    // Only one node reads the events of a watch by node, so caching their encodings would waste memory.
+    let budget =
+        if selection.node().is_some() { ProtobufBudget::new(0) } else { api.watch_cache.protobuf_budget().clone() };
+    let encoder = WatchEncoder::new(&call.query, scope, form, shape, &budget)?;
     let mut watcher = Watcher::new(api.clone(), cache, scope, selection, &options, encoder);
     api.metrics.watchers.inc();
     let initial = std::mem::take(&mut watcher.initial).into();
@@ -175,6 +181,9 @@ struct Watcher {
     bookmark: Option<Instant>,
     /// Whether the bookmark or the deadline is due.
     due: bool,
+    /// Fires at the next bookmark or the deadline. It and `stopped` stay registered between events.
+    timer: Pin<Box<Sleep>>,
+    stopped: Pin<Box<WaitForCancellationFutureOwned>>,
     done: bool,
 }
 
@@ -194,9 +203,10 @@ impl Watcher {
         encoder: WatchEncoder,
     ) -> Watcher {
         let now = Instant::now();
+        let filter = selection.watch_filter(scope.namespace);
         let mut watcher = Watcher {
             // Subscribe before reading, so that no change is missed.
-            subscription: cache.subscribe(selection.watch_filter(scope.namespace)),
+            subscription: cache.subscribe(filter.as_ref().map(|(by, value)| (*by, value.as_str()))),
             namespace: scope.namespace.to_owned(),
             selection,
             encoder,
@@ -211,6 +221,8 @@ impl Watcher {
             deadline: now + options.lifetime,
             bookmark: options.bookmarks.then_some(now + BOOKMARK_INTERVAL),
             due: false,
+            timer: Box::pin(tokio::time::sleep_until(now + options.lifetime)),
+            stopped: Box::pin(api.stop.clone().cancelled_owned()),
             done: false,
             api,
             cache,
@@ -218,7 +230,7 @@ impl Watcher {
         match options.from {
             WatchStart::State => {
                 let seen = watcher.api.watch_cache.revision();
-                let listing = watcher.cache.list(scope.namespace, |entry| watcher.selection.may_match(entry));
+                let listing = watcher.selection.list(&watcher.cache, scope.namespace);
                 watcher.initial_end = options.initial_end.then_some(seen.max(listing.revision));
                 watcher.next = listing.next;
                 watcher.processed = seen.max(listing.revision);
@@ -319,7 +331,8 @@ impl Watcher {
     /// Writes the pending changes. Returns false if there were none.
     async fn write_changes(&mut self, out: &mut Vec<u8>) -> bool {
         let batch = if converter::is_needed(&self.resource) { CONVERSION_BATCH_SIZE } else { BATCH_SIZE };
-        let Ok(changes) = self.cache.read_changes(self.next, batch) else {
+        let Ok(ChangeBatch { positions, changes }) = self.cache.read_matching(&self.subscription, self.next, batch)
+        else {
             self.fall_back_to_log();
             return true;
         };
@@ -327,12 +340,12 @@ impl Watcher {
         if self.failure.is_some() {
             return true;
         }
-        for change in &changes {
+        for (position, change) in positions.into_iter().zip(&changes) {
             // Leave the rest for the next chunk, but never split a revision.
             if out.len() >= CHUNK_BYTES && change.revision != self.processed {
                 break;
             }
-            self.next += 1;
+            self.next = position + 1;
             self.write_change(out, change);
         }
         !changes.is_empty()
@@ -397,12 +410,15 @@ impl Watcher {
             return;
         }
         self.encoder.release_buffers();
-        let bookmark = self.bookmark.unwrap_or(self.deadline);
+        let due = self.bookmark.map_or(self.deadline, |bookmark| bookmark.min(self.deadline));
+        if self.timer.deadline() != due {
+            self.timer.as_mut().reset(due);
+        }
         tokio::select! {
             () = self.subscription.next() => {}
-            () = self.api.stop.cancelled() => self.done = true,
+            () = self.stopped.as_mut() => self.done = true,
             // Skip the changes for other watchers first, so that the bookmark comes after them.
-            () = tokio::time::sleep_until(self.deadline.min(bookmark)) => self.due = true,
+            () = self.timer.as_mut() => self.due = true,
         }
     }
 }
