@@ -77,6 +77,7 @@ pub(crate) struct Api {
     pub(crate) policies: Policies,
     /// The default PriorityClasses, for pods that name none.
     pub(crate) default_priorities: CompiledCache<PriorityClass>,
+    pub(crate) reserved_networks: node_restriction::ReservedNetworks,
     pub(crate) annotation_warnings: OnceLock<unsupported_warnings::AnnotationWarnings>,
 }
 
@@ -89,6 +90,7 @@ impl Api {
             webhooks: Webhooks::default(),
             policies: Policies::default(),
             default_priorities: CompiledCache::new("scheduling.k8s.io/priorityclasses"),
+            reserved_networks: node_restriction::ReservedNetworks::new(),
             annotation_warnings: OnceLock::new(),
             state,
         }

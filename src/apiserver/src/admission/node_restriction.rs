@@ -22,7 +22,7 @@ use objects::{decode::decode_ref, nodes, snapshots, status::Status};
 use serde_json::Value;
 use x509_parser::{certification_request::X509CertificationRequest, pem::parse_x509_pem, prelude::FromDer};
 
-pub(crate) use self::token::token;
+pub(crate) use self::{addresses::ReservedNetworks, token::token};
 use super::{AdmissionContext, AdmissionOperation};
 use crate::{
     access::{authn::User, authz::node::NODE_LEASE_NAMESPACE},

@@ -13,6 +13,7 @@ mod node_index;
 pub(crate) mod notify;
 pub(crate) mod pod_refs;
 pub(crate) mod projection;
+mod recent_writes;
 mod sync;
 
 use std::{
@@ -26,10 +27,10 @@ use storage::{RangeRequest, Revision, Store, StoreError};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::sync::PendingLog;
 pub(crate) use self::{
     encodings::ProtobufBudget, entry::CacheEntry, event_history::Change, kind::KindCache, projection::Projector,
 };
+use self::{recent_writes::RecentWrites, sync::PendingLog};
 use crate::{
     persistence::{encryption::Encryption, registry::Resource},
     support::keys,
@@ -46,6 +47,8 @@ const EVENT_HISTORY_TTL: Duration = Duration::from_secs(75);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(7);
 /// The Retry-After value while the store is closed.
 const RETRY_AFTER_SECONDS: u32 = 1;
+/// The parsed objects of recent updates may use the limit for encodings divided by this: at most 16 MiB.
+const RECENT_WRITES_DIVISOR: usize = 4;
 
 type Kinds = HashMap<Box<str>, Arc<KindCache>>;
 
@@ -62,6 +65,7 @@ pub(crate) struct WatchCache {
     behind: Notify,
     /// The memory budget for cached protobuf encodings.
     protobuf_budget: Arc<ProtobufBudget>,
+    recent_writes: RecentWrites,
 }
 
 impl WatchCache {
@@ -70,7 +74,13 @@ impl WatchCache {
         let revision = watch::Sender::new(store.revision());
         let encryption = Arc::new(encryption);
         let (kinds, log, behind) = (RwLock::default(), Mutex::default(), Notify::new());
-        Arc::new(WatchCache { store, encryption, kinds, revision, log, behind, protobuf_budget })
+        let recent_writes = RecentWrites::new(protobuf_budget.limit() / RECENT_WRITES_DIVISOR);
+        Arc::new(WatchCache { store, encryption, kinds, revision, log, behind, protobuf_budget, recent_writes })
+    }
+
+    /// The parsed objects of recent updates.
+    pub(crate) fn recent_writes(&self) -> &RecentWrites {
+        &self.recent_writes
     }
 
     /// Encrypts and decrypts stored values.
@@ -205,7 +215,7 @@ impl WatchCache {
         }
     }
 
-    /// Expires old events from the histories until `stop` is cancelled. Sleeps while nothing changes.
+    /// Expires old events and recent writes until `stop` is cancelled. Sleeps while nothing changes.
     pub(crate) async fn expire_events(self: Arc<Self>, stop: CancellationToken) {
         let mut revisions = self.revisions();
         while let Some(Ok(())) = stop.run_until_cancelled(revisions.changed()).await {
@@ -213,6 +223,7 @@ impl WatchCache {
             self.kinds().values().for_each(|cache| cache.advance_watchers());
             if stop.run_until_cancelled(tokio::time::sleep(EVENT_HISTORY_TTL)).await.is_some() {
                 self.kinds().values().for_each(|cache| cache.trim(seen));
+                self.recent_writes.clear();
             }
         }
     }

@@ -16,9 +16,11 @@ use objects::{
 };
 use serde_json::{Map, Value, value::RawValue};
 
-pub(crate) use self::lenient_parse::{decode, decode_for_update};
+pub(crate) use self::lenient_parse::{decode, decode_for_update, with_revision};
 
 const METADATA: &[u8] = b"\"metadata\":{";
+/// Most objects fit into a buffer of this size.
+const INITIAL_CAPACITY: usize = 8 << 10;
 
 /// Encodes a new object for the store. Every write uses this or [`encode_over`]. `api_version` and `kind` are those of
 /// the storage version.
@@ -38,15 +40,12 @@ pub(crate) fn encode_over(stored: &[u8], object: &Value, api_version: &str, kind
 fn write(object: &Value, api_version: &str, kind: &str, max: usize) -> Result<Bytes, Status> {
     let Value::Object(fields) = object else { return Err(Status::internal("object is not a JSON object")) };
     let refused = |error| depth_limit::to_status(error, object, api_version, kind);
-    let mut out = Vec::with_capacity(1024);
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY);
     write_header(&mut out, api_version, kind);
     let metadata = fields.get("metadata").and_then(Value::as_object);
-    let kept: Vec<(&String, &Value)> = metadata
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| !matches!(name.as_str(), "resourceVersion" | "selfLink"))
-        .collect();
-    for (index, (name, value)) in kept.into_iter().enumerate() {
+    let kept =
+        metadata.into_iter().flatten().filter(|(name, _)| !matches!(name.as_str(), "resourceVersion" | "selfLink"));
+    for (index, (name, value)) in kept.enumerate() {
         if index > 0 {
             out.push(b',');
         }
@@ -60,8 +59,18 @@ fn write(object: &Value, api_version: &str, kind: &str, max: usize) -> Result<By
         }
     }
     out.push(b'}');
-    out.shrink_to_fit();
-    Ok(Bytes::from(out))
+    // An allocator may shrink a buffer in place without freeing the rest, so copy it.
+    Ok(Bytes::copy_from_slice(&out))
+}
+
+/// Changes an object in the way that encoding and decoding it would, apart from its resourceVersion.
+pub(crate) fn normalize(object: &mut Value, api_version: &str, kind: &str) {
+    metadata_mut(object).remove("selfLink");
+    for (name, value) in [("apiVersion", api_version), ("kind", kind)] {
+        if object[name] != value {
+            object[name] = value.into();
+        }
+    }
 }
 
 fn write_header(out: &mut Vec<u8>, api_version: &str, kind: &str) {
@@ -157,11 +166,12 @@ pub(crate) fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
 
 /// An object-valued member, created if it is missing or has another type.
 pub(crate) fn child_mut<'v>(object: &'v mut Value, name: &str) -> &'v mut Map<String, Value> {
+    // Indexing for mutation would allocate the name.
     if !object[name].is_object() {
         object[name] = Value::Object(Map::new());
     }
-    match &mut object[name] {
-        Value::Object(map) => map,
+    match object.get_mut(name) {
+        Some(Value::Object(map)) => map,
         _ => unreachable!("made an object just above"),
     }
 }
@@ -178,7 +188,7 @@ pub(crate) fn is_terminating(object: &Value) -> bool {
 
 /// The finalizers of an object.
 pub(crate) fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
-    object.pointer("/metadata/finalizers").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    object["metadata"]["finalizers"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub(crate) fn record_create(resource: &Resource, object: &mut Value, manager: &s
 
 /// Whether server-side apply created this object and has already recorded the manager.
 fn is_applied(object: &Value, manager: &str) -> bool {
-    let entries = object.pointer("/metadata/managedFields").and_then(Value::as_array).into_iter().flatten();
+    let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
     entries.into_iter().any(|entry| entry["operation"] == "Apply" && entry["manager"] == manager)
 }
 
@@ -54,7 +54,8 @@ pub(crate) fn record_update(resource: &Resource, new: &mut Value, old: &Value, m
 /// Preserves a reset of `managedFields`. An empty list would be lost in typed decoding, so it becomes one empty entry,
 /// which means the same.
 pub(crate) fn preserve_reset(object: &mut Value) {
-    if let Some(Value::Array(managers)) = object.pointer_mut("/metadata/managedFields")
+    if let Some(Value::Array(managers)) =
+        object.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields"))
         && managers.is_empty()
     {
         managers.push(Value::Object(serde_json::Map::new()));
@@ -138,14 +139,41 @@ async fn translate_fields(
 
 /// Whether the new object differs from the old one only in the timestamps of `managedFields`.
 pub(crate) fn only_times_differ(new: &Value, old: &Value) -> bool {
+    is_same_with(new, old, |new, old| new == old)
+}
+
+/// Whether two Nodes differ only in the timestamps of `managedFields` and the `lastHeartbeatTime` of their conditions.
+pub(crate) fn only_heartbeats_differ(new: &Value, old: &Value) -> bool {
+    is_same_with(new, old, |new, old| {
+        let (Some(conditions), Some(before)) = (new["conditions"].as_array(), old["conditions"].as_array()) else {
+            return new == old;
+        };
+        conditions.len() == before.len()
+            && conditions.iter().zip(before).all(|(new, old)| is_same_except("lastHeartbeatTime", new, old))
+            && is_same_except("conditions", new, old)
+    })
+}
+
+/// Whether two values are equal apart from one member.
+fn is_same_except(skipped: &str, new: &Value, old: &Value) -> bool {
+    let (Some(new_members), Some(old_members)) = (new.as_object(), old.as_object()) else { return new == old };
+    let is_compared = |(name, _): &(&String, &Value)| name.as_str() != skipped;
+    new_members.iter().filter(is_compared).eq(old_members.iter().filter(is_compared))
+}
+
+/// Compares two objects without the timestamps of `managedFields`, and their status with `same_status`.
+fn is_same_with(new: &Value, old: &Value, same_status: fn(&Value, &Value) -> bool) -> bool {
     let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return false };
     let header = |name: &str| matches!(name, "apiVersion" | "kind");
     let same = |name: &String, value: &Value| match name.as_str() {
         "metadata" => same_metadata(value, old.get("metadata").unwrap_or(&Value::Null)),
+        "status" => old.get(name).is_some_and(|old| same_status(value, old)),
         _ => old.get(name) == Some(value),
     };
     let count = |map: &serde_json::Map<String, Value>| map.keys().filter(|name| !header(name)).count();
-    count(new) == count(old) && new.iter().filter(|(name, _)| !header(name)).all(|(name, value)| same(name, value))
+    // In reverse order the status comes first, and it is what changes most often.
+    count(new) == count(old)
+        && new.iter().rev().filter(|(name, _)| !header(name)).all(|(name, value)| same(name, value))
 }
 
 fn same_metadata(new: &Value, old: &Value) -> bool {
@@ -158,10 +186,12 @@ fn same_metadata(new: &Value, old: &Value) -> bool {
 }
 
 fn same_managers(new: Option<&Value>, old: Option<&Value>) -> bool {
-    let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
+    fn list(value: Option<&Value>) -> &[Value] {
+        value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+    }
     let (new, old) = (list(new), list(old));
     new.len() == old.len()
-        && new.iter().zip(&old).all(|(new, old)| {
+        && new.iter().zip(old).all(|(new, old)| {
             ["manager", "operation", "apiVersion", "subresource", "fieldsV1"]
                 .iter()
                 .all(|key| new.get(*key) == old.get(*key))

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::{AdmissionContext, AdmissionOperation};
 use crate::{
     admission::{
+        compiled_cache::CompiledCache,
         external_addresses::{external_ips, load_balancer_ips},
         reserved_ports::address_source,
     },
@@ -20,6 +21,46 @@ use crate::{
 
 /// The limit on a node's IP addresses, because each is copied into the status of every load balancer and Ingress.
 const MAX_ADDRESSES: usize = 16;
+
+/// The networks that Nodes and Services use. Only changed objects are parsed again, because every node that registers
+/// needs all of them.
+pub(crate) struct ReservedNetworks {
+    nodes: CompiledCache<Result<Vec<IpNet>, Status>>,
+    services: CompiledCache<Result<ServiceNetworks, Status>>,
+}
+
+/// The addresses of a Service that a new Node, and an existing Node, may not report.
+struct ServiceNetworks {
+    on_create: Vec<IpNet>,
+    on_update: Vec<IpNet>,
+}
+
+impl ReservedNetworks {
+    pub(crate) fn new() -> ReservedNetworks {
+        ReservedNetworks { nodes: CompiledCache::new("nodes"), services: CompiledCache::new("services") }
+    }
+
+    fn current(&self, review: &AdmissionContext<'_>) -> Result<Vec<IpNet>, Status> {
+        let nodes =
+            self.nodes.get_with(review.api, |entry| vec![entry.typed::<Node>().map(|node| pod_cidrs(&node))])?;
+        let services = self.services.get_with(review.api, |entry| {
+            vec![entry.decode().map(|service| ServiceNetworks {
+                on_create: service_addresses(&service, AdmissionOperation::Create),
+                on_update: service_addresses(&service, AdmissionOperation::Update),
+            })]
+        })?;
+        let mut networks = Vec::new();
+        for node in nodes.iter() {
+            networks.extend_from_slice(Result::as_ref(node).map_err(Status::clone)?);
+        }
+        let is_create = review.operation == AdmissionOperation::Create;
+        for service in services.iter() {
+            let service = Result::as_ref(service).map_err(Status::clone)?;
+            networks.extend_from_slice(if is_create { &service.on_create } else { &service.on_update });
+        }
+        Ok(networks)
+    }
+}
 
 /// The reason to deny the node's addresses, if any. Pod CIDRs that are assigned later are protected by the hosts
 /// themselves.
@@ -31,14 +72,8 @@ pub(super) fn denial_reason(review: &AdmissionContext<'_>, object: Option<&Value
     if object.is_some_and(|node| addresses(node).len() > MAX_ADDRESSES) {
         return Ok(Some(format!("a node cannot report more than {MAX_ADDRESSES} IP addresses")));
     }
-    let watch_cache = &review.api.watch_cache;
     let mut taken = service_cidrs::all(review.api)?;
-    for entry in watch_cache.kind("nodes")?.list("", |_| true).entries {
-        taken.extend(pod_cidrs(&entry.typed::<Node>()?));
-    }
-    for entry in watch_cache.kind("services")?.list("", |_| true).entries {
-        taken.extend(service_addresses(&entry.decode()?, review.operation));
-    }
+    taken.extend(review.api.reserved_networks.current(review)?);
     let found = fresh.into_iter().find(|ip| taken.iter().any(|range| range.contains(ip)));
     Ok(found.map(|ip| format!("a node cannot have the address {ip}, which belongs to a pod CIDR or a Service")))
 }

@@ -8,7 +8,7 @@ use objects::status::Status;
 use serde_json::Value;
 
 use super::AdmissionContext;
-use crate::support::encoded::child_mut;
+use crate::{persistence::cache::CacheEntry, support::encoded::child_mut};
 
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
@@ -49,10 +49,6 @@ fn label<'v>(node: &'v Value, key: &str) -> Option<&'v str> {
 }
 
 fn is_any_enabled(review: &AdmissionContext<'_>) -> Result<bool, Status> {
-    for entry in review.api.watch_cache.kind("nodes")?.list("", |_| true).entries {
-        if label(&entry.decode()?, ENABLED) == Some("true") {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let is_enabled = |node: &CacheEntry| node.projection.labels.get(ENABLED).is_some_and(|value| value == "true");
+    Ok(!review.api.watch_cache.kind("nodes")?.page("", "", 1, 0, is_enabled).entries.is_empty())
 }

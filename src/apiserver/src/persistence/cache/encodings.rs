@@ -48,6 +48,10 @@ impl ProtobufBudget {
         Arc::new(ProtobufBudget { limit, bytes: AtomicUsize::new(0), non_empty: Notify::new() })
     }
 
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
     fn try_reserve(&self, bytes: usize) -> bool {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = before + bytes <= self.limit;

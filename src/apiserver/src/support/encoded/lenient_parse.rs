@@ -35,7 +35,8 @@ fn parse(stored: &[u8]) -> serde_json::Result<Value> {
     parse_in_part(stored).map(|(object, _)| object)
 }
 
-fn with_revision(mut object: Value, revision: u64) -> Value {
+/// Sets `metadata.resourceVersion`.
+pub(crate) fn with_revision(mut object: Value, revision: u64) -> Value {
     metadata_mut(&mut object).insert("resourceVersion".into(), revision.to_string().into());
     object
 }

@@ -134,6 +134,14 @@ pub(crate) fn object_of(call: &mut RequestContext, scope: &RequestScope<'_>, byt
     convert::to_stored(resource, value)
 }
 
+/// Parses a body that [`object_of`] has accepted again, without repeating its warnings.
+pub(crate) fn reparse(kind: Option<BodyKind>, resource: &Resource, bytes: &Bytes) -> Result<Value, Status> {
+    let kind = kind.ok_or_else(|| Status::unsupported_media_type(&OBJECT_TYPES))?;
+    let (mut value, _) = parse(kind, bytes, &resource.kind.kind, &resource.schema)?;
+    check_kind(resource, &mut value)?;
+    convert::to_stored(resource, value)
+}
+
 /// Custom resources must set `kind`. For other objects the path is enough.
 fn has_kind(kind: &Kind, value: &Value) -> Result<(), Status> {
     let is_missing = |object: &Map<String, Value>| object.get("kind").and_then(Value::as_str).is_none_or(str::is_empty);

@@ -54,7 +54,10 @@ async fn create_from(
     let options = WriteOptions::from_request(call)?;
     let object = body::object_of(call, scope, bytes)?;
     check_namespace(scope, &object)?;
-    let created = create_object(&call.api, &call.user, scope, object, &options, &mut call.warnings).await?;
+    // Retries are rare, so parsing the body again costs less than keeping a copy.
+    let kind = negotiate::body_kind(call.headers());
+    let again = || body::reparse(kind, &scope.resource, bytes);
+    let created = create_with(&call.api, &call.user, scope, object, &again, &options, &mut call.warnings).await?;
     match created {
         Created::Stored(bytes, revision) => respond::stored(call, 201, &scope.resource, &bytes, revision),
         Created::DryRun(value) => {
@@ -72,15 +75,6 @@ fn check_namespace(scope: &RequestScope<'_>, object: &Value) -> Result<(), Statu
         ));
     }
     Ok(())
-}
-
-/// The checks that upstream's storage layer makes after admission. A dry run skips them.
-fn check_write(api: &Api, user: &User, scope: &RequestScope<'_>, object: &Value, size: usize) -> Result<(), Status> {
-    // A PUT or apply legitimately carries the resourceVersion that the client saw.
-    if scope.name.is_empty() {
-        check_version(object)?;
-    }
-    storage_quota::check(api, user, scope, None, size)
 }
 
 fn check_version(object: &Value) -> Result<(), Status> {
@@ -119,6 +113,20 @@ pub(crate) async fn create_object(
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Created, Status> {
+    let again = || -> Result<Value, Status> { Ok(object.clone()) };
+    create_with(api, user, scope, object.clone(), &again, options, warnings).await
+}
+
+/// Like [`create_object`]. `again` returns the same object for each retry.
+async fn create_with(
+    api: &Api,
+    user: &User,
+    scope: &RequestScope<'_>,
+    mut object: Value,
+    again: &(impl Fn() -> Result<Value, Status> + Sync),
+    options: &WriteOptions,
+    warnings: &mut Vec<String>,
+) -> Result<Created, Status> {
     if !scope.name.is_empty() {
         let attributes = Attributes {
             verb: "create",
@@ -132,11 +140,13 @@ pub(crate) async fn create_object(
     }
     let generated = meta_str(&object, "name").is_empty() && !meta_str(&object, "generateName").is_empty();
     let tries = if generated { MAX_NAME_ATTEMPTS } else { 1 };
+    // A PUT or apply legitimately carries the resourceVersion that the client saw.
+    let version_check = if scope.name.is_empty() { check_version(&object) } else { Ok(()) };
     let mut attempt = 0;
     loop {
         attempt += 1;
         let PreparedObject { value, name, bytes, stored, quota_lock } =
-            prepare(api, user, scope, object.clone(), options, warnings).await?;
+            prepare(api, user, scope, object, options, warnings).await?;
         if let Some(trail) = &options.trail {
             trail.record_created_name(&name);
         }
@@ -147,7 +157,9 @@ pub(crate) async fn create_object(
                 None => Ok(Created::DryRun(value)),
             };
         }
-        check_write(api, user, scope, &object, bytes.len())?;
+        // Upstream's storage layer makes these checks after admission. A dry run skips them.
+        version_check.clone()?;
+        storage_quota::check(api, user, scope, None, bytes.len())?;
         let key = keys::object(resource.prefix(), scope.namespace, &name);
         let mut extra = api.allocators.record_changes(resource, Some(&value), None)?;
         quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
@@ -169,6 +181,7 @@ pub(crate) async fn create_object(
             }
             WriteOutcome::Conflict => return Err(Status::already_exists(resource.qualified(), &name)),
         }
+        object = again()?;
     }
 }
 

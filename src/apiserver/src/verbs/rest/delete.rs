@@ -9,7 +9,7 @@ use objects::{
     strategy::deletion::{self, DeleteOptions, Deletion},
 };
 use serde_json::Value;
-use storage::{Durability, KeyValue, Revision};
+use storage::{Durability, KeyValue};
 
 use super::{body, options};
 use crate::{
@@ -88,8 +88,12 @@ pub(crate) async fn delete_object(
 ) -> Result<Deleted, Status> {
     for _ in 0..MAX_ATTEMPTS {
         let kv = store::read_for_delete(api, scope).await?.ok_or_else(|| scope.not_found())?;
-        let converted = conversion::convert_for_delete(api, &scope.resource, &kv.value).await;
-        let old = encoded::decode(&converted, kv.mod_revision)?;
+        let value = conversion::convert_for_delete(api, &scope.resource, &kv.value).await;
+        let converted = KeyValue { value, ..kv.clone() };
+        let old = match api.watch_cache.recent_writes().take(&converted) {
+            Some(old) => old,
+            None => encoded::decode(&converted.value, kv.mod_revision)?,
+        };
         // Check the preconditions first, so that admission never sees the wrong object.
         deletion::check_preconditions(&*scope.resource.strategy, &old, options)?;
         let mut review = AdmissionContext {
@@ -140,7 +144,7 @@ async fn remove_or_mark(
         Deletion::Remove => {
             let extra = api.allocators.record_changes(resource, None, Some(&old))?;
             match store::remove(api, key, kv.mod_revision, extra).await? {
-                WriteOutcome::At(revision) => Some(Deleted::Gone(with_revision(revision, old))),
+                WriteOutcome::At(revision) => Some(Deleted::Gone(encoded::with_revision(old, revision))),
                 WriteOutcome::Conflict => None,
             }
         }
@@ -149,15 +153,9 @@ async fn remove_or_mark(
             let write =
                 ConditionalWrite { key, value: bytes, expected: kv.mod_revision, durability: Durability::Synced };
             match store::write_as_is(api, resource, write, ExtraTxnOps::default()).await? {
-                WriteOutcome::At(revision) => Some(Deleted::Marked(with_revision(revision, value))),
+                WriteOutcome::At(revision) => Some(Deleted::Marked(encoded::with_revision(value, revision))),
                 WriteOutcome::Conflict => None,
             }
         }
     })
-}
-
-/// Sets the revision at which the object was written or removed.
-fn with_revision(revision: Revision, mut object: Value) -> Value {
-    encoded::metadata_mut(&mut object).insert("resourceVersion".into(), revision.to_string().into());
-    object
 }

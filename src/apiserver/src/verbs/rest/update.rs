@@ -108,7 +108,7 @@ async fn replace(
     bytes: &Bytes,
 ) -> Result<Response<Body>, Status> {
     let options = WriteOptions::from_request(call)?;
-    let object = body::object_of(call, scope, bytes)?;
+    let mut object = body::object_of(call, scope, bytes)?;
     check_name(scope, &object)?;
     let api = call.api.clone();
     let user = call.user.clone();
@@ -125,8 +125,12 @@ async fn replace(
         };
     }
     let change = UpdateParams { api: &api, user: &user, part, options: &options, mode: UpdateMode::Plain };
-    // Check this only for an existing object, because NotFound is the more useful error.
-    let next = |_: &Value| check_version_given(scope, &requested_version).map(|()| object.clone());
+    let next = |_: &Value| -> Result<Value, Status> {
+        // Check this only for an existing object, because NotFound is the more useful error.
+        check_version_given(scope, &requested_version)?;
+        // An update with a precondition is attempted only once.
+        Ok(if is_precondition(&requested_version) { object.take() } else { object.clone() })
+    };
     let outcome = apply(&change, scope, &mut call.warnings, next).await?;
     respond_with(call, scope, outcome)
 }
@@ -184,7 +188,7 @@ pub(crate) async fn apply(
     change: &UpdateParams<'_>,
     scope: &RequestScope<'_>,
     warnings: &mut Vec<String>,
-    next: impl Fn(&Value) -> Result<Value, Status> + Send,
+    mut next: impl FnMut(&Value) -> Result<Value, Status> + Send,
 ) -> Result<UpdateOutcome, Status> {
     let key = scope.store_key();
     let mut found = store::read(change.api, &key).await?;
@@ -193,7 +197,10 @@ pub(crate) async fn apply(
         let mut kv = found.ok_or_else(|| scope.not_found())?;
         let is_outdated = conversion::is_outdated(&scope.resource, &kv.value);
         kv.value = conversion::to_request_version(change.api, &scope.resource, &kv.value).await?;
-        let mut old = encoded::decode_for_update(&kv.value, kv.mod_revision)?;
+        let mut old = match change.api.watch_cache.recent_writes().take(&kv) {
+            Some(old) => old,
+            None => encoded::decode_for_update(&kv.value, kv.mod_revision)?,
+        };
         let outdated = convert::refresh_with_schema(&scope.resource, &mut old) || is_outdated;
         let renamed = match change.mode {
             UpdateMode::Applied => {
@@ -221,6 +228,10 @@ pub(crate) async fn apply(
     Err(Status::modified(scope.resource.qualified(), scope.name))
 }
 
+fn is_precondition(resource_version: &str) -> bool {
+    !matches!(resource_version, "" | "0")
+}
+
 /// Whether the new state has a resourceVersion precondition. Fails if that or the UID does not match the stored object.
 fn check_preconditions(scope: &RequestScope<'_>, mode: UpdateMode, new: &Value, old: &Value) -> Result<bool, Status> {
     let (uid, stored_uid) = (meta_str(new, "uid"), meta_str(old, "uid"));
@@ -235,7 +246,7 @@ fn check_preconditions(scope: &RequestScope<'_>, mode: UpdateMode, new: &Value, 
         return Err(Status::conflict(scope.resource.qualified(), scope.name, &why));
     }
     let version = meta_str(new, "resourceVersion");
-    if version.is_empty() || version == "0" {
+    if !is_precondition(version) {
         return Ok(false);
     }
     if version.parse::<u64>().is_err() {
@@ -329,8 +340,7 @@ fn invalid_patch(scope: &RequestScope<'_>, refusal: &Status) -> Status {
 /// Whether a write is only a heartbeat. Such writes are batched, for several seconds if there are several servers.
 fn is_heartbeat(resource: &Resource, new: &Value, old: &Value) -> bool {
     resource.is("coordination.k8s.io", "leases") && is_renewed(new, old)
-        || resource.is("", "nodes")
-            && managed_fields::only_times_differ(&without_heartbeats(new), &without_heartbeats(old))
+        || resource.is("", "nodes") && managed_fields::only_heartbeats_differ(new, old)
 }
 
 /// Whether the same holder renews a Lease well before it expires. A change of holder, a late renewal, or the renewal
@@ -347,16 +357,6 @@ fn is_renewed(new: &Value, old: &Value) -> bool {
     in_time && new.holder_identity == old.holder_identity
 }
 
-/// A Node without the `lastHeartbeatTime` of its conditions.
-fn without_heartbeats(node: &Value) -> Value {
-    let mut node = node.clone();
-    let conditions = node.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
-    for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-        condition.remove("lastHeartbeatTime");
-    }
-    node
-}
-
 /// Writes the final state; `None` on a conflict. An unchanged object is written only if its stored form is outdated.
 async fn write(
     change: &UpdateParams<'_>,
@@ -367,9 +367,10 @@ async fn write(
     quota_lock: Option<QuotaLock>,
 ) -> Result<Option<UpdateOutcome>, Status> {
     let (api, resource) = (change.api, &scope.resource);
+    let (api_version, kind) = (converter::working_version(resource), &*resource.kind.kind);
     let finished = deletion::is_finished(&*resource.strategy, &value);
     // Encode before returning from a dry run, so that it reports the same errors as a real write.
-    let bytes = encoded::encode_over(&kv.value, &value, converter::working_version(resource), &resource.kind.kind)?;
+    let bytes = encoded::encode_over(&kv.value, &value, api_version, kind)?;
     if change.options.dry_run {
         return Ok(Some(UpdateOutcome::DryRun(value)));
     }
@@ -395,6 +396,7 @@ async fn write(
             if quota_lock.is_some() {
                 api.watch_cache.wait_for(revision).await?;
             }
+            api.watch_cache.recent_writes().insert(kv.key.clone(), bytes.clone(), value, (api_version, kind));
             Some(UpdateOutcome::Stored(bytes, revision))
         }
         WriteOutcome::Conflict => None,
@@ -440,5 +442,8 @@ mod tests {
         let waits = |new: Value, old: Value| is_heartbeat(&nodes, &new, &old);
         assert!(waits(node("True", 5), node("True", 0)));
         assert!(!waits(node("False", 5), node("True", 0)));
+        let mut resized = node("True", 5);
+        resized["status"]["capacity"] = serde_json::json!({"cpu": "2"});
+        assert!(!waits(resized, node("True", 0)));
     }
 }
