@@ -162,8 +162,8 @@ impl KindCache {
         self.notifier.has_high_fanout() || matches!(self.state.try_write(), Err(TryLockError::WouldBlock))
     }
 
-    /// Drops changes up to `revision`. Changes since the last trim stay, because filtered watchers have not been woken
-    /// to pass them, and the store that they would fall back to no longer has them.
+    /// Drops changes up to `revision`. Changes since the last trim stay, because a watcher may not have read
+    /// them yet, and the store that they would fall back to no longer has them.
     pub(super) fn trim(&self, revision: Revision) {
         let mut state = self.write();
         let passed = state.trimmed;
@@ -172,7 +172,7 @@ impl KindCache {
         self.advance_watchers();
     }
 
-    /// Wakes all watchers so that they pass the recent changes, which can then be dropped.
+    /// Wakes all watchers so that their revisions pass the recent changes, which can then be compacted.
     pub(super) fn advance_watchers(&self) {
         let mut state = self.write();
         let next = state.history.next();
