@@ -3,8 +3,11 @@
 //! Ownership is stored in `metadata.managedFields` as one [`FieldSet`] per manager. [`apply`] serves apply PATCH
 //! requests; [`track`] updates ownership on every other write. The caller passes the time.
 
+mod lazy_fields;
 mod managers;
 mod paths;
+#[cfg(test)]
+mod reference;
 mod upgrade;
 mod version_conversion;
 mod walk;
@@ -114,18 +117,25 @@ pub fn overlay(live: &Value, mut config: Value, schema: &Schema) -> Result<Value
 pub fn track(old: Option<&Value>, new: &mut Value, schema: &Schema, writer: &Writer<'_>) {
     let nothing = Value::Object(serde_json::Map::new());
     let old_value = old.unwrap_or(&nothing);
-    // A write to a subresource cannot set `managedFields`.
-    let is_whole = writer.subresource.is_empty();
-    let mut managers = if is_whole { Managers::from_object(new) } else { Managers::default() };
-    if managers.is_empty() && !(is_whole && new.pointer("/metadata/managedFields").is_some_and(is_reset)) {
-        managers = Managers::from_object(old_value);
-    }
+    let submitted = managers::take(new);
+    let stored = managers::entries_of(old_value);
+    let from_stored = || Managers::from_entries(stored.cloned());
+    let mut managers = if submitted.as_ref() == stored {
+        Managers::from_entries(submitted)
+    } else if !writer.subresource.is_empty() {
+        // A write to a subresource cannot set `managedFields`.
+        from_stored()
+    } else if submitted.as_ref().is_some_and(is_reset) {
+        Managers::default()
+    } else {
+        let managers = Managers::from_entries(submitted);
+        if managers.is_empty() { from_stored() } else { managers }
+    };
     // Tracking was reset by a client and stays off until the next apply.
     if managers.is_empty() && old.is_some() {
-        managers::clear(new);
         return;
     }
-    let change = walk::compare(old_value, new, schema);
+    let change = walk::compare_except(old_value, new, schema, writer.resets);
     let mut changed = change.added;
     changed.absorb(change.modified);
     let changed = owned(changed, writer.resets);

@@ -9,6 +9,7 @@
 //! costs as much as decoding it.
 
 mod go_types;
+mod without_field;
 
 use std::any::type_name;
 use std::fmt;
@@ -18,6 +19,8 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visit
 use serde_json::{Map, Value};
 
 use crate::quantity::Quantity;
+
+pub(crate) use without_field::decode_without;
 
 /// Why a value does not fit its type. Displays as upstream's decoder words it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -315,6 +318,8 @@ struct Entries<'v> {
     rest: serde_json::map::Iter<'v>,
     /// Missing fields, which are yielded as null after the present ones.
     absent: Vec<&'static str>,
+    /// The value of a field that is yielded as null.
+    omitted: Option<&'v Value>,
     value: Option<(&'v str, &'v Value)>,
     /// Whether the keys are struct field names, which appear in error paths. Map keys do not.
     fields: bool,
@@ -322,12 +327,17 @@ struct Entries<'v> {
 
 impl<'v> Entries<'v> {
     fn of_map(map: &'v Map<String, Value>) -> Self {
-        Self { rest: map.iter(), absent: Vec::new(), value: None, fields: false }
+        Self { rest: map.iter(), absent: Vec::new(), omitted: None, value: None, fields: false }
     }
 
     fn of_struct(map: &'v Map<String, Value>, known: &[&str]) -> Self {
-        let insisted = REQUIRED_TIME_FIELDS.into_iter().filter(|name| known.contains(name) && !map.contains_key(*name));
-        Self { fields: true, absent: insisted.collect(), ..Self::of_map(map) }
+        let mut entries = Self { fields: true, ..Self::of_map(map) };
+        for name in REQUIRED_TIME_FIELDS {
+            if known.contains(&name) && !map.contains_key(name) {
+                entries.absent.push(name);
+            }
+        }
+        entries
     }
 }
 
@@ -336,6 +346,9 @@ impl<'v> Entries<'v> {
     #[inline(never)]
     fn next_key(&mut self) -> Option<StrDeserializer<'v, DecodeError>> {
         let (key, value) = match self.rest.next() {
+            Some((key, value)) if self.omitted.is_some_and(|omitted| std::ptr::eq(omitted, value)) => {
+                (key.as_str(), &NULL)
+            }
             Some((key, value)) => (key.as_str(), value),
             None => (self.absent.pop()?, &NULL),
         };
@@ -449,6 +462,14 @@ mod tests {
             "status": {"conditions": [{"type": "A", "status": "True"}]}}))
         .unwrap();
         assert_eq!(serde_json::to_value(node).unwrap()["status"]["conditions"][0].get("lastTransitionTime"), None);
+    }
+
+    #[test]
+    fn decode_without_omits_only_the_named_field() {
+        let value = crate::random::sample_pod();
+        let pod: Pod = decode_ref(&value).unwrap();
+        assert_eq!(decode_without::<Pod>(&value, "other").unwrap(), pod);
+        assert_eq!(decode_without::<Pod>(&value, "metadata").unwrap(), Pod { metadata: Default::default(), ..pod });
     }
 
     #[test]

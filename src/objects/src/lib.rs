@@ -32,11 +32,14 @@ pub mod network_definitions;
 pub mod network_policies;
 pub mod nodes;
 pub mod openapi;
+mod overwrite;
 pub mod patch;
 pub mod pods;
 pub mod protobuf;
 pub mod quantity;
 pub mod quota;
+#[cfg(test)]
+mod random;
 pub mod references;
 pub mod resources;
 pub mod schema;

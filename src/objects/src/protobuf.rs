@@ -71,7 +71,8 @@ pub fn definition_of(api_version: &str, kind: &str) -> Option<Definition> {
         let row = kinds::KINDS.iter().find(|row| row.api_version() == api_version)?;
         Some(format!("{}{kind}", row.schema.strip_suffix(row.kind.as_ref())?))
     };
-    [row(kind), list(), shared(), beside()].into_iter().flatten().find_map(|name| table::find(&name))
+    let find = |name: Option<String>| table::find(&name?);
+    find(row(kind)).or_else(|| find(list())).or_else(|| find(shared())).or_else(|| find(beside()))
 }
 
 /// Reads an enveloped object.

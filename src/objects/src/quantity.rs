@@ -204,7 +204,7 @@ impl FromStr for Quantity {
         if parts.whole.is_empty() && parts.fraction.is_empty() {
             return Err(ParseError::Number);
         }
-        let nanos = amount(&parts, exp10, shift).min(MAX);
+        let nanos = whole_amount(&parts, exp10, shift).unwrap_or_else(|| amount(&parts, exp10, shift)).min(MAX);
         // A fraction of one byte cannot be written in binary units.
         let format = if format == Format::BinarySi && nanos > 0 && nanos < NANO { Format::DecimalSi } else { format };
         Ok(Self { nanos: if parts.negative { -nanos } else { nanos }, format })
@@ -271,6 +271,15 @@ fn suffix(suffix: &str) -> Result<(Format, i32, u32), ParseError> {
             Ok((Format::DecimalExponent, exponent, 0))
         }
     }
+}
+
+/// [`amount`] for the usual case of a whole number that needs no rounding.
+fn whole_amount(parts: &Parts<'_>, exp10: i32, shift: u32) -> Option<i128> {
+    if !parts.fraction.is_empty() {
+        return None;
+    }
+    let scale = 10_i128.checked_pow(u32::try_from(exp10.checked_add(9)?).ok()?)?;
+    i128::from(parts.whole.parse::<u64>().ok()?).checked_mul(scale)?.checked_mul(1_i128 << shift)
 }
 
 /// The magnitude in nanos, rounded up, saturating above [`MAX`].
@@ -348,6 +357,22 @@ mod tests {
 
     fn canonical(text: &str) -> String {
         text.parse::<Quantity>().map_or_else(|error| error.to_string(), |q| q.to_string())
+    }
+
+    #[test]
+    fn whole_amount_matches_the_general_computation() {
+        let mut compared = 0;
+        for whole in ["0", "007", "1", "250", "1023", "9223372036854775807", "18446744073709551615"] {
+            for unit in ["", "n", "u", "m", "k", "G", "E", "Ki", "Gi", "Ei", "e-10", "e-9", "e4", "e29", "e99"] {
+                let parts = Parts { negative: false, whole, fraction: "", suffix: unit };
+                let (_, exp10, shift) = suffix(unit).unwrap();
+                if let Some(nanos) = whole_amount(&parts, exp10, shift) {
+                    assert_eq!(nanos.min(MAX), amount(&parts, exp10, shift).min(MAX), "{whole}{unit}");
+                    compared += 1;
+                }
+            }
+        }
+        assert!(compared > 60, "{compared}");
     }
 
     #[test]

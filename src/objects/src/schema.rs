@@ -18,6 +18,7 @@ mod structural;
 mod table;
 mod validation;
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -134,6 +135,33 @@ struct ObjectBody {
     required: Vec<Text>,
 }
 
+impl ObjectBody {
+    /// A binary search that usually decides by the first byte, without a call to `memcmp`. Every schema-guided walk
+    /// calls it for each member.
+    fn field(&self, name: &str) -> Option<&Schema> {
+        let name = name.as_bytes();
+        let (mut low, mut high) = (0, self.fields.len());
+        while low < high {
+            let middle = low + (high - low) / 2;
+            let (known, schema) = &self.fields[middle];
+            let known = match known {
+                Text::Borrowed(known) => known.as_bytes(),
+                Text::Owned(known) => known.as_bytes(),
+            };
+            let order = match (known.first(), name.first()) {
+                (Some(one), Some(other)) if one != other => one.cmp(other),
+                _ => known.cmp(name),
+            };
+            match order {
+                Ordering::Less => low = middle + 1,
+                Ordering::Greater => high = middle,
+                Ordering::Equal => return Some(schema),
+            }
+        }
+        None
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct ListBody {
     items: Schema,
@@ -223,9 +251,7 @@ impl Schema {
     /// The schema of the value under `name`: the named property, or a map's value schema.
     pub fn field(&self, name: &str) -> Option<&Self> {
         match &self.resolved().body {
-            Body::Object(body) => {
-                body.fields.binary_search_by(|(n, _)| n.as_ref().cmp(name)).ok().map(|i| &body.fields[i].1)
-            }
+            Body::Object(body) => body.field(name),
             Body::Map(values) => Some(values),
             _ => None,
         }

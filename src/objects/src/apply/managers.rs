@@ -1,6 +1,7 @@
 //! `metadata.managedFields`: one entry per manager, operation, version and subresource.
 
 use super::Writer;
+use super::lazy_fields::LazyFields;
 use super::paths::FieldSet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -66,16 +67,29 @@ impl Owner {
 #[derive(Debug, Clone)]
 struct Entry {
     owner: Owner,
-    fields: FieldSet,
+    fields: LazyFields,
 }
 
 /// The value of `fieldsType`.
 const FIELDS_TYPE: &str = "FieldsV1";
 
 impl Entry {
+    fn new(owner: Owner, fields: FieldSet) -> Self {
+        Self { owner, fields: LazyFields::Parsed(fields) }
+    }
+
+    fn owner_of(entry: &Value) -> Option<Owner> {
+        Owner::deserialize(entry).ok().filter(|_| entry["fieldsType"] == FIELDS_TYPE)
+    }
+
     fn from_json(entry: &Value) -> Option<Self> {
-        let owner = Owner::deserialize(entry).ok().filter(|_| entry["fieldsType"] == FIELDS_TYPE)?;
-        Some(Self { owner, fields: FieldSet::from_json(&entry["fieldsV1"]) })
+        Some(Self::new(Self::owner_of(entry)?, FieldSet::from_json(&entry["fieldsV1"])))
+    }
+
+    fn from_owned_json(mut entry: Value) -> Option<Self> {
+        let owner = Self::owner_of(&entry)?;
+        let fields = entry.get_mut("fieldsV1").map(Value::take).unwrap_or_default();
+        Some(Self { owner, fields: LazyFields::new(fields) })
     }
 
     fn into_json(self) -> Option<Value> {
@@ -96,8 +110,25 @@ impl Managers {
     /// Parses an object's entries, dropping invalid ones. If a manager has duplicate entries, as after a rename by a
     /// client, the last one wins.
     pub(super) fn from_object(object: &Value) -> Self {
-        let entries = object.pointer("/metadata/managedFields").and_then(Value::as_array);
-        let mut entries: Vec<Entry> = entries.into_iter().flatten().filter_map(Entry::from_json).collect();
+        let entries = entries_of(object).and_then(Value::as_array);
+        Self::without_duplicates(entries.into_iter().flatten().filter_map(Entry::from_json).collect())
+    }
+
+    /// Like [`from_object`](Self::from_object) for the value of `managedFields`, but parses a field set only when it
+    /// changes.
+    pub(super) fn from_entries(entries: Option<Value>) -> Self {
+        let Some(Value::Array(entries)) = entries else { return Self::default() };
+        Self::without_duplicates(entries.into_iter().filter_map(Entry::from_owned_json).collect())
+    }
+
+    fn without_duplicates(mut entries: Vec<Entry>) -> Self {
+        // For the usual few entries, comparing all pairs costs less than hashing.
+        let is_first = |(index, entry): (usize, &Entry)| {
+            entries[..index].iter().all(|other| other.owner.identity() != entry.owner.identity())
+        };
+        if entries.len() <= MAX_UPDATERS && entries.iter().enumerate().all(is_first) {
+            return Self { entries };
+        }
         let places = entries.iter().enumerate().map(|(place, entry)| (entry.owner.identity(), place));
         let last: HashSet<usize> = places.collect::<HashMap<_, _>>().into_values().collect();
         if last.len() < entries.len() {
@@ -124,7 +155,7 @@ impl Managers {
         });
         let entries: Vec<_> = self.entries.into_iter().filter_map(Entry::into_json).collect();
         if entries.is_empty() {
-            clear(object);
+            take(object);
         } else if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.insert("managedFields".to_owned(), Value::Array(entries));
         }
@@ -138,9 +169,9 @@ impl Managers {
         }
         self.entries.sort_by_key(|entry| (entry.owner.operation == Operation::Apply, entry.owner.time));
         let mut folded = FieldSet::default();
-        self.entries.drain(..excess).for_each(|entry| folded.absorb(entry.fields));
+        self.entries.drain(..excess).for_each(|entry| folded.absorb(entry.fields.into_set()));
         let oldest = &mut self.entries[0];
-        oldest.fields.extend(&folded);
+        oldest.fields.absorb(folded);
         ANCIENT.clone_into(&mut oldest.owner.manager);
     }
 
@@ -153,7 +184,7 @@ impl Managers {
             time: Some(seconds(writer.now)),
             subresource: String::new(),
         };
-        self.entries.push(Entry { owner, fields });
+        self.entries.push(Entry::new(owner, fields));
     }
 
     /// Replaces the fields that `writer` applied, and returns the previous set.
@@ -165,8 +196,9 @@ impl Managers {
     ) -> Option<FieldSet> {
         let former = self.entries.iter().position(|entry| entry.owner.is(writer, Operation::Apply));
         let former = former.map(|index| self.entries.remove(index));
-        let unchanged =
-            former.as_ref().filter(|former| former.fields == fields && former.owner.api_version == api_version);
+        let unchanged = former
+            .as_ref()
+            .filter(|former| *former.fields.as_set() == fields && former.owner.api_version == api_version);
         let time = unchanged.and_then(|former| former.owner.time).unwrap_or(seconds(writer.now));
         let owner = Owner {
             manager: writer.manager.to_owned(),
@@ -175,8 +207,8 @@ impl Managers {
             time: Some(time),
             subresource: writer.subresource.to_owned(),
         };
-        self.entries.push(Entry { owner, fields });
-        former.map(|former| former.fields)
+        self.entries.push(Entry::new(owner, fields));
+        former.map(|former| former.fields.into_set())
     }
 
     /// The version in which `writer` applied.
@@ -192,13 +224,13 @@ impl Managers {
         let applied = self.entries.remove(applied);
         self.entries.retain(|entry| entry.owner.api_version != known);
         let is_alike = self.entries.iter().all(|entry| entry.owner.api_version == applied.owner.api_version);
-        is_alike.then(|| (applied.fields, self.union()))
+        is_alike.then(|| (applied.fields.into_set(), self.union()))
     }
 
     /// Replaces the fields that `writer` applied with their names in another version.
     pub(super) fn rename_applied(&mut self, writer: &Writer<'_>, fields: FieldSet) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.owner.is(writer, Operation::Apply)) {
-            entry.fields = fields;
+            entry.fields = LazyFields::Parsed(fields);
         }
     }
 
@@ -221,7 +253,7 @@ impl Managers {
             time,
             subresource: writer.subresource.to_owned(),
         };
-        self.entries.push(Entry { owner, fields });
+        self.entries.push(Entry::new(owner, fields));
     }
 
     /// The parts of `fields` that other managers own, excluding `inherited`.
@@ -233,7 +265,7 @@ impl Managers {
     ) -> Vec<(Owner, FieldSet)> {
         let others = self.entries.iter().filter(|entry| !entry.owner.is(writer, Operation::Apply));
         let shared = others.map(|entry| {
-            let mut shared = entry.fields.intersection(fields);
+            let mut shared = entry.fields.as_set().intersection(fields);
             shared.subtract(inherited);
             (entry.owner.clone(), shared)
         });
@@ -253,16 +285,19 @@ impl Managers {
 
     pub(super) fn union(&self) -> FieldSet {
         let mut all = FieldSet::default();
-        self.entries.iter().for_each(|entry| all.extend(&entry.fields));
+        self.entries.iter().for_each(|entry| all.extend(&entry.fields.as_set()));
         all
     }
 }
 
-/// Removes `metadata.managedFields`.
-pub(super) fn clear(object: &mut Value) {
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("managedFields");
-    }
+/// The value of `metadata.managedFields`.
+pub(super) fn entries_of(object: &Value) -> Option<&Value> {
+    object.get("metadata")?.get("managedFields")
+}
+
+/// Removes and returns `metadata.managedFields`.
+pub(super) fn take(object: &mut Value) -> Option<Value> {
+    object.get_mut("metadata")?.as_object_mut()?.remove("managedFields")
 }
 
 /// Truncates to whole seconds, the precision of API timestamps.

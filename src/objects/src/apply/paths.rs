@@ -112,22 +112,23 @@ impl FieldSet {
 
     /// Removes a dotted path of field names and its subtree.
     pub(super) fn remove_path(&mut self, path: &str) {
-        let (name, rest) = path.split_once('.').map_or((path, None), |(name, rest)| (name, Some(rest)));
-        let edge = format!("f:{name}");
-        match (rest, self.children.get_mut(edge.as_str())) {
-            (Some(rest), Some(child)) => {
-                child.remove_path(rest);
-                if child.is_empty() {
-                    self.children.remove(edge.as_str());
-                }
-            }
-            _ => drop(self.children.remove(edge.as_str())),
+        if self.children.is_empty() {
+            return;
         }
+        let (name, rest) = path.split_once('.').map_or((path, None), |(name, rest)| (name, Some(rest)));
+        self.children.retain(|edge, child| {
+            if edge.strip_prefix("f:") != Some(name) {
+                return true;
+            }
+            let Some(rest) = rest else { return false };
+            child.remove_path(rest);
+            !child.is_empty()
+        });
     }
 
     /// Removes the field itself, but keeps its children.
     pub(super) fn drop_claim(&mut self, name: &str) {
-        let edge = format!("f:{name}");
+        let edge = field_edge(name);
         if let Some(child) = self.children.get_mut(edge.as_str()) {
             child.member = false;
             if child.is_empty() {
@@ -151,6 +152,14 @@ impl FieldSet {
             child.collect(&format!("{prefix}{}", readable(edge)), found);
         }
     }
+}
+
+/// The edge to a field.
+pub(super) fn field_edge(name: &str) -> String {
+    let mut edge = String::with_capacity(name.len() + 2);
+    edge.push_str("f:");
+    edge.push_str(name);
+    edge
 }
 
 fn readable(edge: &str) -> String {

@@ -1,9 +1,14 @@
 //! Schema-guided traversal of objects: field sets, diffs, merging and pruning.
 
-use super::paths::FieldSet;
+mod pruning;
+
+pub(super) use pruning::{prune, strip_nulls};
+
+use super::paths::{FieldSet, field_edge};
 use crate::schema::{ListType, MapType, Schema, Type};
 use serde_json::{Map, Value};
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fmt::Write as _;
 
 /// An item of a keyed list that lacks a key.
 #[derive(Debug, thiserror::Error)]
@@ -63,17 +68,39 @@ fn edge(index: usize, item: &Value, schema: &Schema) -> Result<String, KeyError>
     if schema.list_type() == ListType::Set {
         return Ok(format!("v:{item}"));
     }
-    let mut keys = Map::new();
     let mut names: Vec<&str> = schema.map_keys().iter().map(AsRef::as_ref).collect();
     names.sort_unstable();
+    names.dedup();
+    let mut edge = String::with_capacity(64);
+    edge.push_str("k:{");
     for name in names {
         let default = || schema.items().and_then(|items| items.field(name)).and_then(Schema::default_value);
-        let value = item.get(name).or_else(default);
         let missing =
             || KeyError { list: schema.definition_name().unwrap_or("list").to_owned(), index, key: name.to_owned() };
-        keys.insert(name.to_owned(), value.ok_or_else(missing)?.clone());
+        let value = item.get(name).or_else(default).ok_or_else(missing)?;
+        if !edge.ends_with('{') {
+            edge.push(',');
+        }
+        push_json_string(&mut edge, name);
+        edge.push(':');
+        match value {
+            Value::String(text) => push_json_string(&mut edge, text),
+            // Writing to a String cannot fail.
+            other => write!(edge, "{other}").unwrap_or_default(),
+        }
     }
-    Ok(format!("k:{}", Value::Object(keys)))
+    edge.push('}');
+    Ok(edge)
+}
+
+fn push_json_string(out: &mut String, text: &str) {
+    if text.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {
+        out.push_str(&Value::from(text).to_string());
+    } else {
+        out.push('"');
+        out.push_str(text);
+        out.push('"');
+    }
 }
 
 /// The index of the first occurrence of each edge.
@@ -108,7 +135,7 @@ fn collect(value: &Value, schema: Option<&Schema>, set: &mut FieldSet) -> Result
     match walked {
         Shape::Members(members) if !members.is_empty() => {
             for (name, child) in members {
-                let edge = format!("f:{name}");
+                let edge = field_edge(name);
                 collect(child, child_schema(schema, &edge), set.child(&edge))?;
             }
         }
@@ -139,12 +166,23 @@ pub(super) fn compare(old: &Value, new: &Value, schema: &Schema) -> Change {
     change
 }
 
+/// Like [`compare`], but may skip the top-level fields among the dotted paths in `ignored`.
+pub(super) fn compare_except(old: &Value, new: &Value, schema: &Schema, ignored: &[&str]) -> Change {
+    let (Shape::Members(before), Shape::Members(after)) = (parts(old, Some(schema)), parts(new, Some(schema))) else {
+        return compare(old, new, schema);
+    };
+    let mut change = Change::default();
+    change.add_members(before, after, Some(schema), ignored);
+    change
+}
+
 impl Change {
     /// The difference between two unequal values under `edge`.
     fn between(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>, edge: &str) -> Self {
         let mut change = Self::default();
         let parts = |value| parts(value, schema);
         match (old.map(parts), new.map(parts)) {
+            (Some(Shape::Members(old)), Some(Shape::Members(new))) => change.add_members(old, new, schema, &[]),
             (Some(old), Some(new)) if old.is_granular() && new.is_granular() => change.add_parts(&old, &new, schema),
             (Some(_), Some(_)) => change.modified.member = true,
             (None, Some(new)) => change.added = added_fields(&new, schema, edge),
@@ -155,6 +193,34 @@ impl Change {
             (None, None) => {}
         }
         change
+    }
+
+    /// [`add_parts`](Self::add_parts) for two objects. It allocates nothing for an unchanged member.
+    fn add_members(
+        &mut self,
+        old: &Map<String, Value>,
+        new: &Map<String, Value>,
+        schema: Option<&Schema>,
+        ignored: &[&str],
+    ) {
+        let mut visit = |name: &str, before: Option<&Value>, after: Option<&Value>| {
+            let is_ignored = ignored.contains(&name) && !name.contains('.');
+            if !is_ignored && before != after {
+                let edge = field_edge(name);
+                self.add(&edge, Self::between(before, after, child_schema(schema, &edge), &edge));
+            }
+        };
+        let mut common = 0;
+        for (name, value) in new {
+            let before = old.get(name);
+            common += usize::from(before.is_some());
+            visit(name.as_str(), before, Some(value));
+        }
+        if common < old.len() {
+            for (name, value) in old.iter().filter(|(name, _)| !new.contains_key(name.as_str())) {
+                visit(name.as_str(), Some(value), None);
+            }
+        }
     }
 
     fn add_parts(&mut self, old: &Shape<'_>, new: &Shape<'_>, schema: Option<&Schema>) {
@@ -229,8 +295,10 @@ impl<'a> Shape<'a> {
 
     /// Edges shared by several items, which updates can create. Such items count as one field.
     fn repeated(&self) -> BTreeSet<String> {
-        let Shape::Items(items) = self else { return BTreeSet::new() };
-        repeated(items.iter().map(|(edge, _)| edge))
+        match self {
+            Shape::Items(items) if items.len() > 1 => repeated(items.iter().map(|(edge, _)| edge)),
+            _ => BTreeSet::new(),
+        }
     }
 
     /// Groups the list items that have one of `edges` by edge.
@@ -263,7 +331,7 @@ impl<'a> Shape<'a> {
 
     fn each(&self, mut visit: impl FnMut(String, &'a Value)) {
         match self {
-            Shape::Members(members) => members.iter().for_each(|(name, value)| visit(format!("f:{name}"), value)),
+            Shape::Members(members) => members.iter().for_each(|(name, value)| visit(field_edge(name), value)),
             Shape::Items(items) => items.iter().for_each(|(edge, value)| visit(edge.clone(), value)),
             Shape::Atom => {}
         }
@@ -369,84 +437,39 @@ fn with_default_keys(mut item: Value, list: &Schema) -> Value {
     item
 }
 
-/// Removes the fields that are in `former` but not in `owned`.
-pub(super) fn prune(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: &Schema) {
-    prune_value(value, former, owned, Some(schema));
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::{Random, sample_pod};
+    use crate::schema::definition;
+    use serde_json::json;
 
-fn prune_value(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: Option<&Schema>) {
-    if former.children.is_empty() {
-        return;
-    }
-    match value {
-        Value::Object(members) => {
-            let fields =
-                former.children.iter().filter_map(|(path, child)| Some((path, path.strip_prefix("f:")?, child)));
-            for (path, name, child) in fields {
-                let Some(field) = members.get_mut(name) else { continue };
-                let of = child_schema(schema, path);
-                match owned.children.get(path) {
-                    Some(kept) => prune_value(field, child, kept, of),
-                    None if has_keys_of_its_own(field, child, of) => {
-                        prune_value(field, child, &FieldSet::default(), of);
-                    }
-                    None => drop(members.remove(name)),
-                }
-            }
-        }
-        Value::Array(items) => {
-            let Some(list) = schema else { return };
-            let edges: Vec<Option<String>> = items.iter().map(|item| edge(0, item, list).ok()).collect();
-            let repeated = repeated(edges.iter().flatten());
-            let mut edges = edges.into_iter();
-            items.retain_mut(|item| {
-                let Some(path) = edges.next().flatten() else { return true };
-                match (former.children.get(path.as_str()), owned.children.get(path.as_str())) {
-                    (None, _) => true,
-                    (Some(_), None) => false,
-                    // Owning one field of an item does not keep the item, which would lose all its other fields.
-                    (Some(child), Some(kept)) if child.member && !kept.member => false,
-                    // Items with duplicate keys count as one field and are not pruned individually.
-                    _ if repeated.contains(&path) => true,
-                    (Some(child), Some(kept)) => {
-                        prune_value(item, child, kept, list.items());
-                        true
-                    }
-                }
+    #[test]
+    fn object_diff_matches_the_general_diff() {
+        let schema = definition("io.k8s.api.core.v1.Pod");
+        let mut random = Random(4);
+        for _ in 0..500 {
+            let [old, new] = [(); 2].map(|()| {
+                let mut pod = sample_pod();
+                (0..random.below(4)).for_each(|_| random.mutate(&mut pod));
+                pod
             });
+            let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { continue };
+            let (mut fast, mut general) = (Change::default(), Change::default());
+            fast.add_members(old, new, schema, &[]);
+            general.add_parts(&Shape::Members(old), &Shape::Members(new), schema);
+            assert_eq!([fast.added, fast.modified, fast.removed], [general.added, general.modified, general.removed]);
         }
-        _ => {}
     }
-}
 
-/// Whether a map, such as annotations, has keys that were not applied. The server may have set them, so they stay. In a
-/// struct, the remaining fields are defaults and are pruned with it.
-fn has_keys_of_its_own(value: &Value, applied: &FieldSet, schema: Option<&Schema>) -> bool {
-    let is_map = schema.is_some_and(|schema| schema.values().is_some() && schema.map_type() == MapType::Granular);
-    let mut members = value.as_object().filter(|_| is_map).into_iter().flatten();
-    members.any(|(name, _)| !applied.children.contains_key(format!("f:{name}").as_str()))
-}
-
-/// Removes nulls from an applied configuration, except in nullable fields. Upstream rejects nulls in non-nullable
-/// fields of custom resources, but Helm charts often contain them.
-pub(super) fn strip_nulls(value: &mut Value, schema: &Schema) {
-    match value {
-        Value::Object(members) => {
-            members.retain(|name, member| {
-                let may_be_null = |field: &Schema| field.is_nullable() || field.ty() == Type::Any;
-                !member.is_null() || schema.field(name).map_or_else(|| schema.preserves_unknown(), may_be_null)
-            });
-            for (name, member) in members.iter_mut() {
-                if let Some(field) = schema.field(name) {
-                    strip_nulls(member, field);
-                }
-            }
+    #[test]
+    fn key_edge_is_the_json_of_the_keys() {
+        let ports = definition("io.k8s.api.core.v1.Container").unwrap().field("ports").unwrap();
+        let mut random = Random(5);
+        for _ in 0..200 {
+            let protocol = random.pick(&["TCP", "", "{", "a\\b", "a\nb", "é\u{7f}"]);
+            let keys = json!({"containerPort": random.value(1), "protocol": protocol});
+            assert_eq!(edge(0, &keys, ports).unwrap(), format!("k:{keys}"));
         }
-        Value::Array(items) => {
-            if let Some(schema) = schema.items() {
-                items.iter_mut().for_each(|item| strip_nulls(item, schema));
-            }
-        }
-        _ => {}
     }
 }

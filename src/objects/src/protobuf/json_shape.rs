@@ -5,6 +5,8 @@
 //! value. A stored object has the zero values that its client sent. [`JsonShape::write`] converts it for a response,
 //! and [`JsonShape::keep_zero_values`] reverts that conversion when the object comes back in an update.
 
+mod tree;
+
 use std::borrow::Cow;
 
 use serde_json::{Map, Value};
@@ -58,13 +60,7 @@ impl JsonShape {
 
     /// Converts a tree to upstream's shape. A tree that exceeds the JSON parser's depth limit stays unchanged.
     pub fn apply(self, object: &mut Value) {
-        let mut out = Vec::new();
-        if let Ok(json) = serde_json::to_vec(object)
-            && self.write(&mut out, &json).is_ok()
-            && let Ok(shaped) = serde_json::from_slice(&out)
-        {
-            *object = shaped;
-        }
+        tree::apply(self.0, object);
     }
 
     /// Where a field is zero or absent in both objects, gives `new` the form that `old` has. The shape of `new` does
@@ -277,6 +273,7 @@ fn keep_zero_values(definition: Definition, new: &mut Value, old: &Value) {
         // An empty `managedFields` is a request to reset them.
         let Some(name) = row.name.filter(|name| *name != "managedFields") else { continue };
         match (new.get_mut(name), old.get(name)) {
+            (Some(value), Some(before)) if *value == *before => {}
             (Some(value), Some(before)) if is_zero(row, value) && is_zero(row, before) => value.clone_from(before),
             (Some(value), Some(before)) => keep_in_field(row, value, before),
             (Some(value), None) if is_zero(row, value) => {

@@ -10,17 +10,13 @@ pub(super) const LIMIT: usize = 100;
 /// One `unknown field "spec.containers[0].foo"` per field the schema does not specify; empty when all are known.
 /// Used for `fieldValidation=Strict` (see [`strict_error`]) and, one warning each, for `fieldValidation=Warn`.
 pub fn unknown_fields(value: &Value, schema: &Schema) -> Vec<String> {
-    let mut found = Vec::new();
-    walk(Style::Decoder, value, schema, &mut String::new(), &mut found);
-    found
+    problems(Style::Decoder, value, schema)
 }
 
 /// Like [`unknown_fields`], with the wording of server-side apply, which always rejects undeclared fields:
 /// `.spec.containers[name="a"].foo: field not declared in schema`.
 pub fn undeclared_fields(value: &Value, schema: &Schema) -> Vec<String> {
-    let mut found = Vec::new();
-    walk(Style::Apply, value, schema, &mut String::new(), &mut found);
-    found
+    problems(Style::Apply, value, schema)
 }
 
 /// The message format.
@@ -54,6 +50,28 @@ impl Style {
 /// The text of the error that lists all strict decoding problems of one request.
 pub fn strict_error(problems: &[String]) -> String {
     format!("strict decoding error: {}", problems.join(", "))
+}
+
+fn problems(style: Style, value: &Value, schema: &Schema) -> Vec<String> {
+    let mut found = Vec::new();
+    if has_unknown_field(value, schema) {
+        walk(style, value, schema, &mut String::new(), &mut found);
+    }
+    found
+}
+
+/// Whether [`walk`] would find anything. It builds no paths.
+fn has_unknown_field(value: &Value, schema: &Schema) -> bool {
+    match value {
+        Value::Object(map) if matches!(schema.ty(), Type::Any | Type::Object | Type::Map) => {
+            map.iter().any(|(name, child)| match schema.field(name) {
+                Some(field) => has_unknown_field(child, field),
+                None => !schema.preserves_unknown(),
+            })
+        }
+        Value::Array(items) => schema.items().is_some_and(|of| items.iter().any(|item| has_unknown_field(item, of))),
+        _ => false,
+    }
 }
 
 fn walk(style: Style, value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<String>) {
@@ -96,4 +114,22 @@ pub(super) fn push_index(path: &mut String, index: usize) {
     path.push('[');
     path.push_str(&index.to_string());
     path.push(']');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::{Random, sample_pod};
+
+    #[test]
+    fn quick_check_agrees_with_the_full_walk() {
+        let schema = crate::schema::definition("io.k8s.api.core.v1.Pod").unwrap();
+        let mut random = Random(6);
+        for _ in 0..500 {
+            let (mut pod, mut found) = (sample_pod(), Vec::new());
+            (0..random.below(4)).for_each(|_| random.mutate(&mut pod));
+            walk(Style::Decoder, &pod, schema, &mut String::new(), &mut found);
+            assert_eq!(has_unknown_field(&pod, schema), !found.is_empty(), "{pod}");
+        }
+    }
 }

@@ -43,6 +43,9 @@ pub enum Deletion {
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
+/// The metadata that a delete reads and changes.
+const DELETION_FIELDS: [&str; 4] = ["deletionGracePeriodSeconds", "deletionTimestamp", "finalizers", "generation"];
+
 /// Decides a delete of `object`.
 ///
 /// # Errors
@@ -55,10 +58,10 @@ pub fn before_delete(
 ) -> Result<Deletion, Status> {
     check_preconditions(strategy, object, options)?;
     let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
-    // Most objects are removed immediately, so copy only when the object stays.
-    let Some(mut meta) = object.get("metadata").and_then(Value::as_object).cloned() else {
-        return Ok(Deletion::Remove);
-    };
+    let Some(metadata) = object.get("metadata").and_then(Value::as_object) else { return Ok(Deletion::Remove) };
+    // Most objects are removed immediately, so copy the rest only when the object stays.
+    let copy = |name: &str| metadata.get(name).map(|value| (name.to_owned(), value.clone()));
+    let mut meta: serde_json::Map<String, Value> = DELETION_FIELDS.into_iter().filter_map(copy).collect();
     let already = deadline(&meta).zip(meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64));
     // A repeated delete can shorten the grace period, but the first delete fixed the propagation policy.
     if already.is_some_and(|(_, current)| current > 0 && requested.is_none_or(|requested| requested >= current)) {
@@ -77,7 +80,10 @@ pub fn before_delete(
     }
     mark(&mut meta, already, grace, now);
     let mut marked = object.clone();
-    marked["metadata"] = Value::Object(meta);
+    if let Some(metadata) = marked.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("finalizers");
+        metadata.extend(meta);
+    }
     strategy.mark_deleted(&mut marked);
     Ok(if marked == *object { Deletion::Unchanged } else { Deletion::Mark(marked) })
 }

@@ -11,16 +11,17 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::decode::decode_ref;
+use crate::overwrite::overwrite;
 use crate::status::Status;
 
 /// A type-erased typed object.
 trait TypedObject: Any + Send + Sync {
-    fn written(&self) -> serde_json::Result<Value>;
+    fn write(&self, tree: &mut Value) -> serde_json::Result<()>;
 }
 
 impl<T: Serialize + Any + Send + Sync> TypedObject for T {
-    fn written(&self) -> serde_json::Result<Value> {
-        serde_json::to_value(self)
+    fn write(&self, tree: &mut Value) -> serde_json::Result<()> {
+        overwrite(tree, self)
     }
 }
 
@@ -50,11 +51,11 @@ impl Draft {
     /// If serialization fails, which no API type causes.
     pub fn tree(&mut self) -> Result<&mut Value, Status> {
         if let Some(typed) = self.typed.as_deref().filter(|_| self.is_ahead) {
-            let mut written = typed.written().map_err(Status::internal)?;
-            if let Some(metadata) = self.tree.get_mut("metadata") {
-                written["metadata"] = metadata.take();
+            let metadata = self.tree.get_mut("metadata").map(Value::take);
+            typed.write(&mut self.tree).map_err(Status::internal)?;
+            if let Some(metadata) = metadata {
+                self.tree["metadata"] = metadata;
             }
-            self.tree = written;
             self.is_ahead = false;
         }
         Ok(&mut self.tree)

@@ -15,8 +15,9 @@ use serde_json::{Map, Value};
 use super::scale::Scale;
 use super::{Context, Draft, Grace, KindProperties, Part, Propagation, SelectableField, Strategy};
 use crate::columns::Column;
-use crate::decode::{DecodeError, decode, decode_ref};
+use crate::decode::{DecodeError, decode_ref, decode_without};
 use crate::field::Errors;
+use crate::overwrite::overwrite;
 use crate::status::Status;
 use crate::validation::metadata;
 
@@ -53,7 +54,7 @@ impl<R: Rules> Typed<R> {
     };
 
     /// Decodes a client's object.
-    fn read(mut object: Value) -> Result<R::Object, Status> {
+    fn read(object: &mut Value) -> Result<R::Object, Status> {
         let Some(map) = object.as_object_mut() else {
             return Err(Status::bad_request("the object provided is unrecognized: it is not a JSON object"));
         };
@@ -61,7 +62,7 @@ impl<R: Rules> Typed<R> {
         for identity in ["apiVersion", "kind"] {
             map.remove(identity);
         }
-        decode(object).map_err(|error| {
+        decode_ref(object).map_err(|error| {
             let KindProperties { kind, version, .. } = Self::FACTS;
             Status::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {kind}: {error}"))
         })
@@ -73,15 +74,23 @@ impl<R: Rules> Typed<R> {
         decode_ref(object)
     }
 
-    fn write(object: &R::Object) -> Result<Value, Status> {
-        let mut value = serde_json::to_value(object).map_err(Status::internal)?;
+    /// Decodes the old object of an update without its `managedFields`, which no rule reads.
+    fn stored_for_update(object: &Value) -> Result<R::Object, DecodeError> {
+        let mut typed: R::Object = decode_without(object, "metadata")?;
+        *typed.metadata_mut() = decode_without(&object["metadata"], "managedFields")?;
+        Ok(typed)
+    }
+
+    /// Serializes the object into `value`, which is its earlier tree.
+    fn write(object: &R::Object, value: &mut Value) -> Result<(), Status> {
+        overwrite(value, object).map_err(Status::internal)?;
         if R::STATUS != StatusPolicy::None
             && let Some(map) = value.as_object_mut()
         {
             // Upstream's status is a struct, never absent.
             map.entry("status").or_insert_with(|| Value::Object(Map::new()));
         }
-        Ok(value)
+        Ok(())
     }
 
     fn reject_if_invalid(object: &R::Object, errors: &Errors) -> Result<(), Status> {
@@ -99,8 +108,8 @@ impl<R: Rules> Typed<R> {
         written["metadata"]["generation"] = next.into();
     }
 
-    /// Completes and checks a new object. The result is what to store.
-    fn complete(object: &mut R::Object, context: &Context<'_>) -> Result<Value, Status> {
+    /// Completes and checks a new object.
+    fn complete(object: &mut R::Object, context: &Context<'_>) -> Result<(), Status> {
         let meta = object.metadata_mut();
         metadata::fill(meta, Self::NAMESPACED, context)?;
         meta.generation = (R::GENERATION != Generation::None).then_some(1);
@@ -117,17 +126,22 @@ impl<R: Rules> Typed<R> {
         }
         Self::reject_if_invalid(object, &errors)?;
         context.warn(R::warnings(object, None));
-        Self::write(object)
+        Ok(())
     }
 
-    /// The draft's typed object with the tree's metadata. The managed field sets are returned separately.
-    fn typed(mut draft: Draft) -> Result<(Box<R::Object>, Vec<Value>), Status> {
+    /// The draft's typed object with the tree's metadata.
+    fn typed(mut draft: Draft) -> Result<Decoded<R::Object>, Status> {
         let known = draft.take_typed::<R::Object>();
         let mut tree = draft.into_tree()?;
         let sets = take_field_sets(&mut tree);
-        let Some(mut typed) = known else { return Ok((Box::new(Self::read(tree)?), sets)) };
-        *typed.metadata_mut() = decode_ref(&tree["metadata"]).map_err(Status::internal)?;
-        Ok((typed, sets))
+        let typed = match known {
+            Some(mut typed) => {
+                *typed.metadata_mut() = decode_ref(&tree["metadata"]).map_err(Status::internal)?;
+                typed
+            }
+            None => Box::new(Self::read(&mut tree)?),
+        };
+        Ok(Decoded { typed, tree, sets })
     }
 
     /// Like [`typed`](Self::typed) for a subresource update, with everything else taken from the old object.
@@ -136,48 +150,47 @@ impl<R: Rules> Typed<R> {
         mut draft: Draft,
         old_value: &Value,
         old: &R::Object,
-    ) -> Result<(Box<R::Object>, Vec<Value>), Status> {
+    ) -> Result<Decoded<R::Object>, Status> {
         let keeps_status = part == Part::Main && R::STATUS != StatusPolicy::None;
         if !R::HAS_PARTS && keeps_status {
             set(draft.tree_mut()?, "status", old_value.get("status"));
         } else if !R::HAS_PARTS && part == Part::Status {
             keep_rest(draft.tree_mut()?, old_value);
         }
-        let (mut new, sets) = Self::typed(draft)?;
+        let mut new = Self::typed(draft)?;
         if keeps_status {
-            R::take_status(&mut new, Some(old));
+            R::take_status(&mut new.typed, Some(old));
         } else if part == Part::Status {
-            R::take_spec(&mut new, old);
+            R::take_spec(&mut new.typed, old);
         }
-        Ok((new, sets))
+        Ok(new)
     }
 
-    fn update_main(new: &mut R::Object, old_value: &Value, old: &R::Object) -> Result<Value, Status> {
+    fn update_main(new: &mut R::Object, written: &mut Value, old_value: &Value, old: &R::Object) -> Result<(), Status> {
         Self::keep_metadata(new, old);
         R::default(new);
         R::prepare_update(new, old);
-        let mut written = Self::write(new)?;
+        Self::write(new, written)?;
         let bump = match R::GENERATION {
             Generation::None => false,
-            Generation::Spec => desired_changed(&written, old_value),
+            Generation::Spec => desired_changed(written, old_value),
             Generation::SpecAndAnnotations => {
-                desired_changed(&written, old_value) || new.metadata().annotations != old.metadata().annotations
+                desired_changed(written, old_value) || new.metadata().annotations != old.metadata().annotations
             }
         };
         if bump {
-            Self::bump_generation(new, &mut written, old);
+            Self::bump_generation(new, written, old);
         }
         let mut errors = Errors::default();
         Self::validate_metadata_update(&mut errors, new, old);
         let mut rejected = update_errors::<R>(new, old);
         if !rejected.is_empty()
-            && let Some(equivalent) = Self::in_notation_of(old_value, &written)
+            && let Some(equivalent) = Self::in_notation_of(old_value, written)
         {
             rejected = update_errors::<R>(new, &equivalent);
         }
         errors.extend(rejected);
-        Self::reject_if_invalid(new, &errors)?;
-        Ok(written)
+        Self::reject_if_invalid(new, &errors)
     }
 
     /// The old object with its quantities written as in `new`, if any of them differ only in notation.
@@ -191,7 +204,13 @@ impl<R: Rules> Typed<R> {
         Self::stored(&old).ok().map(Box::new)
     }
 
-    fn update_part(part: Part, new: &mut R::Object, old_value: &Value, old: &R::Object) -> Result<Value, Status> {
+    fn update_part(
+        part: Part,
+        new: &mut R::Object,
+        written: &mut Value,
+        old_value: &Value,
+        old: &R::Object,
+    ) -> Result<(), Status> {
         Self::keep_metadata(new, old);
         if part == Part::Status && R::STATUS == StatusPolicy::Apart {
             let (new, old) = (new.metadata_mut(), old.metadata());
@@ -202,16 +221,15 @@ impl<R: Rules> Typed<R> {
         }
         R::default(new);
         R::prepare_part(part, new, old);
-        let mut written = Self::write(new)?;
-        if R::GENERATION != Generation::None && desired_changed(&written, old_value) {
-            Self::bump_generation(new, &mut written, old);
+        Self::write(new, written)?;
+        if R::GENERATION != Generation::None && desired_changed(written, old_value) {
+            Self::bump_generation(new, written, old);
         }
         let mut errors = Errors::default();
         Self::validate_metadata_update(&mut errors, new, old);
         R::validate_part(part, new, old, &mut errors);
         errors.ratchet(|before| R::validate_part(part, old, old, before));
-        Self::reject_if_invalid(new, &errors)?;
-        Ok(written)
+        Self::reject_if_invalid(new, &errors)
     }
 
     fn validate_metadata_update(errors: &mut Errors, new: &R::Object, old: &R::Object) {
@@ -228,6 +246,14 @@ impl<R: Rules> Typed<R> {
             new.resource_version.clone_from(&old.resource_version);
         }
     }
+}
+
+/// A draft, split for validation.
+struct Decoded<T> {
+    typed: Box<T>,
+    /// The tree without the managed field sets. The result is serialized into it.
+    tree: Value,
+    sets: Vec<Value>,
 }
 
 /// The errors of an update that the old object did not already have.
@@ -260,7 +286,8 @@ fn put_field_sets(object: &mut Value, sets: Vec<Value>) {
 }
 
 fn managers(object: &mut Value) -> impl Iterator<Item = &mut Value> {
-    object.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut).into_iter().flatten()
+    let entries = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields"));
+    entries.and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Takes all but metadata and status from the old object, as an update of the status does.
@@ -295,24 +322,25 @@ impl<R: Rules> Strategy for Typed<R> {
 
     fn draft(&self, mut object: Value) -> Result<Draft, Status> {
         let sets = take_field_sets(&mut object);
-        let mut typed = Box::new(Self::read(object)?);
+        let mut typed = Box::new(Self::read(&mut object)?);
         R::default(&mut typed);
-        let mut tree = serde_json::to_value(&*typed).map_err(Status::internal)?;
-        put_field_sets(&mut tree, sets);
-        Ok(Draft::new(tree, typed))
+        overwrite(&mut object, &*typed).map_err(Status::internal)?;
+        put_field_sets(&mut object, sets);
+        Ok(Draft::new(object, typed))
     }
 
     fn finish(&self, mut draft: Draft, context: &Context<'_>) -> Result<Draft, Status> {
         if Self::DROPS_STATUS && !R::HAS_PARTS {
             set(draft.tree_mut()?, "status", None);
         }
-        let (mut typed, sets) = Self::typed(draft)?;
+        let Decoded { mut typed, mut tree, sets } = Self::typed(draft)?;
         if Self::DROPS_STATUS {
             R::take_status(&mut typed, None);
         }
-        let mut made = Self::complete(&mut typed, context)?;
-        put_field_sets(&mut made, sets);
-        Ok(Draft::new(made, typed))
+        Self::complete(&mut typed, context)?;
+        Self::write(&typed, &mut tree)?;
+        put_field_sets(&mut tree, sets);
+        Ok(Draft::new(tree, typed))
     }
 
     fn update(&self, part: Part, new: Value, old: &Value, context: &Context<'_>) -> Result<Value, Status> {
@@ -320,22 +348,20 @@ impl<R: Rules> Strategy for Typed<R> {
     }
 
     fn revise(&self, part: Part, draft: Draft, old: &Value, context: &Context<'_>) -> Result<Value, Status> {
-        let before = Self::stored(old).map_err(Status::internal)?;
-        let (mut new, sets) = Self::typed_part(part, draft, old, &before)?;
+        let before = Self::stored_for_update(old).map_err(Status::internal)?;
+        let Decoded { typed: mut new, mut tree, sets } = Self::typed_part(part, draft, old, &before)?;
         R::stamp(part, &mut new, &before, context.now);
-        let mut made = match part {
-            Part::Main => {
-                let made = Self::update_main(&mut new, old, &before)?;
-                let same = new.metadata().generation == before.metadata().generation;
-                if R::GENERATION == Generation::None || !same {
-                    context.warn(R::warnings(&new, Some(&before)));
-                }
-                made
+        if part == Part::Main {
+            Self::update_main(&mut new, &mut tree, old, &before)?;
+            let same = new.metadata().generation == before.metadata().generation;
+            if R::GENERATION == Generation::None || !same {
+                context.warn(R::warnings(&new, Some(&before)));
             }
-            _ => Self::update_part(part, &mut new, old, &before)?,
-        };
-        put_field_sets(&mut made, sets);
-        Ok(made)
+        } else {
+            Self::update_part(part, &mut new, &mut tree, old, &before)?;
+        }
+        put_field_sets(&mut tree, sets);
+        Ok(tree)
     }
 
     fn selectable_fields(&self) -> &[SelectableField] {
@@ -385,7 +411,10 @@ fn change<R: Rules>(object: &mut Value, change: impl FnOnce(&mut R::Object) -> b
     if !change(&mut typed) {
         return false;
     }
-    let Ok(mut value) = serde_json::to_value(&typed) else { return false };
+    let mut value = Value::Null;
+    if overwrite(&mut value, &typed).is_err() {
+        return false;
+    }
     if let (None, Some(status)) = (value.get("status"), object.get("status")) {
         value["status"] = status.clone();
     }
