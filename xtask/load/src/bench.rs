@@ -16,6 +16,7 @@ mod ingress;
 mod latency;
 mod load;
 mod machine;
+mod network;
 mod pods;
 pub(crate) mod polling;
 pub(crate) mod processes;
@@ -68,6 +69,8 @@ enum Step {
     Api,
     /// Latency of an endpoint change among thousands of Services
     Services,
+    /// Pod network throughput on one node and through the overlay, compared with plain kernel devices
+    Network,
     /// PVCs of the built-in provisioner: one at a time with their pods, and a thousand on ten nodes
     Claims,
     /// Latency of interactive commands, compared with upstream's kubectl if it is installed
@@ -202,6 +205,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     drop(subject);
     if wanted(Step::Churn) {
         churn::run(rk, &args.dir, report)?;
+    }
+    if wanted(Step::Network) {
+        network::run(rk, &args.dir, report)?;
     }
     if wanted(Step::Claims) {
         pvcs::run(rk, &args.dir, args.claims, report)?;

@@ -183,6 +183,13 @@ impl Subject {
         self.place.state.path()
     }
 
+    /// Opens the network namespace of a pod on any node.
+    pub(super) fn pod_namespace(&self, uid: &str) -> anyhow::Result<fs::File> {
+        let places = self.agents.iter().map(|agent| &agent.place).chain([&self.place]);
+        let mut files = places.map(|place| fs::File::open(place.state.path().join("netns").join(uid)));
+        files.find_map(Result::ok).with_context(|| format!("open the network namespace of pod {uid}"))
+    }
+
     pub(crate) fn host(&self) -> &Host {
         &self.place.host
     }
