@@ -914,7 +914,7 @@ mod tests {
             nodes: Vec::new(),
             listeners: Listeners::default(),
             pod_cidr: Some(pods),
-            services: ServiceTable { ports: vec![port] },
+            services: ServiceTable { ports: vec![port] }.into(),
             dns: None,
             neighbours: Vec::new(),
             host_ports: vec![(pod, host_port)],

@@ -274,7 +274,7 @@ impl Fields<'_> {
     fn finish(self) {
         let written = &self.names[self.first..];
         if self.members.len() != written.len() {
-            self.members.retain(|name, _| written.iter().any(|field| *field == name.as_str()));
+            self.members.retain(|name, _| written.contains(&name.as_str()));
         }
         self.names.truncate(self.first);
     }

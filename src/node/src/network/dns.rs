@@ -165,11 +165,7 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
         records.update(&sources, changes.take().keys);
         match open(context, &settings, &mut sockets, whole_zone(&records, &extras), extras.custom()).await {
             Ok(address) => break address,
-            Err(error) => {
-                let delay = backoff.next_delay();
-                tracing::warn!(error = %format_error(&error), ?delay, "cannot start the DNS server; retrying");
-                tokio::time::sleep(delay).await;
-            }
+            Err(error) => wait_before_retry(&error, &mut backoff).await,
         }
     };
     tracing::info!(%address, vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
@@ -194,6 +190,12 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
             context.data_plane.dns.update_zone(delta).await;
         }
     }
+}
+
+async fn wait_before_retry(error: &DnsStartError, backoff: &mut Backoff) {
+    let delay = backoff.next_delay();
+    tracing::warn!(error = %format_error(error), ?delay, "cannot start the DNS server; retrying");
+    tokio::time::sleep(delay).await;
 }
 
 fn whole_zone(records: &ServiceRecords, extras: &ExtraRecords<'_>) -> Zone {

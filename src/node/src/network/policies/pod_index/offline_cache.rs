@@ -81,7 +81,7 @@ mod tests {
         let pod =
             |name: &&str| PodPeerInfo { namespace: "n".into(), name: (*name).to_owned(), ..PodPeerInfo::default() };
         let pods = names.iter().map(|name| (("n".to_owned(), (*name).to_owned()), Arc::new(pod(name))));
-        IndexState { pods: pods.collect(), disabled }
+        IndexState { pods: pods.collect(), disabled, changed: None }
     }
 
     #[tokio::test]
@@ -91,7 +91,7 @@ mod tests {
         let memory = PodIndexCache::new(Some(Arc::new(store.clone())));
         let recalled = async || {
             store.flush();
-            let IndexState { pods, disabled } = memory.load().await;
+            let IndexState { pods, disabled, .. } = memory.load().await;
             (pods.into_values().map(|pod| pod.name.clone()).collect::<Vec<_>>(), disabled)
         };
         memory.replace_all(&index_state(&["a", "b"], false));
