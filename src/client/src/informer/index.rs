@@ -95,16 +95,35 @@ impl Postings {
     }
 }
 
-/// A label key and the values that a selector allows for it.
-pub(super) type LabelTerm<'a> = (&'a str, &'a [String]);
+/// A label key and the values that a selector allows for it. A valid selector can repeat a value any number of times,
+/// and each repetition would collect the same objects again, so the values are a set.
+pub(super) type LabelTerm<'a> = (&'a str, BTreeSet<&'a String>);
 
 /// The terms of a selector that a label index can answer: `matchLabels` and `In`.
 pub(super) fn label_terms(selector: &LabelSelector) -> Vec<LabelTerm<'_>> {
-    let exact = selector.match_labels.iter().flatten().map(|(key, value)| (key.as_str(), std::slice::from_ref(value)));
+    let exact = selector.match_labels.iter().flatten().map(|(key, value)| (key.as_str(), BTreeSet::from([value])));
     let sets = selector.match_expressions.iter().flatten().filter(|term| term.operator == "In");
-    exact.chain(sets.map(|term| (term.key.as_str(), term.values.as_deref().unwrap_or_default()))).collect()
+    exact.chain(sets.map(|term| (term.key.as_str(), term.values.iter().flatten().collect()))).collect()
 }
 
 fn label_value(namespace: &str, key: &str, value: &str) -> String {
     [namespace, " ", key, "=", value].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn repeated_value_is_looked_up_once() {
+        for repetitions in [1, 1_000] {
+            let values = ["a", "b"].repeat(repetitions);
+            let selector = json!({"matchExpressions": [{"key": "app", "operator": "In", "values": values}]});
+            let selector: LabelSelector = crate::api::decode(selector.to_string()).unwrap();
+            let lookups: usize = label_terms(&selector).iter().map(|(_, values)| values.len()).sum();
+            assert_eq!(lookups, 2, "{repetitions} repetitions");
+        }
+    }
 }
