@@ -17,6 +17,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelecto
 
 /// The number of a selector's labels that are indexed. The size of its index entries is quadratic in this number.
 const MAX_DEPTH: usize = 6;
+/// A lookup tries each label after each prefix that it reaches, and users control both numbers. For an object with more
+/// labels, the namespace's selectors are checked one by one.
+const MAX_LABELS: usize = 64;
 
 /// A borrowed label selector.
 #[derive(Clone, Copy)]
@@ -115,13 +118,16 @@ pub(crate) fn selecting<K: HasSelector>(informer: &Informer<K>, meta: &ObjectMet
     found
 }
 
-/// The objects whose indexed labels are all among the labels of `meta`.
+/// The objects whose indexed labels are all among the labels of `meta`, and possibly others.
 fn candidates<K: HasSelector>(informer: &Informer<K>, meta: &ObjectMeta) -> Vec<Arc<K>> {
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     if !has_any(informer, namespace) {
         return Vec::new();
     }
     let (index, mut found) = (index::<K>(), Vec::new());
+    if meta.labels.as_ref().is_some_and(|labels| labels.len() > MAX_LABELS) {
+        return informer.by_index(&index, namespace);
+    }
     // Each entry is a prefix that exists, and the labels that may follow it.
     let mut open = vec![(namespace.to_owned(), meta.labels.iter().flatten())];
     while let Some((prefix, mut rest)) = open.pop() {
@@ -200,6 +206,23 @@ mod tests {
             let mut found = selecting(&budgets, &meta);
             found.sort_by_key(|budget| budget.metadata.name.clone());
             assert_eq!(found, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_object_with_many_labels_checks_each_selector_once() {
+        let fake = FakeApi::new();
+        put_budget(&fake, "ns", 0, &json!({"matchLabels": {"k0": "v", "k1": "v"}}));
+        put_budget(&fake, "ns", 1, &json!({"matchLabels": {"k0": "other"}}));
+        put_budget(&fake, "ns", 2, &json!({}));
+        put_budget(&fake, "other", 3, &json!({}));
+        let informers = Informers::new(fake.client());
+        let budgets = informers.of::<PodDisruptionBudget>();
+        budgets.synced().await;
+        for (count, examined) in [(MAX_LABELS, 2), (MAX_LABELS + 1, 3)] {
+            let labels: BTreeMap<String, &str> = (0..count).map(|number| (format!("k{number}"), "v")).collect();
+            let meta = meta(&json!(labels));
+            assert_eq!((candidates(&budgets, &meta).len(), selecting(&budgets, &meta).len()), (examined, 2));
         }
     }
 }
