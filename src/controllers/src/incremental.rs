@@ -9,10 +9,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use client::ObjectKey;
 
+/// After more changes without a sync, the next sync reads all inputs. This bounds the memory of a key that needs no sync.
+const MAX_CHANGED: usize = 1024;
+
 struct Entry<S> {
     /// `None` during a sync, and after a sync that did not commit.
     state: Option<S>,
-    changed: BTreeSet<String>,
+    /// `None` after more than [`MAX_CHANGED`] changes.
+    changed: Option<BTreeSet<String>>,
+}
+
+impl<S> Entry<S> {
+    fn mark(&mut self, input: &str) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(input.to_owned());
+        }
+        self.changed.take_if(|changed| changed.len() > MAX_CHANGED);
+    }
 }
 
 /// Cheap to clone; all clones share the states.
@@ -36,8 +49,8 @@ impl<S> Incremental<S> {
     /// Takes the key's state and its changed inputs. Call it before reading any input.
     pub(crate) fn begin(&self, key: &ObjectKey) -> Option<(S, BTreeSet<String>)> {
         let Entry { state, changed } =
-            self.entries().insert(key.clone(), Entry { state: None, changed: BTreeSet::new() })?;
-        Some((state?, changed))
+            self.entries().insert(key.clone(), Entry { state: None, changed: Some(BTreeSet::new()) })?;
+        state.zip(changed)
     }
 
     /// Stores the state, unless the key was forgotten since [`Self::begin`].
@@ -54,7 +67,7 @@ impl<S> Incremental<S> {
 
     pub(crate) fn mark(&self, key: &ObjectKey, input: &str) {
         if let Some(entry) = self.entries().get_mut(key) {
-            entry.changed.insert(input.to_owned());
+            entry.mark(input);
         }
     }
 
@@ -66,14 +79,14 @@ impl<S> Incremental<S> {
         }
         let from = ObjectKey::new(namespace, "");
         for (_, entry) in entries.range_mut(from..).take_while(|(key, _)| key.namespace == namespace) {
-            entry.changed.insert(input.to_owned());
+            entry.mark(input);
         }
     }
 
     /// Marks the input for all keys.
     pub(crate) fn mark_all(&self, input: &str) {
         for entry in self.entries().values_mut() {
-            entry.changed.insert(input.to_owned());
+            entry.mark(input);
         }
     }
 }
@@ -102,5 +115,16 @@ mod tests {
         states.forget(&key);
         states.commit(&key, 2);
         assert_eq!(states.begin(&key), None);
+    }
+
+    #[test]
+    fn too_many_changes_need_a_full_sync() {
+        let (states, key) = (Incremental::<u8>::new(), ObjectKey::new("ns", "a"));
+        assert_eq!(states.begin(&key), None);
+        for (changes, expected) in [(MAX_CHANGED, Some(MAX_CHANGED)), (MAX_CHANGED + 2, None), (1, Some(1))] {
+            (0..changes).for_each(|number| states.mark_all(&number.to_string()));
+            states.commit(&key, 1);
+            assert_eq!(states.begin(&key).map(|(_, changed)| changed.len()), expected);
+        }
     }
 }
