@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 
 use self::summary::NodeSummary;
@@ -26,17 +27,22 @@ use crate::runner::{Next, Reconcile};
 use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods, revisions};
 
-/// Daemon pods by `owner UID/node` and by `owner UID#template hash`.
+/// Daemon pods by `owner UID/node` and by [`revision_value`].
 const DAEMON_PODS: Index<Pod> = Index {
     name: "daemon pods",
     values: |pod| {
         let owner = controller_ref::controller_of(&pod.metadata).filter(|owner| owner.kind == "DaemonSet");
         let Some(owner) = owner else { return Vec::new() };
         let node = daemon_pod::node_of(pod).map(|node| format!("{}/{node}", owner.uid));
-        let hash = pods::label(pod, revisions::HASH).map(|hash| format!("{}#{hash}", owner.uid));
+        let hash = pods::label(pod, revisions::HASH).map(|hash| revision_value(&pod.metadata, &owner.uid, hash));
         node.into_iter().chain(hash).collect()
     },
 };
+
+/// Includes the namespace, because a pod in any namespace can name the DaemonSet as its owner.
+fn revision_value(meta: &ObjectMeta, owner_uid: &str, hash: &str) -> String {
+    format!("{}#{owner_uid}#{hash}", meta.namespace.as_deref().unwrap_or_default())
+}
 
 struct Controller {
     context: Context,
@@ -216,7 +222,8 @@ impl Controller {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let used = |revision: &ControllerRevision| {
             let hash = revisions::hash(revision);
-            in_use.contains(hash) || self.pods.count_by_index(&DAEMON_PODS, &format!("{uid}#{hash}")) > 0
+            in_use.contains(hash)
+                || self.pods.count_by_index(&DAEMON_PODS, &revision_value(&set.metadata, uid, hash)) > 0
         };
         let limit = set.spec.revision_history_limit;
         let api = self.context.api::<ControllerRevision>(set.metadata.namespace.as_deref().unwrap_or_default());
@@ -401,5 +408,20 @@ mod tests {
             all.all(|meta| is_controlled_by(meta, &uid)).then_some((pods.len(), revisions.len()))
         };
         assert_eq!(fake.wait_for(owned).await, Some((1, 1)));
+    }
+
+    #[test]
+    fn a_pod_in_another_namespace_does_not_keep_a_revision() {
+        let owner = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "d", "uid": "u", "controller": true});
+        let pod = |namespace: &str| {
+            let labels = json!({"controller-revision-hash": "h"});
+            let meta = json!({"namespace": namespace, "labels": labels, "ownerReferences": [owner]});
+            Pod { metadata: serde_json::from_value(meta).unwrap(), ..Default::default() }
+        };
+        let value = super::revision_value(&pod("own").metadata, "u", "h");
+        assert_eq!(
+            ["own", "other"].map(|name| (super::DAEMON_PODS.values)(&pod(name)).contains(&value)),
+            [true, false]
+        );
     }
 }
