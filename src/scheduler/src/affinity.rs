@@ -108,7 +108,8 @@ impl PodSelector {
         let requirements = selectors.flat_map(Selector::requirements);
         let strings =
             requirements.flat_map(|one| std::iter::once(one.key()).chain(one.values().iter().map(String::as_str)));
-        strings.chain(self.namespaces.iter().map(String::as_str)).map(|text| size_of::<String>() + text.len()).sum()
+        let strings = strings.chain(self.namespaces.iter().map(String::as_str));
+        size_of::<Self>() + strings.map(|text| size_of::<String>() + text.len()).sum::<usize>()
     }
 
     pub(crate) fn reads_namespace_labels(&self) -> bool {

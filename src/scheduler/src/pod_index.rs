@@ -459,4 +459,14 @@ mod tests {
         cluster.counts(PodQuery::ActiveOwned("o".to_owned()), None, None);
         assert_eq!(cluster.index().cache.lock().unwrap().counters.len(), 1);
     }
+
+    #[test]
+    fn empty_selectors_count_against_the_cache_size() {
+        let term = json!({"labelSelector": {}, "namespaceSelector": {}, "topologyKey": "zone"});
+        let affinity = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": vec![term; 100]}});
+        let pod = json!({"metadata": {}, "spec": {"containers": [], "affinity": affinity}});
+        let pod = PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap()));
+        let query = PodQuery::Selected(pod.terms.required_affinity.iter().map(|term| term.pods.clone()).collect());
+        assert!(query.size() >= 100 * size_of::<PodSelector>());
+    }
 }
