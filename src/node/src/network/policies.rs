@@ -236,6 +236,25 @@ struct RetainedModel {
     has_new_peers: bool,
 }
 
+/// Changes are compared with the model and not with their old state: they are coalesced, so the model may have read a
+/// state that is never delivered.
+impl RetainedModel {
+    /// Whether the model already has the namespace's labels.
+    fn has_namespace_change(&self, change: &Change<Namespace>) -> bool {
+        let Change::Modified { new, .. } = change else { return false };
+        let known = new.metadata.name.as_ref().and_then(|name| self.model.namespaces.get(name));
+        known.is_some_and(|labels| labels.iter().eq(new.metadata.labels.iter().flatten()))
+    }
+
+    /// Whether the model already has this version of a local pod. Most updates concern only its containers.
+    fn has_local_pod_change(&self, change: &Change<Pod>) -> bool {
+        let Change::Modified { new, .. } = change else { return false };
+        let Some(uid) = new.metadata.uid.as_ref().filter(|uid| self.covered.contains(*uid)) else { return false };
+        let known = self.own.iter().find(|(own, _)| own == uid).map(|(_, pod)| pod);
+        known == PodPeerInfo::from_pod(new).as_ref()
+    }
+}
+
 impl PolicyInputs {
     async fn open(context: &PolicyContext) -> PolicyInputs {
         let informers = context.informers.borrowed();
@@ -419,13 +438,14 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
             }
             change = inputs.namespace_changes.next() => {
                 let Some(change) = change else { return false };
-                if change.old().is_none_or(|old| old.metadata.labels != change.object().metadata.labels) {
+                if !inputs.retained.as_ref().is_some_and(|retained| retained.has_namespace_change(&change)) {
                     return true;
                 }
             }
             change = inputs.local_pod_changes.next() => {
                 let Some(change) = change else { return false };
-                if affects_local_pod(context, &change) {
+                let is_known = inputs.retained.as_ref().is_some_and(|retained| retained.has_local_pod_change(&change));
+                if context.is_bound_here(change.object()) && !is_known {
                     return true;
                 }
             }
@@ -439,19 +459,43 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
     }
 }
 
-/// Most updates of a pod concern only its containers.
-fn affects_local_pod(context: &PolicyContext, change: &Change<Pod>) -> bool {
-    let new = change.object();
-    context.is_bound_here(new)
-        && change
-            .old()
-            .is_none_or(|old| !context.is_bound_here(old) || PodPeerInfo::from_pod(old) != PodPeerInfo::from_pod(new))
-}
-
 async fn next<K: Observed>(changes: &mut Subscription<K>) -> bool {
     changes.next().await.is_some()
 }
 
 fn drain<K: Observed>(changes: &mut Subscription<K>) {
     while changes.try_next().is_some() {}
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_label_that_was_read_and_then_reverted_needs_a_new_model() {
+        let meta = |value: &str| json!({"name": "a", "uid": "u", "labels": {"k": value}});
+        let namespace = |value: &str| -> Arc<Namespace> {
+            Arc::new(serde_json::from_value(json!({"metadata": meta(value)})).unwrap())
+        };
+        let pod = |value: &str| -> Arc<Pod> {
+            Arc::new(serde_json::from_value(json!({"metadata": meta(value), "spec": {"containers": []}})).unwrap())
+        };
+        let labels = namespace("read").metadata.labels.clone().unwrap();
+        let retained = RetainedModel {
+            model: PolicyModel::new([("a".to_owned(), labels)], [], &[]),
+            filter: PeerFilter::default(),
+            own: vec![("u".to_owned(), PodPeerInfo::from_pod(&pod("read")).unwrap())],
+            covered: ["u".to_owned()].into(),
+            has_new_peers: false,
+        };
+        for (value, is_known) in [("read", true), ("reverted", false)] {
+            let change = Change::Modified { old: namespace(value), new: namespace(value) };
+            assert_eq!(retained.has_namespace_change(&change), is_known);
+            assert_eq!(retained.has_local_pod_change(&Change::Modified { old: pod(value), new: pod(value) }), is_known);
+        }
+        assert!(!retained.has_namespace_change(&Change::Deleted(namespace("read"))));
+        assert!(!retained.has_local_pod_change(&Change::Deleted(pod("read"))));
+    }
 }

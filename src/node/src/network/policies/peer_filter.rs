@@ -12,11 +12,15 @@ use super::pod_index::PodChange;
 
 /// Every pod change is compared with the selectors, without throttling. With more selectors, there is no filter.
 const MAX_SELECTORS: usize = 1024;
+/// Likewise for the keys and values in these selectors, because one selector can have tens of thousands.
+const MAX_SELECTOR_TERMS: usize = 8192;
 
 /// The peers of the rules that apply to this node's pods.
 #[derive(Default)]
 pub(super) struct PeerFilter {
     selectors: Vec<PeerSelector>,
+    /// The number of keys and values in `selectors`.
+    terms: usize,
     /// Whether an egress rule has a named port, which is resolved in the peers.
     has_named_ports: bool,
 }
@@ -29,7 +33,7 @@ struct PeerSelector {
 }
 
 impl PeerFilter {
-    /// `None` if the rules have too many selectors.
+    /// `None` if the rules have too many or too large selectors.
     pub(super) fn new<'a>(model: &PolicyModel, own: impl IntoIterator<Item = &'a PodPeerInfo>) -> Option<Self> {
         let (mut filter, mut seen) = (Self::default(), HashSet::new());
         for pod in own {
@@ -52,6 +56,8 @@ impl PeerFilter {
             direction == Direction::Egress && rule.ports.iter().any(|port| matches!(port, PortMatch::Named { .. }));
         for peer in &rule.peers {
             if let PeerMatch::Pods { namespaces, pods, .. } = peer {
+                let requirements = namespaces.iter().chain([pods]).flat_map(Selector::requirements);
+                self.terms += requirements.map(|one| 1 + one.values().len()).sum::<usize>();
                 let policy_namespace = policy_namespace.to_owned();
                 self.selectors.push(PeerSelector {
                     policy_namespace,
@@ -60,7 +66,7 @@ impl PeerFilter {
                 });
             }
         }
-        (self.selectors.len() <= MAX_SELECTORS).then_some(())
+        (self.selectors.len() <= MAX_SELECTORS && self.terms <= MAX_SELECTOR_TERMS).then_some(())
     }
 
     /// Applies the changes of matching pods to the model. Returns whether there were any.
@@ -200,5 +206,18 @@ mod tests {
             model.pods.values().flatten().count()
         };
         assert_eq!([examined(10), examined(5_000)], [1, 1]);
+    }
+
+    #[test]
+    fn there_is_no_filter_for_a_large_selector() {
+        let has_filter = |values: usize| {
+            let values: Vec<String> = (0..values).map(|number| number.to_string()).collect();
+            let selector = json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": values}]});
+            let spec = json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": selector}]}]});
+            let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
+            let policies = [Arc::new(serde_json::from_value::<NetworkPolicy>(policy).unwrap())];
+            PeerFilter::new(&PolicyModel::new([], [], &policies), [&pod("x", "web", false)]).is_some()
+        };
+        assert_eq!([has_filter(10), has_filter(MAX_SELECTOR_TERMS)], [true, false]);
     }
 }
