@@ -151,7 +151,8 @@ impl http_body::Body for Download {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
-        if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
+        let Some(link) = &mut this.link else { return Poll::Ready(None) };
+        if let Poll::Ready(frame) = link.poll_frame(&mut this.body, cx) {
             this.idle_timer = None;
             this.ended = frame.is_none();
             return Poll::Ready(frame);

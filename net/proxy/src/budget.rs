@@ -17,7 +17,6 @@ mod shares;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::CancellationToken;
@@ -39,27 +38,64 @@ pub(crate) struct Budget {
 type Key = (u64, u64);
 const CONNECTION: u64 = 0;
 
-fn keys_of(connection: u64) -> RangeInclusive<Key> {
-    (connection, CONNECTION)..=(connection, u64::MAX)
-}
-
-/// Its maps are B-trees, which free their memory as they shrink.
 #[derive(Default)]
 struct Ledger {
     limit: usize,
-    used: usize,
-    busy: usize,
+    totals: Totals,
     /// The source of IDs and of [`Entry::since`].
     clock: u64,
-    connections: BTreeMap<u64, Connection>,
-    entries: BTreeMap<Key, Entry>,
+    /// A B-tree frees its memory as it shrinks. Requests change only the boxes, so CPUs can keep the tree in their caches.
+    connections: BTreeMap<u64, Box<Connection>>,
+}
+
+#[derive(Default)]
+struct Totals {
+    used: usize,
+    busy: usize,
     /// Exists only while memory is scarce, so that requests do not pay for it at other times.
     shares: Option<Shares>,
+}
+
+impl Totals {
+    fn add(&mut self, connection: u64, entry: &Entry) {
+        self.used += entry.bytes;
+        self.busy += entry.busy_bytes();
+        if let Some(shares) = &mut self.shares {
+            shares.insert(connection, entry);
+        }
+    }
+
+    fn subtract(&mut self, connection: u64, entry: &Entry) {
+        self.used -= entry.bytes;
+        self.busy -= entry.busy_bytes();
+        if let Some(shares) = &mut self.shares {
+            shares.remove(connection, entry);
+        }
+    }
+
+    fn change(&mut self, connection: u64, entry: &mut Entry, change: impl FnOnce(&mut Entry)) {
+        self.subtract(connection, entry);
+        change(entry);
+        self.add(connection, entry);
+    }
 }
 
 struct Connection {
     client: IpAddr,
     evicted: CancellationToken,
+    own: Entry,
+    /// Sorted by [`Entry::since`], which is the request's ID.
+    requests: Vec<Entry>,
+}
+
+impl Connection {
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        std::iter::once(&self.own).chain(&self.requests)
+    }
+
+    fn position(&self, request: u64) -> Option<usize> {
+        self.requests.binary_search_by_key(&request, |entry| entry.since).ok()
+    }
 }
 
 impl Ledger {
@@ -68,90 +104,82 @@ impl Ledger {
         self.clock
     }
 
-    fn insert(&mut self, key: Key, entry: Entry) {
-        self.used += entry.bytes;
-        self.busy += entry.busy_bytes();
-        if let Some(shares) = &mut self.shares {
-            shares.insert(key.0, &entry);
+    fn change(&mut self, (id, request): Key, change: impl FnOnce(&mut Entry)) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let entry = match request {
+            CONNECTION => Some(&mut connection.own),
+            _ => connection.position(request).map(|at| &mut connection.requests[at]),
+        };
+        if let Some(entry) = entry {
+            self.totals.change(id, entry, change);
         }
-        self.entries.insert(key, entry);
     }
 
-    fn remove(&mut self, key: Key) -> Option<Entry> {
-        let entry = self.entries.remove(&key)?;
-        self.used -= entry.bytes;
-        self.busy -= entry.busy_bytes();
-        if let Some(shares) = &mut self.shares {
-            shares.remove(key.0, &entry);
-        }
-        Some(entry)
+    fn remove_connection(&mut self, id: u64) -> Option<Box<Connection>> {
+        let connection = self.connections.remove(&id)?;
+        connection.entries().for_each(|entry| self.totals.subtract(id, entry));
+        Some(connection)
     }
 
-    /// Moves a connection's own charge to a client and namespace.
-    fn assign(&mut self, connection: u64, client: IpAddr, namespace: Option<Arc<str>>) {
-        let Some(Entry { bytes, .. }) = self.remove((connection, CONNECTION)) else { return };
+    fn remove_request(&mut self, (id, request): Key) {
         let since = self.tick();
-        self.insert((connection, CONNECTION), Entry { client, namespace, bytes, since });
-    }
-
-    fn remove_connection(&mut self, id: u64) -> Option<Connection> {
-        while let Some((&key, _)) = self.entries.range(keys_of(id)).next() {
-            self.remove(key);
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if let Some(at) = connection.position(request) {
+            self.totals.subtract(id, &connection.requests.remove(at));
         }
-        self.connections.remove(&id)
-    }
-
-    fn remove_request(&mut self, key: Key) {
-        self.remove(key);
-        if self.entries.range(keys_of(key.0)).nth(1).is_none()
-            && let Some(client) = self.connections.get(&key.0).map(|connection| connection.client)
-        {
-            self.assign(key.0, client, None);
+        if connection.requests.is_empty() {
+            let idle = Entry { client: connection.client, namespace: None, bytes: connection.own.bytes, since };
+            self.totals.change(id, &mut connection.own, |own| *own = idle);
         }
     }
 
     fn shares(&mut self) -> &Shares {
-        self.shares.get_or_insert_with(|| {
+        self.totals.shares.get_or_insert_with(|| {
             let mut shares = Shares::default();
-            self.entries.iter().for_each(|(key, entry)| shares.insert(key.0, entry));
+            for (id, connection) in &self.connections {
+                connection.entries().for_each(|entry| shares.insert(*id, entry));
+            }
             shares
         })
     }
 
-    fn admit(&mut self, connection: u64, namespace: &str, client: IpAddr, bytes: usize) -> Result<Key, Refusal> {
-        // Missing if the connection was evicted.
-        let own = self.entries.get(&(connection, CONNECTION)).ok_or(Refusal::ClientShare)?;
-        let (is_idle, needed) = (own.namespace.is_none(), bytes + own.bytes - own.busy_bytes());
-        if self.busy + needed > self.limit / 4 * 3 {
+    /// Fails too if the connection was evicted.
+    fn admit(&mut self, id: u64, namespace: Arc<str>, client: IpAddr, bytes: usize) -> Result<Key, Refusal> {
+        let own = &self.connections.get(&id).ok_or(Refusal::ClientShare)?.own;
+        let needed = bytes + own.bytes - own.busy_bytes();
+        if self.totals.busy + needed > self.limit / 4 * 3 {
             let modest = self.limit / 256;
-            self.shares().check(namespace, client, needed, modest)?;
+            self.shares().check(&namespace, client, needed, modest)?;
         }
-        let (namespace, since) = (Some(Arc::from(namespace)), self.tick());
-        if is_idle {
-            self.assign(connection, client, namespace.clone());
+        let (request, since) = (Entry { client, namespace: Some(namespace), bytes, since: self.tick() }, self.tick());
+        let (key, connection) = ((id, request.since), self.connections.get_mut(&id).ok_or(Refusal::ClientShare)?);
+        if connection.requests.is_empty() {
+            let busy = Entry { client, namespace: request.namespace.clone(), bytes: connection.own.bytes, since };
+            self.totals.change(id, &mut connection.own, |own| *own = busy);
         }
-        self.insert((connection, since), Entry { client, namespace, bytes, since });
-        Ok((connection, since))
+        self.totals.add(id, &request);
+        connection.requests.push(request);
+        Ok(key)
     }
 
     /// Evicts connections until the limits hold, and returns their clients.
     fn enforce(&mut self) -> Vec<(Refusal, IpAddr)> {
         let mut evicted = Vec::new();
         loop {
-            let (refusal, victim) = if self.busy > self.limit / 8 * 7 {
+            let (refusal, victim) = if self.totals.busy > self.limit / 8 * 7 {
                 (Refusal::BusyConnection, self.shares().busy_victim())
-            } else if self.used > self.limit {
+            } else if self.totals.used > self.limit {
                 (Refusal::IdleConnection, self.shares().idle_victim())
             } else {
                 break;
             };
             let Some(connection) = victim.and_then(|id| self.remove_connection(id)) else { break };
-            // Under the lock, so that the token is reliable once a charge is dropped.
+            // Under the lock, so that the token is reliable once a charge is reset to zero.
             connection.evicted.cancel();
             evicted.push((refusal, connection.client));
         }
-        if self.used < self.limit / 2 {
-            self.shares = None;
+        if self.totals.used < self.limit / 2 {
+            self.totals.shares = None;
         }
         evicted
     }
@@ -181,13 +209,13 @@ impl Budget {
     /// The charged bytes and the limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
         let ledger = self.ledger();
-        (ledger.used, ledger.limit)
+        (ledger.totals.used, ledger.limit)
     }
 
     /// Whether work that no client waits for may start.
     pub(crate) fn has_spare(&self, bytes: usize) -> bool {
         let ledger = self.ledger();
-        ledger.busy + bytes <= ledger.limit / 2
+        ledger.totals.busy + bytes <= ledger.limit / 2
     }
 
     /// Charges an idle connection. Cancelling `evicted` must close it.
@@ -195,8 +223,9 @@ impl Budget {
         let client = client_network(client.to_canonical());
         let key = self.update(|ledger| {
             let id = ledger.tick();
-            ledger.connections.insert(id, Connection { client, evicted });
-            ledger.insert((id, CONNECTION), Entry { client, namespace: None, bytes, since: id });
+            let own = Entry { client, namespace: None, bytes, since: id };
+            ledger.totals.add(id, &own);
+            ledger.connections.insert(id, Box::new(Connection { client, evicted, own, requests: Vec::new() }));
             (id, CONNECTION)
         });
         Charge { budget: Arc::clone(self), key }
@@ -231,8 +260,8 @@ pub(crate) struct Charge {
 impl Charge {
     /// Charges a request or tunnel on this connection. Behind a trusted proxy, `client` is not the connection's.
     pub(crate) fn admit(&self, namespace: &str, client: IpAddr, bytes: usize) -> Result<Self, Refusal> {
-        let client = client_network(client.to_canonical());
-        let admitted = self.budget.update(|ledger| ledger.admit(self.key.0, namespace, client, bytes));
+        let (client, name) = (client_network(client.to_canonical()), Arc::from(namespace));
+        let admitted = self.budget.update(|ledger| ledger.admit(self.key.0, name, client, bytes));
         let key = admitted.inspect_err(|refusal| self.budget.refusals.count(*refusal, client, Some(namespace)))?;
         Ok(Self { budget: Arc::clone(&self.budget), key })
     }
@@ -244,7 +273,15 @@ impl Charge {
             if let Some(connection) = ledger.connections.get_mut(&self.key.0) {
                 connection.client = client;
             }
-            ledger.assign(self.key.0, client, None);
+            ledger.change(self.key, |own| own.client = client);
+        });
+    }
+
+    /// Sets the charge of an idle connection, and restarts its idle time. A connection without bytes is not evicted.
+    pub(crate) fn reset(&self, bytes: usize) {
+        self.budget.update(|ledger| {
+            let since = ledger.tick();
+            ledger.change(self.key, |own| (own.bytes, own.since) = (bytes, since));
         });
     }
 
@@ -258,11 +295,7 @@ impl Charge {
     }
 
     fn resize(&self, resize: impl FnOnce(usize) -> usize) {
-        self.budget.update(|ledger| {
-            if let Some(entry) = ledger.remove(self.key) {
-                ledger.insert(self.key, Entry { bytes: resize(entry.bytes), ..entry });
-            }
-        });
+        self.budget.update(|ledger| ledger.change(self.key, |entry| entry.bytes = resize(entry.bytes)));
     }
 }
 
@@ -314,8 +347,8 @@ mod tests {
         assert_eq!((alive(&first), alive(&second), second.len()), (598, 298, 298));
         drop((first, second));
         let ledger = budget.ledger();
-        assert_eq!((ledger.used, ledger.busy, ledger.entries.len(), ledger.connections.len()), (0, 0, 0, 0));
-        assert!(ledger.shares.is_none());
+        assert_eq!((ledger.totals.used, ledger.totals.busy, ledger.connections.len()), (0, 0, 0));
+        assert!(ledger.totals.shares.is_none());
     }
 
     #[test]
@@ -352,7 +385,7 @@ mod tests {
         request.add(100);
         assert_eq!(closed(), 3);
         drop(request);
-        assert_eq!(budget.ledger().busy, 0);
+        assert_eq!(budget.ledger().totals.busy, 0);
         assert!(!other.1.is_cancelled() && !busy.1.is_cancelled());
     }
 

@@ -1,12 +1,16 @@
 //! Connects to one of a backend's endpoints. A dead machine does not refuse a connection, it stays silent. So the next
 //! endpoint is tried after a short delay, while the earlier attempts continue.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::future::Either;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 
 use super::active_config::Endpoints;
 use super::endpoint::Endpoint;
@@ -58,13 +62,15 @@ impl ProxyState {
         delay: Duration,
         connect: &impl Fn(Arc<Endpoint>) -> F,
     ) -> Option<T> {
-        let (mut attempts, mut started) = (FuturesUnordered::new(), 0);
+        // An idle connection is ready at once, and needs no race.
+        let mut first = pin!(connect(Arc::clone(candidates.first()?)).map(|result| (0, result)));
+        let first = match poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx))).await {
+            Poll::Ready((_, Ok(connection))) => return Some(connection),
+            Poll::Ready(failed) => Either::Left(std::future::ready(failed)),
+            Poll::Pending => Either::Right(first),
+        };
+        let (mut attempts, mut started) = (FuturesUnordered::from_iter([Either::Left(first)]), 1);
         loop {
-            if let Some(endpoint) = candidates.get(started) {
-                let attempt = connect(Arc::clone(endpoint));
-                attempts.push(async move { (started, attempt.await) });
-                started += 1;
-            }
             let failed = tokio::select! {
                 biased;
                 ended = attempts.next() => match ended? {
@@ -77,6 +83,10 @@ impl ProxyState {
                 () = tokio::time::sleep(delay), if started < candidates.len() => started - 1,
             };
             candidates[failed].mark_unhealthy(self.now());
+            if let Some(endpoint) = candidates.get(started) {
+                attempts.push(Either::Right(connect(Arc::clone(endpoint)).map(move |result| (started, result))));
+                started += 1;
+            }
         }
     }
 }

@@ -7,15 +7,28 @@ use super::early_response::ClientConnection;
 use super::match_budget::TooLong;
 use super::table::HeaderEdits;
 
-const FORWARDED_FOR: &str = "x-forwarded-for";
-const FORWARDED_PROTO: &str = "x-forwarded-proto";
-const FORWARDED_HOST: &str = "x-forwarded-host";
-const FORWARDED_PORT: &str = "x-forwarded-port";
-const REAL_IP: &str = "x-real-ip";
-const KEEP_ALIVE: &str = "keep-alive";
-const PROXY_CONNECTION: &str = "proxy-connection";
+// Statics, because a name that is given as a string is validated and copied on each use.
+static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+static FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// The headers that identify the client to the backend.
-const FORWARDING_HEADERS: [&str; 5] = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST, FORWARDED_PORT, REAL_IP];
+static FORWARDING_HEADERS: [&HeaderName; 5] =
+    [&FORWARDED_FOR, &FORWARDED_PROTO, &FORWARDED_HOST, &FORWARDED_PORT, &REAL_IP];
+static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
+    header::CONNECTION,
+    header::UPGRADE,
+    header::TRANSFER_ENCODING,
+    header::TE,
+    header::PROXY_AUTHORIZATION,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+];
+
+fn is_forwarding_header(name: &str) -> bool {
+    FORWARDING_HEADERS.iter().any(|header| header.as_str() == name)
+}
 
 /// The size of a header list as HTTP/2 defines it: names, values, and 32 bytes per field.
 pub(crate) fn size<'a>(headers: impl IntoIterator<Item = (&'a HeaderName, &'a HeaderValue)>) -> usize {
@@ -42,6 +55,9 @@ pub(crate) fn has_unsupported_coding(headers: &HeaderMap) -> bool {
 
 /// Removes hop-by-hop headers.
 pub(crate) fn strip(headers: &mut HeaderMap) {
+    if !headers.keys().any(|name| HOP_BY_HOP_HEADERS.contains(name)) {
+        return;
+    }
     let named: Vec<HeaderName> = connection(headers).filter_map(|name| name.parse().ok()).collect();
     // Listing these in `Connection` must not hide them from the backend.
     let kept = [header::HOST, header::AUTHORIZATION, header::CONTENT_LENGTH, header::COOKIE];
@@ -53,12 +69,9 @@ pub(crate) fn strip(headers: &mut HeaderMap) {
         headers.remove(header::CONTENT_LENGTH);
     }
     let trailers = headers.get(header::TE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"trailers"));
-    let own = [header::CONNECTION, header::UPGRADE, header::TRANSFER_ENCODING, header::TE, header::PROXY_AUTHORIZATION];
-    for name in own {
+    for name in &HOP_BY_HOP_HEADERS {
         headers.remove(name);
     }
-    headers.remove(KEEP_ALIVE);
-    headers.remove(PROXY_CONNECTION);
     if trailers {
         // gRPC servers require it.
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -72,10 +85,11 @@ pub(crate) fn keep_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
 }
 
 /// Joins all values of a header into one.
-fn join(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
-    let all: Vec<&[u8]> = headers.get_all(&name).iter().map(HeaderValue::as_bytes).collect();
-    if all.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&all.join(between))
+fn join(headers: &mut HeaderMap, name: &HeaderName, between: &[u8]) {
+    let all = headers.get_all(name);
+    if all.iter().nth(1).is_some()
+        && let Ok(joined) =
+            HeaderValue::from_bytes(&all.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(between))
     {
         headers.insert(name, joined);
     }
@@ -83,14 +97,14 @@ fn join(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
 
 /// Whether a backend could mistake this client header for a forwarding header: many treat `_` as `-`.
 fn spoofs_proxy_header(name: &HeaderName) -> bool {
-    name.as_str().contains('_') && FORWARDING_HEADERS.contains(&name.as_str().replace('_', "-").as_str())
+    name.as_str().contains('_') && is_forwarding_header(&name.as_str().replace('_', "-"))
 }
 
 /// Turns a client's request headers into the backend's. Incoming forwarding headers are only kept from trusted proxies.
 pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host: &HeaderValue) {
     strip(headers);
     // HTTP/2 clients send each cookie in its own header, which HTTP/1.1 does not allow (RFC 9113 section 8.2.3).
-    join(headers, header::COOKIE, b"; ");
+    join(headers, &header::COOKIE, b"; ");
     let imitations: Vec<HeaderName> = headers.keys().filter(|name| spoofs_proxy_header(name)).cloned().collect();
     for name in imitations {
         headers.remove(name);
@@ -100,28 +114,27 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host:
     let address = value(&visitor.address.ip().to_canonical().to_string());
     if visitor.trusted {
         // Some proxies append a separate header after the client's, and theirs is authoritative.
-        join(headers, HeaderName::from_static(FORWARDED_FOR), b", ");
-        let before = headers.get(FORWARDED_FOR).and_then(|value| value.to_str().ok());
+        join(headers, &FORWARDED_FOR, b", ");
+        let before = headers.get(&FORWARDED_FOR).and_then(|value| value.to_str().ok());
         let all = before.map(|before| value(&format!("{before}, {}", visitor.address.ip().to_canonical())));
-        headers.insert(FORWARDED_FOR, all.unwrap_or_else(|| address.clone()));
-        headers.entry(REAL_IP).or_insert(address);
-        headers.entry(FORWARDED_HOST).or_insert_with(|| host.clone());
-        headers.entry(FORWARDED_PROTO).or_insert_with(|| HeaderValue::from_static(visitor.scheme()));
+        headers.insert(&FORWARDED_FOR, all.unwrap_or_else(|| address.clone()));
+        headers.entry(&REAL_IP).or_insert(address);
+        headers.entry(&FORWARDED_HOST).or_insert_with(|| host.clone());
+        headers.entry(&FORWARDED_PROTO).or_insert_with(|| HeaderValue::from_static(visitor.scheme()));
         return;
     }
     headers.remove(header::FORWARDED);
-    headers.insert(FORWARDED_FOR, address.clone());
-    headers.insert(REAL_IP, address);
-    headers.insert(FORWARDED_HOST, host.clone());
-    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(visitor.scheme()));
+    headers.insert(&FORWARDED_FOR, address.clone());
+    headers.insert(&REAL_IP, address);
+    headers.insert(&FORWARDED_HOST, host.clone());
+    headers.insert(&FORWARDED_PROTO, HeaderValue::from_static(visitor.scheme()));
     let port = visitor.port.unwrap_or(if visitor.secure { 443 } else { 80 });
-    headers.insert(FORWARDED_PORT, HeaderValue::from(port));
+    headers.insert(&FORWARDED_PORT, HeaderValue::from(port));
 }
 
 /// Removes all headers except the named ones and the forwarding headers.
 pub(crate) fn keep(headers: &mut HeaderMap, names: &[String]) {
-    let is_kept =
-        |name: &str| FORWARDING_HEADERS.contains(&name) || names.iter().any(|one| one.eq_ignore_ascii_case(name));
+    let is_kept = |name: &str| is_forwarding_header(name) || names.iter().any(|one| one.eq_ignore_ascii_case(name));
     let others: Vec<HeaderName> = headers.keys().filter(|name| !is_kept(name.as_str())).cloned().collect();
     for name in others {
         headers.remove(name);

@@ -31,6 +31,13 @@ pub(crate) struct StopSignals {
     pub(crate) draining: CancellationToken,
 }
 
+impl StopSignals {
+    /// The same signals with their own locks, so that connections on different threads share none.
+    pub(crate) fn for_connection(&self) -> Self {
+        Self { closed: self.closed.child_token(), draining: self.draining.child_token() }
+    }
+}
+
 impl ProxyListener {
     /// Runs the future that `serve` returns, which must end when the listener is draining.
     pub(crate) fn spawn<F>(address: SocketAddr, serve: impl FnOnce(StopSignals) -> F) -> Self

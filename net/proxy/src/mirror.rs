@@ -53,7 +53,7 @@ impl ProxyState {
             copies.0.push(MirrorSink { pieces: sender, memory: Arc::new(Semaphore::new(buffer)) });
             MirrorBody(receiver).boxed_unsync()
         });
-        let (request, pool) = (Request::from_parts(head, body), Arc::clone(&self.pool));
+        let (request, pool) = (Box::new(Request::from_parts(head, body)), Arc::clone(&self.pool));
         tokio::spawn(async move {
             let delivery = timeout(REQUEST_TIMEOUT, deliver(&pool, &target, request));
             if let Some(Err(_)) = reservation.evicted.run_until_cancelled(delivery).await {
@@ -64,7 +64,7 @@ impl ProxyState {
     }
 }
 
-async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: Request<Body>) {
+async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: Box<Request<Body>>) {
     while let Ok(mut link) = pool.checkout(target.clone(), CONNECT_TIMEOUT).await {
         let unanswered = match link.send(request).await {
             Ok(response) => {
@@ -77,7 +77,7 @@ async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: Request<
         pool.forget(target);
         // The pooled connection was closed in the meantime.
         match unanswered.request.filter(|_| link.reused) {
-            Some(again) => request = *again,
+            Some(again) => request = again,
             None => return,
         }
     }

@@ -4,12 +4,15 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use egress::http1;
 use http::{Request, Response, header};
-use http_body::Body as _;
+use http_body::{Body as _, Frame};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -23,6 +26,7 @@ use super::active_config::ActiveConfig;
 use super::backend_tls::BackendTlsClient;
 use super::body::{Body, BoxError};
 use super::budget::{Budget, Charge, cost};
+use super::connection_driver::ConnectionDriver;
 use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::endpoint::Endpoint;
 use super::headers;
@@ -66,6 +70,9 @@ impl ConnectTarget {
 /// not read.
 struct Http1Connection {
     sender: http1::SendRequest<Body>,
+    driver: ConnectionDriver,
+    /// Zero while a request uses the connection and is charged for it.
+    charge: Charge,
     close: DropGuard,
 }
 
@@ -112,14 +119,16 @@ pub(crate) struct SendError {
 }
 
 impl PooledConnection {
-    pub(crate) async fn send(&mut self, request: Request<Body>) -> Result<Response<CountedBody>, SendError> {
+    pub(crate) async fn send(&mut self, request: Box<Request<Body>>) -> Result<Response<CountedBody>, SendError> {
         let sent = match &mut self.sender {
             Sender::Single(connection) => {
-                connection.sender.try_send_request(request).await.map(|response| response.map(CountedBody::Plain))
+                let driver = connection.driver.borrow();
+                let sent = driver.drive(pin!(connection.sender.try_send_request(*request))).await;
+                sent.map(|response| response.map(CountedBody::Plain))
             }
             Sender::Shared(Http2Connection { sender, frames }) => {
                 let _waiting = frames.unread();
-                let sent = sender.try_send_request(request).await;
+                let sent = sender.try_send_request(*request).await;
                 sent.map(|response| response.map(|body| CountedBody::new(body, Some(frames))))
             }
         };
@@ -131,6 +140,24 @@ impl PooledConnection {
             return Err(SendError { error: "the response has an unsupported transfer coding".into(), request: None });
         }
         Ok(response)
+    }
+
+    /// Polls the body of this connection's response.
+    pub(crate) fn poll_frame(
+        &mut self,
+        body: &mut CountedBody,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Sender::Single(connection) = &mut self.sender {
+            let driver = connection.driver.borrow();
+            // With the real waker, the connection would wake this task although it is running.
+            let polled = Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop()));
+            driver.poll();
+            if polled.is_ready() {
+                return polled;
+            }
+        }
+        Pin::new(body).poll_frame(cx)
     }
 }
 
@@ -145,7 +172,6 @@ fn is_decoded(response: &Response<CountedBody>) -> bool {
 struct IdleConnection {
     connection: Http1Connection,
     since: Instant,
-    charge: Charge,
 }
 
 #[derive(Default)]
@@ -183,35 +209,37 @@ impl Pool {
 
     /// Returns an idle connection, or opens a new one.
     pub(crate) async fn checkout(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
-        let key = target.key();
-        if let Some(sender) = self.take_idle(&key) {
-            return Ok(PooledConnection { target, sender, reused: true });
+        match self.take_idle(&target.key()) {
+            Some(sender) => Ok(PooledConnection { target, sender, reused: true }),
+            // Boxed to keep the future of each request small.
+            None => Box::pin(self.open(target, timeout)).await,
         }
+    }
+
+    async fn open(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         let sender = target.endpoint.attempt(timeout, Box::pin(self.connect(&target))).await?;
         if let Sender::Shared(sender) = &sender {
             let mut idle = self.idle();
             if !target.endpoint.removed.is_cancelled() {
-                idle.shared.insert(key, sender.clone());
+                idle.shared.insert(target.key(), sender.clone());
             }
         }
         Ok(PooledConnection { target, sender, reused: false })
     }
 
     fn take_idle(&self, key: &Key) -> Option<Sender> {
-        let mut idle = self.idle();
-        if let Some(sender) = idle.shared.get(key).filter(|sender| sender.is_usable()) {
-            return Some(Sender::Shared(sender.clone()));
+        if matches!(key.1, Protocol::H2c | Protocol::H2) {
+            return self.idle().shared.get(key).filter(|sender| sender.is_usable()).cloned().map(Sender::Shared);
         }
-        let waiting = idle.single.get_mut(key)?;
-        while let Some(IdleConnection { connection, since, charge }) = waiting.pop_back() {
+        loop {
+            let IdleConnection { connection, since } = self.idle().single.get_mut(key)?.pop_back()?;
             // After this, the budget cannot close the connection.
-            drop(charge);
+            connection.charge.reset(0);
             let is_open = connection.sender.is_ready() && !connection.close.token().is_cancelled();
             if is_open && since.elapsed() < IDLE_TIMEOUT {
                 return Some(Sender::Single(connection));
             }
         }
-        None
     }
 
     /// Returns a connection to the pool after its response has been read.
@@ -222,27 +250,27 @@ impl Pool {
         if connection.sender.is_closed() {
             return;
         }
-        let close = connection.close.token().clone();
-        let charge = self.budget.open(target.endpoint.address.ip(), cost::POOLED_CONNECTION, close);
+        connection.charge.reset(cost::POOLED_CONNECTION);
         if connection.sender.is_ready() {
-            return self.keep(&target, connection, charge, &runtime);
+            return self.keep(&target, connection, &runtime);
         }
         let pool = Arc::clone(self);
         runtime.spawn(async move {
             if let Ok(Ok(())) = tokio::time::timeout(UPLOAD_TIMEOUT, connection.sender.ready()).await {
-                pool.keep(&target, connection, charge, &Handle::current());
+                pool.keep(&target, connection, &Handle::current());
             }
         });
     }
 
-    fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Http1Connection, charge: Charge, runtime: &Handle) {
+    fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Http1Connection, runtime: &Handle) {
+        let (key, since) = (target.key(), Instant::now());
         let mut idle = self.idle();
         if target.endpoint.removed.is_cancelled() {
             return;
         }
-        let waiting = idle.single.entry(target.key()).or_default();
+        let waiting = idle.single.entry(key).or_default();
         if waiting.len() < MAX_IDLE_PER_ENDPOINT {
-            waiting.push_back(IdleConnection { connection, since: Instant::now(), charge });
+            waiting.push_back(IdleConnection { connection, since });
         }
         if !std::mem::replace(&mut idle.is_expiring, true) {
             runtime.spawn(Arc::clone(self).expire());
@@ -320,8 +348,9 @@ impl Pool {
         builder.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
         let (sender, connection) = http1::handshake_with(builder, stream).await.map_err(io::Error::other)?;
         let close = CancellationToken::new();
-        tokio::spawn(close.clone().run_until_cancelled_owned(connection));
-        Ok(Sender::Single(Http1Connection { sender, close: close.drop_guard() }))
+        let driver = ConnectionDriver::spawn(Box::pin(connection), close.clone());
+        let charge = self.budget.open(target.endpoint.address.ip(), 0, close.clone());
+        Ok(Sender::Single(Http1Connection { sender, driver, charge, close: close.drop_guard() }))
     }
 }
 
@@ -365,6 +394,21 @@ mod tests {
             let response = forwarded(&format!("Transfer-Encoding: {coding}\r\n\r\n2\r\nok\r\n0\r\n\r\n")).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{coding}: {response}");
         }
+    }
+
+    #[tokio::test]
+    async fn upload_continues_after_the_response_has_ended() {
+        let (_proxy, listener, mut arrivals) = handed_over().await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(b"PUT / HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 4\r\n\r\nab").await.unwrap();
+        let mut backend = arrivals.recv().await.unwrap();
+        read_head(&mut backend).await;
+        backend.write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
+        assert!(read_head(&mut client).await.starts_with("HTTP/1.1 202"));
+        client.write_all(b"cd").await.unwrap();
+        let mut body = [0; 4];
+        backend.read_exact(&mut body).await.unwrap();
+        assert_eq!(&body, b"abcd");
     }
 
     #[tokio::test]

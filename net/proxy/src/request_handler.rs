@@ -13,7 +13,7 @@ mod traefik_checks;
 mod traefik_headers;
 
 use std::net::IpAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -462,7 +462,8 @@ impl ProxyState {
             }
         };
         let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), sent, retry_head };
-        let request = crate::interim_responses::forwarding(Request::from_parts(head, body), &held.0);
+        // Boxed, because each nested future would otherwise hold and copy the request.
+        let request = Box::new(crate::interim_responses::forwarding(Request::from_parts(head, body), &held.0));
         let (response, link) = self.send_with_retries(backend, session, request, &attempt).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
@@ -500,7 +501,7 @@ impl ProxyState {
         &self,
         backend: &Backend,
         session: Option<&str>,
-        mut request: Request<Body>,
+        mut request: Box<Request<Body>>,
         attempt: &AttemptContext<'_>,
     ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
         let retry = attempt.options.retry.as_ref();
@@ -512,7 +513,7 @@ impl ProxyState {
             drop(answer);
             left -= 1;
             tokio::time::sleep(Duration::from_millis(u64::from(retry.pause))).await;
-            request = *again;
+            request = again;
         }
     }
 
@@ -521,7 +522,7 @@ impl ProxyState {
         &self,
         backend: &Backend,
         session: Option<&str>,
-        request: Request<Body>,
+        mut request: Box<Request<Body>>,
         attempt: &AttemptContext<'_>,
     ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
         check_request_size(request.headers())?;
@@ -530,11 +531,11 @@ impl ProxyState {
             let target = ConnectTarget { endpoint, protocol: attempt.protocol, trust: attempt.trust.cloned() };
             self.pool.checkout(target, seconds(attempt.options.connect_timeout))
         };
-        let (mut request, mut closed) = (Box::new(request), 0);
+        let mut closed = 0;
         while closed < MAX_CLOSED_CONNECTIONS {
             let mut link = self.connect(&backend.endpoints, session, &checkout).await?;
             traefik_headers::set_endpoint_host(&mut *request, link.target.endpoint.address);
-            let answered = with_progress_timeout(link.send(*request), attempt).await;
+            let answered = with_progress_timeout(pin!(link.send(request)), attempt).await;
             let unanswered = match answered.ok_or(ProxyFailure::Timeout)? {
                 Ok(response) => return Ok((response, link)),
                 Err(unanswered) => unanswered,
@@ -617,12 +618,11 @@ fn may_upgrade<B>(request: &Request<B>, wanted: &HeaderValue, protocol: Protocol
 }
 
 /// Waits for `future`, restarting the timeout while the request body makes progress.
-async fn with_progress_timeout<F: Future>(future: F, attempt: &AttemptContext<'_>) -> Option<F::Output> {
+async fn with_progress_timeout<F: Future>(mut future: Pin<&mut F>, attempt: &AttemptContext<'_>) -> Option<F::Output> {
     let (sent, seconds) = (&attempt.sent, attempt.options.read_timeout);
     // An idle HTTP/2 stream holds no connection, and is normal in gRPC.
     let limits_only_upload = seconds == u32::MAX && matches!(attempt.protocol, Protocol::Http | Protocol::Https);
     let idle_timeout = if limits_only_upload { UPLOAD_TIMEOUT } else { Duration::from_secs(u64::from(seconds)) };
-    let mut future = pin!(future);
     loop {
         let before = sent.frames();
         match timeout(idle_timeout, future.as_mut()).await {

@@ -338,7 +338,8 @@ impl Router {
         request: &MatchRequest<'_>,
         work: &mut MatchBudget,
     ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
-        let mut lists = vec![self.named.get(request.host)];
+        let mut lists = Vec::with_capacity(8);
+        lists.push(self.named.get(request.host));
         let mut rest = request.host;
         while let Some((_, domain)) = rest.split_once('.') {
             // `*.` matches exactly one label.

@@ -48,6 +48,7 @@ use super::refusals::Refusal;
 use super::table::L4Protocol;
 use super::target_encoding::http1::FramingSlot;
 use super::target_encoding::{self, EncodingStream};
+use super::wakeups::{ConnectionTimer, when_woken};
 use super::{acme_tls_alpn, client_hello, headers, proxy_protocol};
 
 /// For the TLS handshake and the PROXY protocol header.
@@ -109,11 +110,12 @@ pub(crate) fn spawn(
     let (disconnect, tls) = (CancellationToken::new(), config.tls.clone());
     let charge = shared.budget.open(peer.ip(), cost::CONNECTION, disconnect.clone());
     let usage = Arc::new(ConnectionUsage::new(charge, disconnect, open));
-    let handler = ConnectionHandler { port: config.port, shared: Arc::clone(shared), usage, stop: stop.clone() };
+    let (shared, stop) = (Arc::clone(shared), stop.for_connection());
+    let handler = ConnectionHandler { port: config.port, shared, usage, stop };
     tokio::spawn(async move {
         let served = tokio::select! {
             biased;
-            () = handler.usage.disconnect.cancelled() => Err("the connection exceeded a limit".into()),
+            () = when_woken(handler.usage.disconnect.cancelled()) => Err("the connection exceeded a limit".into()),
             served = handler.serve(stream, peer, tls) => served,
         };
         if let Err(error) = served {
@@ -241,7 +243,7 @@ impl ConnectionHandler {
         let served = tokio::select! {
             biased;
             served = serving => served,
-            never = self.enforce_deadline(client) => match never {},
+            never = when_woken(self.enforce_deadline(client)) => match never {},
         };
         let error = served.as_ref().err().map(|error| error.downcast_ref::<hyper::Error>());
         if error.flatten().is_some_and(hyper::Error::is_parse_too_large) {
@@ -267,7 +269,7 @@ impl ConnectionHandler {
     async fn http1(&self, stream: impl Stream, wire: &ClientSocket, visitor: ClientConnection) -> Result<(), BoxError> {
         let mut builder = http1::Builder::new();
         builder
-            .timer(TokioTimer::new())
+            .timer(ConnectionTimer::default())
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(usize::from(MAX_HEADER_BYTES))
             .max_header_size(usize::from(MAX_HEADER_BYTES))
@@ -277,12 +279,13 @@ impl ConnectionHandler {
         let stream = InterimStream::new(stream, &self.usage);
         let service = self.service(visitor, None, Some(framing));
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
-        let ended = tokio::select! {
-            ended = self.stop.closed.run_until_cancelled(connection.as_mut()) => ended,
-            () = wire.broken() => return Err("the client disconnected".into()),
-        };
-        if let Some(ended) = ended {
-            return ended.map_err(Into::into);
+        let interrupted = async { self.stop.closed.run_until_cancelled(wire.broken()).await.is_some() };
+        tokio::select! {
+            biased;
+            is_broken = when_woken(interrupted) => if is_broken {
+                return Err("the client disconnected".into());
+            },
+            ended = connection.as_mut() => return ended.map_err(Into::into),
         }
         connection.as_mut().graceful_shutdown();
         timeout(CLOSE_TIMEOUT, connection).await?.map_err(Into::into)
@@ -363,7 +366,9 @@ impl ConnectionHandler {
         framing: Option<FramingSlot>,
     ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
     {
-        let (shared, usage, draining) = (Arc::clone(&self.shared), Arc::clone(&self.usage), self.stop.draining.clone());
+        let (shared, usage) = (Arc::clone(&self.shared), Arc::clone(&self.usage));
+        // Cloning and dropping the token itself would take its lock.
+        let draining = Arc::new(self.stop.draining.clone());
         service_fn(move |mut request: Request<Incoming>| -> ResponseFuture {
             match &framing {
                 Some(framing) => framing.set_body_length(request.body().size_hint().exact()),
@@ -375,7 +380,7 @@ impl ConnectionHandler {
                 Some(response) => std::future::ready(response).boxed(),
                 None => shared.answer(request, visitor.clone(), &in_flight),
             };
-            let (draining, framing) = (draining.clone(), framing.clone());
+            let (draining, framing) = (Arc::clone(&draining), framing.clone());
             Box::pin(async move {
                 let mut response = match version {
                     Version::HTTP_11 => in_flight.connection.interim.accept_during(response).await,

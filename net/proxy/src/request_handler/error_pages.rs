@@ -145,7 +145,7 @@ impl ProxyState {
         request.headers_mut().insert("x-code", HeaderValue::from(code.as_u16()));
         let (protocol, trust) = (Protocol::Http, backend.trust.as_ref());
         let attempt = AttemptContext { options, protocol, trust, sent: Arc::default(), retry_head: None };
-        let (response, link) = self.send_to_backend(backend, None, request, &attempt).await.ok()?;
+        let (response, link) = self.send_to_backend(backend, None, Box::new(request), &attempt).await.ok()?;
         let mut response = client_response(response, options, Arc::clone(&self.pool), link, None).ok()?;
         if target.is_some() {
             *response.status_mut() = status;

@@ -187,7 +187,7 @@ impl ProxyState {
         let retry_head = head.method.is_idempotent().then(|| head.clone());
         let (protocol, trust) = (question.protocol, backend.trust.as_ref());
         let attempt = AttemptContext { options, protocol, trust, sent: Arc::default(), retry_head };
-        let answer = self.send_to_backend(backend, None, Request::from_parts(head, body), &attempt);
+        let answer = self.send_to_backend(backend, None, Box::new(Request::from_parts(head, body)), &attempt);
         let (response, link) = timeout(RESPONSE_TIMEOUT, answer).await.map_err(|_| ProxyFailure::Timeout)??;
         let (head, body) = response.into_parts();
         let read = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;

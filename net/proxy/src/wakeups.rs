@@ -1,0 +1,123 @@
+//! Keeps a connection's timers and stop signals out of the work for each request.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker, ready};
+use std::time::{Duration, Instant};
+
+use tokio::time::Sleep;
+
+use super::connection_usage::lock;
+
+struct Signal {
+    is_woken: AtomicBool,
+    task: Mutex<Waker>,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::Release);
+        let task = lock(&self.task).clone();
+        task.wake();
+    }
+}
+
+/// Polls `future` only after its own wake-ups, and not each time that the task is polled.
+pub(crate) async fn when_woken<F: Future>(future: F) -> F::Output {
+    let signal = Arc::new(Signal { is_woken: AtomicBool::new(true), task: Mutex::new(Waker::noop().clone()) });
+    let (mut future, waker, mut task) = (pin!(future), Waker::from(Arc::clone(&signal)), Waker::noop().clone());
+    poll_fn(|cx| {
+        if !task.will_wake(cx.waker()) {
+            task.clone_from(cx.waker());
+            lock(&signal.task).clone_from(&task);
+        }
+        if !signal.is_woken.load(Ordering::Acquire) || !signal.is_woken.swap(false, Ordering::AcqRel) {
+            return Poll::Pending;
+        }
+        future.as_mut().poll(&mut Context::from_waker(&waker))
+    })
+    .await
+}
+
+/// A timer for an HTTP/1 connection, which has one timeout at a time. hyper starts a timeout for each request. They all
+/// share one Tokio timer, which is set again only when it fires before the current deadline.
+#[derive(Default)]
+pub(crate) struct ConnectionTimer(Arc<Mutex<Option<Pin<Box<Sleep>>>>>);
+
+struct Timeout {
+    deadline: tokio::time::Instant,
+    timer: ConnectionTimer,
+}
+
+impl hyper::rt::Timer for ConnectionTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        Box::pin(Timeout { deadline: deadline.into(), timer: Self(Arc::clone(&self.0)) })
+    }
+
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into()
+    }
+}
+
+impl hyper::rt::Sleep for Timeout {}
+
+impl Future for Timeout {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let mut timer = lock(&self.timer.0);
+        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(self.deadline)));
+        if timer.deadline() < self.deadline {
+            ready!(timer.as_mut().poll(cx));
+        }
+        if timer.deadline() != self.deadline {
+            timer.as_mut().reset(self.deadline);
+        }
+        timer.as_mut().poll(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use hyper::rt::Timer as _;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    #[tokio::test(start_paused = true)]
+    async fn other_wake_ups_of_the_task_do_not_poll_the_future() {
+        let (mut polls, mut timer) = (0, pin!(sleep(MINUTE)));
+        let counted = poll_fn(|cx| {
+            polls += 1;
+            timer.as_mut().poll(cx)
+        });
+        let busy = async {
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::join!(when_woken(counted), busy);
+        assert_eq!(polls, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_timeout_ends_at_its_own_deadline() {
+        for (pause, duration) in [(MINUTE / 2, MINUTE), (2 * MINUTE, MINUTE), (MINUTE / 4, MINUTE / 4)] {
+            let timer = ConnectionTimer::default();
+            assert!(timer.sleep(MINUTE).now_or_never().is_none());
+            sleep(pause).await;
+            let start = Instant::now();
+            timer.sleep(duration).await;
+            assert_eq!(start.elapsed(), duration);
+        }
+    }
+}
