@@ -10,6 +10,7 @@ mod host_recorder;
 mod informers;
 mod record_store;
 mod report;
+mod used_services;
 
 use self::informers::{GatewayApi, SYNC_TIMEOUT, Sources};
 use self::record_store::RecordStore;

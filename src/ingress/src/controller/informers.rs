@@ -1,5 +1,6 @@
-//! The informers that the Ingress controller reads. Each change wakes the given `Notify`.
+//! The informers that the Ingress controller reads. Each change that can affect the table wakes the given `Notify`.
 
+use super::used_services::UsedServices;
 use super::{RoutingState, gateway_services};
 use crate::acme::{self, CHALLENGES};
 use crate::compile::{CompileInputs, compile};
@@ -20,6 +21,7 @@ use objects::gateway::{
 };
 use objects::load_balancers::is_gateway_service;
 use objects::traefik::{IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,7 @@ pub(super) struct Sources {
     informers: Informers,
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
+    used_services: UsedServices,
     namespaces: Informer<Namespace>,
     /// The ACME challenge responses.
     challenges: Informer<ConfigMap>,
@@ -125,9 +128,10 @@ impl Sources {
         let challenges: Informer<ConfigMap> = informers.scoped(scope);
         let labels = Some(format!("{}={}", INGRESS_DISABLED_LABEL.0, INGRESS_DISABLED_LABEL.1));
         let excluded_nodes: Informer<Node> = informers.scoped(Scope { labels, ..Scope::default() });
+        let used_services = UsedServices::default();
         let followed = [
-            services.notify_on_change(wake),
-            slices.notify_on_change(wake),
+            used_services.notify_on_change(&services, wake),
+            used_services.notify_on_change(&slices, wake),
             namespaces.notify_on_change(wake),
             challenges.notify_on_change(wake),
             excluded_nodes.notify_on_change(wake),
@@ -135,6 +139,7 @@ impl Sources {
         Self {
             services,
             slices,
+            used_services,
             namespaces,
             challenges,
             excluded_nodes,
@@ -173,10 +178,14 @@ impl Sources {
         records: HostRecords,
     ) -> RoutingState {
         let hosts = Hosts::from_records(records, served, classes, gateways).with_traefik(traefik);
-        let slices = self.slices.list();
+        self.used_services.reset();
+        let (slices, used) = (self.slices.list(), RefCell::new(ObjectNames::new()));
         let around = CompileInputs {
             classes,
-            service: &|namespace, name| self.services.get(namespace, name),
+            service: &|namespace, name| {
+                used.borrow_mut().insert((namespace.to_owned(), name.to_owned()));
+                self.services.get(namespace, name)
+            },
             slices: SlicesByService::new(&slices),
             secret: &|namespace, name| self.secrets.get(namespace, name),
             config_map: &|namespace, name| self.config_maps.get(namespace, name),
@@ -188,6 +197,7 @@ impl Sources {
         let mut compiled = compile(served, &around);
         let (pieces, findings) = gateways.compile(&around);
         self.patterns = around.budgets.into_patterns();
+        self.used_services.set(used.take());
         compiled.pieces.extend(pieces);
         let answers = self.challenges.get(acme::NAMESPACE, CHALLENGES).and_then(|map| map.data.clone());
         if let Some(answers) = answers.filter(|answers| !answers.is_empty()) {
