@@ -86,6 +86,8 @@ impl ConnectionDriver {
             });
             close.run_until_cancelled(drive).await;
             *lock(&shared.connection) = None;
+            // A borrower's response has just failed.
+            shared.waker.wake_by_ref();
         });
         driver
     }
