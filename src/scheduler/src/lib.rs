@@ -22,6 +22,7 @@ mod plugins;
 mod pod_groups;
 mod pod_index;
 mod pod_requests;
+mod pod_shape;
 mod preempt;
 mod queue;
 mod run;

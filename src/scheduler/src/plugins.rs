@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 pub(crate) use devices::{BindingStatus, CLAIM_UNAVAILABLE, SHARE_ID_PLACEHOLDER, binding, reservations};
-pub(crate) use nodes::static_filters;
+pub(crate) use nodes::{fits, static_filters};
 pub(crate) use volumes::required_bindings;
 
 /// Why a node cannot take a pod.

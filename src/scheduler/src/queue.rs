@@ -1,9 +1,13 @@
 //! The scheduling queue: active pods by priority, pods in back-off, and unschedulable pods that wait for a cluster
 //! change. No I/O: the time is a parameter.
+//!
+//! Pods that no node has capacity for wait by [`Shape`]. An event requeues only the first pod of a shape. Unless that
+//! pod returns to the same shape, it activates the next one.
 
 use crate::fair_order::{FairOrder, Rank};
 use crate::metrics::Pending;
 use crate::pod_groups::{GroupKey, GroupMembers, group_of};
+use crate::pod_shape::{PodsByShape, Shape};
 use crate::state::PodInfo;
 use crate::work_count;
 use jiff::{SignedDuration, Timestamp};
@@ -88,6 +92,8 @@ struct QueuedPod {
     rank: Rank,
     attempts: u32,
     state: QueueState,
+    /// Set while the pod waits for capacity, and after that until [`SchedulingQueue::activate_next_of_shape`].
+    shape: Option<Shape>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +103,8 @@ enum QueueState {
     Backoff(Timestamp),
     /// Waits for a cluster change. The time is the end of its back-off.
     Unschedulable(Timestamp),
+    /// Like `Unschedulable`, but waits with the other pods of its shape, and not for triggers.
+    NoCapacity(Timestamp),
     /// Waits for its claims or its PodGroup; no other change can help.
     Held,
 }
@@ -111,6 +119,7 @@ pub(crate) struct SchedulingQueue {
     /// Pods in back-off, ordered by when the back-off expires.
     due: BTreeSet<(Timestamp, String)>,
     unschedulable: WaitingPods,
+    no_capacity: PodsByShape,
     held: WaitingPods,
     members: GroupMembers,
     sequence: u64,
@@ -124,6 +133,11 @@ impl SchedulingQueue {
                 self.due.insert((until, uid.clone()));
             }
             QueueState::Unschedulable(_) => self.unschedulable.insert(&waiting.pod),
+            QueueState::NoCapacity(_) => {
+                if let Some(shape) = &waiting.shape {
+                    self.no_capacity.insert(shape.clone(), waiting.rank, uid.clone());
+                }
+            }
             QueueState::Held => self.held.insert(&waiting.pod),
         }
         self.members.add(&waiting.pod);
@@ -139,6 +153,11 @@ impl SchedulingQueue {
                 self.due.remove(&(until, uid.to_owned()));
             }
             QueueState::Unschedulable(_) => self.unschedulable.remove(uid),
+            QueueState::NoCapacity(_) => {
+                if let Some(shape) = &waiting.shape {
+                    self.no_capacity.remove(shape, waiting.rank);
+                }
+            }
             QueueState::Held => self.held.remove(uid),
         }
         Some(waiting)
@@ -152,18 +171,20 @@ impl SchedulingQueue {
     }
 
     /// Adds or updates a pod. A spec or label change makes an unschedulable pod eligible again; a status change does
-    /// not.
+    /// not. A pod without capacity is also retried if it gets a nomination, which only an attempt can clear.
     pub(crate) fn put(&mut self, pod: Arc<PodInfo>) {
         let uid = pod.uid().to_owned();
         if let Some(known) = self.waiting.get_mut(&uid)
             && known.pod.pod.spec == pod.pod.spec
             && known.pod.labels() == pod.labels()
+            && (pod.nominated_node().is_none() || !matches!(known.state, QueueState::NoCapacity(_)))
         {
             self.members.add(&pod);
             known.pod = pod;
             return;
         }
         let known = self.take(&uid);
+        let shape = known.as_ref().and_then(|known| known.shape.clone());
         self.sequence += 1;
         let order = known.as_ref().map_or(self.sequence, |known| known.rank.1);
         let rank = (Reverse(pod.priority()), order);
@@ -174,10 +195,11 @@ impl SchedulingQueue {
             Some(QueuedPod { attempts, .. }) => (attempts, QueueState::Active),
             None => (0, QueueState::Active),
         };
-        self.insert(uid, QueuedPod { pod, rank, attempts, state });
+        self.insert(uid, QueuedPod { pod, rank, attempts, state, shape });
     }
 
     pub(crate) fn remove(&mut self, uid: &str) {
+        self.activate_next_of_shape(uid);
         self.take(uid);
     }
 
@@ -241,20 +263,33 @@ impl SchedulingQueue {
 
     /// The pod waits for a cluster change.
     pub(crate) fn mark_unschedulable(&mut self, uid: &str, now: Timestamp) {
+        self.activate_next_of_shape(uid);
         self.change(uid, |waiting| QueueState::Unschedulable(now + backoff(waiting.attempts)));
     }
 
-    /// Records that preemption cannot resolve any node's rejection of this unschedulable pod. Removed pods then do not
-    /// requeue it, unless it has another trigger: it may depend on other pods through affinity, volumes or devices.
-    pub(crate) fn mark_unresolvable(&mut self, uid: &str) {
-        if self.unschedulable.all.get(uid).is_some_and(|triggers| triggers.as_slice() == [Trigger::PodRemoved]) {
-            self.unschedulable.remove(uid);
-            self.unschedulable.all.insert(uid.to_owned(), Vec::new());
+    /// The pod waits with the other pods of its shape, because no node has capacity for it.
+    pub(crate) fn mark_no_capacity(&mut self, uid: &str, shape: Shape, now: Timestamp) {
+        if self.waiting.get(uid).is_some_and(|waiting| waiting.shape.as_ref() != Some(&shape)) {
+            self.activate_next_of_shape(uid);
+        }
+        let Some(waiting) = self.take(uid) else { return };
+        let state = QueueState::NoCapacity(now + backoff(waiting.attempts));
+        let shape = Some(self.no_capacity.intern(shape));
+        self.insert(uid.to_owned(), QueuedPod { state, shape, ..waiting });
+    }
+
+    /// If the pod was requeued as the first of a shape, activates the next pod of that shape.
+    pub(crate) fn activate_next_of_shape(&mut self, uid: &str) {
+        let requeued = self.waiting.get_mut(uid).filter(|pod| !matches!(pod.state, QueueState::NoCapacity(_)));
+        let Some(shape) = requeued.and_then(|pod| pod.shape.take()) else { return };
+        if let Some(next) = self.no_capacity.first(&shape).cloned() {
+            self.change(&next, |_| QueueState::Active);
         }
     }
 
     /// Parks the pod until [`SchedulingQueue::release`] reports a change of its claims.
     pub(crate) fn hold(&mut self, uid: &str) {
+        self.activate_next_of_shape(uid);
         self.change(uid, |_| QueueState::Held);
     }
 
@@ -297,7 +332,13 @@ impl SchedulingQueue {
 
     /// Requeues the unschedulable pods for which `concerns` is true, after their back-off.
     pub(crate) fn requeue_unschedulable(&mut self, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
-        let uids = self.select(self.unschedulable.all.keys(), concerns);
+        let uids = self.select(self.unschedulable.all.keys().chain(self.no_capacity.first_of_each()), concerns);
+        self.back_off(uids, now);
+    }
+
+    /// Like [`SchedulingQueue::requeue_unschedulable`], but visits only the first pod of each shape.
+    pub(crate) fn requeue_shapes(&mut self, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
+        let uids = self.select(self.no_capacity.first_of_each(), concerns);
         self.back_off(uids, now);
     }
 
@@ -310,7 +351,7 @@ impl SchedulingQueue {
     fn back_off(&mut self, unschedulable: Vec<String>, now: Timestamp) {
         for uid in unschedulable {
             self.change(&uid, |waiting| match waiting.state {
-                QueueState::Unschedulable(until) => QueueState::Backoff(until),
+                QueueState::Unschedulable(until) | QueueState::NoCapacity(until) => QueueState::Backoff(until),
                 other => other,
             });
         }
@@ -320,7 +361,8 @@ impl SchedulingQueue {
     /// Activates all unschedulable and backing-off pods at once, because a new node has become ready.
     pub(crate) fn activate_all(&mut self) {
         let backing_off = self.due.iter().map(|(_, uid)| uid);
-        let waiting: Vec<String> = self.unschedulable.all.keys().chain(backing_off).cloned().collect();
+        let unschedulable = self.unschedulable.all.keys().chain(self.no_capacity.first_of_each());
+        let waiting: Vec<String> = unschedulable.chain(backing_off).cloned().collect();
         for uid in waiting {
             self.change(&uid, |_| QueueState::Active);
         }
@@ -342,7 +384,7 @@ impl SchedulingQueue {
     }
 
     pub(crate) fn pending(&self) -> Pending {
-        let unschedulable = self.unschedulable.all.len() + self.held.all.len();
+        let unschedulable = self.unschedulable.all.len() + self.no_capacity.count() + self.held.all.len();
         Pending { active: self.active.len(), backoff: self.due.len(), unschedulable }
     }
 
@@ -465,6 +507,32 @@ mod tests {
             visited
         };
         assert_eq!((visited(5), visited(100)), (1, 1));
+    }
+
+    #[test]
+    fn requeued_pod_activates_the_next_of_its_shape_unless_it_returns() {
+        type Outcome = fn(&mut SchedulingQueue);
+        let outcomes: [(Outcome, bool); 6] = [
+            (|queue| queue.mark_no_capacity("a", "small".into(), at(200)), false),
+            (|queue| queue.mark_no_capacity("a", "other".into(), at(200)), true),
+            (|queue| queue.activate_next_of_shape("a"), true),
+            (|queue| queue.mark_unschedulable("a", at(200)), true),
+            (|queue| queue.hold("a"), true),
+            (|queue| queue.remove("a"), true),
+        ];
+        for (outcome, activates) in outcomes {
+            let mut queue = SchedulingQueue::default();
+            for uid in ["a", "b", "c"] {
+                queue.put(pod(uid, 0));
+                queue.pop().unwrap();
+                queue.mark_no_capacity(uid, "small".into(), at(100));
+            }
+            queue.requeue_shapes(at(200), |_| true);
+            assert_eq!(queue.pop().unwrap().uid(), "a");
+            outcome(&mut queue);
+            let active: Vec<_> = std::iter::from_fn(|| queue.pop().map(|pod| pod.uid().to_owned())).collect();
+            assert_eq!(active.concat(), if activates { "b" } else { "" });
+        }
     }
 
     /// A pod whose PVC is named after it.

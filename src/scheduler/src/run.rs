@@ -12,6 +12,7 @@ mod writes;
 use crate::Config;
 use crate::cycle::{FitError, schedule};
 use crate::plugins::required_bindings;
+use crate::pod_shape::shape_without_capacity;
 use crate::preempt::{self, Budgets, SearchLimits};
 use crate::queue::{SchedulingQueue, Trigger};
 use crate::state::{Cluster, PodInfo};
@@ -193,13 +194,14 @@ impl Scheduler {
         let spec = pod.spec.as_ref();
         let node = spec.and_then(|spec| spec.node_name.as_deref()).filter(|node| !node.is_empty());
         if ended {
+            let counted_on = self.cluster.placed_node(uid);
             let freed = self.abandon(uid) || self.cluster.is_placed(uid);
             self.cluster.forget(uid);
             self.queue.remove(uid);
             self.cluster.devices.finish_pod(uid);
             // Its nominated capacity is freed too.
             if self.cluster.clear_nomination(uid) || freed {
-                self.capacity_freed();
+                self.capacity_freed(counted_on);
             }
             return;
         }
@@ -212,9 +214,10 @@ impl Scheduler {
         let terminating = pod.metadata.deletion_timestamp.is_some();
         if !ours || gated || terminating {
             self.queue.remove(uid);
+            let counted_on = self.cluster.placed_node(uid);
             let freed = self.abandon(uid);
             if self.cluster.clear_nomination(uid) || freed {
-                self.capacity_freed();
+                self.capacity_freed(counted_on);
             }
         } else if !self.cluster.is_placed(uid) {
             let info = Arc::new(PodInfo::new(pod.clone()));
@@ -229,13 +232,17 @@ impl Scheduler {
         let uid = pod.uid();
         let was_bound = old.and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
         let triggers = requeue::bound_pod_triggers(&self.cluster, &pod, node, was_bound);
+        let counted_on = self.cluster.placed_node(uid);
         self.abandon(uid);
         self.member_placed(&pod);
         self.cluster.place(pod.clone(), node);
         self.queue.remove(uid);
         self.cluster.devices.finish_pod(uid);
         for trigger in triggers.into_iter().flatten() {
-            self.queue.requeue_for(&trigger, Timestamp::now(), |_| true);
+            match trigger {
+                Trigger::PodRemoved => self.capacity_freed(counted_on),
+                other => self.queue.requeue_for(&other, Timestamp::now(), |_| true),
+            }
         }
     }
 
@@ -326,6 +333,7 @@ impl Scheduler {
 
     /// Starts binding an assumed pod.
     fn start_binding(&mut self, AssumedPod { pod, node, volume_bindings }: AssumedPod) {
+        self.queue.activate_next_of_shape(pod.uid());
         let since = pod.pod.metadata.creation_timestamp.as_ref().map(|time| Timestamp::now().duration_since(time.0));
         self.config.metrics.placed(since.and_then(|since| since.try_into().ok()).unwrap_or_default());
         match volume_bindings.is_empty() {
@@ -341,14 +349,14 @@ impl Scheduler {
         }
         match fit_error.for_all {
             Some(_) => self.queue.hold(pod.uid()),
-            None => self.queue.mark_unschedulable(pod.uid(), Timestamp::now()),
+            None => match shape_without_capacity(pod, &self.cluster, fit_error) {
+                Some(shape) => self.queue.mark_no_capacity(pod.uid(), shape, Timestamp::now()),
+                None => self.queue.mark_unschedulable(pod.uid(), Timestamp::now()),
+            },
         }
         self.deallocate_pinning_claim(pod, fit_error);
         if self.awaits_victims(pod) {
             return;
-        }
-        if !fit_error.rejections.values().any(|rejection| rejection.preemptable) {
-            self.queue.mark_unresolvable(pod.uid());
         }
         let begun = Instant::now();
         let extent = SearchLimits { from: self.round, timed_out: &|| begun.elapsed() > PREEMPTION_TIMEOUT };
@@ -396,7 +404,7 @@ impl Scheduler {
         match outcome {
             WriteOutcome::NotBound { uid, key } => self.not_bound(&uid, &key),
             // No deletion will requeue the preemptor.
-            WriteOutcome::EvictionFailed => self.capacity_freed(),
+            WriteOutcome::EvictionFailed => self.capacity_freed(None),
             WriteOutcome::VolumesWritten { uid, written } => self.volumes_written(&uid, written),
         }
     }
@@ -408,9 +416,10 @@ impl Scheduler {
             return;
         }
         if self.cluster.is_placed(uid) {
-            self.capacity_freed();
+            let counted_on = self.cluster.placed_node(uid);
+            self.cluster.forget(uid);
+            self.capacity_freed(counted_on);
         }
-        self.cluster.forget(uid);
         self.revert_devices(uid);
         match current.filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
             Some(pod) => {

@@ -385,7 +385,12 @@ impl Cluster {
         self.placed.get(pod.uid()).map(|placement| placement.node.as_str())
     }
 
-    /// That node, if it is known.
+    /// The node that the pod with this UID is counted on, if that node is known.
+    pub(crate) fn placed_node(&self, uid: &str) -> Option<NodeId> {
+        self.node(&self.placed.get(uid)?.node).map(|node| node.id)
+    }
+
+    /// The node that a pod is counted on, if it is known.
     fn node_of(&self, pod: &PodInfo) -> Option<&NodeInfo> {
         self.node(self.node_name_of(pod)?)
     }

@@ -94,7 +94,7 @@ fn shortages(pod: &PodInfo, node: &NodeInfo, mut report: impl FnMut(&str, bool))
 }
 
 /// Whether [`fit`] passes.
-pub(super) fn fits(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bool) -> bool {
+pub(crate) fn fits(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bool) -> bool {
     let mut fits = !is_full(node);
     shortages(pod, node, |resource, _| fits &= elsewhere(resource));
     fits

@@ -96,6 +96,7 @@ impl Scheduler {
                 }
                 self.queue.release(&Trigger::Devices, |_| true);
                 self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
+                self.queue.requeue_shapes(Timestamp::now(), |pod| !pod.requests.other.is_empty());
             }
             DeviceChange::TaintRule(change) => {
                 let (name, rules) = (change.object().name_any(), &mut self.cluster.devices.taint_rules);

@@ -234,10 +234,13 @@ impl Scheduler {
     }
 
     /// Reverts the assumed pods.
-    fn revert_assumed(&mut self, placed: &[AssumedPod]) {
+    pub(super) fn revert_assumed(&mut self, placed: &[AssumedPod]) {
         for place in placed {
+            let counted_on = self.cluster.placed_node(place.pod.uid());
             self.cluster.forget(place.pod.uid());
             self.cluster.devices.revert(place.pod.uid());
+            // The assumed pod may have hidden capacity that was freed during the attempt.
+            self.requeue_shapes_that_fit(counted_on);
         }
     }
 

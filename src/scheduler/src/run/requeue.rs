@@ -2,6 +2,8 @@
 //! fit must requeue it, including the changes that cause no informer event.
 
 use super::Scheduler;
+use crate::node_table::NodeId;
+use crate::pod_shape::may_fit;
 use crate::queue::Trigger;
 use crate::state::{Cluster, PodInfo};
 use jiff::Timestamp;
@@ -32,9 +34,19 @@ fn reserved_node<'a>(cluster: &'a Cluster, pod: &PodInfo) -> Option<&'a str> {
 }
 
 impl Scheduler {
-    /// Requeues the pods that may fit after a pod left its node.
-    pub(super) fn capacity_freed(&mut self) {
+    /// Requeues the pods that may fit after a pod left its node or lost its nomination. `node` is the node that the pod
+    /// was counted on. The cluster state must show the change already.
+    pub(super) fn capacity_freed(&mut self, node: Option<NodeId>) {
         self.queue.requeue_for(&Trigger::PodRemoved, Timestamp::now(), |_| true);
+        self.requeue_shapes_that_fit(node);
+    }
+
+    /// Requeues the first pod of each shape that may fit on the node.
+    pub(super) fn requeue_shapes_that_fit(&mut self, node: Option<NodeId>) {
+        let cluster = &self.cluster;
+        if let Some(node) = node.and_then(|id| cluster.node_at(id)) {
+            self.queue.requeue_shapes(Timestamp::now(), |pod| may_fit(pod, node, cluster));
+        }
     }
 
     /// Requeues other pods if this pod no longer reserves the node that it was nominated to.
@@ -97,6 +109,21 @@ mod tests {
             self.scheduler.pod_changed(&Change::Modified { old, new: Arc::new(new) });
         }
 
+        /// Ends all back-offs and runs scheduling cycles until no pod is active. Returns the number of cycles.
+        async fn settle(&mut self) -> usize {
+            self.scheduler.queue.wake(Timestamp::now() + jiff::SignedDuration::from_secs(3600));
+            let mut cycles = 0;
+            while let Some(next) = self.scheduler.queue.pop() {
+                self.scheduler.schedule_one(&next, &mut self.sources).await;
+                cycles += 1;
+            }
+            cycles
+        }
+
+        fn is_placed(&self, name: &str) -> bool {
+            self.scheduler.cluster.is_placed(name)
+        }
+
         fn unschedulable(&self) -> usize {
             self.scheduler.queue.pending().unschedulable
         }
@@ -112,19 +139,84 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deletion_visits_only_the_pods_that_it_can_help() {
-        for hopeless in [2, 20] {
+    async fn work_for_freed_capacity_does_not_grow_with_pending_pods() {
+        for pending in [6, 60] {
             let mut fixture = Fixture::new(&["a1"]).await;
             let bound = fixture.add("bound", &requesting("2", 0, Some("a1"))).await;
-            fixture.add("waiting", &requesting("1", 0, None)).await;
-            for number in 0..hopeless {
+            for number in 0..pending {
                 fixture.add(&format!("large-{number}"), &requesting("3", 0, None)).await;
+                let mut small = requesting("1", 0, None);
+                small["metadata"] = json!({"labels": {"index": number.to_string()}});
+                fixture.add(&format!("small-{number}"), &small).await;
             }
-            assert_eq!(work_count::measure(|| fixture.scheduler.pod_changed(&Change::Deleted(bound))), 1);
-            assert_eq!(fixture.unschedulable(), hopeless);
+            let work = work_count::measure(|| fixture.scheduler.pod_changed(&Change::Deleted(bound)));
+            assert_eq!(work, 4, "one pod and one node for each shape");
+            assert_eq!(fixture.settle().await, 3, "two small pods fit, and the third does not");
             fixture.scheduler.node_changed(Change::Added(node("a2", &json!({}))));
-            assert_eq!(fixture.unschedulable(), 0);
+            assert_eq!(fixture.settle().await, 4, "a changed node also retries one large pod");
+            assert!((0..4).all(|number| fixture.is_placed(&format!("small-{number}"))));
+            assert_eq!(fixture.unschedulable(), 2 * pending - 4);
         }
+    }
+
+    #[tokio::test]
+    async fn pod_that_fails_another_filter_does_not_block_its_shape() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        let bound = fixture.add("bound", &requesting("2", 0, Some("a1"))).await;
+        let mut first = requesting("1", 0, None);
+        let terms = json!([{"topologyKey": HOST, "labelSelector": {"matchLabels": {"app": "absent"}}}]);
+        first["spec"]["affinity"] = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+        fixture.add("first", &first).await;
+        fixture.add("second", &requesting("1", 0, None)).await;
+        fixture.scheduler.pod_changed(&Change::Deleted(bound));
+        assert_eq!(fixture.unschedulable(), 1);
+        fixture.settle().await;
+        assert!(!fixture.is_placed("first") && fixture.is_placed("second"));
+    }
+
+    #[tokio::test]
+    async fn freed_capacity_requeues_a_pod_that_must_also_preempt() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        fixture.add("low", &requesting("1", 0, Some("a1"))).await;
+        let high = fixture.add("high", &requesting("1", 9, Some("a1"))).await;
+        fixture.add("waiting", &requesting("2", 5, None)).await;
+        assert_eq!(fixture.scheduler.cluster.nomination("waiting"), None);
+        fixture.scheduler.pod_changed(&Change::Deleted(high));
+        fixture.settle().await;
+        assert_eq!(fixture.scheduler.cluster.nomination("waiting"), Some("a1"));
+    }
+
+    #[tokio::test]
+    async fn reverted_gang_member_requeues() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        let bound = fixture.add("bound", &requesting("2", 0, Some("a1"))).await;
+        fixture.add("waiting", &requesting("2", 0, None)).await;
+        let member = fixture.scheduler.assume(&Arc::new(pod("member", &requesting("1", 0, None))), "a1".to_owned());
+        fixture.scheduler.pod_changed(&Change::Deleted(bound));
+        assert_eq!(fixture.unschedulable(), 1);
+        fixture.scheduler.revert_assumed(&[member]);
+        assert_eq!(fixture.unschedulable(), 0);
+    }
+
+    #[tokio::test]
+    async fn late_nomination_of_a_pod_without_capacity_is_cleared() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        let large = fixture.add("large", &requesting("3", 0, None)).await;
+        fixture.update(large, |pod| pod.status.get_or_insert_default().nominated_node_name = Some("a1".to_owned()));
+        assert_eq!(fixture.settle().await, 1);
+        assert_eq!(fixture.scheduler.cluster.nomination("large"), None);
+    }
+
+    #[tokio::test]
+    async fn new_device_class_requeues_a_pod_without_capacity() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        let containers = json!([{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]);
+        fixture.add("waiting", &json!({"spec": {"containers": containers}})).await;
+        assert_eq!(fixture.unschedulable(), 1);
+        let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "v.com/gpu"}});
+        let added = Change::Added(Arc::new(serde_json::from_value(class).unwrap()));
+        fixture.scheduler.device_changed(crate::run::devices::DeviceChange::Class(added));
+        assert_eq!(fixture.unschedulable(), 0);
     }
 
     #[tokio::test]
