@@ -3,9 +3,12 @@
 //! An allocation is assumed when the pod's node is selected, and lasts until the claim shows it or the pod is
 //! rescheduled. [`crate::plugins::reservations`] computes it, and `run::claim_prebind` writes it.
 
+use crate::label_index::{Property, SelectorIndex, Token};
 use crate::state::PodInfo;
 use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest;
-use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceClass, DeviceRequestAllocationResult, DeviceTaintRule, ResourceClaim, ResourceSlice,
+};
 use objects::devices::selector::Selector;
 use objects::devices::{consumers, is_allocated, is_extended_claim, is_reserved_for, is_resource_of, owner};
 use std::cmp::Reverse;
@@ -25,12 +28,19 @@ pub(crate) struct ClaimReservation {
     pub(crate) extended: Option<Vec<ContainerExtendedResourceRequest>>,
 }
 
+type Claims = SelectorIndex<(String, String), Arc<ResourceClaim>>;
+
+/// A written or assumed allocation.
+pub(crate) type ClaimAllocation<'a> = (&'a ResourceClaim, &'a AllocationResult);
+
 #[derive(Debug, Default)]
 pub(crate) struct DeviceCache {
-    pub(crate) slices: HashMap<String, Arc<ResourceSlice>>,
+    /// By name. Indexed by node.
+    slices: SelectorIndex<String, Arc<ResourceSlice>>,
     pub(crate) classes: BTreeMap<String, Arc<DeviceClass>>,
     pub(crate) taint_rules: BTreeMap<String, Arc<DeviceTaintRule>>,
-    pub(crate) claims: HashMap<(String, String), Arc<ResourceClaim>>,
+    /// By namespace and name. Indexed by the pools of their devices, and by the pod that owns them.
+    claims: Claims,
     /// By the pod's uid.
     assumed: HashMap<String, Vec<ClaimReservation>>,
     /// UIDs of simulated preemption victims. Devices that only they use count as free.
@@ -40,6 +50,30 @@ pub(crate) struct DeviceCache {
 
 fn is_same(a: &ResourceClaim, b: &ResourceClaim) -> bool {
     a.metadata.uid == b.metadata.uid
+}
+
+fn key_of(claim: &ResourceClaim) -> (String, String) {
+    (claim.metadata.namespace.clone().unwrap_or_default(), claim.metadata.name.clone().unwrap_or_default())
+}
+
+/// Whether the cached version of the claim is allocated.
+fn shows_allocation(claims: &Claims, claim: &ResourceClaim) -> bool {
+    claims.get(&key_of(claim)).is_some_and(|cached| is_same(cached, claim) && is_allocated(cached))
+}
+
+fn allocation_of(claim: &ResourceClaim) -> Option<&AllocationResult> {
+    claim.status.as_ref()?.allocation.as_ref()
+}
+
+/// The node name of a node-local ResourceSlice.
+fn only_node(slice: &ResourceSlice) -> Option<&str> {
+    slice.spec.node_name.as_deref().filter(|name| !name.is_empty())
+}
+
+/// The allocated devices, except those with admin access, which consume nothing.
+pub(crate) fn consumed_devices(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
+    let results = allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten());
+    results.filter(|result| result.admin_access != Some(true))
 }
 
 /// Whether this is an extended resource claim left by an earlier attempt to bind the pod. A claim with other consumers
@@ -52,8 +86,41 @@ pub(crate) fn is_left_by(pod: &PodInfo, claim: &ResourceClaim) -> bool {
 }
 
 impl DeviceCache {
+    pub(crate) fn set_slice(&mut self, slice: Arc<ResourceSlice>) {
+        let token = Property::SliceNode(only_node(&slice)).token();
+        self.slices.insert(slice.metadata.name.clone().unwrap_or_default(), vec![vec![token]], slice);
+    }
+
+    pub(crate) fn remove_slice(&mut self, slice: &ResourceSlice) {
+        self.slices.remove(&slice.metadata.name.clone().unwrap_or_default());
+    }
+
+    /// The node-local ResourceSlices of a node. For `None`, the slices that several nodes can access.
+    pub(crate) fn slices_of(&self, node: Option<&str>) -> Vec<&ResourceSlice> {
+        let found = self.slices.candidates(&[Property::SliceNode(node).token()]);
+        found.into_iter().map(|slice| &**slice).filter(|slice| only_node(slice) == node).collect()
+    }
+
+    pub(crate) fn set_claim(&mut self, claim: Arc<ResourceClaim>) {
+        let results = allocation_of(&claim).into_iter().flat_map(consumed_devices);
+        let mut tokens: Vec<Token> =
+            results.map(|result| Property::DevicePool { driver: &result.driver, pool: &result.pool }.token()).collect();
+        tokens.extend(owner(&claim).map(|owner| Property::Owner(&owner.uid).token()));
+        self.claims.insert(key_of(&claim), vec![tokens], claim);
+    }
+
+    pub(crate) fn remove_claim(&mut self, claim: &ResourceClaim) {
+        self.claims.remove(&key_of(claim));
+    }
+
     pub(crate) fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
+    }
+
+    /// The claims for which [`is_left_by`] is true.
+    pub(crate) fn claims_left_by(&self, pod: &PodInfo) -> Vec<Arc<ResourceClaim>> {
+        let owned = self.claims.candidates(&[Property::Owner(pod.uid()).token()]);
+        owned.into_iter().filter(|claim| is_left_by(pod, claim)).cloned().collect()
     }
 
     /// The DeviceClass for an extended resource; the newest if there are several.
@@ -65,19 +132,25 @@ impl DeviceCache {
         })
     }
 
-    /// Every written or assumed allocation, once per claim.
-    pub(crate) fn allocations(&self) -> impl Iterator<Item = (&ResourceClaim, &AllocationResult)> {
-        let written = self
-            .claims
-            .values()
-            .filter_map(|claim| Some((claim.as_ref(), claim.status.as_ref()?.allocation.as_ref()?)));
-        let promised = self.assumed.values().flatten();
-        let promised =
-            promised.filter_map(|reservation| Some((reservation.claim.as_ref(), reservation.allocation.as_ref()?)));
-        let mut seen = HashSet::new();
-        written
-            .chain(promised)
-            .filter(move |(claim, _)| claim.metadata.uid.as_deref().is_none_or(|uid| seen.insert(uid)))
+    /// The written allocations that may have devices of the pool.
+    pub(crate) fn written_allocations(&self, driver: &str, pool: &str) -> Vec<ClaimAllocation<'_>> {
+        let claims = self.claims.candidates(&[Property::DevicePool { driver, pool }.token()]);
+        claims.into_iter().filter_map(|claim| Some((&**claim, allocation_of(claim)?))).collect()
+    }
+
+    /// The assumed allocations that their claims do not show yet, once per claim.
+    pub(crate) fn assumed_allocations(&self) -> Vec<ClaimAllocation<'_>> {
+        let (mut seen, mut found) = (HashSet::new(), Vec::new());
+        for reservation in self.assumed.values().flatten() {
+            let claim = &*reservation.claim;
+            if let Some(allocation) = &reservation.allocation
+                && !shows_allocation(&self.claims, claim)
+                && claim.metadata.uid.as_deref().is_none_or(|uid| seen.insert(uid))
+            {
+                found.push((claim, allocation));
+            }
+        }
+        found
     }
 
     /// The claim's assumed allocation, repeated for each pod that shares it.
@@ -133,12 +206,8 @@ impl DeviceCache {
     pub(crate) fn finish_pod(&mut self, pod: &str) {
         let Some(reservations) = self.assumed.get_mut(pod) else { return };
         let claims = &self.claims;
-        reservations.retain(|reservation| {
-            let meta = &reservation.claim.metadata;
-            let key = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
-            let shows = |claim: &Arc<ResourceClaim>| is_same(claim, &reservation.claim) && is_allocated(claim);
-            reservation.extended.is_some() || !claims.get(&key).is_some_and(shows)
-        });
+        reservations
+            .retain(|reservation| reservation.extended.is_some() || !shows_allocation(claims, &reservation.claim));
         if reservations.is_empty() {
             self.assumed.remove(pod);
         }

@@ -28,7 +28,7 @@ pub(crate) enum Property<'a> {
         key: &'a str,
         value: &'a str,
     },
-    /// The UID of a pod's controller.
+    /// The UID of an object's controller.
     Owner(&'a str),
     /// A PVC that a pod uses.
     Claim {
@@ -38,6 +38,13 @@ pub(crate) enum Property<'a> {
     Term(&'a PlacedTerm),
     /// An image on a node.
     Image(&'a str),
+    /// The node of a ResourceSlice. `None` if several nodes can access the slice.
+    SliceNode(Option<&'a str>),
+    /// A resource pool in which a ResourceClaim has devices.
+    DevicePool {
+        driver: &'a str,
+        pool: &'a str,
+    },
 }
 
 impl Property<'_> {
@@ -98,7 +105,7 @@ impl TokenIndex {
     }
 }
 
-/// A map whose values select pods. It finds the values that may select a given pod.
+/// A map that also finds its values by token, such as the selectors that may select a given pod.
 #[derive(Debug)]
 pub(crate) struct SelectorIndex<K, V> {
     ids: HashMap<K, u64>,
@@ -120,6 +127,11 @@ impl<K: Eq + Hash, V> SelectorIndex<K, V> {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.ids.is_empty()
+    }
+
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+        let id = self.ids.get(key)?;
+        self.entries.get(id).map(|(_, value)| value)
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
@@ -144,7 +156,7 @@ impl<K: Eq + Hash, V> SelectorIndex<K, V> {
         }
     }
 
-    /// The values that may select a pod with these tokens.
+    /// The values that are indexed by any of these tokens.
     pub(crate) fn candidates(&self, tokens: &[Token]) -> Vec<&V> {
         self.by_token.find(tokens).iter().filter_map(|id| self.entries.get(id)).map(|(_, value)| value).collect()
     }

@@ -106,7 +106,7 @@ impl<'a> CycleState<'a> {
             interpod: self.interpod.without(&pods, namespaces),
             spread: self.spread.without(&pods, namespaces),
             volumes: self.volumes.without(gone),
-            devices: self.devices.without(self.pod, gone),
+            devices: self.devices.without(gone),
             group: self.group,
         }
     }

@@ -14,16 +14,15 @@ mod pools;
 
 use super::{Reasons, Rejection};
 use crate::affinity::selector_matches;
-use crate::devices::{ClaimReservation, DeviceCache, is_left_by};
+use crate::devices::{ClaimReservation, DeviceCache};
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use allocator::{DeviceAllocator, SearchBudget};
 use claim_requests::ResolvedRequest;
 use extended::ExtendedResource;
 use k8s_openapi::api::resource::v1::{AllocatedDeviceStatus, AllocationResult, ResourceClaim};
 use objects::devices::{MAX_CONSUMERS, check_owner, consumers, is_allocated, is_group, may_use, reference, user};
-use pools::DevicePools;
-use std::cell::OnceCell;
-use std::collections::{HashMap, HashSet};
+use pools::{DevicePools, PoolSource};
+use std::collections::HashSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -32,9 +31,6 @@ pub(crate) use allocation_result::SHARE_ID_PLACEHOLDER;
 /// The claim's devices are on another node or failed to bind, so it must be deallocated.
 pub(crate) const CLAIM_UNAVAILABLE: &str = "resourceclaim not available on the node";
 const CANNOT_ALLOCATE: &str = "cannot allocate all claims";
-
-/// Allocations by consumer UID.
-type AllocationsByConsumer<'a> = HashMap<&'a str, Vec<(&'a ResourceClaim, &'a AllocationResult)>>;
 
 #[derive(Debug, Clone)]
 pub(super) struct DeviceState<'a> {
@@ -47,11 +43,8 @@ pub(super) struct DeviceState<'a> {
     /// Claims that are being allocated for another pod of the group.
     in_flight: Vec<(&'a Arc<ResourceClaim>, &'a AllocationResult)>,
     extended: Vec<ExtendedResource<'a>>,
-    units: Rc<HashSet<(&'a str, &'a str)>>,
     /// `None` if nothing has to be allocated.
-    supply: Option<Rc<DevicePools<'a>>>,
-    /// Computed on first use.
-    holdings: Rc<OnceCell<AllocationsByConsumer<'a>>>,
+    supply: Option<PoolSource<'a>>,
     limits: Rc<SearchBudget>,
 }
 
@@ -72,55 +65,21 @@ impl<'a> DeviceState<'a> {
             }
         }
         let extended = extended::requested_resources(pod, devices);
-        let units = if extended.is_empty() { HashSet::new() } else { extended::units(devices) };
         let asking: Vec<&ResourceClaim> =
             unallocated.iter().copied().map(|claim: &'a Arc<ResourceClaim>| &**claim).collect();
         let needs = Rc::new(claim_requests::resolve(&asking, 0, devices));
-        let (units, limits, holdings) = (Rc::new(units), Rc::default(), Rc::default());
-        let supply = None;
-        let mut prepared =
-            Self { devices, allocated, unallocated, needs, in_flight, extended, units, supply, holdings, limits };
-        prepared.count(pod, &HashSet::new());
-        Ok(prepared)
+        let supply = (!unallocated.is_empty() || !extended.is_empty()).then(|| PoolSource::new(devices, pod));
+        Ok(Self { devices, allocated, unallocated, needs, in_flight, extended, supply, limits: Rc::default() })
     }
 
     /// The state as if these pods had released the claims that only they use.
-    pub(super) fn without(&self, pod: &PodInfo, gone: &HashSet<String>) -> Self {
-        let mut other = self.clone();
-        let Some(supply) = &self.supply else { return other };
-        let holdings = self.holdings.get_or_init(|| holdings(self.devices));
-        let held = gone.iter().filter_map(|uid| holdings.get(uid.as_str())).flatten();
-        let over = held.filter(|(claim, _)| self.is_released(claim, pod, gone));
-        let over: Vec<&'a AllocationResult> = over.map(|(_, allocation)| *allocation).collect();
-        if over.is_empty() {
-            return other;
-        }
-        match supply.without(&over) {
-            Some(supply) => other.supply = Some(Rc::new(supply)),
-            None => other.count(pod, gone),
-        }
-        other
-    }
-
-    /// Whether the claim is deallocated once these pods are removed.
-    fn is_released(&self, claim: &ResourceClaim, pod: &PodInfo, gone: &HashSet<String>) -> bool {
-        let users = consumers(claim);
-        let leaves = |uid: &String| gone.contains(uid) || self.devices.simulated_victims.contains(uid);
-        // A claim left by an earlier attempt is deleted before the next.
-        (!users.is_empty() && users.iter().all(|user| leaves(&user.uid))) || is_left_by(pod, claim)
-    }
-
-    fn count(&mut self, pod: &PodInfo, gone: &HashSet<String>) {
-        if self.unallocated.is_empty() && self.extended.is_empty() {
-            return;
-        }
-        let supply = DevicePools::new(self.devices, |claim| self.is_released(claim, pod, gone));
-        self.supply = Some(Rc::new(supply));
+    pub(super) fn without(&self, gone: &HashSet<String>) -> Self {
+        Self { supply: self.supply.as_ref().map(|supply| supply.without(gone)), ..self.clone() }
     }
 
     /// Whether DRA provides the extended resource on this node, so that resource fit ignores it.
     pub(super) fn serves(&self, node: &NodeInfo, resource: &str) -> bool {
-        self.extended.iter().any(|one| one.resource == resource) && extended::is_served(node, resource, &self.units)
+        self.extended.iter().any(|one| one.resource == resource) && extended::is_served(node, resource, self.devices)
     }
 
     pub(super) fn filter(&self, pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
@@ -145,7 +104,8 @@ impl<'a> DeviceState<'a> {
         }
         if let Some(supply) = self.supply.as_ref().filter(|_| !claim_reservations.is_empty()) {
             let claims: Vec<&ResourceClaim> = claim_reservations.iter().map(|grant| grant.claim.as_ref()).collect();
-            let found = self.allocate(&claims, supply, node)?;
+            let supply = supply.for_node(node);
+            let found = self.allocate(&claims, &supply, node)?;
             let found = found.ok_or_else(|| Rejection {
                 reasons: match served.as_slice() {
                     [] => Reasons::Constant(CANNOT_ALLOCATE),
@@ -197,16 +157,6 @@ impl<'a> DeviceState<'a> {
             claims.iter().enumerate().map(|(n, claim)| allocation_result::build(n, claim, &needs, &chosen, node));
         Ok(Some(answers.collect()))
     }
-}
-
-fn holdings(devices: &DeviceCache) -> AllocationsByConsumer<'_> {
-    let mut all = AllocationsByConsumer::new();
-    for (claim, allocation) in devices.allocations() {
-        for user in consumers(claim) {
-            all.entry(user.uid.as_str()).or_default().push((claim, allocation));
-        }
-    }
-    all
 }
 
 fn new_reservation(
@@ -314,6 +264,7 @@ pub(crate) fn reservations(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<
 mod tests {
     use super::*;
     use crate::cycle::schedule;
+    use crate::work_count;
     use serde_json::{Value, json};
 
     /// A cluster of nodes `n1` and `n2`, with a class for all devices and one for GPUs.
@@ -347,7 +298,7 @@ mod tests {
             let pool = json!({"name": name, "generation": 1, "resourceSliceCount": 1});
             let mut slice = json!({"metadata": {"name": name}, "spec": {"driver": "v.com", "pool": pool}});
             objects::patch::merge_patch(&mut slice["spec"], more);
-            self.0.devices.slices.insert(name.into(), Arc::new(serde_json::from_value(slice).unwrap()));
+            self.0.devices.set_slice(Arc::new(serde_json::from_value(slice).unwrap()));
         }
 
         /// GPUs of a node, each with its `model`.
@@ -361,7 +312,7 @@ mod tests {
             let meta = json!({"name": name, "namespace": "ns", "uid": name});
             let claim = json!({"metadata": meta, "spec": {"devices": devices}, "status": status});
             let claim = Arc::new(serde_json::from_value(claim).unwrap());
-            self.0.devices.claims.insert(("ns".into(), name.into()), claim);
+            self.0.devices.set_claim(claim);
         }
 
         /// A claim that has the device already.
@@ -593,14 +544,45 @@ mod tests {
         assert_eq!(world.place(asking), Err(NONE.into()));
         let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
         let (prepared, node) = (DeviceState::new(&pod, &world.0).unwrap(), world.0.node("n1").unwrap());
-        let without = |uid: &str| prepared.without(&pod, &HashSet::from([uid.to_owned()]));
+        let without = |uid: &str| prepared.without(&HashSet::from([uid.to_owned()]));
         assert!(without("other").filter(&pod, node).is_ok());
-        let same = without("stranger");
-        assert!(same.filter(&pod, node).is_err());
-        assert!(
-            Rc::ptr_eq(same.supply.as_ref().unwrap(), prepared.supply.as_ref().unwrap()),
-            "nothing is counted anew"
-        );
+        assert!(without("stranger").filter(&pod, node).is_err());
+    }
+
+    #[test]
+    fn shared_pool_is_read_again_only_for_its_consumers() {
+        let mut world = TestCluster::new();
+        world.slice("fabric", json!({"allNodes": true, "devices": [{"name": "link"}]}));
+        world.taken("fabric", "link");
+        let asking = json!({"requests": [request("r", json!({"deviceClassName": "any"}))]});
+        assert_eq!(world.place(asking), Err(NONE.into()));
+        let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let (prepared, node) = (DeviceState::new(&pod, &world.0).unwrap(), world.0.node("n1").unwrap());
+        let fits_without = |uid: &str| prepared.without(&HashSet::from([uid.to_owned()])).filter(&pod, node).is_ok();
+        assert!(fits_without("other"));
+        assert_eq!(work_count::measure(|| assert!(!fits_without("stranger"))), 0);
+    }
+
+    #[test]
+    fn work_per_pod_does_not_grow_with_slices_and_claims() {
+        let work = |nodes: usize| {
+            let mut world = TestCluster::new();
+            for name in (1..=nodes).map(|number| format!("n{number}")) {
+                world.0.set_node(crate::cycle::tests::node(&name, &json!({})));
+                world.gpus(&name, &["a", "b"]);
+                world.taken(&name, "gpu-0");
+            }
+            let mut place = || {
+                let (_, devices) = world.place(json!({"requests": [request("r", json!({}))]})).unwrap();
+                assert_eq!(devices, ["gpu-1"]);
+            };
+            // The first pod fills the caches.
+            place();
+            work_count::measure(place)
+        };
+        // Each sampled node with its slice and its claim, then the slice and the claim of the selected node.
+        let expected = 3 * crate::node_table::SAMPLE_SIZE + 2;
+        assert_eq!((work(120), work(480)), (expected, expected));
     }
 
     #[test]
@@ -614,7 +596,7 @@ mod tests {
         claim.metadata.owner_references = Some(serde_json::from_value(owner).unwrap());
         claim.metadata.annotations = Some([(objects::devices::EXTENDED_CLAIM.to_owned(), "true".to_owned())].into());
         let mut fits = |claim: &ResourceClaim| {
-            world.0.devices.claims.insert(("ns".into(), "n1-gpu-0".into()), Arc::new(claim.clone()));
+            world.0.devices.set_claim(Arc::new(claim.clone()));
             schedule(&pod, &world.0, 0).is_ok()
         };
         assert!(!fits(&claim));
@@ -701,9 +683,10 @@ mod tests {
         assert_eq!(schedule(&pod, &world.0, 0).unwrap(), "n1");
         assert!(reservations(&pod, &world.0, "n1").is_empty(), "the plugin gives it");
         world.gpus("n1", &["a"]);
-        let slice = Arc::make_mut(world.0.devices.slices.get_mut("n1").unwrap());
+        let mut slice = world.0.devices.slices_of(Some("n1"))[0].clone();
         slice.metadata.annotations =
             Some([(objects::devices::EXTENDED_RESOURCES_ANNOTATION.to_owned(), "v.com/gpu".to_owned())].into());
+        world.0.devices.set_slice(Arc::new(slice));
         assert_eq!(results(&reservations(&pod, &world.0, "n1")).count(), 1);
         world.taken("n1", "gpu-0");
         assert!(schedule(&pod, &world.0, 0).is_err(), "the same GPU is not given twice");

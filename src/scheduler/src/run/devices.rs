@@ -3,7 +3,6 @@
 use super::Scheduler;
 use super::claim_prebind::ClaimPreBind;
 use crate::cycle::FitError;
-use crate::devices::is_left_by;
 use crate::plugins::{CLAIM_UNAVAILABLE, Rejection, SHARE_ID_PLACEHOLDER, reservations};
 use crate::pod_groups::group_of;
 use crate::queue::Trigger;
@@ -62,13 +61,18 @@ impl DeviceChanges {
     }
 }
 
+/// The names of the pod's ResourceClaims, including the generated ones.
+fn claim_names(pod: &PodInfo) -> impl Iterator<Item = &str> {
+    let named = pod.spec().into_iter().flat_map(|spec| spec.resource_claims.iter().flatten());
+    let generated = pod.pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+    let generated = generated.filter_map(|one| one.resource_claim_name.as_deref());
+    named.filter_map(|one| one.resource_claim_name.as_deref()).chain(generated)
+}
+
 fn uses(pod: &PodInfo, claim: &ResourceClaim) -> bool {
-    let is_it = |name: &Option<String>| name.is_some() && *name == claim.metadata.name;
-    let mut named = pod.spec().into_iter().flat_map(|spec| spec.resource_claims.iter().flatten());
-    let mut made = pod.pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     // This runs for every waiting pod that uses devices, on each claim change.
     claim.metadata.namespace.as_deref() == Some(pod.namespace())
-        && (named.any(|one| is_it(&one.resource_claim_name)) || made.any(|one| is_it(&one.resource_claim_name)))
+        && claim_names(pod).any(|name| claim.metadata.name.as_deref() == Some(name))
 }
 
 impl Scheduler {
@@ -79,10 +83,9 @@ impl Scheduler {
                     let new = change.object();
                     old.spec == new.spec && old.metadata.annotations == new.metadata.annotations
                 });
-                let (name, slices) = (change.object().name_any(), &mut self.cluster.devices.slices);
                 match change {
-                    Change::Deleted(_) => drop(slices.remove(&name)),
-                    Change::Added(new) | Change::Modified { new, .. } => drop(slices.insert(name, new)),
+                    Change::Deleted(slice) => self.cluster.devices.remove_slice(&slice),
+                    Change::Added(new) | Change::Modified { new, .. } => self.cluster.devices.set_slice(new),
                 }
                 if !same {
                     self.queue.requeue_for(&Trigger::Devices, Timestamp::now(), |_| true);
@@ -113,12 +116,11 @@ impl Scheduler {
     fn device_claim_changed(&mut self, change: Change<ResourceClaim>) {
         let claim = change.object().clone();
         let gone = matches!(change, Change::Deleted(_));
-        let key = (claim.namespace().unwrap_or_default(), claim.name_any());
         if gone {
-            self.cluster.devices.claims.remove(&key);
+            self.cluster.devices.remove_claim(&claim);
         } else {
             self.cluster.devices.observe_claim(&claim, |pod| self.queue.contains(pod));
-            self.cluster.devices.claims.insert(key, claim.clone());
+            self.cluster.devices.set_claim(claim.clone());
         }
         let concerned = |pod: &PodInfo| uses(pod, &claim);
         self.queue.release(&Trigger::Devices, concerned);
@@ -168,11 +170,7 @@ impl Scheduler {
     /// Writes the pod's claims, then binds it.
     pub(super) fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
         let reservations = self.cluster.devices.take_for_binding(pod.uid());
-        let is_left = |claim: &&Arc<ResourceClaim>| is_left_by(&pod, claim);
-        let leftover_claims: Vec<_> = match pod.wants_devices() {
-            true => self.cluster.devices.claims.values().filter(is_left).cloned().collect(),
-            false => Vec::new(),
-        };
+        let leftover_claims = if pod.wants_devices() { self.cluster.devices.claims_left_by(&pod) } else { Vec::new() };
         let group = self.cluster.group(&pod).cloned();
         let delivery = ClaimPreBind { reservations, leftover_claims, claims: self.device_claims.clone(), group };
         self.writer.bind(pod, node, delivery);
@@ -189,11 +187,9 @@ impl Scheduler {
         let is_free = |user: &ResourceClaimConsumerReference| {
             user.uid == pod.uid() || (is_group(user) && idle.as_ref().is_some_and(|(_, name)| *name == user.name))
         };
-        let is_own = |claim: &&Arc<ResourceClaim>| {
-            is_allocated(claim) && uses(pod, claim) && consumers(claim).iter().all(is_free)
-        };
+        let is_own = |claim: &&Arc<ResourceClaim>| is_allocated(claim) && consumers(claim).iter().all(is_free);
         // Releasing one claim is enough to allow a new attempt.
-        let claim = self.cluster.devices.claims.values().find(is_own);
+        let claim = claim_names(pod).filter_map(|name| self.cluster.devices.claim(pod.namespace(), name)).find(is_own);
         if let Some(claim) = claim {
             self.writer.free(pod.clone(), claim.clone());
         }

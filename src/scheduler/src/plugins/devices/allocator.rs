@@ -241,7 +241,7 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
     /// Whether the device is unallocated or has enough capacity, and satisfies the constraints.
     fn is_free(&self, need: &ResolvedRequest<'_>, choice: &RequestAlternative<'_>, number: usize) -> bool {
         let candidate = self.candidates[number];
-        let (id, device) = (candidate.id(), candidate.device);
+        let device = candidate.device;
         let shared = device.allow_multiple_allocations == Some(true);
         let again = |chosen: &&ChosenDevice<'_>| chosen.number == number;
         if choice.admin {
@@ -249,7 +249,8 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
             if same_claim.any(|chosen| self.needs[chosen.at.need].claim == need.claim) {
                 return false;
             }
-        } else if self.supply.is_taken(&id) || (!shared && self.chosen.iter().filter(again).any(|c| !self.is_admin(c)))
+        } else if self.supply.is_taken(&candidate)
+            || (!shared && self.chosen.iter().filter(again).any(|c| !self.is_admin(c)))
         {
             return false;
         }
@@ -276,7 +277,7 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
         let others = self.chosen.iter().filter(|chosen| chosen.number == number && !self.is_admin(chosen));
         let others: Vec<_> =
             others.filter_map(|chosen| consumed_by_request(driver, device, self.choice_of(chosen).capacity)).collect();
-        let former = self.supply.shares.get(&self.candidates[number].id());
+        let former = self.supply.shares(&self.candidates[number]);
         has_remaining(driver, device, &wanted, |name| {
             let of_others = others.iter().flatten();
             let now = of_others
@@ -289,7 +290,7 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
     /// Whether the counters that devices share allow for one more. A device that is in use has been counted.
     fn has_counters(&self, candidate: Candidate<'a>) -> bool {
         let is_same = |other: &Candidate<'_>| std::ptr::eq(other.device, candidate.device);
-        if self.supply.shares.contains_key(&candidate.id()) || self.chosen.iter().any(|c| is_same(&c.candidate)) {
+        if self.supply.shares(&candidate).is_some() || self.chosen.iter().any(|c| is_same(&c.candidate)) {
             return true;
         }
         let pool = &self.supply.pools[candidate.pool];

@@ -11,7 +11,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use objects::devices::{EXTENDED_CLAIM, EXTENDED_RESOURCES_ANNOTATION, is_extended_resource};
 use objects::quantity::Quantity;
 use objects::resources::is_sidecar;
-use std::collections::HashSet;
 
 /// A requested extended resource and its DeviceClass.
 #[derive(Debug, Clone)]
@@ -31,25 +30,20 @@ pub(super) fn requested_resources<'a>(pod: &'a PodInfo, devices: &'a DeviceCache
     asked.filter_map(of_class).collect()
 }
 
-/// The (node, resource) pairs whose units are also published as devices in ResourceSlices.
-pub(super) fn units(devices: &DeviceCache) -> HashSet<(&str, &str)> {
-    let mut units = HashSet::new();
-    for slice in devices.slices.values() {
-        let named =
-            slice.metadata.annotations.as_ref().and_then(|annotations| annotations.get(EXTENDED_RESOURCES_ANNOTATION));
-        if let (Some(named), Some(node)) = (named, &slice.spec.node_name) {
-            units.extend(named.split(',').map(|resource| (node.as_str(), resource.trim())));
-        }
-    }
-    units
+/// Whether the device plugin's units of the resource are also published as devices in the node's ResourceSlices.
+fn is_published(node: &NodeInfo, resource: &str, devices: &DeviceCache) -> bool {
+    devices.slices_of(Some(node.name())).into_iter().any(|slice| {
+        let named = slice.metadata.annotations.as_ref().and_then(|all| all.get(EXTENDED_RESOURCES_ANNOTATION));
+        named.is_some_and(|named| named.split(',').any(|one| one.trim() == resource))
+    })
 }
 
 /// Whether the node provides the resource through DRA and not a device plugin. A removed plugin leaves an allocatable
 /// of zero.
-pub(super) fn is_served(node: &NodeInfo, resource: &str, units: &HashSet<(&str, &str)>) -> bool {
+pub(super) fn is_served(node: &NodeInfo, resource: &str, devices: &DeviceCache) -> bool {
     let status = node.node.status.as_ref();
     let counted = status.and_then(|status| status.allocatable.as_ref()?.get(resource));
-    counted.is_none_or(|amount| Quantity::of(amount).is_zero()) || units.contains(&(node.name(), resource))
+    counted.is_none_or(|amount| Quantity::of(amount).is_zero()) || is_published(node, resource, devices)
 }
 
 /// The claim for the pod's extended resources, and which container gets which of its requests.

@@ -1,14 +1,16 @@
 //! The resource pools that drivers publish in ResourceSlices, and the devices already allocated from them.
+//!
+//! Pools that several nodes can access are read once for each pod. Node-local pools are read when their node is filtered.
 
 use super::capacity::Consumed;
 use crate::affinity::selector_matches;
-use crate::devices::DeviceCache;
-use crate::state::NodeInfo;
+use crate::devices::{ClaimAllocation, DeviceCache, consumed_devices, is_left_by};
+use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::NodeSelector;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, Device, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
+    Device, DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice,
 };
-use objects::devices::{is_tainted_by, qualified};
+use objects::devices::{consumers, is_tainted_by, qualified};
 use objects::quantity::Quantity;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
@@ -35,20 +37,36 @@ pub(super) struct Pool<'a> {
     pub(super) state: PoolState,
     slices: Vec<&'a ResourceSlice>,
     pub(super) left: Counters<'a>,
+    /// The names of the exclusively allocated devices.
+    taken: HashSet<&'a str>,
+    /// The consumed capacity of devices that allow multiple allocations, by device name.
+    shares: HashMap<&'a str, Consumed<'a>>,
+    /// The UIDs of the consumers of these devices.
+    consumers: HashSet<&'a str>,
+    /// Whether a device has binding conditions.
+    binds_late: bool,
 }
 
-/// Cheap to clone, because preemption simulates removing pods one by one.
+/// Builds the pools of each node for one pod.
 #[derive(Debug, Clone)]
+pub(super) struct PoolSource<'a> {
+    devices: &'a DeviceCache,
+    pod: &'a PodInfo,
+    /// The UIDs of preemption victims.
+    gone: HashSet<String>,
+    assumed: Rc<AllocationsByPool<'a>>,
+    /// The pools that several nodes can access.
+    shared: Vec<Rc<Pool<'a>>>,
+}
+
+/// By driver and pool.
+type AllocationsByPool<'a> = HashMap<(&'a str, &'a str), Vec<ClaimAllocation<'a>>>;
+
+/// The pools that one node may be able to access, in allocation order.
+#[derive(Debug)]
 pub(super) struct DevicePools<'a> {
     pub(super) pools: Vec<Rc<Pool<'a>>>,
-    /// Pool indexes by node. `None` holds the pools that several nodes can access.
-    by_node: Rc<HashMap<Option<&'a str>, Vec<usize>>>,
-    taken: Rc<HashSet<DeviceId<'a>>>,
-    /// Devices in `taken` that a simulated preemption has released.
-    released: HashSet<DeviceId<'a>>,
-    /// The consumed capacity of devices that allow multiple allocations.
-    pub(super) shares: Rc<HashMap<DeviceId<'a>, Consumed<'a>>>,
-    taint_rules: Rc<[&'a DeviceTaintRule]>,
+    devices: &'a DeviceCache,
 }
 
 /// A device that a node can reach.
@@ -65,85 +83,86 @@ impl<'a> Candidate<'a> {
     }
 }
 
-impl<'a> DevicePools<'a> {
-    /// Leaves out the allocations of claims for which `ignored` is true.
-    pub(super) fn new(devices: &'a DeviceCache, ignored: impl Fn(&ResourceClaim) -> bool) -> Self {
-        let (mut taken, mut shares) = (HashSet::new(), HashMap::new());
-        for (_, allocation) in devices.allocations().filter(|(claim, _)| !ignored(claim)) {
-            take(allocation, &mut taken, &mut shares);
+impl<'a> PoolSource<'a> {
+    pub(super) fn new(devices: &'a DeviceCache, pod: &'a PodInfo) -> Self {
+        let mut assumed = AllocationsByPool::new();
+        for (claim, allocation) in devices.assumed_allocations() {
+            let pools: HashSet<(&str, &str)> =
+                consumed_devices(allocation).map(|result| (result.driver.as_str(), result.pool.as_str())).collect();
+            for pool in pools {
+                assumed.entry(pool).or_default().push((claim, allocation));
+            }
         }
-        // Group by node too, so that one node's slices cannot affect another node's pool of the same name.
-        let mut grouped: BTreeMap<(&str, &str, Option<&str>), Vec<&ResourceSlice>> = BTreeMap::new();
-        for slice in devices.slices.values() {
-            let pool = (slice.spec.driver.as_str(), slice.spec.pool.name.as_str(), only_node(slice));
-            grouped.entry(pool).or_default().push(slice);
-        }
-        let in_use = |id: &DeviceId<'a>| taken.contains(id) || shares.contains_key(id);
-        let mut pools: Vec<Pool<'a>> =
-            grouped.into_iter().map(|((driver, name, _), slices)| Pool::new(driver, name, slices, &in_use)).collect();
-        // Devices with binding conditions delay the pod, so they come last.
-        pools.sort_by_cached_key(Pool::binds_late);
-        let mut places: HashMap<Option<&str>, Vec<usize>> = HashMap::new();
-        for (number, pool) in pools.iter().enumerate() {
-            places.entry(pool.slices.first().copied().and_then(only_node)).or_default().push(number);
-        }
-        Self {
-            pools: pools.into_iter().map(Rc::new).collect(),
-            by_node: Rc::new(places),
-            taken: Rc::new(taken),
-            released: HashSet::new(),
-            shares: Rc::new(shares),
-            taint_rules: devices.taint_rules.values().map(|rule| &**rule).collect(),
-        }
+        let mut source = Self { devices, pod, gone: HashSet::new(), assumed: Rc::new(assumed), shared: Vec::new() };
+        source.shared = source.pools_of(None);
+        source
     }
 
-    /// The pools without these allocations. `None` if a shared device is involved and everything must be recomputed.
-    pub(super) fn without(&self, over: &[&'a AllocationResult]) -> Option<Self> {
-        let results: Vec<&'a DeviceRequestAllocationResult> = over.iter().copied().flat_map(results).collect();
-        if results.iter().any(|result| result.share_id.is_some()) {
-            return None;
-        }
+    /// The source as if these pods had released the claims that only they use.
+    pub(super) fn without(&self, gone: &HashSet<String>) -> Self {
         let mut other = self.clone();
-        other.released.extend(results.iter().copied().map(id));
-        let has_counters = |pool: &Pool<'a>| {
-            !pool.left.is_empty()
-                && results.iter().any(|one| (one.driver.as_str(), one.pool.as_str()) == (pool.driver, pool.name))
-        };
-        let in_use = |id: &DeviceId<'a>| other.is_taken(id) || other.shares.contains_key(id);
-        let renewed = |pool: &Rc<Pool<'a>>| match has_counters(pool) {
-            true => Rc::new(Pool::new(pool.driver, pool.name, pool.slices.clone(), &in_use)),
-            false => pool.clone(),
-        };
-        let pools = self.pools.iter().map(renewed).collect();
-        other.pools = pools;
-        Some(other)
+        other.gone.extend(gone.iter().cloned());
+        if self.shared.iter().any(|pool| gone.iter().any(|uid| pool.consumers.contains(uid.as_str()))) {
+            other.shared = other.pools_of(None);
+        }
+        other
     }
 
+    pub(super) fn for_node(&self, node: &NodeInfo) -> DevicePools<'a> {
+        let mut pools = self.shared.clone();
+        pools.extend(self.pools_of(Some(node.name())));
+        // Devices with binding conditions delay the pod, so they come last.
+        pools.sort_by_key(|pool| (pool.binds_late, pool.driver, pool.name));
+        DevicePools { pools, devices: self.devices }
+    }
+
+    /// Each node's slices are grouped separately, so that they cannot affect another node's pool of the same name.
+    fn pools_of(&self, node: Option<&str>) -> Vec<Rc<Pool<'a>>> {
+        let mut grouped: BTreeMap<(&'a str, &'a str), Vec<&'a ResourceSlice>> = BTreeMap::new();
+        for slice in self.devices.slices_of(node) {
+            grouped.entry((slice.spec.driver.as_str(), slice.spec.pool.name.as_str())).or_default().push(slice);
+        }
+        let mut pools = Vec::new();
+        for ((driver, name), slices) in grouped {
+            let mut allocations = self.devices.written_allocations(driver, name);
+            allocations.extend(self.assumed.get(&(driver, name)).into_iter().flatten().copied());
+            allocations.retain(|(claim, _)| !self.is_released(claim));
+            pools.push(Rc::new(Pool::new(driver, name, slices, &allocations)));
+        }
+        pools
+    }
+
+    /// Whether the claim is deallocated once the preemption victims are removed.
+    fn is_released(&self, claim: &ResourceClaim) -> bool {
+        let users = consumers(claim);
+        let leaves = |uid: &String| self.gone.contains(uid) || self.devices.simulated_victims.contains(uid);
+        // A claim left by an earlier attempt is deleted before the next.
+        (!users.is_empty() && users.iter().all(|user| leaves(&user.uid))) || is_left_by(self.pod, claim)
+    }
+}
+
+impl<'a> DevicePools<'a> {
     /// Whether the device is exclusively allocated.
-    pub(super) fn is_taken(&self, id: &DeviceId<'a>) -> bool {
-        self.taken.contains(id) && !self.released.contains(id)
+    pub(super) fn is_taken(&self, candidate: &Candidate<'a>) -> bool {
+        self.pools[candidate.pool].taken.contains(candidate.device.name.as_str())
     }
 
-    /// The indexes of the pools that the node may be able to access.
-    fn pools_for(&self, node: &NodeInfo) -> Vec<usize> {
-        let places = [None, Some(node.name())];
-        let mut near: Vec<usize> =
-            places.iter().filter_map(|place| self.by_node.get(place)).flatten().copied().collect();
-        near.sort_unstable();
-        near
+    /// The consumed capacity of a device that allows multiple allocations. `None` if it has no allocation.
+    pub(super) fn shares(&self, candidate: &Candidate<'a>) -> Option<&Consumed<'a>> {
+        self.pools[candidate.pool].shares.get(candidate.device.name.as_str())
     }
 
     /// The taints of a device: those that its driver gives it, and those by rule.
     pub(super) fn taints(&self, candidate: &Candidate<'a>) -> impl Iterator<Item = &'a DeviceTaint> {
         let id = candidate.id();
-        let by_rule = self.taint_rules.iter().copied().filter(move |rule| is_tainted_by(rule, id));
+        let by_rule = self.devices.taint_rules.values().filter(move |rule| is_tainted_by(rule, id));
         candidate.device.taints.iter().flatten().chain(by_rule.map(|rule| &rule.spec.taint))
     }
 
     /// All devices that the node can access, in allocation order.
     pub(super) fn candidates(&self, node: &NodeInfo) -> Vec<Candidate<'a>> {
         let mut found = Vec::new();
-        for pool in self.pools_for(node).into_iter().filter(|pool| self.pools[*pool].state == PoolState::Usable) {
+        for pool in (0..self.pools.len()).filter(|pool| self.pools[*pool].state == PoolState::Usable) {
             for slice in self.pools[pool].slices.iter().copied().filter(|slice| reaches(slice, node)) {
                 let devices = slice.spec.devices.iter().flatten().filter(|device| device_reaches(slice, device, node));
                 found.extend(devices.map(|device| Candidate { pool, slice, device }));
@@ -156,39 +175,7 @@ impl<'a> DevicePools<'a> {
     pub(super) fn unusable_pool(&self, node: &NodeInfo) -> Option<&Pool<'a>> {
         let unclear =
             |pool: &&Pool<'a>| pool.state != PoolState::Usable && pool.slices.iter().any(|slice| reaches(slice, node));
-        self.pools_for(node).into_iter().map(|pool| &*self.pools[pool]).find(unclear)
-    }
-}
-
-/// The node name of a node-local ResourceSlice.
-fn only_node(slice: &ResourceSlice) -> Option<&str> {
-    slice.spec.node_name.as_deref().filter(|name| !name.is_empty())
-}
-
-/// The allocated devices, except those with admin access, which consume nothing.
-fn results(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
-    let results = allocation.devices.iter().flat_map(|devices| devices.results.iter().flatten());
-    results.filter(|result| result.admin_access != Some(true))
-}
-
-fn id(result: &DeviceRequestAllocationResult) -> DeviceId<'_> {
-    (result.driver.as_str(), result.pool.as_str(), result.device.as_str())
-}
-
-fn take<'a>(
-    allocation: &'a AllocationResult,
-    taken: &mut HashSet<DeviceId<'a>>,
-    shares: &mut HashMap<DeviceId<'a>, Consumed<'a>>,
-) {
-    for result in results(allocation) {
-        if result.share_id.is_none() {
-            taken.insert(id(result));
-            continue;
-        }
-        let consumed = shares.entry(id(result)).or_default();
-        for (name, amount) in result.consumed_capacity.iter().flatten() {
-            *consumed.entry(qualified(name, &result.driver)).or_default() += Quantity::of(amount);
-        }
+        self.pools.iter().map(|pool| &**pool).find(unclear)
     }
 }
 
@@ -197,20 +184,49 @@ impl<'a> Pool<'a> {
         driver: &'a str,
         name: &'a str,
         mut slices: Vec<&'a ResourceSlice>,
-        in_use: &dyn Fn(&DeviceId<'a>) -> bool,
+        allocations: &[ClaimAllocation<'a>],
     ) -> Self {
         let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
         slices.retain(|slice| Some(slice.spec.pool.generation) == newest);
         slices.sort_by_key(|slice| slice.metadata.name.as_deref());
         let wanted = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
         let complete = i64::try_from(slices.len()) == Ok(wanted);
-        let mut pool = Self { driver, name, state: PoolState::Usable, slices, left: Counters::new() };
+        let mut pool = Self {
+            driver,
+            name,
+            state: PoolState::Usable,
+            slices,
+            left: Counters::new(),
+            taken: HashSet::new(),
+            shares: HashMap::new(),
+            consumers: HashSet::new(),
+            binds_late: false,
+        };
+        pool.binds_late =
+            pool.devices().any(|device| device.binding_conditions.as_ref().is_some_and(|all| !all.is_empty()));
+        for &(claim, allocation) in allocations {
+            pool.consumers.extend(consumers(claim).iter().map(|user| user.uid.as_str()));
+            for result in consumed_devices(allocation).filter(|result| result.driver == driver && result.pool == name) {
+                pool.take(result);
+            }
+        }
         if !complete {
             pool.state = PoolState::Incomplete;
-        } else if pool.count(in_use).is_none() {
+        } else if pool.count().is_none() {
             pool.state = PoolState::Invalid;
         }
         pool
+    }
+
+    fn take(&mut self, result: &'a DeviceRequestAllocationResult) {
+        if result.share_id.is_none() {
+            self.taken.insert(result.device.as_str());
+            return;
+        }
+        let consumed = self.shares.entry(result.device.as_str()).or_default();
+        for (name, amount) in result.consumed_capacity.iter().flatten() {
+            *consumed.entry(qualified(name, &result.driver)).or_default() += Quantity::of(amount);
+        }
     }
 
     fn devices(&self) -> impl Iterator<Item = &'a Device> + use<'a> {
@@ -218,7 +234,7 @@ impl<'a> Pool<'a> {
     }
 
     /// Subtracts what devices in use consume. `None` if two devices or sets have one name, or a counter is not there.
-    fn count(&mut self, in_use: &dyn Fn(&DeviceId<'a>) -> bool) -> Option<()> {
+    fn count(&mut self) -> Option<()> {
         let mut names = HashSet::new();
         for set in self.slices.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten()) {
             if !names.insert(set.name.as_str()) {
@@ -233,7 +249,7 @@ impl<'a> Pool<'a> {
             if !names.insert(device.name.as_str()) {
                 return None;
             }
-            let used = in_use(&(self.driver, self.name, device.name.as_str()));
+            let used = self.taken.contains(device.name.as_str()) || self.shares.contains_key(device.name.as_str());
             for (counter, amount) in consumed(device) {
                 let left = self.left.get_mut(&counter)?;
                 if used {
@@ -242,10 +258,6 @@ impl<'a> Pool<'a> {
             }
         }
         Some(())
-    }
-
-    fn binds_late(&self) -> bool {
-        self.devices().any(|device| device.binding_conditions.as_ref().is_some_and(|conditions| !conditions.is_empty()))
     }
 }
 
