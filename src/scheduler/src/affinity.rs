@@ -197,7 +197,7 @@ pub(crate) struct PlacedTerm {
 }
 
 /// A pod's parsed affinity and anti-affinity terms.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AffinityTerms {
     pub(crate) required_affinity: Vec<AffinityTerm>,
     pub(crate) required_anti_affinity: Vec<AffinityTerm>,

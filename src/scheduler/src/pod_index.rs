@@ -3,12 +3,12 @@
 //! A count is computed from the index when a scheduling cycle first needs it. After that, each added or removed pod
 //! updates it, so the next replica of a workload visits no other pod.
 
-use crate::affinity::{Namespaces, PlacedTerm, PodSelector};
+use crate::affinity::{AffinityTerms, Namespaces, PlacedTerm, PodSelector};
 use crate::label_index::{Property, SelectorIndex, Token, TokenIndex, TokenLists, tokens_of};
 use crate::node_table::{DomainId, Domains, MAX_CACHED_KEY_BYTES, NodeId};
 use crate::state::PodInfo;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// All counts are dropped when there are this many.
 const MAX_CACHED_COUNTS: usize = 4096;
@@ -178,6 +178,8 @@ struct CountCache {
 struct SharedTerm {
     term: Arc<PlacedTerm>,
     pods: usize,
+    /// All terms of the last pod that was added with this term.
+    last_terms: Weak<AffinityTerms>,
 }
 
 #[derive(Debug, Default)]
@@ -205,6 +207,19 @@ impl PodIndex {
         self.pods.get(&id)
     }
 
+    /// Replaces the pod's affinity terms with the equal terms of a placed pod, so that replicas share one copy.
+    pub(crate) fn share_terms(&self, mut pod: PodInfo) -> PodInfo {
+        let equal = pod
+            .terms
+            .placed
+            .iter()
+            .find_map(|term| self.terms.get(term)?.last_terms.upgrade().filter(|terms| *terms == pod.terms));
+        if let Some(terms) = equal {
+            pod.terms = terms;
+        }
+        pod
+    }
+
     /// Adds a pod, or replaces the pod with this ID.
     pub(crate) fn insert(&mut self, id: u64, pod: Arc<PodInfo>, node: NodeId, namespaces: &Namespaces) {
         if let Some((old, old_node)) = self.pods.get_mut(&id)
@@ -220,9 +235,12 @@ impl PodIndex {
         self.update_counts(&pod, &tokens, node, 1, namespaces);
         for term in &pod.terms.placed {
             match self.terms.get_mut(term) {
-                Some(shared) => shared.pods += 1,
+                Some(shared) => {
+                    shared.pods += 1;
+                    shared.last_terms = Arc::downgrade(&pod.terms);
+                }
                 None => {
-                    let shared = SharedTerm { term: term.clone(), pods: 1 };
+                    let shared = SharedTerm { term: term.clone(), pods: 1, last_terms: Arc::downgrade(&pod.terms) };
                     self.terms.insert(term.clone(), term.term.pods.token_lists(), shared);
                 }
             }

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+/// The number of pods that an empty queue keeps memory for.
+const RETAINED_CAPACITY: usize = 256;
 
 /// A kind of cluster change that can help only some of the waiting pods.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -201,6 +203,10 @@ impl SchedulingQueue {
     pub(crate) fn remove(&mut self, uid: &str) {
         self.activate_next_of_shape(uid);
         self.take(uid);
+        if self.waiting.is_empty() {
+            // A burst may have grown the map far beyond its usual size.
+            self.waiting.shrink_to(RETAINED_CAPACITY);
+        }
     }
 
     /// Takes the next pod to schedule. It stays tracked until [`SchedulingQueue::remove`],
@@ -610,6 +616,14 @@ mod tests {
         assert_eq!(queue.pop().unwrap().uid(), "c");
         queue.remove("a");
         assert!(queue.current("a").is_none());
+    }
+
+    #[test]
+    fn empty_queue_frees_the_memory_of_a_burst() {
+        let mut queue = SchedulingQueue::default();
+        (0..2000).for_each(|number| queue.put(pod(&number.to_string(), 0)));
+        (0..2000).for_each(|number| queue.remove(&number.to_string()));
+        assert!(queue.waiting.capacity() <= 2 * RETAINED_CAPACITY);
     }
 
     #[test]

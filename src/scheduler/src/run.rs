@@ -228,9 +228,9 @@ impl Scheduler {
     }
 
     fn bound_pod_changed(&mut self, change: &Change<Pod>, node: &str) {
-        let (pod, old) = (Arc::new(PodInfo::new(change.object().clone())), change.old());
+        let pod = Arc::new(self.cluster.index().share_terms(PodInfo::new(change.object().clone())));
         let uid = pod.uid();
-        let was_bound = old.and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
+        let was_bound = change.old().and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
         let triggers = requeue::bound_pod_triggers(&self.cluster, &pod, node, was_bound);
         let counted_on = self.cluster.placed_node(uid);
         self.abandon(uid);

@@ -220,6 +220,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn bound_pods_share_terms_and_keep_no_old_version() {
+        let mut fixture = Fixture::new(&["a1"]).await;
+        let mut replica = anti_affinity(json!({"topologyKey": HOST, "labelSelector": {}}));
+        replica["spec"]["nodeName"] = "a1".into();
+        let first = fixture.add("first", &replica).await;
+        fixture.add("second", &replica).await;
+        let old = Arc::downgrade(&first);
+        fixture.update(first, |pod| pod.status.get_or_insert_default().phase = Some("Running".to_owned()));
+        assert!(old.upgrade().is_none());
+        let terms = |uid: &str| fixture.scheduler.cluster.placed_pod(uid).unwrap().terms.clone();
+        assert!(Arc::ptr_eq(&terms("first"), &terms("second")));
+    }
+
+    #[tokio::test]
     async fn failed_binding_requeues() {
         let mut fixture = Fixture::new(&["a1"]).await;
         let assumed = fixture.add("assumed", &requesting("2", 0, None)).await;
