@@ -536,7 +536,7 @@ mod tests {
             queue.requeue_shapes(at(200), |_| true);
             assert_eq!(queue.pop().unwrap().uid(), "a");
             outcome(&mut queue);
-            let active: Vec<_> = std::iter::from_fn(|| queue.pop().map(|pod| pod.uid().to_owned())).collect();
+            let active: Vec<String> = std::iter::from_fn(|| queue.pop().map(|pod| pod.uid().to_owned())).collect();
             assert_eq!(active.concat(), if activates { "b" } else { "" });
         }
     }
