@@ -1,6 +1,6 @@
 //! The resource pools that drivers publish in ResourceSlices, and the devices already allocated from them.
 //!
-//! Pools that several nodes can access are read once for each pod. Node-local pools are read when their node is filtered.
+//! Pools that several nodes can access are read once per pod. A node-local pool is read when its node is filtered.
 
 use super::capacity::Consumed;
 use crate::affinity::selector_matches;
