@@ -28,12 +28,13 @@ use std::time::Duration;
 
 use client::format_error;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use k8s_openapi::api::core::v1::Node as NodeObject;
 use net::{Net, NetConfig, Peer};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tokio::sync::watch;
 
 use self::cni_networks::CniNetworks;
-use self::node_changes::affects_network;
+use self::node_changes::{NodeView, affects_network};
 use self::pod_cidrs::{CidrRejection, ValidatedCidrs};
 use self::policies::PolicyCoverage;
 use self::policies::peer_info::PodPeerInfo;
@@ -64,7 +65,9 @@ pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<
 }
 
 async fn run(context: Arc<NetworkContext>) {
-    let (mut changes, own) = (context.node.subscribe(), context.config.name.as_str());
+    // A partial list would remove the routes to the missing nodes.
+    context.node.synced().await;
+    let (mut nodes, own) = (NodeView::new(&context.node), context.config.name.as_str());
     let mut applied = AppliedNetwork::default();
     let mut delay = INITIAL_RETRY_DELAY;
     let mut in_sync = true;
@@ -72,13 +75,13 @@ async fn run(context: Arc<NetworkContext>) {
     loop {
         // Wake up on a change, or to retry what the kernel rejected.
         tokio::select! {
-            is_alive = node_changes::next(&mut changes, |change| affects_network(change, own)) => if !is_alive { return },
+            is_alive = nodes.next(|change| affects_network(change, own)) => if !is_alive { return },
             () = tokio::time::sleep(delay), if !in_sync => delay = (delay * 2).min(Duration::from_secs(30)),
             () = tokio::time::sleep(key_valid_for), if in_sync => {}
             () = context.policies.synced(), if !in_sync && !context.policies.is_synced() => {}
         }
-        node_changes::drain(&mut changes, own);
-        in_sync = applied.apply(&context, validated_cidrs(&context)).await;
+        nodes.drain(own);
+        in_sync = applied.apply(&context, validated_cidrs(&context, &nodes.list())).await;
         match wireguard_key::sync_key(&context).await {
             Some(rest) => key_valid_for = rest,
             None => in_sync = false,
@@ -93,7 +96,7 @@ async fn run(context: Arc<NetworkContext>) {
 /// addresses and the node's readiness does not change.
 pub(crate) async fn resume(context: &NetworkContext) {
     context.node.synced().await;
-    let ValidatedCidrs { own, own6, peers, .. } = validated_cidrs(context);
+    let ValidatedCidrs { own, own6, peers, .. } = validated_cidrs(context, &context.node.list());
     let mut applied = AppliedNetwork::default();
     if own6.is_some() {
         context.pods.synced().await;
@@ -111,10 +114,10 @@ fn cluster_cidrs(config: &NetConfig) -> Vec<IpNet> {
     first.into_iter().chain(second).collect()
 }
 
-fn validated_cidrs(context: &NetworkContext) -> ValidatedCidrs {
+fn validated_cidrs(context: &NetworkContext, nodes: &[Arc<NodeObject>]) -> ValidatedCidrs {
     let config = context.net.config();
     let cluster = cluster_cidrs(config);
-    let mut ranges = pod_cidrs::validate(&context.node.list(), &context.config.name, &cluster, &host_networks(config));
+    let mut ranges = pod_cidrs::validate(nodes, &context.config.name, &cluster, &host_networks(config));
     if config.ipv6_alone {
         ranges.own = ranges.own6.map(|_| net::placeholder_cidr());
     }

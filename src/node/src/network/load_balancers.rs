@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use self::election::Election;
 use crate::context::{Context, deref_to_base};
 use crate::network::ingress::Ingresses;
+use crate::network::node_changes::NodeView;
 use crate::network::peer_liveness::PeerLiveness;
 use crate::network::service_changes::{ServiceChanges, ServiceInformers, ServiceSource as _};
 use crate::network::services::endpoints;
@@ -70,7 +71,7 @@ pub(crate) fn start(context: &Arc<LoadBalancerContext>) {
 async fn run(context: &LoadBalancerContext) {
     let (own, sources) = (context.config.name.as_str(), ServiceInformers::new(&context.informers));
     let (mut changes, mut nodes, mut lease_freshness) =
-        (sources.subscribe(), context.node.subscribe(), context.lease_fresh.subscribe());
+        (sources.subscribe(), NodeView::new(&context.node), context.lease_fresh.subscribe());
     tokio::join!(sources.synced(), context.node.synced(), context.ingresses.rules_applied());
     let was_announcing = !context.data_plane.announcer.adopted_sockets().is_empty();
     let hold_until = Instant::now() + if was_announcing { Duration::ZERO } else { BOOT_HOLD_TIME };
@@ -81,13 +82,13 @@ async fn run(context: &LoadBalancerContext) {
         let is_holding = Instant::now() < hold_until;
         let may_preempt = *lease_freshness.borrow_and_update() && !is_holding;
         changes.take();
-        node_changes::drain(&mut nodes, own);
+        nodes.drain(own);
         let services = sources.services.by_index(&OURS, "");
         let election = Election { own, may_preempt, dead: &dead, previous: announced.roles.as_ref() };
         let desired = if services.is_empty() {
             BTreeMap::new()
         } else {
-            election.roles(&services, &sources.slices_of_all(&services), &context.node.list())
+            election.roles(&services, &sources.slices_of_all(&services), &nodes.list())
         };
         let retry = announced.update(&context.data_plane, desired).await.err().map(|error| {
             tracing::warn!(%error, "cannot announce load balancer IPs; retrying");
@@ -103,7 +104,7 @@ async fn run(context: &LoadBalancerContext) {
         };
         let is_alive = tokio::select! {
             is_alive = services_changed(&mut changes, &sources, !services.is_empty()) => is_alive,
-            is_alive = node_changes::next(&mut nodes, is_relevant) => is_alive,
+            is_alive = nodes.next(is_relevant) => is_alive,
             changed = lease_freshness.changed() => changed.is_ok(),
             changed = dead_peers.changed() => changed.is_ok(),
             changed = proxy.changed() => changed.is_ok(),

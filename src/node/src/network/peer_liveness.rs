@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use client::{Api, Change, Subscription, format_error};
+use client::{Api, Change, format_error};
 use exposition::Exposition;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::dead_peers::DeadPeers;
 use self::targets::{KEY_ANNOTATION, MonitoredPeer, ProbePath};
+use crate::network::node_changes::NodeView;
 use crate::network::{NetworkContext, cluster_cidrs, sleep, validated_cidrs};
 
 const KEY_FILE: &str = "probe.key";
@@ -76,7 +77,7 @@ pub(crate) fn start(context: &Arc<NetworkContext>, liveness: &PeerLiveness) {
         bind_failed: false,
         reported_blocked: false,
     };
-    monitor.configure();
+    monitor.configure(&context.node.list());
     monitor.publish();
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     let work = async move { tokio::join!(monitor.run(), publish_key(&context, &public_key)) };
@@ -101,7 +102,7 @@ impl Monitor {
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let (mut nodes, mut health, mut ip) =
-            (context.node.subscribe(), context.health.subscribe(), context.ip.subscribe());
+            (NodeView::new(&context.node), context.health.subscribe(), context.ip.subscribe());
         // The network may have become ready before the subscription.
         health.mark_changed();
         loop {
@@ -109,15 +110,15 @@ impl Monitor {
             let is_offline = !context.node.is_synced_from_server();
             let must_configure = tokio::select! {
                 () = changed(self.prober.as_mut()) => false,
-                is_running = peers_changed(&mut nodes) => if is_running { true } else { return },
+                is_running = nodes.next(affects_probes) => if is_running { true } else { return },
                 Ok(()) = health.changed() => true,
                 Ok(()) = ip.changed() => true,
                 () = context.node.synced_from_server(), if is_offline => true,
                 () = sleep(retry) => true,
             };
             if must_configure {
-                while nodes.try_next().is_some() {}
-                self.configure();
+                nodes.drain(&context.config.name);
+                self.configure(&nodes.list());
             }
             self.publish();
         }
@@ -140,16 +141,16 @@ impl Monitor {
     }
 
     /// Applies this node's current address and the current Node objects.
-    fn configure(&mut self) {
+    fn configure(&mut self, nodes: &[Arc<NodeObject>]) {
         let address = self.own_ip().map(|ip| SocketAddr::new(ip, PROBE_PORT));
         if self.prober.as_ref().map(Prober::address) != address {
             self.prober = address.and_then(|address| self.bind(address));
         }
         let context = &self.context;
-        let cidrs = (!self.has_cni()).then(|| validated_cidrs(context));
+        let cidrs = (!self.has_cni()).then(|| validated_cidrs(context, nodes));
         let path = cidrs.as_ref().map_or(ProbePath::NodeAddresses(context.net.node_ip()), ProbePath::PodNetwork);
         let cluster = cluster_cidrs(context.net.config());
-        self.peers = targets::monitored_peers(&context.node.list(), &context.config.name, &cluster, &path);
+        self.peers = targets::monitored_peers(nodes, &context.config.name, &cluster, &path);
         if let Some(prober) = &mut self.prober {
             prober.set_targets(self.peers.values().map(|peer| peer.target.clone()), &self.dead);
         }
@@ -223,15 +224,8 @@ async fn changed(prober: Option<&mut Prober>) {
     }
 }
 
-/// Waits for a Node change that affects probes. Returns false if the informer has stopped.
-async fn peers_changed(nodes: &mut Subscription<NodeObject>) -> bool {
-    while let Some(change) = nodes.next().await {
-        if matches!(change, Change::Deleted(_)) || change.old().is_none_or(|old| targets::differs(old, change.object()))
-        {
-            return true;
-        }
-    }
-    false
+fn affects_probes(change: &Change<NodeObject>) -> bool {
+    change.old().is_none_or(|old| targets::differs(old, change.object()))
 }
 
 /// Keeps the public key in this node's annotation. Peers start probing when they see it, so the network comes first.

@@ -39,6 +39,7 @@ use self::peer_filter::PeerFilter;
 use self::peer_info::{NodePeerInfo, PodPeerInfo};
 use self::pod_index::{PodChange, PodIndex, PodIndexCache};
 use crate::context::{Context, deref_to_base};
+use crate::network::node_changes::NodeView;
 use crate::network::rebuild_throttle::RebuildThrottle;
 use crate::network::{node_changes, sleep};
 
@@ -211,7 +212,7 @@ struct PolicyInputs {
     namespaces: Informer<Namespace>,
     namespace_changes: Subscription<Namespace>,
     local_pod_changes: Subscription<Pod>,
-    node_changes: Subscription<NodeObject>,
+    node_view: NodeView,
     gateways: BTreeSet<IpAddr>,
     proxies: BTreeSet<IpAddr>,
     /// `None` if no rule selects nodes.
@@ -267,7 +268,7 @@ impl PolicyInputs {
             namespace_changes: namespaces.subscribe(),
             namespaces,
             local_pod_changes: context.pods.subscribe(),
-            node_changes: context.node.subscribe(),
+            node_view: NodeView::new(&context.node),
             gateways: BTreeSet::new(),
             proxies: BTreeSet::new(),
             nodes: None,
@@ -289,8 +290,8 @@ impl PolicyInputs {
     }
 
     /// Like [`Self::change_peers`], for the DNS servers and Ingress proxies of the nodes.
-    fn refresh_node_peers(&mut self, context: &PolicyContext) -> bool {
-        let (gateways, proxies) = (gateways(context), proxies(context));
+    fn refresh_node_peers(&mut self, context: &PolicyContext, all_nodes: &[Arc<NodeObject>]) -> bool {
+        let (gateways, proxies) = (gateways(context, all_nodes), proxies(context, all_nodes));
         let mut changes = peer_changes(&self.gateways, &gateways, PodPeerInfo::dns);
         changes.extend(peer_changes(&self.proxies, &proxies, PodPeerInfo::ingress_proxy));
         (self.gateways, self.proxies) = (gateways, proxies);
@@ -315,11 +316,12 @@ impl PolicyInputs {
     ) -> (PolicyTables, CoveredPods) {
         drain(&mut self.namespace_changes);
         drain(&mut self.local_pod_changes);
-        drain(&mut self.node_changes);
+        self.node_view.drain(&context.config.name);
+        let all_nodes = self.node_view.list();
         self.retained = None;
-        self.gateways = gateways(context);
-        self.proxies = proxies(context);
-        self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(context));
+        self.gateways = gateways(context, &all_nodes);
+        self.proxies = proxies(context, &all_nodes);
+        self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(&all_nodes));
         let Some(mut pods) = self.pod_index.snapshot() else {
             return (PolicyTables::unrestricted(context), CoveredPods::All);
         };
@@ -398,23 +400,22 @@ fn peer_changes(
 }
 
 /// The addresses of the nodes' DNS servers.
-fn gateways(context: &PolicyContext) -> BTreeSet<IpAddr> {
-    let mut all: BTreeSet<IpAddr> =
-        context.node.list().iter().filter_map(|node| peer_info::name_server(node)).collect();
+fn gateways(context: &PolicyContext, all_nodes: &[Arc<NodeObject>]) -> BTreeSet<IpAddr> {
+    let mut all: BTreeSet<IpAddr> = all_nodes.iter().filter_map(|node| peer_info::name_server(node)).collect();
     all.extend(crate::network::dns::server_ip(context, &context.net));
     all
 }
 
 /// The addresses of the nodes' Ingress proxies. There are none with a CNI plugin, which may assign them to pods.
-fn proxies(context: &PolicyContext) -> BTreeSet<IpAddr> {
+fn proxies(context: &PolicyContext, all_nodes: &[Arc<NodeObject>]) -> BTreeSet<IpAddr> {
     if context.net.config().stand.is_some() {
         return BTreeSet::new();
     }
-    context.node.list().iter().flat_map(|node| peer_info::proxy_addresses(node)).collect()
+    all_nodes.iter().flat_map(|node| peer_info::proxy_addresses(node)).collect()
 }
 
-fn nodes(context: &PolicyContext) -> Vec<NodePeerInfo> {
-    context.node.list().iter().map(|node| NodePeerInfo::from_node(node)).collect()
+fn nodes(all_nodes: &[Arc<NodeObject>]) -> Vec<NodePeerInfo> {
+    all_nodes.iter().map(|node| NodePeerInfo::from_node(node)).collect()
 }
 
 /// Waits for a change to the policies.
@@ -449,9 +450,11 @@ async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyConte
                     return true;
                 }
             }
-            alive = node_changes::next(&mut inputs.node_changes, affects_network) => {
-                let others = inputs.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
-                if !alive || others || inputs.refresh_node_peers(context) {
+            alive = inputs.node_view.next(affects_network) => {
+                inputs.node_view.drain(&context.config.name);
+                let all_nodes = inputs.node_view.list();
+                let others = inputs.nodes.as_ref().is_some_and(|known| nodes(&all_nodes) != *known);
+                if !alive || others || inputs.refresh_node_peers(context, &all_nodes) {
                     return alive;
                 }
             }

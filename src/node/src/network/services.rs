@@ -36,9 +36,10 @@ use crate::context::{Context, deref_to_base};
 use crate::network::dns::replacement;
 use crate::network::ingress::{Ingresses, ProxyRedirects};
 use crate::network::ip_family::Family;
+use crate::network::node_changes::{NodeView, affects_network};
 use crate::network::peer_liveness::{DeadPeers, PeerLiveness};
 use crate::network::service_changes::{ServiceInformers, ServiceSource as _};
-use crate::network::{dual_stack, node_changes, proxy_service, sleep};
+use crate::network::{dual_stack, proxy_service, sleep};
 
 const TOO_LARGE_MESSAGE: &str = "some or all ports of this Service are not served: the Services of this namespace exceed the limit on \
      ports times endpoints";
@@ -209,6 +210,7 @@ impl Tables {
         context: &ServiceContext,
         sources: &ServiceInformers,
         mut changed: BTreeSet<ObjectKey>,
+        nodes: &NodeView,
         nodes_differ: bool,
         dead: DeadPeers,
     ) -> TableUpdates {
@@ -227,7 +229,7 @@ impl Tables {
             .as_ref()
             .map(|inputs| self.ipv6.update(sources, &changed, &common, &dead, |table| inputs.adjust(table)));
         if inputs_differ || nodes_differ {
-            let (nodes, port) = (context.node.list(), context.config.kubelet_port);
+            let (nodes, port) = (nodes.list(), context.config.kubelet_port);
             ipv4.extend(node.ipv4.node_entries(&nodes, port));
             if let (Some(updates), Some(inputs)) = (&mut ipv6, &node.ipv6) {
                 updates.extend(inputs.node_entries(&nodes, port));
@@ -257,7 +259,7 @@ async fn apply(net: &Net, (ipv4, ipv6): TableUpdates) -> Result<(), NetError> {
 
 async fn run(context: &ServiceContext) {
     let (own, sources) = (context.config.name.as_str(), ServiceInformers::new(&context.informers));
-    let (mut changes, mut nodes) = (sources.subscribe(), context.node.subscribe());
+    let (mut changes, mut nodes) = (sources.subscribe(), NodeView::new(&context.node));
     let (mut here, mut led) = (context.dual_stack.subscribe(), context.ingresses.subscribe_redirects());
     let mut dead_peers = context.peer_liveness.subscribe();
     tokio::join!(sources.synced(), context.node.synced());
@@ -271,9 +273,9 @@ async fn run(context: &ServiceContext) {
         led.mark_unchanged();
         let is_proxy_configured = context.ingresses.is_proxy_configured();
         let (changed, dead) = (changes.take(), DeadPeers::clone(&dead_peers.borrow_and_update()));
-        nodes_differ |= node_changes::drain(&mut nodes, own);
+        nodes_differ |= nodes.drain(own);
         unapplied_slices.extend(changed.slices);
-        let updates = tables.update(context, &sources, changed.keys, std::mem::take(&mut nodes_differ), dead);
+        let updates = tables.update(context, &sources, changed.keys, &nodes, std::mem::take(&mut nodes_differ), dead);
         let retry = match apply(&context.net, updates).await {
             Ok(()) => {
                 backoff.reset();
@@ -291,12 +293,11 @@ async fn run(context: &ServiceContext) {
             }
         };
         context.proxy_status.sync_finished(began.elapsed(), retry.is_none());
-        let is_relevant = |change: &Change<NodeObject>| {
-            node_changes::affects_network(change, own) || tables.node_inputs_differ(context)
-        };
+        let is_relevant =
+            |change: &Change<NodeObject>| affects_network(change, own) || tables.node_inputs_differ(context);
         let other = async {
             tokio::select! {
-                alive = node_changes::next(&mut nodes, is_relevant) => {
+                alive = nodes.next(is_relevant) => {
                     nodes_differ = true;
                     alive
                 }
@@ -334,7 +335,12 @@ fn report_omitted(
 /// Waits until `differs` is true after a Node change; most changes are irrelevant. Returns false if the informers have
 /// stopped.
 pub(crate) async fn nodes_changed(changes: &mut Subscription<NodeObject>, differs: impl Fn() -> bool) -> bool {
-    node_changes::next(changes, move |_| differs()).await
+    while changes.next().await.is_some() {
+        if differs() {
+            return true;
+        }
+    }
+    false
 }
 
 fn zone_of(node: &NodeObject) -> Option<String> {

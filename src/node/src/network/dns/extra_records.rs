@@ -15,7 +15,7 @@ use net::dns::{Custom, Zone, ZoneDelta};
 use super::coredns_custom::{self, CustomDnsConfig, HostRecord};
 use super::zone::address_record;
 use crate::context::Context;
-use crate::network::node_changes::{self, affects_network};
+use crate::network::node_changes::{NodeView, affects_network};
 
 /// The name of the ConfigMap in `kube-system`.
 const NAME: &str = "coredns-custom";
@@ -28,9 +28,8 @@ pub(super) struct ExtraRecords<'a> {
     /// The addresses of the cluster DNS itself.
     own: Vec<IpAddr>,
     maps: Informer<ConfigMap>,
-    nodes: Informer<Node>,
+    nodes: NodeView,
     map_changes: Subscription<ConfigMap>,
-    node_changes: Subscription<Node>,
     map: Option<Arc<ConfigMap>>,
     custom_config: CustomDnsConfig,
     node_hosts: Vec<HostRecord>,
@@ -56,10 +55,10 @@ impl<'a> ExtraRecords<'a> {
     pub(super) async fn open(context: &'a Context, own: Vec<IpAddr>) -> Self {
         let (maps, nodes): (Informer<ConfigMap>, Informer<Node>) =
             (context.informers.scoped(scope()), context.informers.of());
-        let (map_changes, node_changes) = (maps.subscribe(), nodes.subscribe());
+        let (map_changes, view) = (maps.subscribe(), NodeView::new(&nodes));
         tokio::time::timeout(SYNC_TIMEOUT, async { tokio::join!(maps.synced(), nodes.synced()) }).await.ok();
         let (map, custom_config, node_hosts) = (None, CustomDnsConfig::default(), Vec::new());
-        let mut extras = Self { context, own, maps, nodes, map_changes, node_changes, map, custom_config, node_hosts };
+        let mut extras = Self { context, own, maps, nodes: view, map_changes, map, custom_config, node_hosts };
         extras.refresh();
         extras
     }
@@ -80,7 +79,7 @@ impl<'a> ExtraRecords<'a> {
         loop {
             let alive = tokio::select! {
                 change = self.map_changes.next() => change.is_some(),
-                alive = node_changes::next(&mut self.node_changes, |change| affects_network(change, &own)) => alive,
+                alive = self.nodes.next(|change| affects_network(change, &own)) => alive,
             };
             if !alive {
                 // The informers have stopped because the node is shutting down.
@@ -94,7 +93,7 @@ impl<'a> ExtraRecords<'a> {
 
     /// Returns what has changed. Most Node updates do not affect DNS.
     fn refresh(&mut self) -> Option<ExtrasChange> {
-        node_changes::drain(&mut self.node_changes, &self.context.config.name);
+        self.nodes.drain(&self.context.config.name);
         let node_hosts = node_records(&self.nodes.list());
         let map = self.maps.get(NAMESPACE, NAME);
         let version = |map: &Option<Arc<ConfigMap>>| map.as_ref().and_then(|map| map.metadata.resource_version.clone());
