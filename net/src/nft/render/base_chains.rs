@@ -1,0 +1,92 @@
+//! Renders the chains that do not depend on Services: the netfilter hooks, the lookups of frontends, and masquerading.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use super::{Inputs, LINK_LOCAL6};
+use crate::family::Address;
+use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, Rule, Ruleset, SetName};
+use crate::proxy_source;
+
+const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
+/// The only loopback address on which node ports and host ports are served.
+const LOCALHOST: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 32));
+/// IPv6 cannot route traffic for `::1` off the host, so only host processes serve it.
+pub(super) const LOOPBACK6: IpNet = IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128));
+
+pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset) {
+    use Action::{Dispatch, Goto, Jump, Mark, Masquerade, Reject, Translate};
+    let lo = || "lo".to_owned();
+    let local = Match::DestinationIsLocal;
+    let cluster: IpNet = inputs.cluster_cidr.into();
+    let pods: Option<IpNet> = inputs.pod_cidr.map(Into::into);
+    let mut base = |name: &str, kind: ChainKind, rules: Vec<Rule>| {
+        out.chains.insert(name.to_owned(), Chain { kind, rules });
+    };
+    // `route_localnet` is enabled so that node ports work on 127.0.0.1. Keep remote hosts from exploiting it.
+    if !A::IS_IPV6 {
+        let from_outside = Rule::new([Match::InterfaceInNot(lo()), Match::Destination(LOOPBACK)], Action::Drop);
+        base("raw-prerouting", ChainKind::Filter(Hook::Prerouting, -300), vec![from_outside]);
+    }
+    for (name, hook) in [("nat-prerouting", Hook::Prerouting), ("nat-output", Hook::Output)] {
+        base(name, ChainKind::Nat(hook, -100), vec![Rule::new([], Jump("frontends".into()))]);
+    }
+    let from_outside = [Match::NotSource(cluster), Match::InSet(Fields::Destination, SetName::ClusterIps)];
+    base(
+        "frontends",
+        ChainKind::Regular,
+        vec![
+            Rule::new(from_outside, Mark),
+            Rule::new([], Dispatch(Fields::DestinationProtocolPort, SetName::Services)),
+            Rule::new([local.clone()], Goto("node-frontends".into())),
+        ],
+    );
+    let hosts_own = if A::IS_IPV6 {
+        vec![Match::Destination(LOOPBACK6)]
+    } else {
+        vec![Match::Destination(LOOPBACK), Match::NotDestination(LOCALHOST)]
+    };
+    base(
+        "node-frontends",
+        ChainKind::Regular,
+        vec![
+            Rule::new([], Translate(Fields::DestinationProtocolPort, SetName::HostAddressPorts)),
+            // Local resolvers and similar services use other loopback addresses, and must keep them while they restart.
+            Rule::new(hosts_own, Action::Accept),
+            Rule::new([], Translate(Fields::ProtocolPort, SetName::HostPorts)),
+            Rule::new([], Dispatch(Fields::ProtocolPort, SetName::NodePorts)),
+        ],
+    );
+    // A packet that still has a cluster IP after DNAT has no endpoint.
+    let unserved = Rule::new([Match::NewConnection], Dispatch(Fields::DestinationProtocolPort, SetName::Unserved));
+    let to_cluster_ip = Rule::new([Match::InSet(Fields::Destination, SetName::ClusterIps)], Reject);
+    let unserved_node =
+        Rule::new([Match::NewConnection, local], Dispatch(Fields::ProtocolPort, SetName::UnservedNodePorts));
+    base("refuse", ChainKind::Regular, vec![Rule::new([], Reject)]);
+    // Traffic for host processes is neither forwarded nor rejected.
+    base("own", ChainKind::Regular, vec![Rule::new([], Action::Accept)]);
+    // A pod's link-local address would bypass NetworkPolicies.
+    let unknown = [Match::InterfaceIn(inputs.bridge.clone()), Match::Source(LINK_LOCAL6), Match::NewConnection];
+    let unknown = A::IS_IPV6.then(|| Rule::new(unknown, Action::Drop));
+    let to_node = unknown.into_iter().chain([unserved.clone(), unserved_node]).collect();
+    base("filter-input", ChainKind::Filter(Hook::Input, -10), to_node);
+    // A reply in conntrack state INVALID is not un-NATed, and its receiver would reset the connection.
+    let misplaced = pods.map(|pods| Rule::new([Match::Source(pods), Match::InvalidConnection], Action::Drop));
+    let forward = misplaced.into_iter().chain([unserved.clone(), to_cluster_ip.clone()]).collect();
+    base("filter-forward", ChainKind::Filter(Hook::Forward, -10), forward);
+    base("filter-output", ChainKind::Filter(Hook::Output, -10), vec![unserved, to_cluster_ip]);
+
+    let hairpin = [Match::DestinationTranslated, Match::InSet(Fields::SourceDestination, SetName::Hairpin)];
+    let mut postrouting =
+        vec![Rule::new([Match::InterfaceOut(lo())], Action::Accept), Rule::new([Match::Marked], Masquerade)];
+    postrouting.extend((!A::IS_IPV6).then(|| Rule::new([Match::Source(LOOPBACK)], Masquerade)));
+    postrouting.push(Rule::new(hairpin, Masquerade));
+    if let Some(pods) = pods {
+        postrouting.push(proxy_source::rule(cluster, pods));
+        let leaving =
+            [Match::Source(pods), Match::NotDestination(cluster), Match::InterfaceOutNot(inputs.bridge.clone())];
+        postrouting.push(Rule::new(leaving, Masquerade));
+    }
+    base("nat-postrouting", ChainKind::Nat(Hook::Postrouting, 100), postrouting);
+}
