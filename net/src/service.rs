@@ -36,25 +36,27 @@ pub(crate) struct ServiceIndex<A: Address = Ipv4Addr> {
     services: ServiceUpdates<A>,
     /// The name of the entry that owns each node port. The first one wins.
     node_ports: HashMap<(Protocol, u16), String>,
+    /// Whether several entries may have the same node port. The API server prevents that, except for a moment.
+    has_duplicate_node_ports: bool,
 }
 
 /// The entries of the changed Services, in table order.
 pub(crate) struct ServiceChange<A: Address> {
     pub(crate) old: Vec<ServicePort<A>>,
     pub(crate) new: Vec<ServicePort<A>>,
-    /// Whether a node port was added, removed or renamed.
-    pub(crate) affects_node_ports: bool,
+    /// The node ports of the Services that have added, removed or renamed one.
+    pub(crate) node_ports: Vec<(Protocol, u16)>,
 }
 
 impl<A: Address> Default for ServiceIndex<A> {
     fn default() -> Self {
-        Self { services: BTreeMap::new(), node_ports: HashMap::new() }
+        Self { services: BTreeMap::new(), node_ports: HashMap::new(), has_duplicate_node_ports: false }
     }
 }
 
 impl<A: Address> From<ServiceTable<A>> for ServiceIndex<A> {
     fn from(table: ServiceTable<A>) -> Self {
-        let mut index = Self { services: [(ServiceKey::default(), table.ports)].into(), node_ports: HashMap::new() };
+        let mut index = Self { services: [(ServiceKey::default(), table.ports)].into(), ..Self::default() };
         index.index_node_ports();
         index
     }
@@ -71,11 +73,14 @@ impl<A: Address> ServiceIndex<A> {
     }
 
     pub(crate) fn update(&mut self, updates: ServiceUpdates<A>) -> ServiceChange<A> {
-        let mut change = ServiceChange { old: Vec::new(), new: Vec::new(), affects_node_ports: false };
+        let mut change = ServiceChange { old: Vec::new(), new: Vec::new(), node_ports: Vec::new() };
         for (key, mut new) in updates {
             let old = self.services.remove(&key).unwrap_or_default();
             if old != new {
-                change.affects_node_ports |= !old.iter().filter_map(node_port).eq(new.iter().filter_map(node_port));
+                if !old.iter().filter_map(node_port).eq(new.iter().filter_map(node_port)) {
+                    change.node_ports.extend(old.iter().chain(&new).filter_map(node_port).map(|(port, _)| port));
+                    self.replace_node_ports(&old, &new);
+                }
                 change.old.extend(old);
                 change.new.extend_from_slice(&new);
             }
@@ -84,16 +89,27 @@ impl<A: Address> ServiceIndex<A> {
                 self.services.insert(key, new);
             }
         }
-        if change.affects_node_ports {
+        if self.has_duplicate_node_ports && !change.node_ports.is_empty() {
             self.index_node_ports();
         }
         change
     }
 
+    /// The result is only correct without duplicates.
+    fn replace_node_ports(&mut self, old: &[ServicePort<A>], new: &[ServicePort<A>]) {
+        for (port, _) in old.iter().filter_map(node_port) {
+            self.node_ports.remove(&port);
+        }
+        for (port, name) in new.iter().filter_map(node_port) {
+            self.has_duplicate_node_ports |= self.node_ports.insert(port, name.to_owned()).is_some();
+        }
+    }
+
     fn index_node_ports(&mut self) {
         self.node_ports.clear();
-        for (port, name) in self.services.values().flatten().filter_map(node_port) {
-            self.node_ports.entry(port).or_insert_with(|| name.to_owned());
+        self.has_duplicate_node_ports = false;
+        for (port, name) in self.services.values().flatten().rev().filter_map(node_port) {
+            self.has_duplicate_node_ports |= self.node_ports.insert(port, name.to_owned()).is_some();
         }
     }
 }

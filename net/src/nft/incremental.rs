@@ -22,6 +22,8 @@ enum SharedKey<A> {
     Hairpin(A),
     /// An external IP or load balancer IP that a Service has requested, whether or not it may use it.
     Requested(A),
+    /// The port on such an address. On the node IP, a node port takes precedence over it.
+    RequestedPort(Protocol, u16),
     /// A Service replaces the node's DNS server.
     DnsReplacement,
 }
@@ -75,14 +77,24 @@ impl<A: Address> SharedKeys<A> {
             port.name.starts_with(DNS_REPLACEMENT_PREFIX)
                 || inputs.dns.is_some_and(|dns| port.cluster_ip == Some(dns.vip))
         };
-        if change.affects_node_ports || change.old.iter().chain(&change.new).any(is_dns) {
+        let guard = PortArbiter::new(inputs);
+        // A node port changes the rules of everything else that has its number, before or after the change.
+        let is_contested = |shared: &Self| {
+            change.node_ports.iter().any(|&(protocol, number)| {
+                shared.0.contains_key(&SharedKey::RequestedPort(protocol, number))
+                    || guard.is_used_on_host(protocol, number)
+            })
+        };
+        if is_contested(&self) || change.old.iter().chain(&change.new).any(is_dns) {
             return None;
         }
-        let guard = PortArbiter::new(inputs);
         let [old, new] =
             [&change.old, &change.new].map(|ports| ports.iter().map(|port| guard.service(port)).collect::<Vec<_>>());
         change.old.iter().flat_map(requests).for_each(|key| self.remove(key));
         change.new.iter().flat_map(requests).for_each(|key| self.add(key));
+        if is_contested(&self) {
+            return None;
+        }
         self.replace(inputs, ids, &old, &new)
     }
 
@@ -122,7 +134,10 @@ impl<A: Address> SharedKeys<A> {
         let mut rules = [before, render_ports(inputs, new, ids)];
         for used in shared {
             let (set, element) = match used {
-                SharedKey::Frontend(..) | SharedKey::Requested(_) | SharedKey::DnsReplacement => return None,
+                SharedKey::Frontend(..)
+                | SharedKey::Requested(_)
+                | SharedKey::RequestedPort(..)
+                | SharedKey::DnsReplacement => return None,
                 SharedKey::ClusterIp(ip) => (SetName::ClusterIps, key::address(ip)),
                 SharedKey::Hairpin(ip) => (SetName::Hairpin, key::pair(ip, ip)),
             };
@@ -144,8 +159,13 @@ fn keys<A: Address>(port: &ServicePort<A>) -> Vec<SharedKey<A>> {
 
 /// The keys of a port before conflict resolution.
 fn requests<A: Address>(port: &ServicePort<A>) -> Vec<SharedKey<A>> {
-    let addresses = port.external_ips.iter().chain(&port.load_balancer_ips).map(|ip| SharedKey::Requested(*ip));
-    addresses.chain(port.name.starts_with(DNS_REPLACEMENT_PREFIX).then_some(SharedKey::DnsReplacement)).collect()
+    let addresses = port.external_ips.iter().chain(&port.load_balancer_ips);
+    let mut all: Vec<SharedKey<A>> = addresses.map(|ip| SharedKey::Requested(*ip)).collect();
+    if !all.is_empty() {
+        all.push(SharedKey::RequestedPort(port.protocol, port.port));
+    }
+    all.extend(port.name.starts_with(DNS_REPLACEMENT_PREFIX).then_some(SharedKey::DnsReplacement));
+    all
 }
 
 #[cfg(test)]
@@ -157,11 +177,12 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
-    use crate::config::DnsRedirect;
+    use crate::config::{DnsRedirect, HostPort};
     use crate::conntrack::stale;
+    use crate::listening_ports::Listeners;
     use crate::nft::diff;
     use crate::nft::render::render;
-    use crate::service::{Endpoint, ServiceKey, ServiceUpdates, TrafficPolicy};
+    use crate::service::{Endpoint, ServiceIndex, ServiceKey, ServiceTable, ServiceUpdates, TrafficPolicy};
 
     const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
@@ -240,6 +261,8 @@ mod tests {
                 let shared = SharedKeys::new(&inputs);
                 let updates: ServiceUpdates = (0..rng.random_range(1..3)).map(|_| random_service(&mut rng)).collect();
                 let change = inputs.services.update(updates);
+                let rebuilt: ServiceIndex = ServiceTable { ports: inputs.services.ports().cloned().collect() }.into();
+                assert_eq!(inputs.services.node_ports(), rebuilt.node_ports());
                 shared.update(&inputs, &mut ids, &change)
             };
             let known_ids = ids.count();
@@ -283,6 +306,49 @@ mod tests {
         inputs.services.update(all.map(|(key, port)| (key, vec![port])).collect());
         let rules = render(&inputs, ids);
         (inputs, rules)
+    }
+
+    /// Changes the node port of one Service, and returns the number of rendered chains and elements.
+    fn set_node_port(inputs: &mut Inputs, node_port: Option<u16>) -> Option<usize> {
+        let mut ids = StableIds::default();
+        let (shared, mut applied) = (SharedKeys::new(inputs), render(inputs, &mut ids));
+        let (key, port) = service(100, vec![endpoint(7)]);
+        let change = inputs.services.update([(key, vec![ServicePort { node_port, ..port }])].into());
+        let (_, PartialUpdate { rules: [old, new], .. }) = shared.update(inputs, &mut ids, &change)?;
+        let count = new.chains.len() + new.sets.values().flatten().count();
+        applied.replace_part(&old, new);
+        assert_eq!(applied, render(inputs, &mut ids));
+        Some(count)
+    }
+
+    #[test]
+    fn a_node_port_change_renders_one_service_in_any_cluster() {
+        for services in [10, 1_000] {
+            let (mut inputs, _) = cluster(services, &mut StableIds::default());
+            let counts = [Some(30_000), Some(30_001), None].map(|node_port| set_node_port(&mut inputs, node_port));
+            assert_eq!(counts, [Some(6), Some(6), Some(4)]);
+        }
+    }
+
+    #[test]
+    fn a_contested_node_port_needs_the_whole_ruleset() {
+        let (mut inputs, _) = cluster(1, &mut StableIds::default());
+        let (any, loopback) = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST);
+        inputs.listeners = Listeners::from([(Protocol::Udp, any, 30_000), (Protocol::Udp, loopback, 30_001)]);
+        let host_port =
+            HostPort { host_ip: Some(NODE), host_ip6: None, host_port: 30_002, pod_port: 53, protocol: Protocol::Udp };
+        inputs.host_ports = vec![(endpoint(2).ip, host_port)];
+        let (key, port) = service(200, vec![endpoint(8)]);
+        let other = ServicePort { port: 30_003, external_ips: vec![NODE], node_port: Some(30_004), ..port };
+        inputs.services.update([(key, vec![other])].into());
+        for number in 30_000..=30_004 {
+            assert_eq!(
+                [Some(number), None].map(|node_port| set_node_port(&mut inputs, node_port)),
+                [None; 2],
+                "{number}"
+            );
+        }
+        assert!(set_node_port(&mut inputs, Some(30_005)).is_some());
     }
 
     #[test]

@@ -61,10 +61,21 @@ impl<'a, A: Address> PortArbiter<'a, A> {
     pub(crate) fn host_exceptions(&self) -> BTreeSet<(Protocol, A, u16)> {
         let host_ports = self.inputs.host_ports.iter().map(|(_, port)| (port.protocol, port.host_port));
         let wanted: BTreeSet<_> = host_ports.chain(self.node_ports.keys().copied()).collect();
+        self.bound_addresses().filter(|(protocol, _, port)| wanted.contains(&(*protocol, *port))).collect()
+    }
+
+    /// The specific addresses and ports that belong to the host.
+    fn bound_addresses(&self) -> impl Iterator<Item = (Protocol, A, u16)> {
         // Peers test this node's kernel at the gateway address, where the DNS server is too. Nothing listens there.
         let probes = self.dns().map(|(_, gateway, _)| (Protocol::Tcp, gateway, crate::PROBE_PORT));
-        let all = self.inputs.listeners.single().chain(self.dns()).chain(probes);
-        all.filter(|(protocol, _, port)| wanted.contains(&(*protocol, *port))).collect()
+        self.inputs.listeners.single().chain(self.dns()).chain(probes)
+    }
+
+    /// Whether a host process or a pod's host port has this port, on any address.
+    pub(crate) fn is_used_on_host(&self, protocol: Protocol, number: u16) -> bool {
+        self.inputs.listeners.everywhere(protocol, number)
+            || self.bound_addresses().any(|(of, _, port)| (of, port) == (protocol, number))
+            || self.inputs.host_ports.iter().any(|(_, port)| (port.protocol, port.host_port) == (protocol, number))
     }
 
     /// Service ports whose node port is used by a host process on the node IP.
