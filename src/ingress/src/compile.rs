@@ -464,6 +464,13 @@ pub(super) fn find(
     Ok((format!("backend/{namespace}/{}/{}", wanted.name, found.port), found, service))
 }
 
+/// The namespace, Service name and port number in a key from [`find`].
+pub(super) fn parse_backend_key(key: &str) -> Option<(&str, &str, i32)> {
+    let (namespace, rest) = key.strip_prefix("backend/")?.split_once('/')?;
+    let (name, port) = rest.split_once('/')?;
+    Some((namespace, name, port.parse().ok()?))
+}
+
 pub(super) fn text(secret: &Secret, key: &str) -> String {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
@@ -492,6 +499,9 @@ pub(super) fn app_protocol(name: Option<&str>) -> Protocol {
 
 /// The endpoints of a Service port: the ready ones, or else those that are terminating but still serving. A dual-stack
 /// pod counts once, with its IPv4 address.
+///
+/// Most endpoint changes cause no compilation. If another entry depends on the result, add that case to
+/// `controller::backends`.
 pub(super) fn endpoints(slices: &SlicesByService<'_>, service: &Service, port: &ServicePort) -> Vec<SocketAddr> {
     let name = port.name.as_deref().unwrap_or_default();
     let those = |fits: fn(&Endpoint) -> bool| {

@@ -3,16 +3,19 @@
 //!
 //! Services, EndpointSlices and referenced Secrets are watched only while rk has an Ingress to serve.
 
+mod backends;
 mod excluded_nodes;
 mod gateway_services;
 pub mod handover;
 mod host_recorder;
 mod informers;
+mod node_table;
 mod record_store;
 mod report;
 mod used_services;
 
 use self::informers::{GatewayApi, SYNC_TIMEOUT, Sources};
+use self::node_table::{NodeStream, TableReceiver, TableSender, latest};
 use self::record_store::RecordStore;
 use self::report::StatusReporter;
 use crate::acme::CertificateRenewer;
@@ -20,10 +23,9 @@ use crate::classes::{is_served, missing};
 use crate::compile::{Compiled, Problem, class_config_maps, config_maps, secrets};
 use crate::gateways::{Gateways, ReservedPorts, StatusUpdate};
 use crate::hosts::records::{HostRecords, HostUse};
-use crate::table_delta::{Line, TableEntries, difference};
 use crate::traefik::Traefik;
 use bytes::Bytes;
-use client::{Informer, Informers};
+use client::{Informer, Informers, Subscription};
 use futures::{Stream, stream};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube::Client;
@@ -47,6 +49,7 @@ struct RoutingState {
     traefik: Traefik,
     /// Ingresses whose IngressClass does not exist.
     unknown_class: Vec<Arc<Ingress>>,
+    /// Its entries move to the table for nodes before the state is published.
     compiled: Compiled,
     /// The status of Gateways, GatewayClasses and routes.
     findings: Vec<StatusUpdate>,
@@ -54,7 +57,7 @@ struct RoutingState {
     gateways: Vec<Arc<Gateway>>,
     /// The LoadBalancer Services that give them addresses.
     gateway_services: gateway_services::ServiceNames,
-    /// Nodes that are excluded from serving ingress traffic.
+    /// Nodes that are excluded from serving ingress traffic. They move to the table for nodes too.
     excluded_nodes: BTreeSet<String>,
     /// The hosts and ports in use, earliest first.
     host_uses: Vec<HostUse>,
@@ -63,12 +66,6 @@ struct RoutingState {
 }
 
 impl RoutingState {
-    /// The routing table for a node.
-    fn entries_for(&self, node: &str) -> &TableEntries {
-        static NOTHING: TableEntries = TableEntries::new();
-        if self.excluded_nodes.contains(node) { &NOTHING } else { &self.compiled.pieces }
-    }
-
     /// Adds a problem for each Ingress whose class does not exist.
     fn with_unknown_class_problems(mut self, ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> Self {
         for ingress in ingresses {
@@ -102,17 +99,7 @@ pub struct IngressServer {
     pool: AddressPool,
     /// Whether the Gateway API CRDs exist.
     defined: Arc<watch::Sender<bool>>,
-    state: Arc<OnceLock<StateReceiver>>,
-}
-
-/// The state of one node's stream.
-struct NodeStream {
-    node: String,
-    state: StateReceiver,
-    /// The last state sent. It is shared, so that connections do not each copy the table.
-    sent: Arc<RoutingState>,
-    enabled: bool,
-    begun: bool,
+    outputs: Arc<OnceLock<(StateReceiver, TableReceiver)>>,
 }
 
 impl IngressServer {
@@ -130,7 +117,7 @@ impl IngressServer {
             own_ports,
             pool,
             defined: Arc::new(watch::Sender::new(false)),
-            state: Arc::default(),
+            outputs: Arc::default(),
         }
     }
 
@@ -139,24 +126,29 @@ impl IngressServer {
         self.defined.send_replace(true);
     }
 
-    /// Subscribes to the routing state. The first call starts the compiler task, which ends with the informers.
-    fn subscribe(&self) -> StateReceiver {
-        let begin = || {
-            let (sender, receiver) = watch::channel(None);
+    /// The outputs of the compiler task. The first call starts that task, which ends with the informers.
+    fn outputs(&self) -> &(StateReceiver, TableReceiver) {
+        self.outputs.get_or_init(|| {
+            let ((state_sender, state), (table_sender, tables)) = (watch::channel(None), watch::channel(None));
+            let (informers, defined) = (self.informers.clone(), self.defined.subscribe());
             let reserved = (self.own_ports.clone(), !self.pool.is_empty());
-            self.threads.spawn(run(self.informers.clone(), self.enabled, reserved, self.defined.subscribe(), sender));
-            receiver
-        };
-        self.state.get_or_init(begin).clone()
+            self.threads.spawn(run(informers, self.enabled, reserved, defined, state_sender, table_sender));
+            (state, tables)
+        })
+    }
+
+    /// Subscribes to the routing state, which changes only with a compilation.
+    fn subscribe(&self) -> StateReceiver {
+        self.outputs().0.clone()
     }
 
     /// A streaming response for a node that lasts as long as the connection. It contains private keys, so the caller
     /// must check that the node is registered.
     pub fn stream(&self, node: &str) -> impl Stream<Item = Bytes> + Send + use<> {
-        let feed = NodeStream::new(node, self.subscribe(), self.enabled);
+        let feed = NodeStream::new(node, self.outputs().1.clone(), self.enabled);
         stream::unfold(feed, |mut feed| async move {
             let lines = feed.next().await?;
-            Some((Bytes::from(lines), feed))
+            Some((lines, feed))
         })
     }
 
@@ -179,33 +171,6 @@ impl IngressServer {
     }
 }
 
-impl NodeStream {
-    fn new(node: &str, state: StateReceiver, enabled: bool) -> Self {
-        Self { node: node.to_owned(), state, sent: Arc::default(), enabled, begun: false }
-    }
-
-    async fn next(&mut self) -> Option<String> {
-        if !self.enabled && !std::mem::replace(&mut self.begun, true) {
-            return Some(text(&Line::Off));
-        }
-        loop {
-            let world = self.state.wait_for(Option::is_some).await.ok()?.clone().unwrap_or_default();
-            let lines = difference(self.sent.entries_for(&self.node), world.entries_for(&self.node));
-            self.sent = world;
-            if self.enabled && (!lines.is_empty() || !self.begun) {
-                self.begun = true;
-                return Some(lines.iter().chain([&Line::Complete]).map(text).collect());
-            }
-            self.state.changed().await.ok()?;
-        }
-    }
-}
-
-/// Encodes one line of the stream to nodes as JSON, with its newline. Encoding a `Line` cannot fail.
-fn text(line: &Line) -> String {
-    serde_json::to_string(line).map(|text| text + "\n").unwrap_or_default()
-}
-
 /// Issues ACME certificates for the Ingresses that request them.
 async fn issue_certificates(mut issuer: CertificateRenewer, mut state_channel: StateReceiver) {
     loop {
@@ -226,11 +191,13 @@ async fn run(
     (own_ports, pool): (ReservedPorts, bool),
     mut defined: watch::Receiver<bool>,
     state_channel: watch::Sender<Option<Arc<RoutingState>>>,
+    tables: TableSender,
 ) {
     let ingresses: Informer<Ingress> = informers.of();
     let mut changes = ingresses.subscribe();
     if !enabled {
         state_channel.send_replace(Some(Arc::default()));
+        tables.send_replace(Some(Arc::default()));
         while changes.next().await.is_some() {}
         return;
     }
@@ -274,16 +241,37 @@ async fn run(
         };
         world.is_complete = is_complete;
         world.excluded_nodes.extend(excluded_nodes::recorded(&records));
+        let entries = std::mem::take(&mut world.compiled.pieces);
+        let table = latest(&tables).replaced(entries, std::mem::take(&mut world.excluded_nodes));
+        tables.send_replace(Some(Arc::new(table)));
         state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &installed))));
-        let alive = tokio::select! {
-            change = changes.next() => change.is_some(),
-            () = wake.notified() => true,
-            changed = defined.changed(), if api.is_none() => changed.is_ok(),
-        };
-        if !alive {
+        if !next_compilation(&mut changes, &wake, &mut defined, api.as_ref(), sources.as_ref(), &tables).await {
             return;
         }
         tokio::time::sleep(DEBOUNCE_DELAY).await;
+    }
+}
+
+/// Keeps the endpoints up to date until a change needs a compilation. Returns false if the informers have stopped.
+async fn next_compilation(
+    ingresses: &mut Subscription<Ingress>,
+    wake: &Notify,
+    defined: &mut watch::Receiver<bool>,
+    api: Option<&GatewayApi>,
+    sources: Option<&Sources>,
+    tables: &TableSender,
+) -> bool {
+    let endpoints = async {
+        match sources {
+            Some(sources) => sources.follow_endpoints(tables, api.is_some_and(GatewayApi::has_transports)).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        change = ingresses.next() => change.is_some(),
+        () = wake.notified() => true,
+        changed = defined.changed(), if api.is_none() => changed.is_ok(),
+        () = endpoints => true,
     }
 }
 
@@ -291,28 +279,63 @@ async fn run(
 mod tests {
     use super::*;
     use crate::gateways::CONTROLLER;
-    use crate::table_delta::TableEntry;
+    use crate::table_delta::{Line, TableEntries, TableEntry};
     use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::Service;
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use objects::gateway::{GatewayClass, GatewayClassSpec};
+    use serde_json::json;
 
-    #[tokio::test]
-    async fn excluded_node_gets_an_empty_table() {
-        let pieces = TableEntries::from([(
-            "answers".to_owned(),
-            TableEntry::Answers([("/a".to_owned(), "b".to_owned())].into()),
-        )]);
-        let compiled = Compiled { pieces, ..Compiled::default() };
-        let world =
-            RoutingState { compiled, excluded_nodes: BTreeSet::from(["edge".to_owned()]), ..RoutingState::default() };
-        let world = Arc::new(world);
-        let (_told, receiver) = watch::channel(Some(world.clone()));
-        let complete = text(&Line::Complete);
-        assert_eq!(NodeStream::new("edge", receiver.clone(), true).next().await, Some(complete.clone()));
-        let mut front = NodeStream::new("front", receiver, true);
-        let lines = front.next().await.unwrap();
-        assert!(lines.ends_with(&complete) && lines.contains("/a"), "{lines}");
-        assert!(Arc::ptr_eq(&front.sent, &world), "what was sent is not copied");
+    fn start(fake: &FakeApi) -> IngressServer {
+        let (informers, ports) = (Informers::new(fake.client()), ReservedPorts::default());
+        let server = IngressServer::new(informers, Handle::current(), true, ports, AddressPool::default());
+        server.gateways_are_defined();
+        server
+    }
+
+    fn put_endpoints(fake: &FakeApi, name: &str, pods: &[u8]) {
+        let pods: Vec<_> = pods.iter().map(|pod| json!({"addresses": [format!("10.42.0.{pod}")]})).collect();
+        let metadata = json!({"namespace": "shop", "name": name, "labels": {"kubernetes.io/service-name": name}});
+        let slice = json!({"metadata": metadata, "addressType": "IPv4", "endpoints": pods, "ports": [{"port": 8080}]});
+        fake.put(&serde_json::from_value::<EndpointSlice>(slice).unwrap()).unwrap();
+    }
+
+    /// Adds an Ingress and a Service with one endpoint.
+    fn put_application(fake: &FakeApi, name: &str) {
+        let metadata = json!({"namespace": "shop", "name": name});
+        let service = json!({"metadata": metadata, "spec": {"ports": [{"port": 80}]}});
+        fake.put(&serde_json::from_value::<Service>(service).unwrap()).unwrap();
+        put_endpoints(fake, name, &[2]);
+        let backend = json!({"service": {"name": name, "port": {"number": 80}}});
+        let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
+        let spec = json!({"rules": [{"host": format!("{name}.example"), "http": {"paths": [path]}}]});
+        fake.put(&serde_json::from_value::<Ingress>(json!({"metadata": metadata, "spec": spec})).unwrap()).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoint_change_sends_one_backend_without_a_compilation() {
+        let settle = || tokio::time::sleep(Duration::from_secs(20));
+        for count in [1, 50] {
+            let fake = FakeApi::new();
+            (0..count).for_each(|number| put_application(&fake, &format!("web-{number}")));
+            let server = start(&fake);
+            let (mut state, mut stream) = (server.subscribe(), NodeStream::new("a", server.outputs().1.clone(), true));
+            settle().await;
+            stream.next().await.unwrap();
+            state.mark_unchanged();
+            // The loss of the last endpoint can change routes.
+            for (pods, is_compiled) in [(vec![2_u8, 3], false), (vec![3], false), (Vec::new(), true)] {
+                put_endpoints(&fake, "web-0", &pods);
+                settle().await;
+                let text = stream.next().await.unwrap();
+                let lines = serde_json::Deserializer::from_slice(&text).into_iter::<Line>();
+                let lines: Vec<Line> = lines.map(Result::unwrap).collect();
+                let backend = TableEntry::Backend(pods.iter().map(|pod| ([10, 42, 0, *pod], 8080).into()).collect());
+                assert_eq!(lines, [Line::Set("backend/shop/web-0/80".to_owned(), backend), Line::Complete]);
+                assert_eq!(state.has_changed().unwrap(), is_compiled);
+            }
+        }
     }
 
     #[tokio::test]
@@ -324,7 +347,7 @@ mod tests {
         let (defined, (sender, mut state_channel)) = (watch::Sender::new(true), watch::channel(None));
         let informers = Informers::new(fake.client());
         tokio::select! {
-            () = run(informers, true, (ReservedPorts::default(), false), defined.subscribe(), sender) => panic!("it has ended"),
+            () = run(informers, true, (ReservedPorts::default(), false), defined.subscribe(), sender, TableSender::new(None)) => panic!("it has ended"),
             world = state_channel.wait_for(Option::is_some) => assert_eq!(world.unwrap().clone().unwrap().findings.len(), 1),
         }
     }
@@ -334,8 +357,11 @@ mod tests {
         let has_conflict = |state: &Option<Arc<RoutingState>>| {
             state.iter().flat_map(|state| &state.compiled.problems).any(|problem| problem.reason == "HostTaken")
         };
-        let state = server.subscribe().wait_for(has_conflict).await.unwrap().clone().unwrap();
-        crate::table_delta::table(&state.compiled.pieces).hosts["shop.example"].clone()
+        server.subscribe().wait_for(has_conflict).await.unwrap();
+        let table = server.outputs().1.borrow().clone().unwrap();
+        let entries: TableEntries =
+            table.entries.iter().map(|(key, entry)| (key.clone(), TableEntry::clone(entry))).collect();
+        crate::table_delta::table(&entries).hosts["shop.example"].clone()
     }
 
     #[tokio::test]
@@ -348,15 +374,9 @@ mod tests {
             let ingress = serde_json::json!({"metadata": metadata, "spec": spec});
             fake.put(&serde_json::from_value::<Ingress>(ingress).unwrap()).unwrap();
         };
-        let start = || {
-            let (informers, ports) = (Informers::new(fake.client()), ReservedPorts::default());
-            let server = IngressServer::new(informers, Handle::current(), true, ports, AddressPool::default());
-            server.gateways_are_defined();
-            server
-        };
         put("a", 1, "mine.example");
         put("b", 2, "shop.example");
-        let (leader, stop) = (start(), CancellationToken::new());
+        let (leader, stop) = (start(&fake), CancellationToken::new());
         tokio::spawn(leader.clone().report(fake.client(), stop.clone()));
         let is_committed =
             |fake: &FakeApi| fake.get::<k8s_openapi::api::core::v1::ConfigMap>("kube-system", "rk-hosts");
@@ -364,6 +384,6 @@ mod tests {
         stop.cancel();
         put("a", 1, "shop.example");
         put("b", 2, "shop.example");
-        assert_eq!(owners_after_conflict(&start()).await, ["b"]);
+        assert_eq!(owners_after_conflict(&start(&fake)).await, ["b"]);
     }
 }

@@ -2,7 +2,8 @@
 //! large: an HTTPRoute expands to the product of its hosts, matches and backends, and an Ingress copies its password
 //! list to each path.
 //!
-//! Compilation work is limited too, because servers recompile all namespaces whenever a pod is added or removed.
+//! Compilation work is limited too, because servers recompile all namespaces whenever a route or an object that it
+//! refers to changes.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

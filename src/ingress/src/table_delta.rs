@@ -6,6 +6,7 @@
 //! change. After a broken connection the stream starts over.
 
 pub use crate::compat::in_table_delta::*;
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -75,9 +76,18 @@ pub enum Line {
 
 /// The lines that turn `before` into `now`.
 pub fn difference(before: &TableEntries, now: &TableEntries) -> Vec<Line> {
+    changed_lines(before, now)
+}
+
+/// Like [`difference`], also for shared entries.
+pub(crate) fn changed_lines<E>(before: &BTreeMap<String, E>, now: &BTreeMap<String, E>) -> Vec<Line>
+where
+    E: Borrow<TableEntry> + PartialEq,
+{
     let gone = before.keys().filter(|key| !now.contains_key(*key)).cloned().map(Line::Gone);
     let new = now.iter().filter(|(key, piece)| before.get(*key) != Some(*piece));
-    gone.chain(new.map(|(key, piece)| Line::Set(key.clone(), piece.clone()))).collect()
+    gone.chain(new.map(|(key, piece)| Line::Set(key.clone(), <E as Borrow<TableEntry>>::borrow(piece).clone())))
+        .collect()
 }
 
 /// Builds the proxy's table from all entries.

@@ -1,7 +1,9 @@
-//! The informers that the Ingress controller reads. Each change that can affect the table wakes the given `Notify`.
+//! The informers that the Ingress controller reads. Each change that can affect the table wakes the given `Notify`,
+//! except for the changes of EndpointSlices, which [`Sources::follow_endpoints`] handles.
 
+use super::node_table::{TableSender, latest};
 use super::used_services::UsedServices;
-use super::{RoutingState, gateway_services};
+use super::{DEBOUNCE_DELAY, RoutingState, backends, gateway_services};
 use crate::acme::{self, CHALLENGES};
 use crate::compile::{CompileInputs, compile};
 use crate::gateways::Gateways;
@@ -37,6 +39,7 @@ pub(super) struct Sources {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     used_services: UsedServices,
+    endpoints_changed: Arc<Notify>,
     namespaces: Informer<Namespace>,
     /// The ACME challenge responses.
     challenges: Informer<ConfigMap>,
@@ -128,10 +131,10 @@ impl Sources {
         let challenges: Informer<ConfigMap> = informers.scoped(scope);
         let labels = Some(format!("{}={}", INGRESS_DISABLED_LABEL.0, INGRESS_DISABLED_LABEL.1));
         let excluded_nodes: Informer<Node> = informers.scoped(Scope { labels, ..Scope::default() });
-        let used_services = UsedServices::default();
+        let (used_services, endpoints_changed) = (UsedServices::default(), Arc::new(Notify::new()));
         let followed = [
             used_services.notify_on_change(&services, wake),
-            used_services.notify_on_change(&slices, wake),
+            used_services.notify_on_change(&slices, &endpoints_changed),
             namespaces.notify_on_change(wake),
             challenges.notify_on_change(wake),
             excluded_nodes.notify_on_change(wake),
@@ -140,6 +143,7 @@ impl Sources {
             services,
             slices,
             used_services,
+            endpoints_changed,
             namespaces,
             challenges,
             excluded_nodes,
@@ -219,6 +223,32 @@ impl Sources {
             host_uses: hosts.uses(),
             is_complete: false,
         }
+    }
+
+    /// Applies endpoint changes to the backends of the latest table, until one needs a compilation. Cancel it only to
+    /// compile.
+    pub(super) async fn follow_endpoints(&self, tables: &TableSender, has_transports: bool) {
+        loop {
+            self.endpoints_changed.notified().await;
+            if !self.update_backends(tables, has_transports) {
+                return;
+            }
+            tokio::time::sleep(DEBOUNCE_DELAY).await;
+        }
+    }
+
+    /// Returns false if the table must be compiled.
+    fn update_backends(&self, tables: &TableSender, has_transports: bool) -> bool {
+        let (table, slices) = (latest(tables), self.slices.list());
+        let service = |namespace: &str, name: &str| self.services.get(namespace, name);
+        let Some(changed) = backends::changed(&table.entries, service, &SlicesByService::new(&slices), has_transports)
+        else {
+            return false;
+        };
+        if !changed.is_empty() {
+            tables.send_replace(Some(Arc::new(table.updated(changed))));
+        }
+        true
     }
 
     /// Returns the LoadBalancer Services that provide the Gateways' addresses.
@@ -336,6 +366,10 @@ impl GatewayApi {
         let traefik =
             [self.ingress_routes.is_synced(), self.ingress_tcp_routes.is_synced(), self.ingress_udp_routes.is_synced()];
         [gateways, routes, traefik] == [[true; 3]; 3]
+    }
+
+    pub(super) fn has_transports(&self) -> bool {
+        !self.transports.is_empty()
     }
 
     pub(super) fn traefik(&self, classes: &[Arc<IngressClass>]) -> Traefik {

@@ -1,4 +1,4 @@
-//! Filters the changes of Services and EndpointSlices, so that only those that can affect the table cause a compilation.
+//! Filters the changes of Services and EndpointSlices, so that only those that can affect the table cause an update.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
