@@ -35,8 +35,9 @@ impl GatewayServices {
         Self { client, pool, applied: BTreeMap::new() }
     }
 
-    /// Applies missing or changed Services and deletes those without a Gateway.
-    pub(super) async fn reconcile(&mut self, world: &RoutingState) {
+    /// Applies missing or changed Services and deletes those without a Gateway. Returns false if a write has failed.
+    pub(super) async fn reconcile(&mut self, world: &RoutingState) -> bool {
+        let mut is_written = true;
         let wanted: BTreeMap<_, _> = world.gateways.iter().filter_map(|gateway| service(gateway, &self.pool)).collect();
         self.applied.retain(|name, _| wanted.contains_key(name));
         for (name, service) in &wanted {
@@ -46,15 +47,20 @@ impl GatewayServices {
             let api: Api<Service> = Api::namespaced(self.client.clone(), &name.0);
             match api.patch(&name.1, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(service)).await {
                 Ok(_) => drop(self.applied.insert(name.clone(), service.clone())),
-                Err(error) => log_failure(name, &error),
+                Err(error) => {
+                    log_failure(name, &error);
+                    is_written = false;
+                }
             }
         }
         for name in world.gateway_services.iter().filter(|name| !wanted.contains_key(*name)) {
             let api: Api<Service> = Api::namespaced(self.client.clone(), &name.0);
             if let Err(error) = client::retry::optional(api.delete(&name.1, &DeleteParams::default()).await) {
                 log_failure(name, &error);
+                is_written = false;
             }
         }
+        is_written
     }
 }
 

@@ -5,6 +5,7 @@ use super::gateway_services::GatewayServices;
 use super::{RoutingState, StateReceiver};
 use crate::compile::Problem;
 use crate::gateways::StatusUpdate;
+use client::backoff::Backoff;
 use client::{Api, EventRecorder, EventType, Informer};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -30,6 +31,8 @@ use std::time::Duration;
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The reasons of problems that no later object can fix. They are reported without delay.
 const IMMEDIATE_REASONS: [&str; 1] = ["HostTaken"];
+/// The longest delay before a failed write is retried.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// Writes status and Events.
 pub(super) struct StatusReporter {
@@ -52,15 +55,21 @@ impl StatusReporter {
     pub(super) async fn run(mut self, mut state: StateReceiver) {
         let mut changes = self.nodes.subscribe();
         self.nodes.synced().await;
+        let mut backoff = Backoff::new(REPORT_DELAY, MAX_RETRY_DELAY);
         loop {
             let world = state.borrow_and_update().clone();
+            let mut is_written = true;
             if let Some(world) = &world {
                 self.record_events(world, true);
-                self.write(world).await;
+                is_written = self.write(world).await;
+            }
+            if is_written {
+                backoff.reset();
             }
             let alive = tokio::select! {
                 changed = state.changed() => changed.is_ok(),
                 change = changes.next() => change.is_some(),
+                () = tokio::time::sleep(backoff.next_delay()), if !is_written => true,
             };
             if !alive {
                 return;
@@ -119,18 +128,21 @@ impl StatusReporter {
         }
     }
 
-    async fn write(&mut self, world: &RoutingState) {
+    /// Returns false if a write has failed.
+    async fn write(&mut self, world: &RoutingState) -> bool {
         let nodes = self.nodes.list();
         let (places, closed) = (node_addresses(&nodes), unavailable_ports(&nodes));
         let findings: Vec<StatusUpdate> =
             world.findings.iter().map(|finding| finding.with_unavailable_ports(&closed)).collect();
         self.write_findings(&findings, &places).await;
-        self.write_ingress_status(world, &places).await;
-        self.gateway_services.reconcile(world).await;
+        let has_ingress_status = self.write_ingress_status(world, &places).await;
+        let has_services = self.gateway_services.reconcile(world).await;
+        self.written.0.len() == findings.len() && has_ingress_status && has_services
     }
 
-    /// Updates the addresses in the status of Ingresses.
-    async fn write_ingress_status(&self, world: &RoutingState, places: &Value) {
+    /// Updates the addresses in the status of Ingresses. Returns false if a write has failed.
+    async fn write_ingress_status(&self, world: &RoutingState, places: &Value) -> bool {
+        let mut is_written = true;
         for ingress in &world.ingresses {
             let status = serde_json::to_value(&ingress.status).unwrap_or_default();
             if *status.pointer("/loadBalancer/ingress").unwrap_or(&json!([])) == *places {
@@ -144,8 +156,10 @@ impl StatusReporter {
             let written = api.patch_status(name, &PatchParams::default(), &patch).await;
             if let Err(error) = client::retry::optional(written) {
                 tracing::warn!(namespace, name, error = %client::format_error(&error), "cannot update the status of an Ingress");
+                is_written = false;
             }
         }
+        is_written
     }
 }
 
@@ -298,6 +312,29 @@ fn serves_ingress(node: &Node) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_status_write_is_retried_without_a_change() {
+        let fake = FakeApi::new();
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}],
+            "addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]});
+        fake.put(&serde_json::from_value::<Node>(json!({"metadata": {"name": "a"}, "status": status})).unwrap())
+            .unwrap();
+        let ingress: Ingress =
+            serde_json::from_value(json!({"metadata": {"namespace": "shop", "name": "web"}})).unwrap();
+        fake.put(&ingress).unwrap();
+        // The reporter writes up to three times for the Node that it finds at startup.
+        (0..5).for_each(|_| fake.fail_once("PATCH", "/status", Failure::new(403, "Forbidden", "denied")));
+        let state = RoutingState { ingresses: vec![Arc::new(ingress)], ..RoutingState::default() };
+        let (_sender, state) = tokio::sync::watch::channel(Some(Arc::new(state)));
+        let informers = Informers::new(fake.client());
+        let reporter = StatusReporter::new(fake.client(), informers.of(), AddressPool::default());
+        tokio::time::timeout(MAX_RETRY_DELAY, reporter.run(state)).await.unwrap_err();
+        let status = json!(fake.get::<Ingress>("shop", "web").unwrap().status);
+        assert_eq!(status["loadBalancer"]["ingress"], json!([{"ip": "10.0.0.1"}]));
+    }
 
     #[test]
     fn taken_host_is_reported_without_delay_and_again_for_a_recreated_object() {
