@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full};
-use tokio::time::Sleep;
+use tokio::time::Instant;
 
 use super::budget::cost;
 use super::concurrency_limit::ConcurrencyPermit;
@@ -124,24 +124,23 @@ impl http_body::Body for Upload {
 
 /// A response body that is streamed to the client. The backend connection returns to the pool afterwards.
 pub(crate) struct Download {
-    body: CountedBody,
-    ended: bool,
-    idle_timeout: Duration,
-    idle_timer: Option<Pin<Box<Sleep>>>,
-    pool: Arc<Pool>,
+    /// `None` only while it is dropped.
     link: Option<PooledConnection>,
+    idle_timeout: Duration,
+    /// Set while the backend is silent.
+    deadline: Option<Instant>,
+    pool: Arc<Pool>,
     _held: Option<ConcurrencyPermit>,
 }
 
 impl Download {
     pub(crate) fn new(
-        body: CountedBody,
+        link: PooledConnection,
         idle_timeout: Duration,
         pool: Arc<Pool>,
-        link: PooledConnection,
         held: Option<ConcurrencyPermit>,
     ) -> Self {
-        Self { body, ended: false, idle_timeout, idle_timer: None, pool, link: Some(link), _held: held }
+        Self { link: Some(link), idle_timeout, deadline: None, pool, _held: held }
     }
 }
 
@@ -149,33 +148,30 @@ impl http_body::Body for Download {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let this = &mut *self;
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let this = self.get_mut();
         let Some(link) = &mut this.link else { return Poll::Ready(None) };
-        if let Poll::Ready(frame) = link.poll_frame(&mut this.body, cx) {
-            this.idle_timer = None;
-            this.ended = frame.is_none();
+        if let Poll::Ready(frame) = Pin::new(&mut *link).poll_frame(cx) {
+            this.deadline = None;
             return Poll::Ready(frame);
         }
-        let idle_timeout = this.idle_timeout;
-        let silence = this.idle_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle_timeout)));
-        std::task::ready!(silence.as_mut().poll(cx));
+        let deadline = *this.deadline.get_or_insert_with(|| Instant::now() + this.idle_timeout);
+        std::task::ready!(link.timer.poll_until(deadline, cx));
         Poll::Ready(Some(Err("timed out reading the response body from the backend".into())))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.link.as_ref().is_none_or(PooledConnection::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.link.as_ref().map(PooledConnection::size_hint).unwrap_or_default()
     }
 }
 
 impl Drop for Download {
     fn drop(&mut self) {
-        let ended = self.ended || self.body.is_end_stream();
-        if let Some(link) = self.link.take().filter(|_| ended) {
+        if let Some(link) = self.link.take() {
             self.pool.checkin(link);
         }
     }

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use http::Version;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -26,7 +27,7 @@ pub(crate) struct ConnectionUsage {
     pub(crate) charge: Arc<Charge>,
     /// Cancelled to close the connection at once.
     pub(crate) disconnect: CancellationToken,
-    /// Notified on each request.
+    /// Notified on each HTTP/2 request.
     pub(crate) requested: Notify,
     pub(crate) interim: InterimQueue,
     requests: Mutex<Vec<Weak<InFlight>>>,
@@ -91,7 +92,9 @@ impl ConnectionUsage {
             requests.retain(|request| request.strong_count() > 0);
         }
         requests.push(Arc::downgrade(request));
-        self.requested.notify_one();
+        if request.version == Version::HTTP_2 {
+            self.requested.notify_one();
+        }
     }
 
     fn requests(&self) -> Vec<Arc<InFlight>> {

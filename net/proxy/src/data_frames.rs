@@ -239,7 +239,7 @@ impl Wake for Reader {
     }
 }
 
-/// The body of a client's request or of a backend's response.
+/// The body of a client's request or of an HTTP/2 backend's response.
 pub(crate) enum CountedBody {
     /// An HTTP/1.1 body, or an empty one.
     Plain(Incoming),

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::client_certificates::ClientIdentity;
 use super::expansion::Expansion;
-use super::headers::value;
+use super::headers::{FORWARDED_FOR, FORWARDED_PROTO, value};
 use super::match_budget::TooLong;
 use super::match_conditions::ListenAddress;
 use super::table::{Cors, NO_CLIENTS, Options, UrlRedirect};
@@ -23,6 +23,8 @@ const DENY_ALL_MESSAGE: &str = "access denied: this route has an unsupported con
 #[derive(Clone, Debug)]
 pub(crate) struct ClientConnection {
     pub(crate) address: SocketAddr,
+    /// The IP of `address`, for the forwarding headers.
+    pub(crate) address_text: HeaderValue,
     /// The listener port, unless it is one of the shared HTTP and HTTPS ports.
     pub(crate) port: Option<u16>,
     pub(crate) listen_address: ListenAddress,
@@ -50,6 +52,7 @@ impl ClientConnection {
         let (address, listen_address) = (SocketAddr::new(address.into(), 4000), ListenAddress::default());
         Self {
             address,
+            address_text: crate::headers::ip_value(address),
             port: None,
             listen_address,
             secure: true,
@@ -178,14 +181,14 @@ pub(crate) fn is_secure(visitor: &ClientConnection, headers: &HeaderMap) -> bool
 
 /// Whether `X-Forwarded-Proto` is `https`, regardless of who set it.
 pub(crate) fn is_forwarded_https(headers: &HeaderMap) -> bool {
-    headers.get("x-forwarded-proto").is_some_and(|scheme| scheme == "https")
+    headers.get(&FORWARDED_PROTO).is_some_and(|scheme| scheme == "https")
 }
 
 /// The client's address: the rightmost `X-Forwarded-For` entry that is not a trusted proxy.
 pub(crate) fn client_address(visitor: &ClientConnection, headers: &HeaderMap) -> SocketAddr {
     let Some(relays) = &visitor.trusted_proxies else { return visitor.address };
     let mut found = visitor.address;
-    let lists = headers.get_all("x-forwarded-for").iter().rev();
+    let lists = headers.get_all(&FORWARDED_FOR).iter().rev();
     for told in lists.flat_map(|list| list.to_str().unwrap_or_default().rsplit(',')) {
         let Ok(ip) = told.trim().parse::<IpAddr>() else { break };
         found = SocketAddr::new(ip, 0);

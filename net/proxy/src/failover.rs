@@ -1,6 +1,7 @@
 //! Connects to one of a backend's endpoints. A dead machine does not refuse a connection, it stays silent. So the next
 //! endpoint is tried after a short delay, while the earlier attempts continue.
 
+use std::borrow::Cow;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -40,7 +41,7 @@ impl ProxyState {
         connect: impl Fn(Arc<Endpoint>) -> F,
     ) -> Result<T, ConnectError> {
         let delay = if session.is_some() { AFFINITY_ATTEMPT_DELAY } else { NEXT_ATTEMPT_DELAY };
-        let mut endpoints = Arc::clone(endpoints);
+        let mut endpoints = Cow::Borrowed(endpoints);
         for _ in 0..MAX_TABLES {
             let candidates = endpoints.candidates(session, self.now());
             if let Some(connection) = self.race(&candidates, delay, &connect).await {
@@ -48,7 +49,7 @@ impl ProxyState {
             }
             let current = self.live.load().backends.get(&endpoints.name).map(|backend| Arc::clone(&backend.endpoints));
             match current.filter(|current| !current.is_same(&endpoints)) {
-                Some(current) => endpoints = current,
+                Some(current) => endpoints = Cow::Owned(current),
                 None if candidates.is_empty() => return Err(ConnectError::NoEndpoint),
                 None => break,
             }

@@ -1,6 +1,8 @@
 //! Header processing: removes hop-by-hop headers, sets the `X-Forwarded-*` headers and applies a route's header
 //! modifiers.
 
+use std::net::SocketAddr;
+
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::early_response::ClientConnection;
@@ -8,23 +10,34 @@ use super::match_budget::TooLong;
 use super::table::HeaderEdits;
 
 // Statics, because a name that is given as a string is validated and copied on each use.
-static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// The headers that identify the client to the backend.
 static FORWARDING_HEADERS: [&HeaderName; 5] =
     [&FORWARDED_FOR, &FORWARDED_PROTO, &FORWARDED_HOST, &FORWARDED_PORT, &REAL_IP];
-static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
-    header::CONNECTION,
-    header::UPGRADE,
-    header::TRANSFER_ENCODING,
-    header::TE,
-    header::PROXY_AUTHORIZATION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-];
+
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "upgrade"
+            | "transfer-encoding"
+            | "te"
+            | "proxy-authorization"
+            | "keep-alive"
+            | "proxy-connection"
+    )
+}
+
+/// Removes headers by name. One pass over the names is faster than a lookup for each name that is usually absent.
+fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    for name in headers.keys().filter(|name| is_removed(name)).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
 
 fn is_forwarding_header(name: &str) -> bool {
     FORWARDING_HEADERS.iter().any(|header| header.as_str() == name)
@@ -37,8 +50,8 @@ pub(crate) fn size<'a>(headers: impl IntoIterator<Item = (&'a HeaderName, &'a He
 
 /// The protocol that the sender wants to upgrade to, such as `websocket`.
 pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let listed = connection(headers).any(|name| name.eq_ignore_ascii_case("upgrade"));
-    headers.get(header::UPGRADE).filter(|_| listed).cloned()
+    let is_listed = || connection(headers).any(|name| name.eq_ignore_ascii_case("upgrade"));
+    headers.get(header::UPGRADE).filter(|_| is_listed()).cloned()
 }
 
 fn connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
@@ -46,7 +59,7 @@ fn connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// Whether a message has a transfer coding other than `chunked`. hyper decodes only that one, and [`strip`] removes the
+/// Whether a message has a transfer coding other than `chunked`. Only that one is decoded, and [`strip`] removes the
 /// header, so the recipient would take the coded bytes for the content (RFC 9112 section 6.1).
 pub(crate) fn has_unsupported_coding(headers: &HeaderMap) -> bool {
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
@@ -55,23 +68,23 @@ pub(crate) fn has_unsupported_coding(headers: &HeaderMap) -> bool {
 
 /// Removes hop-by-hop headers.
 pub(crate) fn strip(headers: &mut HeaderMap) {
-    if !headers.keys().any(|name| HOP_BY_HOP_HEADERS.contains(name)) {
+    if !headers.keys().any(is_hop_by_hop) {
         return;
     }
-    let named: Vec<HeaderName> = connection(headers).filter_map(|name| name.parse().ok()).collect();
+    let named = connection(headers).filter(|name| !name.eq_ignore_ascii_case("keep-alive"));
+    let named: Vec<HeaderName> = named.filter_map(|name| name.parse().ok()).collect();
     // Listing these in `Connection` must not hide them from the backend.
-    let kept = [header::HOST, header::AUTHORIZATION, header::CONTENT_LENGTH, header::COOKIE];
-    for name in named.into_iter().filter(|name| !kept.contains(name)) {
+    let is_kept = |name: &HeaderName| matches!(name.as_str(), "host" | "authorization" | "content-length" | "cookie");
+    for name in named.into_iter().filter(|name| !is_kept(name)) {
         headers.remove(name);
     }
-    if headers.contains_key(header::TRANSFER_ENCODING) {
-        // `Transfer-Encoding` overrides `Content-Length` (RFC 9112 section 6.3).
-        headers.remove(header::CONTENT_LENGTH);
+    let (mut has_coding, mut trailers) = (false, false);
+    for name in headers.keys() {
+        has_coding |= name == header::TRANSFER_ENCODING;
+        trailers |= name == header::TE && headers[name].as_bytes().eq_ignore_ascii_case(b"trailers");
     }
-    let trailers = headers.get(header::TE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"trailers"));
-    for name in &HOP_BY_HOP_HEADERS {
-        headers.remove(name);
-    }
+    // `Transfer-Encoding` overrides `Content-Length` (RFC 9112 section 6.3).
+    remove_if(headers, |name| is_hop_by_hop(name) || (has_coding && name == header::CONTENT_LENGTH));
     if trailers {
         // gRPC servers require it.
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -97,7 +110,9 @@ fn join(headers: &mut HeaderMap, name: &HeaderName, between: &[u8]) {
 
 /// Whether a backend could mistake this client header for a forwarding header: many treat `_` as `-`.
 fn spoofs_proxy_header(name: &HeaderName) -> bool {
-    name.as_str().contains('_') && is_forwarding_header(&name.as_str().replace('_', "-"))
+    name.as_str().starts_with('x')
+        && name.as_str().contains('_')
+        && is_forwarding_header(&name.as_str().replace('_', "-"))
 }
 
 /// Turns a client's request headers into the backend's. Incoming forwarding headers are only kept from trusted proxies.
@@ -105,13 +120,10 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host:
     strip(headers);
     // HTTP/2 clients send each cookie in its own header, which HTTP/1.1 does not allow (RFC 9113 section 8.2.3).
     join(headers, &header::COOKIE, b"; ");
-    let imitations: Vec<HeaderName> = headers.keys().filter(|name| spoofs_proxy_header(name)).cloned().collect();
-    for name in imitations {
-        headers.remove(name);
-    }
-    headers.remove(header::EXPECT);
+    let is_untrusted = |name: &HeaderName| name == header::FORWARDED && !visitor.trusted;
+    remove_if(headers, |name| name == header::EXPECT || is_untrusted(name) || spoofs_proxy_header(name));
     headers.insert(header::HOST, host.clone());
-    let address = value(&visitor.address.ip().to_canonical().to_string());
+    let address = visitor.address_text.clone();
     if visitor.trusted {
         // Some proxies append a separate header after the client's, and theirs is authoritative.
         join(headers, &FORWARDED_FOR, b", ");
@@ -123,22 +135,22 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host:
         headers.entry(&FORWARDED_PROTO).or_insert_with(|| HeaderValue::from_static(visitor.scheme()));
         return;
     }
-    headers.remove(header::FORWARDED);
     headers.insert(&FORWARDED_FOR, address.clone());
     headers.insert(&REAL_IP, address);
     headers.insert(&FORWARDED_HOST, host.clone());
     headers.insert(&FORWARDED_PROTO, HeaderValue::from_static(visitor.scheme()));
-    let port = visitor.port.unwrap_or(if visitor.secure { 443 } else { 80 });
-    headers.insert(&FORWARDED_PORT, HeaderValue::from(port));
+    let usual_port = HeaderValue::from_static(if visitor.secure { "443" } else { "80" });
+    headers.insert(&FORWARDED_PORT, visitor.port.map_or(usual_port, HeaderValue::from));
+}
+
+pub(crate) fn ip_value(address: SocketAddr) -> HeaderValue {
+    value(&address.ip().to_canonical().to_string())
 }
 
 /// Removes all headers except the named ones and the forwarding headers.
 pub(crate) fn keep(headers: &mut HeaderMap, names: &[String]) {
     let is_kept = |name: &str| is_forwarding_header(name) || names.iter().any(|one| one.eq_ignore_ascii_case(name));
-    let others: Vec<HeaderName> = headers.keys().filter(|name| !is_kept(name.as_str())).cloned().collect();
-    for name in others {
-        headers.remove(name);
-    }
+    remove_if(headers, |name| !is_kept(name.as_str()));
 }
 
 /// Whether the header controls message framing or the connection. Letting users set these would allow request

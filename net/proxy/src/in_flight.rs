@@ -37,7 +37,7 @@ const MAX_UNTRACKED_HEAD: usize = 1 << 10;
 /// The request's handler, its bodies and its unwritten chunks share this.
 pub(crate) struct InFlight {
     pub(crate) connection: Arc<ConnectionUsage>,
-    version: Version,
+    pub(crate) version: Version,
     /// Unset for a request that was not admitted. Its response is charged to the connection.
     charge: OnceLock<Charge>,
     is_body_unread: AtomicBool,

@@ -4,15 +4,14 @@
 //! hyper flushes the stream, which hyper does only with an empty write buffer. An interim response that could not be
 //! started before the final response is dropped.
 
-use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use futures::task::AtomicWaker;
-use http::{HeaderMap, Request, StatusCode, header};
+use http::{HeaderMap, StatusCode, Version, header, response};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::connection_usage::{ConnectionUsage, lock};
@@ -22,79 +21,56 @@ use super::in_flight::InFlight;
 /// The size limit of all interim responses to one request.
 const MAX_BYTES: usize = 16 << 10;
 
-/// The interim responses that wait for a client connection.
+/// The interim responses that wait for a client connection. Only the connection's own task uses it: hyper polls the
+/// request's future there, and then flushes the stream.
 #[derive(Default)]
 pub(crate) struct InterimQueue {
-    state: Mutex<QueueState>,
-    /// The task of the client connection.
-    task: AtomicWaker,
-}
-
-#[derive(Default)]
-struct QueueState {
-    /// The number of the current request. The backend of an earlier request may still send interim responses.
-    request: u64,
-    /// How many more bytes the current request may queue. Zero if no request can take interim responses.
-    allowance: usize,
-    queued: Vec<u8>,
+    queued: Mutex<Vec<u8>>,
+    /// Saves the lock on each flush.
+    has_queued: AtomicBool,
 }
 
 impl InterimQueue {
-    /// Accepts interim responses until `response` is ready.
-    pub(crate) async fn accept_during<F: Future + Unpin>(&self, mut response: F) -> F::Output {
-        self.reset(MAX_BYTES);
-        let response = poll_fn(|cx| {
-            self.task.register(cx.waker());
-            Pin::new(&mut response).poll(cx)
-        })
-        .await;
-        let has_queued = !lock(&self.state).queued.is_empty();
-        if has_queued {
+    /// Call before the final response is passed to hyper.
+    pub(crate) async fn finish(&self) {
+        if self.has_queued.load(Ordering::Relaxed) {
             // hyper flushes the stream before it polls again.
             tokio::task::yield_now().await;
+            self.take();
         }
-        self.reset(0);
-        response
     }
 
-    fn reset(&self, allowance: usize) {
-        let mut state = lock(&self.state);
-        *state = QueueState { request: state.request + 1, allowance, queued: Vec::new() };
-    }
-
-    /// Returns whether the response was queued.
-    fn push(&self, request: u64, response: &[u8]) -> bool {
-        let mut state = lock(&self.state);
-        if state.request != request || state.allowance < response.len() {
-            return false;
-        }
-        state.allowance -= response.len();
-        state.queued.extend_from_slice(response);
-        drop(state);
-        self.task.wake();
-        true
+    fn take(&self) -> Vec<u8> {
+        self.has_queued.store(false, Ordering::Relaxed);
+        std::mem::take(&mut lock(&self.queued))
     }
 }
 
-/// Makes a request to a backend pass its interim responses to the client of `in_flight`.
-pub(crate) fn forwarding<B>(mut request: Request<B>, in_flight: &Arc<InFlight>) -> Request<B> {
-    let state = lock(&in_flight.connection.interim.state);
-    let (number, is_accepted) = (state.request, state.allowance > 0);
-    drop(state);
-    if is_accepted {
-        let in_flight = Arc::downgrade(in_flight);
-        hyper::ext::on_informational(&mut request, move |response| {
-            // hyper itself responds to `Expect: 100-continue`.
-            let Some(in_flight) = in_flight.upgrade().filter(|_| response.status() != StatusCode::CONTINUE) else {
-                return;
-            };
-            let response = serialize(response.status(), response.headers().clone());
-            if in_flight.connection.interim.push(number, &response) {
-                in_flight.hold(response.len());
-            }
-        });
+/// Passes the interim responses to one request to its client.
+pub(crate) struct InterimSender<'a> {
+    in_flight: &'a InFlight,
+    /// How many more bytes the request may queue.
+    allowance: usize,
+}
+
+impl<'a> InterimSender<'a> {
+    /// `None` if the client cannot get interim responses.
+    pub(crate) fn new(in_flight: &'a InFlight) -> Option<Self> {
+        (in_flight.version == Version::HTTP_11).then_some(Self { in_flight, allowance: MAX_BYTES })
     }
-    request
+
+    pub(crate) fn send(&mut self, head: response::Parts) {
+        // hyper itself responds to `Expect: 100-continue`.
+        if head.status == StatusCode::CONTINUE {
+            return;
+        }
+        let (response, queue) = (serialize(head.status, head.headers), &self.in_flight.connection.interim);
+        let Some(allowance) = self.allowance.checked_sub(response.len()) else { return };
+        self.allowance = allowance;
+        self.in_flight.hold(response.len());
+        lock(&queue.queued).extend_from_slice(&response);
+        queue.has_queued.store(true, Ordering::Relaxed);
+    }
 }
 
 fn serialize(status: StatusCode, mut fields: HeaderMap) -> Vec<u8> {
@@ -160,9 +136,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for InterimStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_unwritten(cx))?;
-        let queued = std::mem::take(&mut lock(&self.usage.interim.state).queued);
-        self.unwritten = queued.into();
-        ready!(self.poll_unwritten(cx))?;
+        if self.usage.interim.has_queued.load(Ordering::Relaxed) {
+            self.unwritten = self.usage.interim.take().into();
+            ready!(self.poll_unwritten(cx))?;
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

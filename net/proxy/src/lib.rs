@@ -3,7 +3,7 @@
 //!
 //! `listener` accepts connections and `serve` serves them. `client_hello` reads the SNI name to select TLS passthrough
 //! (`l4_routes`) or client certificate authentication. `request_handler` processes each request with `router` and
-//! `early_response`, and reaches backends through `failover`, `pool`, `connection_driver` and `backend_tls`.
+//! `early_response`, and reaches backends through `failover`, `pool`, `backend_http1` and `backend_tls`.
 //!
 //! Invariants: bodies are streamed, never buffered; hop-by-hop headers are not forwarded; the memory that traffic holds
 //! is charged to `budget`; templates are expanded only by `expansion`.
@@ -11,6 +11,7 @@
 
 mod acme_tls_alpn;
 mod active_config;
+mod backend_http1;
 mod backend_tls;
 mod basic_auth;
 mod body;
@@ -22,7 +23,6 @@ mod client_hello;
 mod client_socket;
 mod compat;
 mod concurrency_limit;
-mod connection_driver;
 mod connection_usage;
 mod data_frames;
 mod early_response;

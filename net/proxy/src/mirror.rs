@@ -8,17 +8,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
 use http::request::Parts;
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::body::{self, Body, BoxError};
+use super::body::BoxError;
 use super::budget::cost;
 use super::headers;
-use super::pool::{ConnectTarget, Pool};
+use super::pool::{BackendRequest, ConnectTarget, Pool};
 use super::refusals::Refusal;
 use super::serve::ProxyState;
 
@@ -48,12 +47,12 @@ impl ProxyState {
             return self.budget.refusals.count(Refusal::Mirror, client, Some(namespace));
         }
         let Ok(reservation) = self.budget.reserve(namespace, client, bytes) else { return };
-        let body = copies.map_or_else(body::empty, |copies| {
+        let body = copies.map(|copies| {
             let (sender, receiver) = mpsc::channel(MAX_BUFFERED_FRAMES);
             copies.0.push(MirrorSink { pieces: sender, memory: Arc::new(Semaphore::new(buffer)) });
             MirrorBody(receiver).boxed_unsync()
         });
-        let (request, pool) = (Box::new(Request::from_parts(head, body)), Arc::clone(&self.pool));
+        let (request, pool) = (BackendRequest::new(head, body), Arc::clone(&self.pool));
         tokio::spawn(async move {
             let delivery = timeout(REQUEST_TIMEOUT, deliver(&pool, &target, request));
             if let Some(Err(_)) = reservation.evicted.run_until_cancelled(delivery).await {
@@ -64,21 +63,16 @@ impl ProxyState {
     }
 }
 
-async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: Box<Request<Body>>) {
+async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: BackendRequest<'_>) {
     while let Ok(mut link) = pool.checkout(target.clone(), CONNECT_TIMEOUT).await {
-        let unanswered = match link.send(request).await {
-            Ok(response) => {
-                let mut answer = response.into_body();
-                while let Some(Ok(_)) = answer.frame().await {}
-                return pool.checkin(link);
-            }
-            Err(unanswered) => unanswered,
+        let Err(unanswered) = link.send(&mut request).await else {
+            while let Some(Ok(_)) = link.frame().await {}
+            return pool.checkin(link);
         };
         pool.forget(target);
-        // The pooled connection was closed in the meantime.
-        match unanswered.request.filter(|_| link.reused) {
-            Some(again) => request = again,
-            None => return,
+        // Try again only if the pooled connection was closed in the meantime.
+        if !(unanswered.is_unsent && link.reused) {
+            return;
         }
     }
 }

@@ -10,8 +10,8 @@ use std::borrow::Cow;
 pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let path = if path.contains('%') { Cow::Owned(decoded(path)) } else { Cow::Borrowed(path) };
     // Servlet containers read `..;x` as `..`.
-    let steps =
-        decode_delimiters(&path).split(['/', '\\']).any(|element| matches!(before_parameters(element), "." | ".."));
+    let is_step = |element: &str| element.starts_with('.') && matches!(before_parameters(element), "." | "..");
+    let steps = decode_delimiters(&path).split(['/', '\\']).any(is_step);
     // `%%361` has become `%61`, which a backend would decode to a path other than the routed one.
     let is_plain = !path.contains('%') || decoded(&path) == *path;
     (path.starts_with('/') && !steps && is_plain).then_some(path)
@@ -107,8 +107,13 @@ pub(crate) fn is_below(path: &str, prefix: &str) -> bool {
 
 /// The request's host in lower case, without port or trailing dot.
 pub(crate) fn host(authority: &str) -> String {
-    let port = authority.rfind(':').filter(|at| !authority[*at..].contains(']'));
+    let port = authority.bytes().rposition(|byte| byte == b':').filter(|at| !authority[*at..].contains(']'));
     authority[..port.unwrap_or(authority.len())].trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// The host without its first label.
+pub(crate) fn parent_domain(host: &str) -> Option<&str> {
+    host.split_once('.').map(|(_, domain)| domain)
 }
 
 /// Whether a request's host matches a route's host pattern.

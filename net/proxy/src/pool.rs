@@ -1,18 +1,19 @@
 //! The backend connection pool. HTTP/1.1 connections carry one request at a time, and several idle ones are kept per
 //! endpoint. One HTTP/2 connection carries all of an endpoint's requests, until its buffered frames cost too much.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use egress::http1;
-use http::{Request, Response, header};
-use http_body::{Body as _, Frame};
+use bytes::{Bytes, BytesMut};
+use egress::http1::Stream;
+use http::{HeaderMap, Request, header, request, response};
+use http_body::{Body as _, Frame, SizeHint};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -20,17 +21,19 @@ use rustls::pki_types::ServerName;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use super::active_config::ActiveConfig;
+use super::backend_http1::Http1Connection;
 use super::backend_tls::BackendTlsClient;
-use super::body::{Body, BoxError};
+use super::body::{self, Body, BoxError};
 use super::budget::{Budget, Charge, cost};
-use super::connection_driver::ConnectionDriver;
 use super::data_frames::{CountedBody, CountedStream, DataFrames, Role};
 use super::endpoint::Endpoint;
 use super::headers;
+use super::interim_responses::InterimSender;
 use super::table::Protocol;
+use super::wakeups::ReusableTimer;
 
 /// If this is lower than the number of busy clients, connections are constantly closed and reopened.
 const MAX_IDLE_PER_ENDPOINT: usize = 256;
@@ -44,8 +47,6 @@ const CONNECTION_WINDOW: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// An HTTP/2 connection whose buffered frames cost more gets no new requests. Only closing it frees all that memory.
 const MAX_FRAME_CHARGE: usize = 4 << 20;
-/// The most headers in a response from an HTTP/1.1 backend.
-const MAX_RESPONSE_HEADER_COUNT: usize = 1000;
 /// Each request is charged for its stream's window. The free slots keep an ordinary connection from being evicted.
 const CLIENT: Role = Role { preface: 0, free_slots: 64 << 10, prepaid: |bodies| bodies * cost::BACKEND_BUFFER };
 
@@ -66,14 +67,10 @@ impl ConnectTarget {
     }
 }
 
-/// An HTTP/1.1 connection, which carries one request at a time. Dropping it closes the socket, even if the backend does
-/// not read.
-struct Http1Connection {
-    sender: http1::SendRequest<Body>,
-    driver: ConnectionDriver,
+struct ChargedConnection {
+    http1: Http1Connection,
     /// Zero while a request uses the connection and is charged for it.
     charge: Charge,
-    close: DropGuard,
 }
 
 #[derive(Clone)]
@@ -99,86 +96,137 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for UntilE
 }
 
 enum Sender {
-    Single(Http1Connection),
-    Shared(Http2Connection),
+    Single(Box<ChargedConnection>),
+    /// With the response body, once there is one.
+    Shared(Http2Connection, Option<CountedBody>),
 }
 
-/// A connection checked out for one request.
+/// A request to a backend.
+pub(crate) struct BackendRequest<'a> {
+    pub(crate) head: request::Parts,
+    /// Taken when the request is sent.
+    pub(crate) body: Option<Body>,
+    /// Whether it may be sent more than once. If not, sending it also releases its headers.
+    pub(crate) is_repeatable: bool,
+    pub(crate) interim: Option<InterimSender<'a>>,
+}
+
+impl BackendRequest<'_> {
+    pub(crate) fn new(head: request::Parts, body: Option<Body>) -> Self {
+        Self { head, body, is_repeatable: false, interim: None }
+    }
+}
+
+/// A connection checked out for one request. It is also the body of the response.
 pub(crate) struct PooledConnection {
     pub(crate) target: ConnectTarget,
     sender: Sender,
     /// Whether it has served earlier requests, and so may have been closed in the meantime.
     pub(crate) reused: bool,
+    /// For the timeouts of the connection's requests.
+    pub(crate) timer: ReusableTimer,
 }
 
 /// A request that got no response that can be forwarded.
+#[derive(Debug)]
 pub(crate) struct SendError {
     pub(crate) error: BoxError,
-    /// The request, if none of it was sent.
-    pub(crate) request: Option<Box<Request<Body>>>,
+    /// Whether none of the request was sent. It is then unchanged.
+    pub(crate) is_unsent: bool,
+}
+
+impl Http2Connection {
+    async fn send(&mut self, request: &mut BackendRequest<'_>) -> Result<(response::Parts, CountedBody), SendError> {
+        let (_waiting, has_body) = (self.frames.unread(), request.body.is_some());
+        let mut copy = Request::new(request.body.take().unwrap_or_else(body::empty));
+        let head = &mut request.head;
+        (*copy.method_mut(), *copy.uri_mut(), *copy.version_mut()) =
+            (head.method.clone(), head.uri.clone(), head.version);
+        *copy.headers_mut() =
+            if request.is_repeatable { head.headers.clone() } else { std::mem::take(&mut head.headers) };
+        let response = self.sender.try_send_request(copy).await.map_err(|mut error| {
+            let unsent = error.take_message().map(Request::into_parts);
+            let is_unsent = unsent.is_some();
+            if let Some((head, body)) = unsent {
+                (request.head.headers, request.body) = (head.headers, has_body.then_some(body));
+            }
+            SendError { error: error.into_error().into(), is_unsent }
+        })?;
+        Ok(response.map(|body| CountedBody::new(body, Some(&self.frames))).into_parts())
+    }
 }
 
 impl PooledConnection {
-    pub(crate) async fn send(&mut self, request: Box<Request<Body>>) -> Result<Response<CountedBody>, SendError> {
-        let sent = match &mut self.sender {
-            Sender::Single(connection) => {
-                let driver = connection.driver.borrow();
-                let sent = driver.drive(pin!(connection.sender.try_send_request(*request))).await;
-                sent.map(|response| response.map(CountedBody::Plain))
-            }
-            Sender::Shared(Http2Connection { sender, frames }) => {
-                let _waiting = frames.unread();
-                let sent = sender.try_send_request(*request).await;
-                sent.map(|response| response.map(|body| CountedBody::new(body, Some(frames))))
+    pub(crate) async fn send(&mut self, request: &mut BackendRequest<'_>) -> Result<response::Parts, SendError> {
+        let head = match &mut self.sender {
+            Sender::Single(connection) => connection.http1.send(request).await?,
+            Sender::Shared(connection, slot) => {
+                // Boxed to keep the future of each request small.
+                let (head, body) = Box::pin(connection.send(request)).await?;
+                *slot = Some(body);
+                head
             }
         };
-        let response = sent.map_err(|mut error| {
-            let request = error.take_message().map(Box::new);
-            SendError { error: error.into_error().into(), request }
-        })?;
-        if !is_decoded(&response) {
-            return Err(SendError { error: "the response has an unsupported transfer coding".into(), request: None });
+        if !is_decoded(&head.headers) && !self.is_end_stream() {
+            return Err(SendError {
+                error: "the response has an unsupported transfer coding".into(),
+                is_unsent: false,
+            });
         }
-        Ok(response)
+        Ok(head)
     }
 
-    /// Polls the body of this connection's response.
-    pub(crate) fn poll_frame(
-        &mut self,
-        body: &mut CountedBody,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Sender::Single(connection) = &mut self.sender {
-            let driver = connection.driver.borrow();
-            // With the real waker, the connection would wake this task although it is running.
-            let polled = Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop()));
-            driver.poll();
-            if polled.is_ready() {
-                return polled;
-            }
-        }
-        Pin::new(body).poll_frame(cx)
+    /// Call after a 101 response. Returns the stream, and the bytes that were already read from it.
+    pub(crate) fn into_upgraded(self) -> Option<(Box<dyn Stream>, BytesMut)> {
+        let Sender::Single(connection) = self.sender else { return None };
+        connection.http1.into_upgraded()
     }
 }
 
-/// Whether hyper removes all transfer codings of the response's body. The obsolete `identity` changes nothing.
-fn is_decoded(response: &Response<CountedBody>) -> bool {
-    let mut codings = response.headers().get_all(header::TRANSFER_ENCODING).iter();
-    !headers::has_unsupported_coding(response.headers())
-        || codings.all(|coding| coding.as_bytes().eq_ignore_ascii_case(b"identity"))
-        || response.body().is_end_stream()
+impl http_body::Body for PooledConnection {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        match &mut self.sender {
+            Sender::Single(connection) => Pin::new(&mut connection.http1).poll_frame(cx),
+            Sender::Shared(_, Some(body)) => Pin::new(body).poll_frame(cx),
+            Sender::Shared(_, None) => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.sender {
+            Sender::Single(connection) => connection.http1.is_end_stream(),
+            Sender::Shared(_, body) => body.as_ref().is_none_or(CountedBody::is_end_stream),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.sender {
+            Sender::Single(connection) => connection.http1.size_hint(),
+            Sender::Shared(_, body) => body.as_ref().map(CountedBody::size_hint).unwrap_or_default(),
+        }
+    }
+}
+
+/// Whether all transfer codings of a response's body are removed. The obsolete `identity` changes nothing.
+fn is_decoded(fields: &HeaderMap) -> bool {
+    let is_identity = |coding: &http::HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"identity");
+    !headers::has_unsupported_coding(fields) || fields.get_all(header::TRANSFER_ENCODING).iter().all(is_identity)
 }
 
 struct IdleConnection {
-    connection: Http1Connection,
+    connection: Box<ChargedConnection>,
+    timer: ReusableTimer,
     since: Instant,
 }
 
 #[derive(Default)]
 struct IdleConnections {
     /// Oldest first.
-    single: HashMap<Key, VecDeque<IdleConnection>>,
-    shared: HashMap<Key, Http2Connection>,
+    single: BTreeMap<Key, VecDeque<IdleConnection>>,
+    shared: BTreeMap<Key, Http2Connection>,
     /// Whether a task is running that closes expired connections.
     is_expiring: bool,
 }
@@ -198,6 +246,13 @@ pub(crate) fn with_alpn(tls: &ClientConfig, protocol: &[u8]) -> Arc<ClientConfig
     Arc::new(config)
 }
 
+/// Does nothing outside a runtime: a response body may be dropped while the runtime shuts down.
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(task);
+    }
+}
+
 impl Pool {
     pub(crate) fn new(tls: &ClientConfig, budget: Arc<Budget>) -> Self {
         Self { idle: Mutex::default(), budget, tls: with_alpn(tls, b"http/1.1"), tls_h2: with_alpn(tls, b"h2") }
@@ -210,7 +265,7 @@ impl Pool {
     /// Returns an idle connection, or opens a new one.
     pub(crate) async fn checkout(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         match self.take_idle(&target.key()) {
-            Some(sender) => Ok(PooledConnection { target, sender, reused: true }),
+            Some((sender, timer)) => Ok(PooledConnection { target, sender, reused: true, timer }),
             // Boxed to keep the future of each request small.
             None => Box::pin(self.open(target, timeout)).await,
         }
@@ -218,51 +273,50 @@ impl Pool {
 
     async fn open(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         let sender = target.endpoint.attempt(timeout, Box::pin(self.connect(&target))).await?;
-        if let Sender::Shared(sender) = &sender {
+        if let Sender::Shared(sender, _) = &sender {
             let mut idle = self.idle();
             if !target.endpoint.removed.is_cancelled() {
                 idle.shared.insert(target.key(), sender.clone());
             }
         }
-        Ok(PooledConnection { target, sender, reused: false })
+        Ok(PooledConnection { target, sender, reused: false, timer: ReusableTimer::default() })
     }
 
-    fn take_idle(&self, key: &Key) -> Option<Sender> {
+    fn take_idle(&self, key: &Key) -> Option<(Sender, ReusableTimer)> {
         if matches!(key.1, Protocol::H2c | Protocol::H2) {
-            return self.idle().shared.get(key).filter(|sender| sender.is_usable()).cloned().map(Sender::Shared);
+            let connection = self.idle().shared.get(key).filter(|sender| sender.is_usable()).cloned()?;
+            return Some((Sender::Shared(connection, None), ReusableTimer::default()));
         }
         loop {
-            let IdleConnection { connection, since } = self.idle().single.get_mut(key)?.pop_back()?;
+            let IdleConnection { connection, timer, since } = self.idle().single.get_mut(key)?.pop_back()?;
             // After this, the budget cannot close the connection.
             connection.charge.reset(0);
-            let is_open = connection.sender.is_ready() && !connection.close.token().is_cancelled();
-            if is_open && since.elapsed() < IDLE_TIMEOUT {
-                return Some(Sender::Single(connection));
+            if !connection.http1.is_closed() && since.elapsed() < IDLE_TIMEOUT {
+                return Some((Sender::Single(connection), timer));
             }
         }
     }
 
-    /// Returns a connection to the pool after its response has been read.
+    /// Returns a connection to the pool, or closes it if its response has not been read completely.
     pub(crate) fn checkin(self: &Arc<Self>, link: PooledConnection) {
-        let (Sender::Single(mut connection), target) = (link.sender, link.target) else { return };
-        // A response body may be dropped while the runtime shuts down.
-        let Ok(runtime) = Handle::try_current() else { return };
-        if connection.sender.is_closed() {
+        let PooledConnection { sender: Sender::Single(mut connection), target, timer, .. } = link else { return };
+        if !connection.http1.enter_idle() {
             return;
         }
         connection.charge.reset(cost::POOLED_CONNECTION);
-        if connection.sender.is_ready() {
-            return self.keep(&target, connection, &runtime);
+        if !connection.http1.is_uploading() {
+            return self.keep(&target, connection, timer);
         }
         let pool = Arc::clone(self);
-        runtime.spawn(async move {
-            if let Ok(Ok(())) = tokio::time::timeout(UPLOAD_TIMEOUT, connection.sender.ready()).await {
-                pool.keep(&target, connection, &Handle::current());
+        spawn(async move {
+            let upload = poll_fn(|cx| connection.http1.poll_upload(cx));
+            if let Ok(Ok(())) = tokio::time::timeout(UPLOAD_TIMEOUT, upload).await {
+                pool.keep(&target, connection, timer);
             }
         });
     }
 
-    fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Http1Connection, runtime: &Handle) {
+    fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Box<ChargedConnection>, timer: ReusableTimer) {
         let (key, since) = (target.key(), Instant::now());
         let mut idle = self.idle();
         if target.endpoint.removed.is_cancelled() {
@@ -270,10 +324,10 @@ impl Pool {
         }
         let waiting = idle.single.entry(key).or_default();
         if waiting.len() < MAX_IDLE_PER_ENDPOINT {
-            waiting.push_back(IdleConnection { connection, since });
+            waiting.push_back(IdleConnection { connection, timer, since });
         }
         if !std::mem::replace(&mut idle.is_expiring, true) {
-            runtime.spawn(Arc::clone(self).expire());
+            spawn(Arc::clone(self).expire());
         }
     }
 
@@ -287,7 +341,6 @@ impl Pool {
                 !waiting.is_empty()
             });
             if idle.single.is_empty() {
-                idle.single.shrink_to_fit();
                 idle.is_expiring = false;
                 return;
             }
@@ -323,7 +376,7 @@ impl Pool {
         self.handshake(stream, target, http2).await
     }
 
-    async fn handshake(&self, stream: impl http1::Stream, target: &ConnectTarget, http2: bool) -> io::Result<Sender> {
+    async fn handshake(&self, stream: impl Stream, target: &ConnectTarget, http2: bool) -> io::Result<Sender> {
         if http2 {
             let evicted = CancellationToken::new();
             let charge = self.budget.open(target.endpoint.address.ip(), 0, evicted.clone());
@@ -339,18 +392,11 @@ impl Pool {
             let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
             // Errors are reported through the requests.
             tokio::spawn(evicted.run_until_cancelled_owned(connection));
-            return Ok(Sender::Shared(Http2Connection { sender, frames }));
+            return Ok(Sender::Shared(Http2Connection { sender, frames }, None));
         }
-        let mut builder = http1::Builder::new();
-        // The buffer's size is also the size limit of a response head.
-        builder.max_buf_size(cost::BACKEND_BUFFER).max_headers(MAX_RESPONSE_HEADER_COUNT);
-        // The client gets these headers in their standard form (RFC 9112 sections 5.1 and 5.2).
-        builder.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
-        let (sender, connection) = http1::handshake_with(builder, stream).await.map_err(io::Error::other)?;
         let close = CancellationToken::new();
-        let driver = ConnectionDriver::spawn(Box::pin(connection), close.clone());
         let charge = self.budget.open(target.endpoint.address.ip(), 0, close.clone());
-        Ok(Sender::Single(Http1Connection { sender, driver, charge, close: close.drop_guard() }))
+        Ok(Sender::Single(Box::new(ChargedConnection { http1: Http1Connection::new(stream, close), charge })))
     }
 }
 

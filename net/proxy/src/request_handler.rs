@@ -12,9 +12,11 @@ mod target;
 mod traefik_checks;
 mod traefik_headers;
 
+use std::future::poll_fn;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
@@ -22,11 +24,12 @@ use futures::future::BoxFuture;
 use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Request, Response, StatusCode, Version};
+use http::{HeaderMap, Request, Response, StatusCode, Version, response};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
 use self::error_pages::{Denial, ErrorPageRequest};
@@ -43,10 +46,11 @@ use super::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use super::failover::ConnectError;
 use super::headers::{self, value};
 use super::in_flight::InFlight;
+use super::interim_responses::InterimSender;
 use super::match_budget::{MatchBudget, TooLong};
 use super::match_conditions::MatchRequest;
 use super::mirror::MirrorSinks;
-use super::pool::{ConnectTarget, Pool, PooledConnection};
+use super::pool::{BackendRequest, ConnectTarget, Pool, PooledConnection, SendError};
 use super::refusals::Refusal;
 use super::router::CompiledRoute;
 use super::serve::{MAX_HEADER_BYTES, ProxyState};
@@ -124,15 +128,8 @@ struct AttemptContext<'a> {
     options: &'a Options,
     protocol: Protocol,
     trust: Option<&'a Arc<BackendTlsClient>>,
-    sent: Arc<UploadProgress>,
-    /// A copy of the request head, if the request may be retried.
-    retry_head: Option<Parts>,
-}
-
-impl AttemptContext<'_> {
-    fn retry_request(&self) -> Option<Box<Request<Body>>> {
-        self.retry_head.clone().map(|head| Box::new(Request::from_parts(head, body::empty())))
-    }
+    /// `None` without a body.
+    upload: Option<Arc<UploadProgress>>,
 }
 
 /// The routes selected for a request.
@@ -219,11 +216,11 @@ impl ProxyState {
     pub(crate) fn answer(
         self: &Arc<Self>,
         mut request: Request<CountedBody>,
-        visitor: ClientConnection,
+        visitor: &Arc<ClientConnection>,
         in_flight: &Arc<InFlight>,
     ) -> BoxFuture<'static, Response<Body>> {
         let (began, live) = (Instant::now(), self.live.load_full());
-        let client = early_response::client_address(&visitor, request.headers()).ip();
+        let client = early_response::client_address(visitor, request.headers()).ip();
         let refuse = |owner: &str, refusal: LocalResponse| {
             let response = text_response(refusal);
             self.count(owner, client, &response, began);
@@ -241,10 +238,10 @@ impl ProxyState {
         if let Some(text) = live.http_challenges.get(&target.path).filter(|_| !visitor.secure) {
             return std::future::ready(Response::new(body::text(text.clone()))).boxed();
         }
-        let found = find(&live, &target, &request, &visitor);
+        let found = find(&live, &target, &request, visitor);
         let is_gateways = |route_match: &RouteMatch| route_match.entry.route.conditions.gateway.is_some();
         let may_be_mistaken = found.as_ref().is_ok_and(|route_match| route_match.as_ref().is_none_or(is_gateways));
-        if may_be_mistaken && live.listeners.is_misdirected(&visitor, &target.name) {
+        if may_be_mistaken && live.listeners.is_misdirected(visitor, &target.name) {
             return refuse("", LocalResponse::new(StatusCode::MISDIRECTED_REQUEST, client_certificates::MISDIRECTED));
         }
         let mut route_match = match found {
@@ -258,7 +255,7 @@ impl ProxyState {
             }
             Err(failure) => return refuse("", failure.into()),
         };
-        let changes = match snippets::run(&live, &mut route_match, &mut target, &mut request, &visitor) {
+        let changes = match snippets::run(&live, &mut route_match, &mut target, &mut request, visitor) {
             Ok(changes) => changes,
             Err(response) => {
                 let route = &route_match.entry.route;
@@ -275,11 +272,11 @@ impl ProxyState {
         if let Err(refusal) = in_flight.admit(route.namespace(), client, extra) {
             return refuse(&route.owner, overloaded(refusal));
         }
-        let (this, in_flight) = (Arc::clone(self), Arc::clone(in_flight));
+        let (this, visitor, in_flight) = (Arc::clone(self), Arc::clone(visitor), Arc::clone(in_flight));
         Box::pin(async move {
             // The header need not be trusted here: a client that forges it affects only itself.
             let is_secure = visitor.secure || early_response::is_forwarded_https(request.headers());
-            let mut response = this.on_route(&live, &route_match, target, request, visitor, in_flight).await;
+            let mut response = this.on_route(&live, &route_match, target, request, &visitor, in_flight).await;
             changes.apply_to_response(&mut response);
             if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
                 response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
@@ -306,7 +303,7 @@ impl ProxyState {
         route_match: &RouteMatch,
         target: RequestTarget,
         mut request: Request<CountedBody>,
-        visitor: ClientConnection,
+        visitor: &ClientConnection,
         in_flight: Arc<InFlight>,
     ) -> Response<Body> {
         let entry = &*route_match.entry;
@@ -323,7 +320,7 @@ impl ProxyState {
             path: &target.path,
             target: &whole,
             rewritten: moved.as_deref().unwrap_or(&whole),
-            visitor: &visitor,
+            visitor,
         };
         let admitted = traefik_checks::after(self.admit(live, entry, &request_info), entry, &request_info);
         let ticket = match admitted {
@@ -399,7 +396,7 @@ impl ProxyState {
         mut target: RequestTarget,
         mut request: Request<CountedBody>,
         session: Option<&str>,
-        visitor: ClientConnection,
+        visitor: &ClientConnection,
         held: RequestPermits,
     ) -> Result<Response<Body>, ProxyFailure> {
         let (options, protocol): (&Options, _) = (&entry.route.options, target_entry.route.protocol);
@@ -410,11 +407,11 @@ impl ProxyState {
         if options.max_body.is_some_and(|most| incoming.size_hint().lower() > most) {
             return Err(ProxyFailure::TooLarge);
         }
-        let client_ip = early_response::client_address(&visitor, &head.headers).ip();
+        let client_ip = early_response::client_address(visitor, &head.headers).ip();
         let client_size = headers::size(&head.headers);
-        headers::forward(&mut head.headers, &visitor, &target.host);
+        headers::forward(&mut head.headers, visitor, &target.host);
         if entry.extension.traefik.forwarded_headers {
-            traefik_headers::forward(&mut head.headers, &visitor);
+            traefik_headers::forward(&mut head.headers, visitor);
         }
         if entry.route.conditions.clients.is_some() {
             client_certificates::set_backend_headers(&mut head.headers, visitor.client_address.as_deref());
@@ -453,19 +450,15 @@ impl ProxyState {
         if let Some(upgrade) = &upgrade {
             headers::keep_upgrade(&mut head.headers, upgrade.clone());
         }
-        let sent = Arc::<UploadProgress>::default();
-        let retry_head = (is_bare && upgrade.is_none() && head.method.is_idempotent()).then(|| head.clone());
-        let body = match is_bare {
-            true => body::empty(),
-            false => {
-                Upload::new(incoming, options.max_body, Arc::clone(&sent), copies, Arc::clone(&held.0)).boxed_unsync()
-            }
-        };
-        let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), sent, retry_head };
-        // Boxed, because each nested future would otherwise hold and copy the request.
-        let request = Box::new(crate::interim_responses::forwarding(Request::from_parts(head, body), &held.0));
-        let (response, link) = self.send_with_retries(backend, session, request, &attempt).await?;
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let upload = (!is_bare).then(Arc::<UploadProgress>::default);
+        let body = upload.clone().map(|progress| {
+            Upload::new(incoming, options.max_body, progress, copies, Arc::clone(&held.0)).boxed_unsync()
+        });
+        let is_repeatable = is_bare && upgrade.is_none() && head.method.is_idempotent();
+        let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), upload };
+        let mut request = BackendRequest { head, body, is_repeatable, interim: InterimSender::new(&held.0) };
+        let (response, link) = self.send_with_retries(backend, session, &mut request, &attempt).await?;
+        if response.status == StatusCode::SWITCHING_PROTOCOLS {
             return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
         }
         client_response(response, options, Arc::clone(&self.pool), link, held.1)
@@ -501,19 +494,18 @@ impl ProxyState {
         &self,
         backend: &Backend,
         session: Option<&str>,
-        mut request: Box<Request<Body>>,
+        request: &mut BackendRequest<'_>,
         attempt: &AttemptContext<'_>,
-    ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
+    ) -> Result<(response::Parts, PooledConnection), ProxyFailure> {
         let retry = attempt.options.retry.as_ref();
         let mut left = retry.map_or(0, |retry| retry.attempts);
         loop {
             let answer = self.send_to_backend(backend, session, request, attempt).await;
-            let Some(retry) = retry.filter(|retry| left > 0 && should_retry(&answer, retry)) else { return answer };
-            let Some(again) = attempt.retry_request() else { return answer };
+            let may_retry = left > 0 && request.is_repeatable;
+            let Some(retry) = retry.filter(|retry| may_retry && should_retry(&answer, retry)) else { return answer };
             drop(answer);
             left -= 1;
             tokio::time::sleep(Duration::from_millis(u64::from(retry.pause))).await;
-            request = again;
         }
     }
 
@@ -522,10 +514,10 @@ impl ProxyState {
         &self,
         backend: &Backend,
         session: Option<&str>,
-        mut request: Box<Request<Body>>,
+        request: &mut BackendRequest<'_>,
         attempt: &AttemptContext<'_>,
-    ) -> Result<(Response<CountedBody>, PooledConnection), ProxyFailure> {
-        check_request_size(request.headers())?;
+    ) -> Result<(response::Parts, PooledConnection), ProxyFailure> {
+        check_request_size(&request.head.headers)?;
         let seconds = |count: u32| Duration::from_secs(u64::from(count));
         let checkout = |endpoint| {
             let target = ConnectTarget { endpoint, protocol: attempt.protocol, trust: attempt.trust.cloned() };
@@ -534,8 +526,8 @@ impl ProxyState {
         let mut closed = 0;
         while closed < MAX_CLOSED_CONNECTIONS {
             let mut link = self.connect(&backend.endpoints, session, &checkout).await?;
-            traefik_headers::set_endpoint_host(&mut *request, link.target.endpoint.address);
-            let answered = with_progress_timeout(pin!(link.send(request)), attempt).await;
+            traefik_headers::set_endpoint_host(&mut request.head, link.target.endpoint.address);
+            let answered = send_with_timeout(&mut link, request, attempt).await;
             let unanswered = match answered.ok_or(ProxyFailure::Timeout)? {
                 Ok(response) => return Ok((response, link)),
                 Err(unanswered) => unanswered,
@@ -543,15 +535,14 @@ impl ProxyState {
             self.pool.forget(&link.target);
             let endpoint = &link.target.endpoint;
             let is_stale = link.reused || endpoint.removed.is_cancelled();
-            request = match unanswered.request.or_else(|| attempt.retry_request().filter(|_| is_stale)) {
-                Some(again) => again,
-                None if attempt.sent.was_too_large() => return Err(ProxyFailure::TooLarge),
-                None => {
-                    let (address, error) = (endpoint.address, unanswered.error);
-                    tracing::debug!(%address, %error, "backend connection failed before a response");
-                    return Err(ProxyFailure::Broken);
+            if !(unanswered.is_unsent || (request.is_repeatable && is_stale)) {
+                if attempt.upload.as_ref().is_some_and(|upload| upload.was_too_large()) {
+                    return Err(ProxyFailure::TooLarge);
                 }
-            };
+                let (address, error) = (endpoint.address, unanswered.error);
+                tracing::debug!(%address, %error, "backend connection failed before a response");
+                return Err(ProxyFailure::Broken);
+            }
             if !link.reused {
                 endpoint.mark_unhealthy(self.now());
                 closed += 1;
@@ -588,25 +579,24 @@ fn overloaded(refusal: Refusal) -> LocalResponse {
 
 /// Converts a backend response into the client's response.
 fn client_response(
-    response: Response<CountedBody>,
+    mut head: response::Parts,
     options: &Options,
     pool: Arc<Pool>,
     link: PooledConnection,
     held: Option<ConcurrencyPermit>,
 ) -> Result<Response<Body>, ProxyFailure> {
-    let (mut head, body) = response.into_parts();
     headers::strip(&mut head.headers);
     headers::edit(&mut head.headers, &options.response_headers, MAX_RESPONSE_HEADERS)
         .map_err(|_| ProxyFailure::ResponseHeadersTooLarge)?;
     head.version = Version::HTTP_11;
     head.extensions.clear();
     let idle_timeout = Duration::from_secs(u64::from(options.idle_timeout));
-    Ok(Response::from_parts(head, Download::new(body, idle_timeout, pool, link, held).boxed_unsync()))
+    Ok(Response::from_parts(head, Download::new(link, idle_timeout, pool, held).boxed_unsync()))
 }
 
-fn should_retry(answer: &Result<(Response<CountedBody>, PooledConnection), ProxyFailure>, retry: &Retry) -> bool {
+fn should_retry(answer: &Result<(response::Parts, PooledConnection), ProxyFailure>, retry: &Retry) -> bool {
     match answer {
-        Ok((response, _)) => retry.codes.contains(&response.status().as_u16()),
+        Ok((response, _)) => retry.codes.contains(&response.status.as_u16()),
         Err(failure) => matches!(failure, ProxyFailure::Unreachable | ProxyFailure::Broken),
     }
 }
@@ -617,44 +607,62 @@ fn may_upgrade<B>(request: &Request<B>, wanted: &HeaderValue, protocol: Protocol
     request.version() == Version::HTTP_11 && matches!(protocol, Protocol::Http | Protocol::Https) && !is_http2
 }
 
-/// Waits for `future`, restarting the timeout while the request body makes progress.
-async fn with_progress_timeout<F: Future>(mut future: Pin<&mut F>, attempt: &AttemptContext<'_>) -> Option<F::Output> {
-    let (sent, seconds) = (&attempt.sent, attempt.options.read_timeout);
+/// `None` after a timeout. The timeout restarts while the request body makes progress.
+async fn send_with_timeout(
+    link: &mut PooledConnection,
+    request: &mut BackendRequest<'_>,
+    attempt: &AttemptContext<'_>,
+) -> Option<Result<response::Parts, SendError>> {
+    let (upload, seconds) = (attempt.upload.as_deref(), attempt.options.read_timeout);
     // An idle HTTP/2 stream holds no connection, and is normal in gRPC.
     let limits_only_upload = seconds == u32::MAX && matches!(attempt.protocol, Protocol::Http | Protocol::Https);
     let idle_timeout = if limits_only_upload { UPLOAD_TIMEOUT } else { Duration::from_secs(u64::from(seconds)) };
-    loop {
-        let before = sent.frames();
-        match timeout(idle_timeout, future.as_mut()).await {
-            Ok(done) => return Some(done),
-            Err(_) if sent.frames() != before || (limits_only_upload && !sent.waits_for_client()) => {}
-            Err(_) => return None,
-        }
-    }
+    let period = || (tokio::time::Instant::now() + idle_timeout, upload.map(UploadProgress::frames));
+    let (mut timer, (mut deadline, mut frames)) = (std::mem::take(&mut link.timer), period());
+    let answer = {
+        let mut answer = pin!(link.send(request));
+        poll_fn(|cx| {
+            if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
+                return Poll::Ready(Some(answer));
+            }
+            while timer.poll_until(deadline, cx).is_ready() {
+                let is_limited = !limits_only_upload || upload.is_some_and(UploadProgress::waits_for_client);
+                if is_limited && upload.map(UploadProgress::frames) == frames {
+                    return Poll::Ready(None);
+                }
+                (deadline, frames) = period();
+            }
+            Poll::Pending
+        })
+        .await
+    };
+    link.timer = timer;
+    answer
 }
 
 /// Completes a protocol upgrade, such as WebSocket, and copies bytes both ways without a timeout.
 fn switch_protocols(
-    mut response: Response<CountedBody>,
+    mut head: response::Parts,
     client: OnUpgrade,
     link: PooledConnection,
     held: RequestPermits,
 ) -> Result<Response<Body>, ProxyFailure> {
-    let protocol = response.headers().get(header::UPGRADE).cloned().ok_or(ProxyFailure::Broken)?;
-    let server = hyper::upgrade::on(&mut response);
+    let protocol = head.headers.get(header::UPGRADE).cloned().ok_or(ProxyFailure::Broken)?;
+    let (mut server, received) = link.into_upgraded().ok_or(ProxyFailure::Broken)?;
     tokio::spawn(async move {
         let tunnel = async {
-            let (client, server) = tokio::try_join!(client, server).ok()?;
+            let mut client = TokioIo::new(client.await.ok()?);
+            client.write_all(&received).await.ok()?;
+            client.flush().await.ok()?;
+            drop(received);
             held.0.upgraded();
-            tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(server)).await.ok()
+            tokio::io::copy_bidirectional(&mut client, &mut server).await.ok()
         };
         held.0.connection.disconnect.run_until_cancelled(tunnel).await;
-        drop((link, held));
+        drop(held);
     });
-    let (mut head, _) = response.into_parts();
     headers::strip(&mut head.headers);
     headers::keep_upgrade(&mut head.headers, protocol);
-    head.extensions.clear();
     Ok(Response::from_parts(head, body::empty()))
 }
 

@@ -338,18 +338,17 @@ impl Router {
         request: &MatchRequest<'_>,
         work: &mut MatchBudget,
     ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
-        let mut lists = Vec::with_capacity(8);
-        lists.push(self.named.get(request.host));
-        let mut rest = request.host;
-        while let Some((_, domain)) = rest.split_once('.') {
-            // `*.` matches exactly one label.
-            let wild = if rest.len() == request.host.len() { self.wildcard.get(domain) } else { None };
-            lists.extend([wild, self.deep_wildcard.get(domain)]);
-            rest = domain;
-        }
-        lists.push(Some(&self.any));
         let holders = self.host_owners.owners(request.host);
-        let entries = || lists.iter().copied().flatten().flatten();
+        // Lazy, because a route of the host itself usually matches.
+        let entries = || {
+            let domains = std::iter::successors(path::parent_domain(request.host), |rest| path::parent_domain(rest));
+            let wildcards = domains.enumerate().flat_map(|(depth, domain)| {
+                // `*.` matches exactly one label.
+                [if depth == 0 { self.wildcard.get(domain) } else { None }, self.deep_wildcard.get(domain)]
+            });
+            let named = std::iter::once_with(|| self.named.get(request.host));
+            named.chain(wildcards).flatten().chain([&self.any]).flatten()
+        };
         let own = entries().filter(|entry| allow(holders, entry.route.namespaces()));
         let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
         let mut best: Option<&Arc<CompiledRoute>> = None;

@@ -152,6 +152,7 @@ impl ConnectionHandler {
         let trusted_proxies = trusted_proxies.filter(|_| announced.is_none());
         let mut visitor = ClientConnection {
             address,
+            address_text: headers::ip_value(address),
             port: self.port,
             listen_address,
             secure,
@@ -366,7 +367,7 @@ impl ConnectionHandler {
         framing: Option<FramingSlot>,
     ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
     {
-        let (shared, usage) = (Arc::clone(&self.shared), Arc::clone(&self.usage));
+        let (shared, usage, visitor) = (Arc::clone(&self.shared), Arc::clone(&self.usage), Arc::new(visitor));
         // Cloning and dropping the token itself would take its lock.
         let draining = Arc::new(self.stop.draining.clone());
         service_fn(move |mut request: Request<Incoming>| -> ResponseFuture {
@@ -378,14 +379,12 @@ impl ConnectionHandler {
             let request = request.map(|body| CountedBody::new(body, frames.as_ref()));
             let response = match unrouted_response(&request) {
                 Some(response) => std::future::ready(response).boxed(),
-                None => shared.answer(request, visitor.clone(), &in_flight),
+                None => shared.answer(request, &visitor, &in_flight),
             };
             let (draining, framing) = (Arc::clone(&draining), framing.clone());
             Box::pin(async move {
-                let mut response = match version {
-                    Version::HTTP_11 => in_flight.connection.interim.accept_during(response).await,
-                    _ => response.await,
-                };
+                let mut response = response.await;
+                in_flight.connection.interim.finish().await;
                 let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
                 if let Some(framing) = framing.filter(|_| is_upgrade) {
                     framing.set_upgraded();

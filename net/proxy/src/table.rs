@@ -69,7 +69,7 @@ pub struct Route {
 impl Route {
     /// The owner's namespace.
     pub(crate) fn namespace(&self) -> &str {
-        self.owner.split('/').next().unwrap_or_default()
+        &self.owner[..self.owner.bytes().position(|byte| byte == b'/').unwrap_or(self.owner.len())]
     }
 
     /// The namespaces whose hosts the route may serve.
@@ -198,7 +198,7 @@ pub enum AltName {
 }
 
 /// The protocol used to reach the backend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Protocol {
     #[default]
     Http,

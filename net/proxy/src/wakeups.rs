@@ -41,10 +41,27 @@ pub(crate) async fn when_woken<F: Future>(future: F) -> F::Output {
     .await
 }
 
-/// A timer for an HTTP/1 connection, which has one timeout at a time. hyper starts a timeout for each request. They all
-/// share one Tokio timer, which is set again only when it fires before the current deadline.
+/// Serves a connection's timeouts, one at a time, with one Tokio timer. Setting that timer takes a lock that all threads
+/// share, so it is set again only if it would fire too late or has fired too early.
 #[derive(Default)]
-pub(crate) struct ConnectionTimer(Arc<Mutex<Option<Pin<Box<Sleep>>>>>);
+pub(crate) struct ReusableTimer(Option<Pin<Box<Sleep>>>);
+
+impl ReusableTimer {
+    pub(crate) fn poll_until(&mut self, deadline: tokio::time::Instant, cx: &mut Context<'_>) -> Poll<()> {
+        let timer = self.0.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        if timer.deadline() < deadline {
+            ready!(timer.as_mut().poll(cx));
+        }
+        if timer.deadline() != deadline {
+            timer.as_mut().reset(deadline);
+        }
+        timer.as_mut().poll(cx)
+    }
+}
+
+/// The timer of an HTTP/1 client connection, for which hyper starts a timeout for each request.
+#[derive(Default)]
+pub(crate) struct ConnectionTimer(Arc<Mutex<ReusableTimer>>);
 
 struct Timeout {
     deadline: tokio::time::Instant,
@@ -71,15 +88,7 @@ impl Future for Timeout {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut timer = lock(&self.timer.0);
-        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(self.deadline)));
-        if timer.deadline() < self.deadline {
-            ready!(timer.as_mut().poll(cx));
-        }
-        if timer.deadline() != self.deadline {
-            timer.as_mut().reset(self.deadline);
-        }
-        timer.as_mut().poll(cx)
+        lock(&self.timer.0).poll_until(self.deadline, cx)
     }
 }
 

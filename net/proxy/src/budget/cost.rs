@@ -19,7 +19,7 @@ pub(crate) const USUAL_HEADER_COUNT: usize = 100;
 /// The buffer of a connection to a backend, in each direction. Over HTTP/2, it is the flow-control window of a stream,
 /// which the backend can fill at any time.
 pub(crate) const BACKEND_BUFFER: usize = 64 << 10;
-/// A backend connection whose response is not read: its buffer, and one chunk that it has read ahead.
+/// A backend connection whose response is not read: its buffer, and the previous one that a chunk keeps alive.
 pub(crate) const BLOCKED_BACKEND: usize = 2 * BACKEND_BUFFER;
 /// The most of a request body that waits in a backend connection.
 pub(crate) const UPLOAD: usize = BACKEND_BUFFER + (32 << 10);

@@ -7,7 +7,7 @@ use http::{Request, Response, StatusCode};
 
 use super::{AttemptContext, client_response, traefik_headers};
 use crate::active_config::ActiveConfig;
-use crate::body::{self, Body};
+use crate::body::Body;
 use crate::budget::cost;
 use crate::early_response::RequestInfo;
 use crate::expansion::Expansion;
@@ -15,6 +15,7 @@ use crate::extension::ErrorPageSettings;
 use crate::headers::{self, value};
 use crate::in_flight::InFlight;
 use crate::match_budget::TooLong;
+use crate::pool::BackendRequest;
 use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
 use crate::table::{ErrorPagesConfig, Options, Protocol};
@@ -140,12 +141,13 @@ impl ProxyState {
         let status = page_request.rewritten_status(code);
         let target = page_request.pages.target.as_ref().map(|target| page_request.expand(target, status, code));
         let target = target.transpose().ok()?;
-        let mut request = Request::builder().uri(target.as_deref().unwrap_or("/")).body(body::empty()).ok()?;
+        let mut request = Request::builder().uri(target.as_deref().unwrap_or("/")).body(()).ok()?;
         *request.headers_mut() = page_request.head;
         request.headers_mut().insert("x-code", HeaderValue::from(code.as_u16()));
         let (protocol, trust) = (Protocol::Http, backend.trust.as_ref());
-        let attempt = AttemptContext { options, protocol, trust, sent: Arc::default(), retry_head: None };
-        let (response, link) = self.send_to_backend(backend, None, Box::new(request), &attempt).await.ok()?;
+        let attempt = AttemptContext { options, protocol, trust, upload: None };
+        let mut request = BackendRequest::new(request.into_parts().0, None);
+        let (response, link) = self.send_to_backend(backend, None, &mut request, &attempt).await.ok()?;
         let mut response = client_response(response, options, Arc::clone(&self.pool), link, None).ok()?;
         if target.is_some() {
             *response.status_mut() = status;

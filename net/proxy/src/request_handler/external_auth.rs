@@ -1,7 +1,6 @@
 //! External authentication, like nginx's `auth_request`. The auth service receives each request's headers and allows it
 //! with a 2xx status. If the service fails, the request is denied.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +22,7 @@ use crate::extension::ORIGINAL_METHOD;
 use crate::headers::{self, value};
 use crate::in_flight::InFlight;
 use crate::match_budget::{MatchBudget, TooLong};
+use crate::pool::BackendRequest;
 use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
 use crate::table::{ExternalAuthConfig, Options, Protocol};
@@ -183,18 +183,15 @@ impl ProxyState {
         question: AuthRequest,
     ) -> Result<(response::Parts, Option<Bytes>), ProxyFailure> {
         let backend = live.backends.get(&question.backend).ok_or(ProxyFailure::Missing)?;
-        let (head, body) = question.request.into_parts();
-        let retry_head = head.method.is_idempotent().then(|| head.clone());
+        let mut request = BackendRequest::new(question.request.into_parts().0, None);
         let (protocol, trust) = (question.protocol, backend.trust.as_ref());
-        let attempt = AttemptContext { options, protocol, trust, sent: Arc::default(), retry_head };
-        let answer = self.send_to_backend(backend, None, Box::new(Request::from_parts(head, body)), &attempt);
-        let (response, link) = timeout(RESPONSE_TIMEOUT, answer).await.map_err(|_| ProxyFailure::Timeout)??;
-        let (head, body) = response.into_parts();
-        let read = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+        request.is_repeatable = request.head.method.is_idempotent();
+        let attempt = AttemptContext { options, protocol, trust, upload: None };
+        let answer = self.send_to_backend(backend, None, &mut request, &attempt);
+        let (head, mut link) = timeout(RESPONSE_TIMEOUT, answer).await.map_err(|_| ProxyFailure::Timeout)??;
+        let read = timeout(BODY_TIMEOUT, Limited::new(&mut link, MAX_BODY_BYTES).collect()).await;
         let text = read.ok().and_then(Result::ok).map(|text| text.to_bytes());
-        if text.is_some() {
-            self.pool.checkin(link);
-        }
+        self.pool.checkin(link);
         Ok((head, text))
     }
 }

@@ -45,7 +45,7 @@ impl RequestTarget {
             None if given.is_none() && request.version() == Version::HTTP_10 => "",
             None => return None,
         };
-        let is_host = host.len() <= MAX_HOST_BYTES && !host.contains(['@', '/']);
+        let is_host = host.len() <= MAX_HOST_BYTES && !host.bytes().any(|byte| matches!(byte, b'@' | b'/'));
         let fits = another.is_none() && is_host && request.method() != Method::CONNECT;
         let path = path::normalize(request.uri().path()).filter(|_| fits)?.into_owned();
         let query = request.uri().query().map(str::to_owned);
@@ -54,7 +54,7 @@ impl RequestTarget {
 
     pub(super) fn with_query(&self, path: &str) -> String {
         match &self.query {
-            Some(query) => format!("{path}{}{query}", if path.contains('?') { '&' } else { '?' }),
+            Some(query) => [path, if path.contains('?') { "&" } else { "?" }, query].concat(),
             None => path.to_owned(),
         }
     }

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
+use http::Uri;
 use http::header::{self, HeaderMap, HeaderValue};
-use http::{Request, Uri};
+use http::request::Parts;
 
 use super::external_auth::remove_headers;
 use crate::early_response::ClientConnection;
@@ -37,18 +38,18 @@ pub(super) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection) {
 pub(super) struct EndpointAsHost;
 
 /// Sets the host of a request that has the [`EndpointAsHost`] extension.
-pub(super) fn set_endpoint_host<B>(request: &mut Request<B>, endpoint: SocketAddr) {
-    if request.extensions().get::<EndpointAsHost>().is_none() {
+pub(super) fn set_endpoint_host(request: &mut Parts, endpoint: SocketAddr) {
+    if request.extensions.get::<EndpointAsHost>().is_none() {
         return;
     }
-    let (host, mut parts) = (endpoint.to_string(), request.uri().clone().into_parts());
+    let (host, mut parts) = (endpoint.to_string(), request.uri.clone().into_parts());
     if parts.authority.is_none() {
-        request.headers_mut().insert(header::HOST, value(&host));
+        request.headers.insert(header::HOST, value(&host));
         return;
     }
     parts.authority = host.parse().ok();
     if let Ok(uri) = Uri::from_parts(parts) {
-        *request.uri_mut() = uri;
+        request.uri = uri;
     }
 }
 
@@ -69,9 +70,10 @@ mod tests {
     #[test]
     fn endpoint_replaces_the_host_header_or_the_authority() {
         let sent = |uri: &str| {
-            let mut request = Request::builder().uri(uri).extension(EndpointAsHost).body(()).unwrap();
+            let (mut request, ()) =
+                http::Request::builder().uri(uri).extension(EndpointAsHost).body(()).unwrap().into_parts();
             set_endpoint_host(&mut request, "10.42.0.5:80".parse().unwrap());
-            (request.uri().to_string(), request.headers().get(header::HOST).cloned())
+            (request.uri.to_string(), request.headers.get(header::HOST).cloned())
         };
         assert_eq!(sent("/a"), ("/a".to_owned(), Some(value("10.42.0.5:80"))));
         assert_eq!(sent("http://shop/a"), ("http://10.42.0.5:80/a".to_owned(), None));
