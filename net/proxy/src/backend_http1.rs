@@ -97,13 +97,9 @@ impl Http1Connection {
             request.head.headers.clear();
         }
         let mut parser = HeadParser::default();
-        let head = poll_fn(|cx| self.poll_head(&mut parser, request, cx)).await;
-        let ResponseHead { parts, body, keeps_alive } = head.map_err(|error| SendError { error, is_unsent: false })?;
-        (self.body, self.keeps_alive) = (body, keeps_alive);
-        if !self.writer.is_done() {
-            self.spawn_upload();
-        }
-        Ok(parts)
+        poll_fn(|cx| self.poll_head(&mut parser, request, cx))
+            .await
+            .map_err(|error| SendError { error, is_unsent: false })
     }
 
     fn poll_head(
@@ -111,22 +107,28 @@ impl Http1Connection {
         parser: &mut HeadParser,
         request: &mut BackendRequest<'_>,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<ResponseHead, BoxError>> {
+    ) -> Poll<Result<response::Parts, BoxError>> {
         if let Poll::Ready(Err(error)) = self.writer.poll(&self.socket, cx) {
             return Poll::Ready(Err(error));
         }
         loop {
-            let Some(head) = parser.parse(&mut self.input, &request.head.method)? else {
+            let Some(ResponseHead { parts, body, keeps_alive }) =
+                parser.parse(&mut self.input, &request.head.method)?
+            else {
                 if ready!(self.poll_read(cx))? == 0 {
                     return Poll::Ready(Err(Http1Error::Closed.into()));
                 }
                 continue;
             };
-            if !head.parts.status.is_informational() || head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
-                return Poll::Ready(Ok(head));
+            if !parts.status.is_informational() || parts.status == StatusCode::SWITCHING_PROTOCOLS {
+                (self.body, self.keeps_alive) = (body, keeps_alive);
+                if !self.writer.is_done() {
+                    self.spawn_upload();
+                }
+                return Poll::Ready(Ok(parts));
             }
             if let Some(interim) = &mut request.interim {
-                interim.send(head.parts);
+                interim.send(parts);
             }
         }
     }

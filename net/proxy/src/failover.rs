@@ -70,6 +70,18 @@ impl ProxyState {
             Poll::Ready(failed) => Either::Left(std::future::ready(failed)),
             Poll::Pending => Either::Right(first),
         };
+        // Boxed to keep the future of each request small.
+        Box::pin(self.race_others(first, candidates, delay, connect)).await
+    }
+
+    /// `first` is the attempt on the first candidate.
+    async fn race_others<T, F: Future<Output = io::Result<T>>>(
+        &self,
+        first: impl Future<Output = (usize, io::Result<T>)>,
+        candidates: &[Arc<Endpoint>],
+        delay: Duration,
+        connect: &impl Fn(Arc<Endpoint>) -> F,
+    ) -> Option<T> {
         let (mut attempts, mut started) = (FuturesUnordered::from_iter([Either::Left(first)]), 1);
         loop {
             let failed = tokio::select! {

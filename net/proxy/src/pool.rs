@@ -95,10 +95,21 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for UntilE
     }
 }
 
+struct Http2Stream {
+    connection: Http2Connection,
+    /// `None` until the response arrives.
+    body: Option<CountedBody>,
+}
+
 enum Sender {
     Single(Box<ChargedConnection>),
-    /// With the response body, once there is one.
-    Shared(Http2Connection, Option<CountedBody>),
+    Shared(Box<Http2Stream>),
+}
+
+impl Sender {
+    fn shared(connection: Http2Connection) -> Self {
+        Self::Shared(Box::new(Http2Stream { connection, body: None }))
+    }
 }
 
 /// A request to a backend.
@@ -160,10 +171,10 @@ impl PooledConnection {
     pub(crate) async fn send(&mut self, request: &mut BackendRequest<'_>) -> Result<response::Parts, SendError> {
         let head = match &mut self.sender {
             Sender::Single(connection) => connection.http1.send(request).await?,
-            Sender::Shared(connection, slot) => {
+            Sender::Shared(stream) => {
                 // Boxed to keep the future of each request small.
-                let (head, body) = Box::pin(connection.send(request)).await?;
-                *slot = Some(body);
+                let (head, body) = Box::pin(stream.connection.send(request)).await?;
+                stream.body = Some(body);
                 head
             }
         };
@@ -190,22 +201,23 @@ impl http_body::Body for PooledConnection {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut self.sender {
             Sender::Single(connection) => Pin::new(&mut connection.http1).poll_frame(cx),
-            Sender::Shared(_, Some(body)) => Pin::new(body).poll_frame(cx),
-            Sender::Shared(_, None) => Poll::Ready(None),
+            Sender::Shared(stream) => {
+                stream.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.sender {
             Sender::Single(connection) => connection.http1.is_end_stream(),
-            Sender::Shared(_, body) => body.as_ref().is_none_or(CountedBody::is_end_stream),
+            Sender::Shared(stream) => stream.body.as_ref().is_none_or(CountedBody::is_end_stream),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.sender {
             Sender::Single(connection) => connection.http1.size_hint(),
-            Sender::Shared(_, body) => body.as_ref().map(CountedBody::size_hint).unwrap_or_default(),
+            Sender::Shared(stream) => stream.body.as_ref().map(CountedBody::size_hint).unwrap_or_default(),
         }
     }
 }
@@ -273,10 +285,10 @@ impl Pool {
 
     async fn open(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         let sender = target.endpoint.attempt(timeout, Box::pin(self.connect(&target))).await?;
-        if let Sender::Shared(sender, _) = &sender {
+        if let Sender::Shared(stream) = &sender {
             let mut idle = self.idle();
             if !target.endpoint.removed.is_cancelled() {
-                idle.shared.insert(target.key(), sender.clone());
+                idle.shared.insert(target.key(), stream.connection.clone());
             }
         }
         Ok(PooledConnection { target, sender, reused: false, timer: ReusableTimer::default() })
@@ -285,7 +297,7 @@ impl Pool {
     fn take_idle(&self, key: &Key) -> Option<(Sender, ReusableTimer)> {
         if matches!(key.1, Protocol::H2c | Protocol::H2) {
             let connection = self.idle().shared.get(key).filter(|sender| sender.is_usable()).cloned()?;
-            return Some((Sender::Shared(connection, None), ReusableTimer::default()));
+            return Some((Sender::shared(connection), ReusableTimer::default()));
         }
         loop {
             let IdleConnection { connection, timer, since } = self.idle().single.get_mut(key)?.pop_back()?;
@@ -392,7 +404,7 @@ impl Pool {
             let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
             // Errors are reported through the requests.
             tokio::spawn(evicted.run_until_cancelled_owned(connection));
-            return Ok(Sender::Shared(Http2Connection { sender, frames }, None));
+            return Ok(Sender::shared(Http2Connection { sender, frames }));
         }
         let close = CancellationToken::new();
         let charge = self.budget.open(target.endpoint.address.ip(), 0, close.clone());

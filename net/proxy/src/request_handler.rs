@@ -12,6 +12,7 @@ mod target;
 mod traefik_checks;
 mod traefik_headers;
 
+use std::borrow::Cow;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -66,6 +67,9 @@ const MAX_CLOSED_CONNECTIONS: usize = 3;
 /// How long a client may pause a request body, and so hold a backend connection, on a route without a read timeout.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The future of a request is allocated and copied as a whole. So nested futures borrow the request, and the last one
+/// takes it, which needs a body with a default.
+type ClientRequest = Request<Option<CountedBody>>;
 /// A request's memory, and its client's concurrency permit if the route has a limit.
 type RequestPermits = (Arc<InFlight>, Option<ConcurrencyPermit>);
 
@@ -215,7 +219,7 @@ impl ProxyState {
     /// Routes and charges a request before it returns, so that no request waits for a task without being charged.
     pub(crate) fn answer(
         self: &Arc<Self>,
-        mut request: Request<CountedBody>,
+        mut request: ClientRequest,
         visitor: &Arc<ClientConnection>,
         in_flight: &Arc<InFlight>,
     ) -> BoxFuture<'static, Response<Body>> {
@@ -276,7 +280,8 @@ impl ProxyState {
         Box::pin(async move {
             // The header need not be trusted here: a client that forges it affects only itself.
             let is_secure = visitor.secure || early_response::is_forwarded_https(request.headers());
-            let mut response = this.on_route(&live, &route_match, target, request, &visitor, in_flight).await;
+            let mut response =
+                this.on_route(&live, &route_match, &mut target, &mut request, &visitor, &in_flight).await;
             changes.apply_to_response(&mut response);
             if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
                 response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
@@ -301,14 +306,17 @@ impl ProxyState {
         &self,
         live: &ActiveConfig,
         route_match: &RouteMatch,
-        target: RequestTarget,
-        mut request: Request<CountedBody>,
+        target: &mut RequestTarget,
+        request: &mut ClientRequest,
         visitor: &ClientConnection,
-        in_flight: Arc<InFlight>,
+        in_flight: &Arc<InFlight>,
     ) -> Response<Body> {
         let entry = &*route_match.entry;
         let options = &entry.route.options;
-        let whole = target.with_query(&target.path);
+        let whole = match target.query {
+            Some(_) => Cow::Owned(target.with_query(&target.path)),
+            None => Cow::Borrowed(target.path.as_str()),
+        };
         let moved =
             options.elsewhere.as_ref().map_or(Ok(None), |_| entry.rewritten(&path::merge_slashes(&target.path)));
         let Ok(moved) = moved else { return text_response(ProxyFailure::TooLong.into()) };
@@ -327,7 +335,7 @@ impl ProxyState {
             Ok(ticket) => ticket,
             Err(refusal) => {
                 let (response, by) = (text_response(refusal), Denial::Admission);
-                return Box::pin(self.denial_page(response, by, (live, entry), &request_info, &in_flight)).await;
+                return Box::pin(self.denial_page(response, by, (live, entry), &request_info, in_flight)).await;
             }
         };
         let mut told =
@@ -338,7 +346,7 @@ impl ProxyState {
         let order = ErrorPageRequest::new(entry, &request_info);
         in_flight.hold(fields_size(&told) + order.as_ref().map_or(0, ErrorPageRequest::size));
         if options.sign_in.is_some() || options.inquiry.is_some() {
-            match Box::pin(self.authenticate(live, entry, &request_info, &in_flight)).await {
+            match Box::pin(self.authenticate(live, entry, &request_info, in_flight)).await {
                 Ok(None) => {}
                 Ok(Some(consent)) => {
                     let Ok(consent) = consent.with_matching_headers(entry, request.headers()) else {
@@ -349,11 +357,11 @@ impl ProxyState {
                 }
                 Err(answer) => {
                     let by = Denial::Authentication;
-                    return Box::pin(self.denial_page(*answer, by, (live, entry), &request_info, &in_flight)).await;
+                    return Box::pin(self.denial_page(*answer, by, (live, entry), &request_info, in_flight)).await;
                 }
             }
         }
-        let session = Session::from_request(&route_match.target_entry, &request);
+        let session = Session::from_request(&route_match.target_entry, request);
         told.extend(route_match.weighted_cookie.clone().map(|cookie| (header::SET_COOKIE, cookie)));
         told.extend(session.as_ref().and_then(|session| Some((header::SET_COOKIE, session.cookie.clone()?))));
         if exceed_response_limit(&told) {
@@ -368,7 +376,7 @@ impl ProxyState {
             request,
             session.as_deref(),
             visitor,
-            (Arc::clone(&in_flight), ticket)
+            (Arc::clone(in_flight), ticket)
         ));
         let answered = match options.within.map(|most| Duration::from_millis(u64::from(most))) {
             Some(most) => timeout(most, answer).await.unwrap_or(Err(ProxyFailure::Timeout)),
@@ -376,7 +384,7 @@ impl ProxyState {
         };
         let mut response = answered.unwrap_or_else(|failure| text_response(failure.into()));
         if let Some(order) = order {
-            response = Box::pin(self.apply_error_page(response, order, (live, options), &in_flight)).await;
+            response = Box::pin(self.apply_error_page(response, order, (live, options), in_flight)).await;
         }
         for (name, value) in told {
             if name == header::SET_COOKIE || name == header::VARY {
@@ -392,19 +400,42 @@ impl ProxyState {
     async fn forward(
         &self,
         live: &ActiveConfig,
-        RouteMatch { entry, target_entry, .. }: &RouteMatch,
-        mut target: RequestTarget,
-        mut request: Request<CountedBody>,
+        route_match: &RouteMatch,
+        target: &mut RequestTarget,
+        request: &mut ClientRequest,
         session: Option<&str>,
         visitor: &ClientConnection,
         held: RequestPermits,
     ) -> Result<Response<Body>, ProxyFailure> {
+        let (options, route): (&Options, _) = (&route_match.entry.route.options, &route_match.target_entry.route);
+        let backend = live.backends.get(&route.backend).ok_or(ProxyFailure::Missing)?;
+        let upgrade = headers::upgrade(request.headers()).filter(|wanted| may_upgrade(request, wanted, route.protocol));
+        let client = upgrade.is_some().then(|| hyper::upgrade::on(&mut *request));
+        let (mut request, upload) =
+            self.backend_request(live, route_match, target, std::mem::take(request), upgrade, visitor, &held.0)?;
+        let attempt = AttemptContext { options, protocol: route.protocol, trust: backend.trust.as_ref(), upload };
+        let (response, link) = self.send_with_retries(backend, session, &mut request, &attempt).await?;
+        if response.status == StatusCode::SWITCHING_PROTOCOLS {
+            return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
+        }
+        client_response(response, options, Arc::clone(&self.pool), link, held.1)
+    }
+
+    /// Converts the client's request into the backend's, and starts the route's mirror requests.
+    #[expect(clippy::too_many_arguments, reason = "needs the request and all of its routing context")]
+    fn backend_request<'a>(
+        &self,
+        live: &ActiveConfig,
+        RouteMatch { entry, target_entry, .. }: &RouteMatch,
+        target: &mut RequestTarget,
+        request: ClientRequest,
+        upgrade: Option<HeaderValue>,
+        visitor: &ClientConnection,
+        in_flight: &'a Arc<InFlight>,
+    ) -> Result<(BackendRequest<'a>, Option<Arc<UploadProgress>>), ProxyFailure> {
         let (options, protocol): (&Options, _) = (&entry.route.options, target_entry.route.protocol);
-        let backend = live.backends.get(&target_entry.route.backend).ok_or(ProxyFailure::Missing)?;
-        let upgrade = headers::upgrade(request.headers()).filter(|wanted| may_upgrade(&request, wanted, protocol));
-        let client = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let (mut head, incoming) = request.into_parts();
-        if options.max_body.is_some_and(|most| incoming.size_hint().lower() > most) {
+        if options.max_body.zip(incoming.as_ref()).is_some_and(|(most, body)| body.size_hint().lower() > most) {
             return Err(ProxyFailure::TooLarge);
         }
         let client_ip = early_response::client_address(visitor, &head.headers).ip();
@@ -426,12 +457,13 @@ impl ProxyState {
         access_checks::set_user_header(&mut head.headers, options);
         headers::edit(&mut head.headers, &options.request_headers, MAX_REQUEST_HEADERS)
             .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
-        let rewritten = snippets::apply_to_request(&mut head, &mut target)?;
+        let rewritten = snippets::apply_to_request(&mut head, target)?;
         head.extensions.clear();
         if target_entry.extension.traefik.endpoint_as_host {
             head.extensions.insert(traefik_headers::EndpointAsHost);
         }
-        let is_bare = incoming.is_end_stream();
+        let incoming = incoming.filter(|body| !body.is_end_stream());
+        let is_bare = incoming.is_none();
         if !is_bare && !head.headers.contains_key(header::CONTENT_LENGTH) {
             // Otherwise a GET would lose its body.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
@@ -440,9 +472,9 @@ impl ProxyState {
         // Before mirrors copy the headers.
         let added = check_request_size(&head.headers)?.saturating_sub(client_size);
         // The backend connection has a second copy.
-        held.0.hold(2 * (added + beyond.as_str().len()));
+        in_flight.hold(2 * (added + beyond.as_str().len()));
         let copies = if upgrade.is_none() {
-            self.start_mirrors(live, (&entry.route, client_ip), &target, &beyond, &head, is_bare)
+            self.start_mirrors(live, (&entry.route, client_ip), target, &beyond, &head, is_bare)
         } else {
             MirrorSinks::default()
         };
@@ -451,17 +483,11 @@ impl ProxyState {
             headers::keep_upgrade(&mut head.headers, upgrade.clone());
         }
         let upload = (!is_bare).then(Arc::<UploadProgress>::default);
-        let body = upload.clone().map(|progress| {
-            Upload::new(incoming, options.max_body, progress, copies, Arc::clone(&held.0)).boxed_unsync()
+        let body = incoming.zip(upload.clone()).map(|(body, progress)| {
+            Upload::new(body, options.max_body, progress, copies, Arc::clone(in_flight)).boxed_unsync()
         });
         let is_repeatable = is_bare && upgrade.is_none() && head.method.is_idempotent();
-        let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), upload };
-        let mut request = BackendRequest { head, body, is_repeatable, interim: InterimSender::new(&held.0) };
-        let (response, link) = self.send_with_retries(backend, session, &mut request, &attempt).await?;
-        if response.status == StatusCode::SWITCHING_PROTOCOLS {
-            return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
-        }
-        client_response(response, options, Arc::clone(&self.pool), link, held.1)
+        Ok((BackendRequest { head, body, is_repeatable, interim: InterimSender::new(in_flight) }, upload))
     }
 
     /// Starts the route's mirror requests and returns the sink for their bodies.
@@ -500,12 +526,15 @@ impl ProxyState {
         let retry = attempt.options.retry.as_ref();
         let mut left = retry.map_or(0, |retry| retry.attempts);
         loop {
-            let answer = self.send_to_backend(backend, session, request, attempt).await;
-            let may_retry = left > 0 && request.is_repeatable;
-            let Some(retry) = retry.filter(|retry| may_retry && should_retry(&answer, retry)) else { return answer };
-            drop(answer);
+            let pause = {
+                let answer = self.send_to_backend(backend, session, request, attempt).await;
+                match retry.filter(|retry| left > 0 && request.is_repeatable && should_retry(&answer, retry)) {
+                    Some(retry) => Duration::from_millis(u64::from(retry.pause)),
+                    None => return answer,
+                }
+            };
             left -= 1;
-            tokio::time::sleep(Duration::from_millis(u64::from(retry.pause))).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -687,6 +716,38 @@ fn text_response(refusal: LocalResponse) -> Response<Body> {
 mod tests {
     use super::UPLOAD_TIMEOUT;
     use crate::tests::*;
+
+    #[tokio::test]
+    async fn bytes_that_arrive_with_a_101_response_reach_the_client() {
+        let backend = raw(|mut stream| async move {
+            read_head(&mut stream).await;
+            stream.write_all(b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: a\r\n\r\nhello").await.unwrap();
+        });
+        let (_proxy, listener) = proxy(table(&[backend.await], Protocol::Http, Options::default())).await;
+        let response = exchange(&listener, &get("/").replace("close", "upgrade\r\nUpgrade: a")).await;
+        assert!(response.starts_with("HTTP/1.1 101") && response.ends_with("\r\n\r\nhello"), "{response}");
+    }
+
+    #[tokio::test]
+    async fn a_request_is_repeated_unchanged_if_a_pooled_connection_closes_under_it() {
+        for (method, status) in [("GET", "204"), ("POST", "502")] {
+            let (_proxy, listener, mut arrivals) = handed_over().await;
+            let (request, response) = (get("/a?b").replace("GET", method), b"HTTP/1.1 204 No Content\r\n\r\n");
+            let backend = tokio::spawn(async move {
+                let mut pooled = arrivals.recv().await.unwrap();
+                read_head(&mut pooled).await;
+                pooled.write_all(response).await.unwrap();
+                let lost = read_head(&mut pooled).await;
+                pooled.shutdown().await.unwrap();
+                let mut new = arrivals.recv().await.unwrap();
+                assert_eq!(read_head(&mut new).await, lost);
+                new.write_all(response).await.unwrap();
+            });
+            assert_eq!(&exchange(&listener, &request).await[9..12], "204");
+            assert_eq!(&exchange(&listener, &request).await[9..12], status);
+            backend.abort();
+        }
+    }
 
     #[tokio::test]
     async fn without_a_read_timeout_only_a_stalled_upload_times_out() {

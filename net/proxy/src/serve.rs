@@ -376,7 +376,7 @@ impl ConnectionHandler {
                 None => target_encoding::http2::restore_target(&mut request),
             }
             let (in_flight, version) = (InFlight::start(&usage, &request), request.version());
-            let request = request.map(|body| CountedBody::new(body, frames.as_ref()));
+            let request = request.map(|body| Some(CountedBody::new(body, frames.as_ref())));
             let response = match unrouted_response(&request) {
                 Some(response) => std::future::ready(response).boxed(),
                 None => shared.answer(request, &visitor, &in_flight),

@@ -20,11 +20,12 @@ pub(super) enum Decoded {
 pub(super) enum BodyDecoder {
     /// With the number of bytes that remain.
     Length(u64),
-    Chunked(Chunks),
+    Chunked(Box<Chunks>),
     UntilClose,
     Ended,
 }
 
+#[derive(Default)]
 pub(super) struct Chunks {
     position: Position,
     /// The bytes of input that are known not to end the current line.
@@ -33,8 +34,9 @@ pub(super) struct Chunks {
     trailers: HeaderMap,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 enum Position {
+    #[default]
     Size,
     /// With the number of bytes that remain before the CRLF.
     Data(u64),
@@ -43,7 +45,7 @@ enum Position {
 
 impl BodyDecoder {
     pub(super) fn chunked() -> Self {
-        Self::Chunked(Chunks { position: Position::Size, scanned: 0, metadata_bytes: 0, trailers: HeaderMap::new() })
+        Self::Chunked(Box::default())
     }
 
     /// The number of bytes that remain, if it is known.
