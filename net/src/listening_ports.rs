@@ -125,6 +125,11 @@ impl<A: Address> Listeners<A> {
         self.0.contains(&(protocol, address, port))
     }
 
+    /// The ports of the sockets that are in only one of the two lists.
+    pub(crate) fn changed_ports<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (Protocol, u16)> {
+        self.0.symmetric_difference(&other.0).map(|(protocol, _, port)| (*protocol, *port))
+    }
+
     /// The sockets bound to a specific address.
     pub(crate) fn single(&self) -> impl Iterator<Item = (Protocol, A, u16)> {
         self.0.iter().copied().filter(|(_, address, _)| *address != A::ANY)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
 
 use tracing::{debug, warn};
 
@@ -17,10 +18,14 @@ use crate::nft::port_conflicts::PortArbiter;
 use crate::nft::render::{Inputs, StableIds, render};
 use crate::service::{ServiceTable, ServiceUpdates};
 
+/// Listing the host's sockets takes milliseconds. A change that cannot conflict with them accepts a list of this age.
+const MAX_LISTENERS_AGE: Duration = Duration::from_secs(1);
+
 pub(crate) struct ServiceRules<A: Address = Ipv4Addr> {
     firewall: Firewall,
     conntrack: Conntrack,
     sockets: SocketTables,
+    listeners_read_at: Instant,
     inputs: Inputs<A>,
     numbers: StableIds<A>,
     flows: Flows<A>,
@@ -50,6 +55,7 @@ impl<A: Address> ServiceRules<A> {
             firewall,
             conntrack,
             sockets,
+            listeners_read_at: Instant::now(),
             inputs,
             numbers,
             flows,
@@ -77,7 +83,7 @@ impl<A: Address> ServiceRules<A> {
         }
         self.inputs.services = services;
         if !self.is_off() {
-            self.refresh_listeners();
+            self.refresh_old_listeners();
         }
         self.sync().await
     }
@@ -114,10 +120,20 @@ impl<A: Address> ServiceRules<A> {
 
     /// Reloads the host's listening sockets. A process that starts later gets its port at the next update.
     fn refresh_listeners(&mut self) {
+        self.listeners_read_at = Instant::now();
         match self.sockets.read() {
-            Ok(listeners) if listeners == self.inputs.listeners => {}
-            Ok(listeners) => (self.inputs.listeners, self.shared) = (listeners, None),
+            Ok(listeners) => {
+                let old = std::mem::replace(&mut self.inputs.listeners, listeners);
+                self.shared.take_if(|shared| shared.is_affected_by_listeners(&self.inputs, &old));
+            }
             Err(error) => warn!(%error, "cannot list the host's listening sockets; using the previous list"),
+        }
+    }
+
+    /// Reloads the listening sockets if their list is old, or if the whole ruleset must be rendered anyway.
+    fn refresh_old_listeners(&mut self) {
+        if self.shared.is_none() || self.listeners_read_at.elapsed() >= MAX_LISTENERS_AGE {
+            self.refresh_listeners();
         }
     }
 
@@ -161,21 +177,19 @@ impl<A: Address> ServiceRules<A> {
     /// Like [`Self::set_services`], for some Services. Without updates, it retries a failed sync.
     pub(crate) async fn update_services(&mut self, updates: ServiceUpdates<A>) -> Result<(), NetError> {
         self.services_synced = true;
+        // The host's sockets cannot conflict with a cluster IP.
+        let mut ports = updates.values().flatten();
+        if ports.any(|port| port.frontends().any(|(ip, _)| ip.is_none() || ip != port.cluster_ip)) {
+            self.refresh_listeners();
+        }
         let change = self.inputs.services.update(updates);
-        if !change.old.is_empty() || !change.new.is_empty() {
-            // Listing the host's sockets takes milliseconds, and they cannot conflict with a cluster IP.
-            let is_exposed =
-                change.new.iter().any(|port| port.frontends().any(|(ip, _)| ip.is_none() || ip != port.cluster_ip));
-            if is_exposed {
-                self.refresh_listeners();
-            }
+        let is_changed = !change.old.is_empty() || !change.new.is_empty();
+        if is_changed {
             let update = self.shared.take().and_then(|shared| shared.update(&self.inputs, &mut self.numbers, &change));
             self.apply_partial(update).await;
-            if !is_exposed {
-                self.refresh_listeners();
-            }
-        } else if self.shared.is_none() {
-            self.refresh_listeners();
+        }
+        if is_changed || self.shared.is_none() {
+            self.refresh_old_listeners();
         }
         self.sync().await
     }

@@ -12,6 +12,7 @@ use super::render::{Inputs, StableIds, effective_ports, fallback_dns_ports, rend
 use crate::config::Protocol;
 use crate::conntrack::Flows;
 use crate::family::Address;
+use crate::listening_ports::Listeners;
 use crate::service::{DNS_REPLACEMENT_PREFIX, ServiceChange, ServicePort};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -64,6 +65,15 @@ impl<A: Address> SharedKeys<A> {
                 count.remove();
             }
         }
+    }
+
+    /// Whether the rules can differ because the host's listeners have changed from `old` to those of `inputs`.
+    pub(crate) fn is_affected_by_listeners(&self, inputs: &Inputs<A>, old: &Listeners<A>) -> bool {
+        inputs.listeners.changed_ports(old).any(|(protocol, number)| {
+            self.0.contains_key(&SharedKey::RequestedPort(protocol, number))
+                || inputs.services.node_ports().contains_key(&(protocol, number))
+                || inputs.host_ports.iter().any(|(_, port)| (port.protocol, port.host_port) == (protocol, number))
+        })
     }
 
     /// Renders a change that `inputs` already contains. `None` if the whole ruleset must be rendered.
@@ -179,7 +189,6 @@ mod tests {
     use super::*;
     use crate::config::{DnsRedirect, HostPort};
     use crate::conntrack::stale;
-    use crate::listening_ports::Listeners;
     use crate::nft::diff;
     use crate::nft::render::render;
     use crate::service::{Endpoint, ServiceIndex, ServiceKey, ServiceTable, ServiceUpdates, TrafficPolicy};
@@ -349,6 +358,28 @@ mod tests {
             );
         }
         assert!(set_node_port(&mut inputs, Some(30_005)).is_some());
+    }
+
+    #[test]
+    fn only_a_listener_on_a_port_of_the_rules_affects_them() {
+        let mut ids = StableIds::default();
+        let (mut inputs, _) = cluster(1, &mut ids);
+        let host_port =
+            HostPort { host_ip: None, host_ip6: None, host_port: 30_000, pod_port: 53, protocol: Protocol::Udp };
+        inputs.host_ports = vec![(endpoint(2).ip, host_port)];
+        let (key, port) = service(200, vec![endpoint(8)]);
+        let cluster_port = port.port;
+        let exposed = ServicePort { port: 30_001, external_ips: vec![NODE], node_port: Some(30_002), ..port };
+        inputs.services.update([(key, vec![exposed])].into());
+        let (shared, rules) = (SharedKeys::new(&inputs), render(&inputs, &mut ids));
+        for address in [Ipv4Addr::UNSPECIFIED, NODE] {
+            for number in [cluster_port, 30_000, 30_001, 30_002, 30_003] {
+                inputs.listeners = Listeners::from([(Protocol::Udp, address, number)]);
+                let is_affected = shared.is_affected_by_listeners(&inputs, &Listeners::default());
+                assert_eq!(is_affected, (30_000..=30_002).contains(&number), "{address}:{number}");
+                assert_eq!(is_affected, render(&inputs, &mut ids) != rules, "{address}:{number}");
+            }
+        }
     }
 
     #[test]
