@@ -49,6 +49,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(7);
 const RETRY_AFTER_SECONDS: u32 = 1;
 /// The parsed objects of recent updates may use the limit for encodings divided by this: at most 16 MiB.
 const RECENT_WRITES_DIVISOR: usize = 4;
+/// The longest time that they are kept. Updates in a row follow each other much sooner.
+const RECENT_WRITES_TTL: Duration = Duration::from_secs(5);
 
 type Kinds = HashMap<Box<str>, Arc<KindCache>>;
 
@@ -215,7 +217,7 @@ impl WatchCache {
         }
     }
 
-    /// Expires old events and recent writes until `stop` is cancelled. Sleeps while nothing changes.
+    /// Expires old events until `stop` is cancelled. Sleeps while nothing changes.
     pub(crate) async fn expire_events(self: Arc<Self>, stop: CancellationToken) {
         let mut revisions = self.revisions();
         while let Some(Ok(())) = stop.run_until_cancelled(revisions.changed()).await {
@@ -223,8 +225,16 @@ impl WatchCache {
             self.kinds().values().for_each(|cache| cache.advance_watchers());
             if stop.run_until_cancelled(tokio::time::sleep(EVENT_HISTORY_TTL)).await.is_some() {
                 self.kinds().values().for_each(|cache| cache.trim(seen));
-                self.recent_writes.clear();
             }
+        }
+    }
+
+    /// Frees the parsed objects of recent updates until `stop` is cancelled. Sleeps while nothing changes.
+    pub(crate) async fn expire_recent_writes(self: Arc<Self>, stop: CancellationToken) {
+        let mut revisions = self.revisions();
+        while let Some(Ok(())) = stop.run_until_cancelled(revisions.changed()).await {
+            stop.run_until_cancelled(tokio::time::sleep(RECENT_WRITES_TTL)).await;
+            self.recent_writes.clear();
         }
     }
 
@@ -295,6 +305,25 @@ mod tests {
         assert!(cache.after(before).is_ok());
         assert!(pass(EVENT_HISTORY_TTL).await.is_err());
         assert!(cache.after(before).is_err());
+    }
+
+    #[tokio::test]
+    async fn recent_writes_are_freed_soon_after_the_last_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(storage::Config::new(dir.path(), 1)).await.unwrap();
+        let watch_cache = WatchCache::new(store, Encryption::none(), ProtobufBudget::new(1 << 30));
+        tokio::time::pause();
+        let pass = |time| tokio::time::timeout(time, std::future::pending::<()>());
+        tokio::spawn(watch_cache.clone().expire_recent_writes(CancellationToken::new()));
+        let (key, value) = (bytes::Bytes::from_static(b"a"), bytes::Bytes::from_static(b"{}"));
+        let kv = storage::KeyValue { key, value, create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
+        for (time, is_kept) in [(RECENT_WRITES_TTL / 2, true), (RECENT_WRITES_TTL * 2, false)] {
+            assert!(pass(RECENT_WRITES_TTL * 2).await.is_err());
+            watch_cache.recent_writes.insert(kv.key.clone(), kv.value.clone(), serde_json::json!({}), ("v1", "K"));
+            watch_cache.revision.send_modify(|revision| *revision += 1);
+            assert!(pass(time).await.is_err());
+            assert_eq!(watch_cache.recent_writes.take(&kv).is_some(), is_kept);
+        }
     }
 
     #[tokio::test]

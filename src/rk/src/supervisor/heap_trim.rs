@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+/// The startup frees much memory, so the first trim comes early.
+const FIRST_TRIM_DELAY: Duration = Duration::from_secs(15);
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Trims the heap periodically until `stop`.
 pub(super) async fn trim_periodically(stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(TRIM_INTERVAL)).await.is_some() {
+    let mut delay = FIRST_TRIM_DELAY;
+    while stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
+        delay = TRIM_INTERVAL;
         trim().await;
     }
 }
