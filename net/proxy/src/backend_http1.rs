@@ -32,6 +32,9 @@ use super::connection_usage::lock;
 use super::pool::{BackendRequest, SendError};
 
 const MIN_READ_SIZE: usize = 8 << 10;
+/// The limit of all input up to the end of the final head. An endless stream of interim responses or empty lines would
+/// use up each poll's cooperative budget, so that the timeout never fires.
+const MAX_BYTES_BEFORE_BODY: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Http1Error {
@@ -96,8 +99,8 @@ impl Http1Connection {
             // The values keep the client's read buffer alive.
             request.head.headers.clear();
         }
-        let mut parser = HeadParser::default();
-        poll_fn(|cx| self.poll_head(&mut parser, request, cx))
+        let (mut parser, mut received) = (HeadParser::default(), 0);
+        poll_fn(|cx| self.poll_head(&mut parser, &mut received, request, cx))
             .await
             .map_err(|error| SendError { error, is_unsent: false })
     }
@@ -105,6 +108,7 @@ impl Http1Connection {
     fn poll_head(
         &mut self,
         parser: &mut HeadParser,
+        received: &mut usize,
         request: &mut BackendRequest<'_>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<response::Parts, BoxError>> {
@@ -115,8 +119,12 @@ impl Http1Connection {
             let Some(ResponseHead { parts, body, keeps_alive }) =
                 parser.parse(&mut self.input, &request.head.method)?
             else {
-                if ready!(self.poll_read(cx))? == 0 {
-                    return Poll::Ready(Err(Http1Error::Closed.into()));
+                if *received > MAX_BYTES_BEFORE_BODY {
+                    return Poll::Ready(Err(Http1Error::HeadersTooLarge.into()));
+                }
+                match ready!(self.poll_read(cx))? {
+                    0 => return Poll::Ready(Err(Http1Error::Closed.into())),
+                    count => *received += count,
                 }
                 continue;
             };
@@ -287,6 +295,20 @@ mod tests {
             let closing = async move { respond(&mut backend, &format!("HTTP/1.1 200 OK\r\n{rest}")).await };
             assert_eq!(tokio::join!(fetch(&mut connection, get()), closing).0.is_some(), is_complete, "{rest}");
             assert!(!connection.enter_idle());
+        }
+    }
+
+    #[tokio::test]
+    async fn endless_input_before_the_final_head_fails() {
+        for unit in ["HTTP/1.1 100\n\n", "\r\n"] {
+            let ((mut connection, mut backend), mut request) = (connect(1 << 16), get());
+            let flood = unit.repeat(1000);
+            tokio::spawn(async move {
+                read_until(&mut backend, "\r\n\r\n").await;
+                while backend.write_all(flood.as_bytes()).await.is_ok() {}
+            });
+            let failure = connection.send(&mut request).await.err().unwrap();
+            assert_eq!(failure.error.downcast_ref(), Some(&Http1Error::HeadersTooLarge));
         }
     }
 
