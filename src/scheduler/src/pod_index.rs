@@ -209,12 +209,9 @@ impl PodIndex {
 
     /// Replaces the pod's affinity terms with the equal terms of a placed pod, so that replicas share one copy.
     pub(crate) fn share_terms(&self, mut pod: PodInfo) -> PodInfo {
-        let equal = pod
-            .terms
-            .placed
-            .iter()
-            .find_map(|term| self.terms.get(term)?.last_terms.upgrade().filter(|terms| *terms == pod.terms));
-        if let Some(terms) = equal {
+        // Comparing with the candidate of every term would be quadratic.
+        let candidate = pod.terms.placed.iter().find_map(|term| self.terms.get(term)?.last_terms.upgrade());
+        if let Some(terms) = candidate.filter(|terms| *terms == pod.terms) {
             pod.terms = terms;
         }
         pod

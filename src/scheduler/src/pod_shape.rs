@@ -12,6 +12,11 @@ use crate::work_count;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+/// [`may_fit`] runs for each shape on each pod deletion, and no namespace is charged for it. Pods beyond these limits
+/// have no shape.
+const MAX_SHAPE_BYTES: usize = 4 << 10;
+pub(crate) const MAX_SHAPES_PER_NAMESPACE: usize = 32;
+
 /// Equal for pods that pass [`may_fit`] on the same nodes.
 pub(crate) type Shape = Arc<str>;
 
@@ -41,10 +46,7 @@ pub(crate) fn may_fit(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> bool
 /// The shape of an unschedulable pod, if it fails [`may_fit`] on every node. Group members and nominated pods have no
 /// shape, because their next attempt also affects other pods.
 pub(crate) fn shape_without_capacity(pod: &PodInfo, cluster: &Cluster, fit_error: &FitError) -> Option<Shape> {
-    if group_of(pod).is_some()
-        || cluster.nomination(pod.uid()).is_some()
-        || cluster.nodes().any(|node| may_fit(pod, node, cluster))
-    {
+    if group_of(pod).is_some() || cluster.nomination(pod.uid()).is_some() {
         return None;
     }
     let placement = pod.spec().map(|spec| (node_requirements(spec), &spec.tolerations));
@@ -52,31 +54,43 @@ pub(crate) fn shape_without_capacity(pod: &PodInfo, cluster: &Cluster, fit_error
     let reasons: BTreeSet<&str> = fit_error.rejections.values().flat_map(Rejection::reasons).collect();
     // With the namespace and the priority, the active queue still decides which pod gets freed capacity.
     let shape = (pod.namespace(), pod.priority(), preempts_below(pod), &pod.requests, placement, reasons);
-    Some(format!("{shape:?}").into())
+    let shape = format!("{shape:?}");
+    (shape.len() <= MAX_SHAPE_BYTES && !cluster.nodes().any(|node| may_fit(pod, node, cluster))).then(|| shape.into())
 }
 
 /// Pod UIDs by shape, in queue order.
 #[derive(Debug, Default)]
 pub(crate) struct PodsByShape {
     shapes: HashMap<Shape, BTreeMap<Rank, String>>,
+    shapes_per_namespace: HashMap<String, usize>,
     count: usize,
 }
 
 impl PodsByShape {
-    /// The stored copy of the shape, if there is one, so that its pods share it.
-    pub(crate) fn intern(&self, shape: Shape) -> Shape {
-        self.shapes.get_key_value(&shape).map(|(stored, _)| stored.clone()).unwrap_or(shape)
+    /// The stored copy of the shape, if there is one, so that its pods share it. `None` if the shape is new and the
+    /// namespace is at its limit.
+    pub(crate) fn intern(&self, namespace: &str, shape: Shape) -> Option<Shape> {
+        let is_full = self.shapes_per_namespace.get(namespace).is_some_and(|count| *count >= MAX_SHAPES_PER_NAMESPACE);
+        self.shapes.get_key_value(&shape).map(|(stored, _)| stored.clone()).or((!is_full).then_some(shape))
     }
 
-    pub(crate) fn insert(&mut self, shape: Shape, rank: Rank, uid: String) {
-        self.count += usize::from(self.shapes.entry(shape).or_default().insert(rank, uid).is_none());
+    pub(crate) fn insert(&mut self, shape: Shape, rank: Rank, pod: &PodInfo) {
+        let pods = self.shapes.entry(shape).or_default();
+        if pods.is_empty() {
+            *self.shapes_per_namespace.entry(pod.namespace().to_owned()).or_default() += 1;
+        }
+        self.count += usize::from(pods.insert(rank, pod.uid().to_owned()).is_none());
     }
 
-    pub(crate) fn remove(&mut self, shape: &str, rank: Rank) {
+    pub(crate) fn remove(&mut self, shape: &str, rank: Rank, pod: &PodInfo) {
         let Some(pods) = self.shapes.get_mut(shape) else { return };
         self.count -= usize::from(pods.remove(&rank).is_some());
         if pods.is_empty() {
             self.shapes.remove(shape);
+            match self.shapes_per_namespace.get_mut(pod.namespace()) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.shapes_per_namespace.remove(pod.namespace())),
+            }
         }
     }
 

@@ -137,7 +137,7 @@ impl SchedulingQueue {
             QueueState::Unschedulable(_) => self.unschedulable.insert(&waiting.pod),
             QueueState::NoCapacity(_) => {
                 if let Some(shape) = &waiting.shape {
-                    self.no_capacity.insert(shape.clone(), waiting.rank, uid.clone());
+                    self.no_capacity.insert(shape.clone(), waiting.rank, &waiting.pod);
                 }
             }
             QueueState::Held => self.held.insert(&waiting.pod),
@@ -157,7 +157,7 @@ impl SchedulingQueue {
             QueueState::Unschedulable(_) => self.unschedulable.remove(uid),
             QueueState::NoCapacity(_) => {
                 if let Some(shape) = &waiting.shape {
-                    self.no_capacity.remove(shape, waiting.rank);
+                    self.no_capacity.remove(shape, waiting.rank, &waiting.pod);
                 }
             }
             QueueState::Held => self.held.remove(uid),
@@ -279,8 +279,8 @@ impl SchedulingQueue {
             self.activate_next_of_shape(uid);
         }
         let Some(waiting) = self.take(uid) else { return };
-        let state = QueueState::NoCapacity(now + backoff(waiting.attempts));
-        let shape = Some(self.no_capacity.intern(shape));
+        let (shape, until) = (self.no_capacity.intern(waiting.pod.namespace(), shape), now + backoff(waiting.attempts));
+        let state = if shape.is_some() { QueueState::NoCapacity(until) } else { QueueState::Unschedulable(until) };
         self.insert(uid.to_owned(), QueuedPod { state, shape, ..waiting });
     }
 
@@ -539,6 +539,24 @@ mod tests {
             let active: Vec<String> = std::iter::from_fn(|| queue.pop().map(|pod| pod.uid().to_owned())).collect();
             assert_eq!(active.concat(), if activates { "b" } else { "" });
         }
+    }
+
+    #[test]
+    fn pods_beyond_the_limit_of_shapes_wait_for_any_removed_pod() {
+        use crate::pod_shape::MAX_SHAPES_PER_NAMESPACE;
+        let mut queue = SchedulingQueue::default();
+        let add = |queue: &mut SchedulingQueue, number: usize| {
+            let uid = number.to_string();
+            queue.put(pod(&uid, 0));
+            queue.pop().unwrap();
+            queue.mark_no_capacity(&uid, uid.as_str().into(), at(100));
+        };
+        (0..MAX_SHAPES_PER_NAMESPACE + 5).for_each(|number| add(&mut queue, number));
+        queue.remove("0");
+        add(&mut queue, 1000);
+        assert_eq!(queue.no_capacity.first_of_each().count(), MAX_SHAPES_PER_NAMESPACE);
+        queue.requeue_for(&Trigger::PodRemoved, at(200), |_| true);
+        assert_eq!(std::iter::from_fn(|| queue.pop()).count(), 5);
     }
 
     /// A pod whose PVC is named after it.

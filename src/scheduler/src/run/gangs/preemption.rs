@@ -93,10 +93,11 @@ impl Scheduler {
         for place in &placed {
             self.cluster.assumed_volumes.revert(&place.volume_bindings, &place.node);
         }
-        self.revert_assumed(&placed);
         let victims = gone.iter().map(|(victim, _)| victim.clone()).collect();
         gone.into_iter().for_each(|(victim, node)| self.cluster.place(victim, &node));
         self.cluster.devices.simulated_victims.clear();
+        // This requeues the pods that fit, so the victims must be back in place.
+        self.revert_assumed(&placed);
         let nominations = placed.into_iter().map(|place| (place.pod, place.node)).collect::<Vec<_>>();
         (nominations.len() >= needed).then_some(GangPreemption { nominations, victims })
     }
