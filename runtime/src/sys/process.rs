@@ -120,16 +120,24 @@ pub(crate) fn trim_heap() {
 
 /// Asks the kernel to evict this executable's code, and to read it back page by page instead of in large blocks.
 pub(crate) fn evict_code() {
+    advise_code(libc::MADV_RANDOM);
+    advise_code(libc::MADV_PAGEOUT);
+}
+
+/// Removes this executable's code from the process's page tables. The code stays in the page cache.
+pub(crate) fn unmap_code() {
+    advise_code(libc::MADV_DONTNEED);
+}
+
+fn advise_code(advice: libc::c_int) {
     unsafe extern "C" {
         static __executable_start: u8;
         static etext: u8;
     }
     let (start, end) = (&raw const __executable_start, &raw const etext);
-    for advice in [libc::MADV_RANDOM, libc::MADV_PAGEOUT] {
-        // SAFETY: the linker defines both symbols, and neither advice changes the content of memory. A kernel that
-        // rejects an advice keeps the pages.
-        unsafe { libc::madvise(start.cast_mut().cast(), end.addr() - start.addr(), advice) };
-    }
+    // SAFETY: the linker defines both symbols. The range between them is a read-only mapping of the file and has no
+    // relocations, so no advice changes its content. A kernel that rejects an advice keeps the pages.
+    unsafe { libc::madvise(start.cast_mut().cast(), end.addr() - start.addr(), advice) };
 }
 
 /// Tunes the allocators for a multi-threaded process that is idle most of the time.

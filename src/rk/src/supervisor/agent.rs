@@ -90,7 +90,7 @@ async fn run_node(
     let informers =
         Informers::with_offline_cache(client.clone(), store.clone().map(|store| OfflineCache::new(Arc::new(store))));
     tokio::spawn(server_list::watch(servers.clone(), informers.clone(), Some(kept)));
-    tokio::spawn(heap_trim::trim_periodically(stop.clone()));
+    tokio::spawn(heap_trim::trim_after_startup(stop.clone()));
     let worker = node_startup::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
     let started = tokio::select! {
         started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache(), &stop)) => started?,

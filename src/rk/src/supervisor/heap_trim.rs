@@ -5,15 +5,22 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// The startup frees much memory, so the first trim comes early.
-const FIRST_TRIM_DELAY: Duration = Duration::from_secs(15);
+/// The time after which a usual startup has ended.
+const STARTUP_TIME: Duration = Duration::from_secs(15);
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Releases the code and heap that only the startup needed, and then trims the heap periodically until `stop`.
+pub(super) async fn trim_after_startup(stop: CancellationToken) {
+    if stop.run_until_cancelled(tokio::time::sleep(STARTUP_TIME)).await.is_some() {
+        runtime::unmap_code();
+        trim().await;
+        trim_periodically(stop).await;
+    }
+}
 
 /// Trims the heap periodically until `stop`.
 pub(super) async fn trim_periodically(stop: CancellationToken) {
-    let mut delay = FIRST_TRIM_DELAY;
-    while stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
-        delay = TRIM_INTERVAL;
+    while stop.run_until_cancelled(tokio::time::sleep(TRIM_INTERVAL)).await.is_some() {
         trim().await;
     }
 }

@@ -94,7 +94,7 @@ impl Server {
             tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),
-            tokio::spawn(heap_trim::trim_periodically(stop.clone())),
+            tokio::spawn(heap_trim::trim_after_startup(stop.clone())),
             tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
             tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),
