@@ -315,26 +315,41 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn endpoint_change_sends_one_backend_without_a_compilation() {
-        let settle = || tokio::time::sleep(Duration::from_secs(20));
+        let settle = Duration::from_secs(20);
         for count in [1, 50] {
-            let fake = FakeApi::new();
+            let (fake, wake) = (FakeApi::new(), Arc::new(Notify::new()));
             (0..count).for_each(|number| put_application(&fake, &format!("web-{number}")));
-            let server = start(&fake);
-            let (mut state, mut stream) = (server.subscribe(), NodeStream::new("a", server.outputs().1.clone(), true));
-            settle().await;
+            let informers = Informers::new(fake.client());
+            let mut sources = Sources::open(&informers, &wake);
+            sources.set_references(Default::default(), Default::default()).await;
+            let ingresses: Vec<Arc<Ingress>> = fake.list().into_iter().map(Arc::new).collect();
+            let world =
+                sources.compile(&ingresses, &[], &Gateways::default(), &Traefik::default(), HostRecords::read(&[]));
+            let tables = TableSender::new(None);
+            tables.send_replace(Some(Arc::new(latest(&tables).replaced(world.compiled.pieces, BTreeSet::new()))));
+            let mut stream = NodeStream::new("a", tables.subscribe(), true);
             stream.next().await.unwrap();
-            state.mark_unchanged();
-            // The loss of the last endpoint can change routes.
-            for (pods, is_compiled) in [(vec![2_u8, 3], false), (vec![3], false), (Vec::new(), true)] {
+            while tokio::time::timeout(settle, wake.notified()).await.is_ok() {}
+            let needs_compilation = || async {
+                let waits = async {
+                    tokio::select! {
+                        () = wake.notified() => {}
+                        () = sources.follow_endpoints(&tables, false) => {}
+                    }
+                };
+                tokio::time::timeout(settle, waits).await.is_ok()
+            };
+            for pods in [vec![2_u8, 3], vec![3]] {
                 put_endpoints(&fake, "web-0", &pods);
-                settle().await;
+                assert!(!needs_compilation().await);
                 let text = stream.next().await.unwrap();
                 let lines = serde_json::Deserializer::from_slice(&text).into_iter::<Line>();
                 let lines: Vec<Line> = lines.map(Result::unwrap).collect();
                 let backend = TableEntry::Backend(pods.iter().map(|pod| ([10, 42, 0, *pod], 8080).into()).collect());
                 assert_eq!(lines, [Line::Set("backend/shop/web-0/80".to_owned(), backend), Line::Complete]);
-                assert_eq!(state.has_changed().unwrap(), is_compiled);
             }
+            put_endpoints(&fake, "web-0", &[]);
+            assert!(needs_compilation().await, "the loss of the last endpoint can change routes");
         }
     }
 
