@@ -5,4 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod migrate;
+pub mod repository;
+pub mod restore;
 pub mod snapshot;
+pub mod volumes;

@@ -5,6 +5,7 @@ pub mod admission_cel;
 pub mod app_armor;
 pub mod apply;
 mod base64_text;
+pub mod backup_status;
 pub mod boolean;
 pub mod columns;
 mod compat;

@@ -22,6 +22,8 @@ pub const NODE: &str = "rk.io/local-volume-node";
 pub const SIZE: &str = "rk.io/local-volume-size";
 /// Annotation: the directory from which the volume or snapshot is populated.
 pub const SOURCE: &str = "rk.io/local-volume-source";
+/// Volume annotation: no pod may start with the volume, because it is being restored or moved. The value says why.
+pub const MAINTENANCE: &str = "rk.io/local-volume-maintenance";
 /// Snapshot annotation: its directory.
 pub const DIRECTORY: &str = "rk.io/local-volume-folder";
 

@@ -3,6 +3,7 @@
 pub(crate) mod agent;
 pub(crate) mod audit;
 pub(crate) mod authentication;
+pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod check;
 mod completion;
@@ -25,8 +26,10 @@ mod options;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod support_bundle;
 pub(crate) mod tokens;
 pub(crate) mod top;
+pub(crate) mod upgrades;
 pub(crate) mod volumes;
 
 use crate::addons::demo_app;
@@ -79,6 +82,12 @@ pub(crate) enum Command {
     Images(images::ImagesArgs),
     /// Inspect pods, containers and logs on this node, without the API server
     Crictl(Box<crictl::CrictlArgs>),
+    /// Upgrade all machines of the cluster, or roll an upgrade back
+    Upgrade(Box<upgrades::UpgradeArgs>),
+    /// Back up and restore the cluster state and the data of local volumes
+    Backup(Box<backups::BackupArgs>),
+    /// Write logs, status, configuration and events to one archive, without secrets
+    SupportBundle(support_bundle::SupportBundleArgs),
     /// Save, list, restore and delete snapshots of the cluster state
     Snapshot(Box<snapshot::SnapshotArgs>),
     /// Print, create and rotate join tokens
@@ -175,6 +184,9 @@ impl Command {
             Self::Dashboard(args) => Box::pin(crate::web::dashboard::token::run(args)).await?,
             Self::Images(args) => Box::pin(dispatch::images(args)).await?,
             Self::Crictl(args) => return Box::pin(dispatch::crictl(*args)).await,
+            Self::Upgrade(args) => return Box::pin(args.run()).await,
+            Self::Backup(args) => return Box::pin(args.run()).await,
+            Self::SupportBundle(args) => return Box::pin(args.run()).await,
             Self::Snapshot(args) => {
                 logging::start(0, logging::Format::Text)?;
                 Box::pin(dispatch::snapshot(*args)).await?;

@@ -31,6 +31,8 @@ const CRATES: &[(&str, &str)] = &[
     ("membership", "src/membership"),
     ("backup", "src/backup"),
     ("admin", "src/admin"),
+    ("upgrade", "src/upgrade"),
+    ("transfer", "src/transfer"),
 ];
 
 /// Names of dependencies, without those for tests.
@@ -58,7 +60,7 @@ fn only_apiserver_and_rk_depend_on_storage() {
 
 #[test]
 fn only_node_and_rk_depend_on_runtime_and_network() {
-    assert_eq!(users_of("runtime"), ["rk", "node", "dataplane", "host", "membership", "admin"]);
+    assert_eq!(users_of("runtime"), ["rk", "node", "dataplane", "host", "membership", "admin", "transfer"]);
     assert_eq!(users_of("net"), ["rk", "node", "dataplane", "admin"]);
     assert_eq!(users_of("dataplane"), ["rk", "node"]);
     assert!(
@@ -99,8 +101,9 @@ fn lower_crates_depend_on_neither_kubernetes_nor_each_other() {
 fn only_the_executable_uses_its_library_crates() {
     assert_eq!(users_of("admin"), ["rk"]);
     assert_eq!(users_of("backup"), ["rk"]);
-    assert_eq!(users_of("membership"), ["rk", "backup", "admin"]);
-    assert_eq!(users_of("host"), ["rk", "membership", "backup", "admin"]);
+    assert_eq!(users_of("membership"), ["rk", "backup", "admin", "upgrade"]);
+    assert_eq!(users_of("host"), ["rk", "membership", "backup", "admin", "upgrade"]);
+    assert_eq!(users_of("upgrade"), ["rk"]);
 }
 
 #[test]

@@ -1,0 +1,1 @@
+//! `rk backup restore`.

@@ -1,0 +1,1 @@
+//! Access to the local volumes of all nodes, through the API server.

@@ -1,0 +1,1 @@
+//! The rollout of an upgrade across the cluster.

@@ -1,0 +1,1 @@
+//! Tests of `rk backup restore` and `rk volume move`.
