@@ -4,8 +4,8 @@
 pub mod admission_cel;
 pub mod app_armor;
 pub mod apply;
-mod base64_text;
 pub mod backup_status;
+mod base64_text;
 pub mod boolean;
 pub mod columns;
 mod compat;
