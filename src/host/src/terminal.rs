@@ -1,5 +1,8 @@
-//! Terminal output. Untrusted text, such as container messages or S3 object names, may contain control characters,
-//! which are replaced.
+//! Terminal output, and the confirmation of destructive commands. Untrusted text, such as container messages or S3
+//! object names, may contain control characters, which are replaced.
+
+use anyhow::{Context, ensure};
+use std::io::{BufRead, IsTerminal, Write};
 
 /// The exit status after SIGPIPE, as in shells and kubectl.
 const EXIT_BROKEN_PIPE: i32 = 141;
@@ -14,6 +17,26 @@ pub fn exit_on_broken_pipe() {
         }
         otherwise(panic);
     }));
+}
+
+/// Prints `warning`, which says what will be lost, to standard error. If standard input is a terminal and `yes` (the
+/// flag `--yes`) is false, it then asks whether to continue, and fails unless the user agrees. Blocking.
+pub fn confirm(warning: &str, yes: bool) -> anyhow::Result<()> {
+    let input = std::io::stdin();
+    let ask = !yes && input.is_terminal();
+    confirm_with(warning, ask.then(|| input.lock()), &mut std::io::stderr())
+}
+
+fn confirm_with(warning: &str, input: Option<impl BufRead>, output: &mut impl Write) -> anyhow::Result<()> {
+    let printed = writeln!(output, "Warning: {}", sanitize_lines(warning.trim_end()));
+    // A script may have closed standard error.
+    let Some(mut input) = input else { return Ok(()) };
+    printed.and_then(|()| write!(output, "Continue? [y/N] ")).context("cannot print the question")?;
+    let mut answer = String::new();
+    input.read_line(&mut answer).context("cannot read the answer")?;
+    let agreed = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
+    ensure!(agreed, "cancelled; nothing was changed (--yes skips the question)");
+    Ok(())
 }
 
 /// Replaces all control characters, including newlines.
@@ -41,6 +64,21 @@ pub fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn continues_only_after_yes_or_without_a_terminal() {
+        let run = |answer: Option<&str>| {
+            let mut output = Vec::new();
+            let agreed = confirm_with("a\x1b is lost\n", answer.map(str::as_bytes), &mut output).is_ok();
+            (agreed, String::from_utf8(output).unwrap())
+        };
+        assert_eq!(run(None), (true, "Warning: a\u{fffd} is lost\n".to_owned()));
+        assert_eq!(run(Some("y\n")), (true, "Warning: a\u{fffd} is lost\nContinue? [y/N] ".to_owned()));
+        assert!(run(Some(" Yes\r\n")).0);
+        for answer in ["", "\n", "n\n", "yes please\n"] {
+            assert!(!run(Some(answer)).0, "{answer:?}");
+        }
+    }
 
     #[test]
     fn replaces_control_characters() {
