@@ -8,12 +8,14 @@ import { used } from './history.mjs';
 import { find, listPage, MENU, reference, showPage } from './kinds.mjs';
 import { mentions, users } from './links.mjs';
 import { table } from './list.mjs';
+import { conditionsOf, isCustom, MAX_CONDITIONS, MAX_FIELDS, statusFields, summary } from './status.mjs';
 import { age, size, tone } from './text.mjs';
 import { Watch } from './watch.mjs';
 import { ending, why } from './why.mjs';
 
 /** List parameters that select an object's pods; null for kinds without pods. */
 export function podsOf(kind, { metadata, spec = {} }) {
+  if (isCustom(kind)) return null;
   if (kind.group === '' && kind.plural === 'nodes') return { fieldSelector: `spec.nodeName=${metadata.name}` };
   const selector = kind.kind === 'Service' ? { matchLabels: spec.selector } : spec.selector;
   if (!['apps', 'batch', ''].includes(kind.group) || !selector?.matchLabels && !selector?.matchExpressions) return null;
@@ -62,7 +64,12 @@ function happened(kind, { metadata }) {
   const element = h('section', { class: 'card', hidden: true }, h('h2', {}, 'Warnings'), lines);
   // Node events have the node's name in place of its UID.
   const about = kind.kind === 'Node' ? `involvedObject.kind=Node,involvedObject.name=${metadata.name}` : `involvedObject.uid=${metadata.uid}`;
-  const watch = events && new Watch(place(events, metadata.namespace ?? ''), ({ rows }) => {
+  const watch = events && new Watch(place(events, metadata.namespace ?? ''), ({ rows }, error) => {
+    if (error?.code === 403) {
+      element.hidden = false;
+      lines.replaceChildren(h('li', {}, 'You do not have permission to list events.'));
+      return;
+    }
     const when = (event) => Date.parse(event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp);
     const all = [...rows.values()].map(({ object }) => object).sort((a, b) => when(b) - when(a));
     element.hidden = !all.length;
@@ -86,7 +93,7 @@ const link = (target, text) => (target ? h('a', { href: target }, text) : text);
 const list = (entries) => h('dl', {}, entries.filter(([, value]) => value !== undefined && value !== null && value !== '')
   .map(([term, value]) => [h('dt', {}, term), h('dd', {}, typeof value === 'object' ? value : String(value))]));
 const card = (title, ...content) => h('section', { class: 'card' }, h('h2', {}, title), content);
-const state = (text) => h('span', { class: `state ${tone(String(text))}` }, text);
+const state = (text, colour = tone(String(text))) => h('span', { class: `state ${colour}` }, text);
 /** Custom resources may have fields with these names that are not arrays. */
 const listed = (value) => (Array.isArray(value) ? value : []);
 const chips = (labels) => h('span', { class: 'chips' }, Object.entries(labels).map(([key, value]) => h('code', {}, value ? `${key}=${value}` : key)));
@@ -99,16 +106,19 @@ function phase({ metadata, status }) {
 }
 
 function sections(kind, object) {
-  const { metadata, spec = {}, status = {} } = object;
+  // A custom resource may have null in these fields.
+  const [metadata, spec, status] = [object.metadata, object.spec ?? {}, object.status ?? {}];
+  const custom = isCustom(kind);
+  const summarized = custom && summary(kind, object);
   const nodes = find('', 'nodes');
   const owners = (metadata.ownerReferences ?? []).map((owner) => link(reference(owner, metadata.namespace), `${owner.kind} ${owner.name}`));
   const ways = [...listed(status.loadBalancer?.ingress), ...listed(status.addresses)].filter(Boolean).map(({ ip, hostname, address, value }) => ip ?? hostname ?? address ?? value);
   const first = card('Details', list([
-    ['State', status.phase && state(phase(object))],
-    ['Reason', status.message ?? status.reason],
+    ['State', custom ? summarized && state(summarized.text, summarized.tone) : status.phase && state(phase(object))],
+    ['Reason', !custom && (status.message ?? status.reason)],
     ['Created', `${new Date(metadata.creationTimestamp).toLocaleString()} (${age((clock() - Date.parse(metadata.creationTimestamp)) / 1000)} ago)`],
     ['Owner', owners.length && h('span', {}, owners)],
-    ['Replicas', spec.replicas !== undefined && `${status.readyReplicas ?? 0} of ${spec.replicas} ready`],
+    ['Replicas', !custom && spec.replicas !== undefined && `${status.readyReplicas ?? 0} of ${spec.replicas} ready`],
     ['Node', spec.nodeName && nodes && link(showPage(nodes, { name: spec.nodeName }), spec.nodeName)],
     ['Address', status.podIP ?? spec.clusterIP],
     ['External address', [...new Set(ways)].join(', ')],
@@ -122,7 +132,7 @@ function sections(kind, object) {
     ['Resources', kind.kind === 'Namespace' && inside(metadata.name)],
     ['Labels', metadata.labels && chips(metadata.labels)],
   ].filter(([, value]) => value !== false && value !== 0 && value?.length !== 0)));
-  return [first, conditions(status), pieces(kind, object), capacity(kind, status), data(kind, object)].filter(Boolean);
+  return [first, conditions(kind, object), custom && customStatus(object), pieces(kind, { metadata, spec, status }), capacity(kind, status), data(kind, object)].filter(Boolean);
 }
 
 /** Links to the resources in a namespace. */
@@ -151,11 +161,24 @@ export function forwarded({ kind, metadata, spec }) {
   return numbers.map((port) => `kubectl -n ${metadata.namespace} port-forward ${kind === 'Pod' ? 'pod' : 'svc'}/${metadata.name} ${port < 1024 ? port + 8000 : port}:${port}`);
 }
 
-function conditions({ conditions: all = [] }) {
-  if (!Array.isArray(all) || !all.length) return null;
-  const isBad = ({ type, status }) => (/(Pressure|Unavailable|Failure|Failed)$/.test(type) ? status === 'True' : status === 'False');
-  return card('Conditions', h('ul', { class: 'conditions' }, all.map((one) =>
-    h('li', {}, h('span', { class: `state ${isBad(one) ? 'bad' : one.status === 'Unknown' ? 'wait' : 'good'}` }, one.type, ' ', one.status), ' ', h('small', {}, one.message || one.reason || '')))));
+const truncated = () => h('small', {}, 'The YAML tab shows the rest.');
+
+function conditions(kind, object) {
+  const all = conditionsOf(kind, object);
+  if (!all.length) return null;
+  const line = ({ scope, type, status, reason, message, since, isOutdated, tone: colour }) => {
+    const notes = [!Number.isNaN(since) && `${age((clock() - since) / 1000)} ago`, isOutdated && 'outdated'].filter(Boolean).join(', ');
+    // The messages of built-in kinds repeat the reason.
+    const text = isCustom(kind) && reason && message ? `${reason}: ${message}` : message || reason;
+    return h('li', {}, scope && `${scope} `, state(`${type} ${status}`, colour), ' ', h('small', {}, text, notes && ` (${notes})`));
+  };
+  return card('Conditions', h('ul', { class: 'conditions' }, all.slice(0, MAX_CONDITIONS).map(line)), all.length > MAX_CONDITIONS && truncated());
+}
+
+/** The status fields of a custom resource. */
+function customStatus({ status }) {
+  const fields = statusFields(status);
+  return fields.length > 0 && card('Status', h('div', { class: 'fields' }, list(fields.slice(0, MAX_FIELDS))), fields.length > MAX_FIELDS && truncated());
 }
 
 /** The reason and time of a container's last termination, with a link to its previous logs. */

@@ -40,18 +40,20 @@ const COLUMNS = ['Node', 'Device', 'Product', 'Allocatable', 'Used', 'Pods'].map
 export function gpus() {
   const kinds = [find('', 'nodes'), find('', 'pods')];
   const found = [[], []];
+  const errors = [null, null];
   const trouble = h('p', { class: 'trouble', hidden: true });
   const none = h('p', {}, 'No node has devices. GPUs appear here once the NVIDIA driver is installed. If a GPU is missing, run ', h('code', {}, 'rk gpu ls'), ' on its node.');
   const grid = new Grid({ link: ({ metadata }) => showPage(kinds[0], metadata) });
   const draw = () => {
     const rows = devices(...found);
-    none.hidden = rows.length > 0;
+    none.hidden = rows.length > 0 || Boolean(errors[0]);
     grid.element.hidden = !rows.length;
     grid.show(COLUMNS, rows);
   };
   const watches = kinds.map((kind, index) => new Watch(place(kind), ({ rows }, error) => {
-    trouble.hidden = !error;
-    trouble.textContent = error?.message ?? '';
+    errors[index] = error;
+    trouble.hidden = !errors.some(Boolean);
+    trouble.textContent = errors.find(Boolean)?.message ?? '';
     found[index] = [...rows.values()].map(({ object }) => object);
     draw();
   }, { table: false, parameters: index ? { fieldSelector: PLACED } : {} }));

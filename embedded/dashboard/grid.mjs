@@ -28,9 +28,9 @@ export class Grid {
 
   /** `link(object)` is where a row leads; `changed(shown, all, more)` hears how many rows there are, and whether more will come;
       `sorted(column, down)` what somebody has chosen; `marked(count)` how many rows are marked, which can be
-      done where it is given. */
-  constructor({ link, namespaced = false, by = '', down = false, filter = '', changed = () => {}, sorted = () => {}, marked }) {
-    Object.assign(this, { link, changed, sorted, marked });
+      done where it is given. `hasTabs` is false if the links do not lead to the page of an object. */
+  constructor({ link, namespaced = false, by = '', down = false, filter = '', changed = () => {}, sorted = () => {}, marked, hasTabs = true }) {
+    Object.assign(this, { link, changed, sorted, marked, hasTabs });
     this.wanted = { by, down };
     Object.assign(this.#view, { namespaced, filter });
     this.#space.append(this.#empty);
@@ -96,7 +96,7 @@ export class Grid {
     this.#empty.textContent = text;
   }
 
-  /** Uses the server's column definitions, without the low-priority ones. */
+  /** Uses the server's column definitions, without the low-priority ones. A row's `tones` set colours by column name. */
   show(columns, rows, more = false) {
     this.more = more;
     const names = columns.map(({ name }) => name).join();
@@ -208,10 +208,11 @@ export class Grid {
     this.#columns.forEach((column, place) => {
       const cell = element.children[place];
       const text = this.#text(column, row, now);
+      const className = STATE.test(column.name) ? `state ${row.tones?.[column.name] ?? tone(text)}` : text === '<none>' ? 'none' : '';
+      if (cell.className !== className) cell.className = className;
       if (cell.textContent === text) return;
       cell.textContent = text;
       cell.title = text.length > 12 ? text : '';
-      cell.className = STATE.test(column.name) ? `state ${tone(text)}` : text === '<none>' ? 'none' : '';
     });
   }
 
@@ -220,7 +221,7 @@ export class Grid {
     const steps = { ArrowDown: 1, j: 1, ArrowUp: -1, k: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
     if (event.ctrlKey || event.metaKey || event.altKey) return;
     const row = this.#shown[this.#selected];
-    if (row && event.target === this.body && (event.key === 'Enter' || TABS[event.key])) {
+    if (row && event.target === this.body && (event.key === 'Enter' || (this.hasTabs && TABS[event.key]))) {
       event.preventDefault();
       location.hash = `${this.link(row.object, row)}${TABS[event.key] ? `/${TABS[event.key]}` : ''}`;
       return;

@@ -5,6 +5,7 @@ import { together } from './actions.mjs';
 import { barred, forbid, h } from './dom.mjs';
 import { Grid } from './grid.mjs';
 import { asked, keep, kinds, showPage } from './kinds.mjs';
+import { isCustom, withStatusColumn } from './status.mjs';
 import { Usage } from './usage.mjs';
 import { Watch } from './watch.mjs';
 
@@ -15,25 +16,29 @@ function target(kind, { metadata }, { cells }) {
   return found ? showPage(found, { namespace: found.namespaced ? metadata.namespace : '', name: about[2] }) : showPage(kind, metadata);
 }
 
-/** Watches the objects of a kind and shows them in a table. */
-export function table(kind, namespace, { parameters = {}, failed = () => {}, heard = () => {}, ...view } = {}) {
+/** Watches the objects of a kind and shows them in a table. Without `failed`, the table itself shows an error. */
+export function table(kind, namespace, { parameters = {}, failed, heard = () => {}, ...view } = {}) {
   const grid = new Grid({ link: (object, row) => target(kind, object, row), namespaced: kind.namespaced && !namespace, ...view });
   let known = null;
   const isMeasured = kind.group === '' && ['pods', 'nodes'].includes(kind.plural);
+  // On the page of a node, all pods have the same node.
+  const showsNode = kind.group === '' && kind.plural === 'pods' && !parameters.fieldSelector?.startsWith('spec.nodeName=');
   const usage = isMeasured && new Usage(kind, namespace, () => known && draw());
   const draw = () => {
-    const rows = [...known.rows.values()];
-    if (usage) grid.show(usage.columns(known.columns), usage.rows(rows), known.more);
-    else grid.show(known.columns, rows, known.more);
+    let [columns, rows] = [known.columns, [...known.rows.values()]];
+    if (showsNode) columns = columns.map((column) => (column.name === 'Node' ? { ...column, priority: 0 } : column));
+    if (usage) [columns, rows] = [usage.columns(columns), usage.rows(rows)];
+    if (isCustom(kind)) ({ columns, rows } = withStatusColumn(kind, columns, rows));
+    grid.show(columns, rows, known.more);
   };
   const watch = new Watch(place(kind, namespace), (state, error) => {
-    failed(error);
+    failed?.(error);
     if (state.columns.length) {
       known = state;
       draw();
-    } else if (error) grid.says('');
+    } else if (error) grid.says(failed ? '' : error.message);
     if (!error) heard(state.columns, [...state.rows.values()]);
-  }, { parameters });
+  }, { parameters: { ...parameters, includeObject: isCustom(kind) && 'Object' } });
   return { element: grid.element, grid, stop: () => { watch.stop(); grid.stop(); if (usage) usage.stop(); } };
 }
 

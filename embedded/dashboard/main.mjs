@@ -5,6 +5,7 @@ import { creation } from './create.mjs';
 import { h, toast } from './dom.mjs';
 import { finding } from './find.mjs';
 import { gpus } from './gpus.mjs';
+import { helmReleases } from './helm.mjs';
 import { choose, help, shortcut } from './keys.mjs';
 import { address, asked, discover, find, keep, kinds, listPage, MENU, parts } from './kinds.mjs';
 import { listing } from './list.mjs';
@@ -98,7 +99,8 @@ function links() {
   const groups = MENU.map(([title, entries]) => {
     const served = entries.map(([group, plural, text]) => [find(group, plural), text]).filter(([kind]) => kind);
     if (title === 'Cluster') return [h('h2', {}, title), entry('#/', 'Overview'), served.map(([kind, text]) => entry(listPage(kind), text)), entry('#/gpus', 'GPUs')];
-    return served.length ? [h('h2', {}, title), served.map(([kind, text]) => entry(listPage(kind), text))] : [];
+    const helm = title === 'Workloads' ? [entry('#/helm', 'Helm releases')] : [];
+    return served.length ? [h('h2', {}, title), served.map(([kind, text]) => entry(listPage(kind), text)), helm] : [];
   });
   return [...groups, h('h2', {}, 'More'), entry('#/kinds', 'All kinds'), entry('#/create', 'Create'),
     [['Search', choose], ['Shortcuts', help]].map(([text, run]) => h('a', { href: '#/', onclick: (event) => { event.preventDefault(); run(); } }, text))].flat(3);
@@ -123,6 +125,7 @@ function pageOf([what, group, plural, namespace, name, tab]) {
   if (!what) return overview(state.namespace);
   if (what === 'find') return finding(state.namespace, group ?? '');
   if (what === 'gpus') return gpus();
+  if (what === 'helm') return helmReleases(state.namespace);
   if (what === 'create') return creation(state.namespace);
   if (what === 'kinds') return allKinds();
   const kind = find(group, plural);
@@ -146,7 +149,7 @@ function route() {
     state.namespace = wanted.get('namespace');
     state.home.value = state.namespace;
     sessionStorage.setItem('namespace', state.namespace);
-  } else if (!at[0] || at[0] === 'list') keep({ namespace: state.namespace });
+  } else if (!at[0] || ['list', 'helm'].includes(at[0])) keep({ namespace: state.namespace });
   state.page = pageOf(at);
   state.main.replaceChildren(state.page.element);
   state.page.ready?.();

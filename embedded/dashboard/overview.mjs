@@ -1,11 +1,13 @@
-// The overview page: the health of nodes and workloads, and recent warnings.
+// The overview page: the health of nodes and workloads, resource totals, upgrades, backups and recent warnings.
 
 import { attention } from './attention.mjs';
 import { h } from './dom.mjs';
 import { find, listPage } from './kinds.mjs';
 import { explain, table } from './list.mjs';
+import { backupCard, upgradeCard } from './maintenance.mjs';
 import { place, json } from './api.mjs';
 import { tone } from './text.mjs';
+import { totals } from './totals.mjs';
 import { Watch } from './watch.mjs';
 
 /** Counts healthy, pending and failing rows by their status column. */
@@ -28,15 +30,21 @@ export function readiness(columns, rows) {
 }
 
 export function overview(namespace) {
-  const stops = [];
+  const resources = totals(namespace);
+  const cards = [upgradeCard(), backupCard()];
+  const stops = [resources, ...cards].map(({ stop }) => stop);
   const tile = (kind, title, count, heard = () => {}) => {
     if (!kind) return null;
     const number = h('strong', {}, '…');
     const detail = h('span', {}, '');
     const bar = h('div', { class: 'share' });
+    // The totals need whole nodes and pods.
+    const isSummed = ['nodes', 'pods'].includes(kind.plural);
     const watch = new Watch(place(kind, kind.namespaced ? namespace : ''), ({ columns, rows, more }, error) => {
+      if (isSummed) resources.update({ [kind.plural]: error || more ? { error } : { items: [...rows.values()].map(({ object }) => object) } });
       if (error) {
         number.textContent = '–';
+        bar.replaceChildren();
         detail.textContent = error.code === 403 ? 'You do not have permission to list these.' : error.message;
         return;
       }
@@ -49,7 +57,7 @@ export function overview(namespace) {
         part.style.flexGrow = some;
         return part;
       }));
-    });
+    }, { parameters: { includeObject: isSummed && 'Object' } });
     stops.push(() => watch.stop());
     return h('a', { class: 'tile', href: listPage(kind) }, h('span', {}, title), number, detail, bar);
   };
@@ -67,6 +75,7 @@ export function overview(namespace) {
   const element = h('section', { class: 'page' }, h('header', {}, h('h1', {}, 'Overview ', version), h('a', { class: 'button', href: '#/create' }, 'Create')),
     h('div', { class: 'tiles' }, tile(find('', 'nodes'), 'Nodes', census), tile(find('', 'pods'), 'Pods', census, needs.show),
       tile(find('apps', 'deployments'), 'Deployments', readiness), tile(find('apps', 'statefulsets'), 'StatefulSets', readiness)),
+    h('div', { class: 'summaries' }, resources.elements, cards.map((card) => card.element)),
     needs.element, h('h2', {}, 'Warnings'), trouble, events?.element);
   return { element, stop: () => stops.forEach((stop) => stop()) };
 }

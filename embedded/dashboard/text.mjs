@@ -53,20 +53,20 @@ export function size(quantity) {
 
 const SCALES = { n: 1e-9, u: 1e-6, m: 1e-3, '': 1, k: 1e3, M: 1e6, G: 1e9, T: 1e12, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40 };
 
-/** Parses a quantity such as `250m` or `3Gi`; 0 if it is invalid. */
+/** Parses a quantity such as `250m`, `3Gi` or `129e6`; 0 if it is invalid. */
 export function quantity(text) {
-  const [, number, unit] = /^([\d.]+)([a-zA-Z]*)$/.exec(text) ?? [];
+  const [, number, unit] = /^([\d.]+(?:[eE][+-]?\d+)?)([a-zA-Z]*)$/.exec(text) ?? [];
   return Number(number ?? 0) * (SCALES[unit] ?? 0);
 }
 
-const GOOD = /^(Running|Ready|Active|Bound|Succeeded|Completed?|Available|True|Healthy|Normal)$/;
+const GOOD = /^(Running|Ready|Active|Bound|Succeeded|Completed?|Available|True|Healthy|Normal|Upgraded)$/;
 const BAD = /(Error|Err[A-Z]|BackOff|Failed|NotReady|OOMKilled|Evicted|Lost|Invalid|Unhealthy|^Warning$|DeadlineExceeded|Unschedulable)/;
 
 /** The colour class of a status; empty if it is neutral. */
 export function tone(text) {
   if (BAD.test(text)) return 'bad';
   if (GOOD.test(text.split(',')[0]) && !/SchedulingDisabled|not ready/.test(text)) return 'good';
-  return /^(Pending|Terminating|Unknown|ContainerCreating|PodInitializing|Init:|Released|Suspended|Ready,|Running,)/.test(text) ? 'wait' : '';
+  return /^(Pending|Terminating|Unknown|ContainerCreating|PodInitializing|Init:|Released|Suspended|Distributing|Staging|Staged|Upgrading|Offline|Unsupported|Ready,|Running,)/.test(text) ? 'wait' : '';
 }
 
 const collator = new Intl.Collator('en', { numeric: true });

@@ -17,33 +17,35 @@ export function figures(items) {
   }));
 }
 
+/** Calls `changed({ items })` or `changed({ error })` after each request. Returns a function that stops the polling. */
+export function pollMetrics(path, changed) {
+  let [timer, isOver] = [0, false];
+  const poll = async () => {
+    const result = document.hidden ? null : await json(path).then(({ items }) => ({ items: items ?? [] }), (error) => ({ error }));
+    if (isOver) return;
+    if (result) changed(result);
+    // Repeating a refused request does not help.
+    const code = result?.error?.code;
+    if (!(code < 500) || code === 429) timer = setTimeout(poll, PERIOD);
+  };
+  poll();
+  return () => {
+    isOver = true;
+    clearTimeout(timer);
+  };
+}
+
 /** Adds the columns once metrics are available. `changed()` is called for new values. */
 export class Usage {
   #known = null;
-  #timer = 0;
 
   constructor(kind, namespace, changed) {
-    this.path = place({ ...kind, group: 'metrics.k8s.io', version: 'v1beta1' }, namespace);
-    this.changed = changed;
-    this.#ask();
-  }
-
-  stop() {
-    clearTimeout(this.#timer);
-    this.isOver = true;
-  }
-
-  async #ask() {
-    try {
-      if (!document.hidden) {
-        this.#known = figures((await json(this.path)).items);
-        if (!this.isOver) this.changed();
-      }
-    } catch (error) {
+    this.stop = pollMetrics(place({ ...kind, group: 'metrics.k8s.io', version: 'v1beta1' }, namespace), ({ items }) => {
       // Without permission to read metrics, the table has no usage columns.
-      if (error.code < 500) return;
-    }
-    if (!this.isOver) this.#timer = setTimeout(() => this.#ask(), PERIOD);
+      if (!items) return;
+      this.#known = figures(items);
+      changed();
+    });
   }
 
   columns(all) {

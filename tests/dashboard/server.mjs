@@ -4,13 +4,29 @@ const failure = (code, message) => Response.json({ kind: 'Status', status: 'Fail
 const COLUMNS = ['Name', 'Status', 'Age'].map((name) => ({ name, type: 'string', priority: 0 }));
 const SERVED = [['', 'pods', 'Pod', true], ['', 'nodes', 'Node', false], ['', 'namespaces', 'Namespace', false], ['', 'events', 'Event', true]];
 
+/** A custom kind without printer columns has only a name and an age. */
+const isPlain = (plural) => plural === 'databases';
+
+function columns(plural) {
+  if (isPlain(plural)) return [COLUMNS[0], COLUMNS[2]];
+  return plural === 'pods' ? [...COLUMNS, { name: 'Node', type: 'string', priority: 1 }] : COLUMNS;
+}
+
+/** `include` is the `includeObject` parameter. */
+function tableRow(plural, { cells, object }, include) {
+  const all = { Name: cells[0], Status: cells[1], Age: cells[2], Node: object.spec?.nodeName ?? '<none>' };
+  return { cells: columns(plural).map(({ name }) => all[name]), object: include === 'Object' ? object : { metadata: object.metadata } };
+}
+
 export class Server {
   isUp = true;
-  /** Whether a user may do something; he may all by default. */
+  /** @type {(verb: string, plural: string, namespace: string) => boolean} RBAC. It allows everything by default. */
   may = () => true;
   token = 'secret';
   /** What nodes remember. */
   history = { nodes: [] };
+  /** @type {{ nodes: object[], pods: object[] }} The current usage. */
+  metrics = { nodes: [], pods: [] };
   /** Logs, by pod and container. */
   logs = {};
   #served = [...SERVED];
@@ -62,17 +78,32 @@ export class Server {
       return Response.json({ status: { allowed: this.may(verb, resource, namespace) } });
     }
     if (pathname === '/version') return Response.json({ gitVersion: 'v1.37.0' });
-    if (pathname === '/apis') return Response.json({ items: [] });
-    if (pathname === '/api') return Response.json({ items: [{ metadata: {}, versions: [{ version: 'v1', resources: this.#served.map(([, resource, kind, namespaced]) => (
-      { resource, responseKind: { kind }, scope: namespaced ? 'Namespaced' : 'Cluster', verbs: ['get', 'list', 'watch', 'create', 'delete'] })) }] }] });
+    if (pathname === '/api' || pathname === '/apis') return this.#discovery(pathname === '/api');
     if (searchParams.has('history')) return Response.json(this.history);
     const one = /^\/api\/v1\/namespaces\/([^/]+)\/pods\/([^/]+)(?:\/(log|eviction))?$/.exec(pathname);
     if (one) return this.#pod(method, one.slice(1), searchParams);
-    const [, namespace = '', plural] = /^\/api\/v1\/(?:namespaces\/([^/]+)\/)?([a-z]+)$/.exec(pathname) ?? [];
+    const [, measured] = /^\/apis\/metrics\.k8s\.io\/.*\/(nodes|pods)$/.exec(pathname) ?? [];
+    if (measured) return this.may('list', 'metrics', '') ? Response.json({ items: this.metrics[measured] }) : failure(403, 'metrics are forbidden');
+    const [, namespace = '', plural, name] = /^\/(?:api|apis\/[^/]+)\/v1\/(?:namespaces\/([^/]+)\/)?([a-z]+)(?:\/([^/]+))?$/.exec(pathname) ?? [];
     if (!plural) return failure(404, 'the server could not find the requested resource');
+    if (name) return this.#get(plural, namespace, name);
     if (!this.may('list', plural, namespace)) return failure(403, `${plural} is forbidden: User "jane" cannot list resource "${plural}"`);
-    const isTable = headers.Accept.includes('as=Table');
-    return searchParams.has('watch') ? this.#watch(plural, namespace, Number(searchParams.get('resourceVersion')), signal, isTable) : this.#list(plural, namespace, isTable, Number(searchParams.get('continue')));
+    if (pathname.startsWith('/apis/') && !this.#served.some((kind) => kind[1] === plural)) return failure(404, 'the server could not find the requested resource');
+    const table = headers.Accept.includes('as=Table') && (searchParams.get('includeObject') ?? 'Metadata');
+    return searchParams.has('watch') ? this.#watch(plural, namespace, Number(searchParams.get('resourceVersion')), signal, table) : this.#list(plural, namespace, table, Number(searchParams.get('continue')));
+  }
+
+  #discovery(isCore) {
+    const groups = [...new Set(this.#served.map(([group]) => group))].filter((group) => !group === isCore);
+    const resources = (name) => this.#served.filter(([group]) => group === name).map(([, resource, kind, namespaced]) => (
+      { resource, responseKind: { kind }, scope: namespaced ? 'Namespaced' : 'Cluster', verbs: ['get', 'list', 'watch', 'create', 'delete'] }));
+    return Response.json({ items: groups.map((name) => ({ metadata: { name }, versions: [{ version: 'v1', resources: resources(name) }] })) });
+  }
+
+  #get(plural, namespace, name) {
+    if (!this.may('get', plural, namespace)) return failure(403, `${plural} "${name}" is forbidden`);
+    const known = this.#objects.get(`${plural}/${namespace}/${name}`);
+    return known ? Response.json(known.row.object) : failure(404, `${plural} "${name}" not found`);
   }
 
   /** Budgets that allow no eviction now. */
@@ -103,7 +134,7 @@ export class Server {
   page = Infinity;
   breaks = 0;
 
-  #list(plural, namespace, isTable, from) {
+  #list(plural, namespace, table, from) {
     if (from && this.breaks > 0) {
       this.breaks -= 1;
       throw new TypeError('terminated');
@@ -113,16 +144,16 @@ export class Server {
     const next = from + this.page;
     const metadata = { resourceVersion: String(this.#version), ...(next < all.length ? { continue: String(next) } : {}) };
     const rows = all.slice(from, next);
-    if (!isTable) return Response.json({ kind: 'List', metadata, items: rows.map(({ object }) => object) });
-    return Response.json({ kind: 'Table', metadata, columnDefinitions: COLUMNS, rows }, { headers });
+    if (!table) return Response.json({ kind: 'List', metadata, items: rows.map(({ object }) => object) });
+    return Response.json({ kind: 'Table', metadata, columnDefinitions: columns(plural), rows: rows.map((row) => tableRow(plural, row, table)) }, { headers });
   }
 
   /** What has changed since, and what changes. */
-  #watch(plural, namespace, since, signal, isTable) {
+  #watch(plural, namespace, since, signal, table) {
     const watch = { plural, namespace };
     const body = new ReadableStream({
       start: (stream) => {
-        watch.tell = (row, type = 'MODIFIED') => stream.enqueue(new TextEncoder().encode(`${JSON.stringify({ type, object: isTable ? { kind: 'Table', rows: [row] } : row.object })}\n`));
+        watch.tell = (row, type = 'MODIFIED') => stream.enqueue(new TextEncoder().encode(`${JSON.stringify({ type, object: table ? { kind: 'Table', rows: [tableRow(plural, row, table)] } : row.object })}\n`));
         watch.end = () => stream.error(new TypeError('terminated'));
         this.#watches.add(watch);
         for (const row of this.#rows(plural, namespace, since)) watch.tell(row);

@@ -22,3 +22,8 @@ fn dashboard_unit_tests_pass() -> anyhow::Result<()> {
 fn dashboard_survives_server_and_network_failures() -> anyhow::Result<()> {
     run("dashboard_survives_server_and_network_failures", "life.test.mjs")
 }
+
+#[test]
+fn dashboard_reports_cluster_status() -> anyhow::Result<()> {
+    run("dashboard_reports_cluster_status", "status.test.mjs")
+}

@@ -1,0 +1,113 @@
+// The upgrade and backup cards of the overview. They show the UpgradePlan, and the ConfigMap that is described in
+// `objects::backup_status`.
+
+import { clock } from './api.mjs';
+import { h } from './dom.mjs';
+import { listPage, showPage } from './kinds.mjs';
+import { age } from './text.mjs';
+import { Watch } from './watch.mjs';
+
+/**
+ * @typedef {{ state: string, tone: string, lines: string[] }} Report
+ * @typedef {{ phase?: string, message?: string, upgraded?: number, total?: number, observedGeneration?: number }} PlanStatus
+ * @typedef {{ metadata: { generation?: number }, spec?: { version?: string }, status?: PlanStatus }} UpgradePlan
+ * @typedef {Error & { code?: number }} RequestError
+ */
+
+/** How long after its due time a backup is overdue, in milliseconds. `rk status` uses the same period. */
+const BACKUP_GRACE = 3_600_000;
+/** How often ages and the overdue state are recomputed, in milliseconds. This sends no request. */
+const REDRAW_PERIOD = 30_000;
+
+/** @type {Record<string, string | undefined>} */
+const PHASES = { Distributing: 'Distributing the executable', UpgradingServers: 'Upgrading servers', UpgradingAgents: 'Upgrading agents' };
+
+/**
+ * @param {UpgradePlan | undefined} plan
+ * @returns {Report}
+ */
+export function upgradeReport(plan) {
+  if (!plan) return { state: 'No upgrade is requested', tone: '', lines: [] };
+  const { metadata, spec, status } = plan;
+  const target = `Target version: ${spec?.version}`;
+  // The status of an earlier generation describes an earlier upgrade.
+  if (!status?.phase || status.observedGeneration !== metadata.generation) return { state: 'Pending', tone: 'wait', lines: [target] };
+  const { phase, message = '', upgraded = 0, total = 0 } = status;
+  const lines = [target, total ? `${upgraded} of ${total} machines are upgraded.` : '', message].filter(Boolean);
+  if (phase === 'Failed') return { state: phase, tone: 'bad', lines };
+  if (phase !== 'Succeeded') return { state: PHASES[phase] ?? phase, tone: 'wait', lines };
+  return upgraded < total ? { state: 'Incomplete', tone: 'wait', lines } : { state: phase, tone: 'good', lines };
+}
+
+/**
+ * @param {Record<string, string | undefined>} data The data of the ConfigMap.
+ * @param {number} now
+ * @returns {Report}
+ */
+export function backupReport({ repository, lastSuccessTime, lastSuccessID, lastFailureTime, lastFailureMessage, schedule, nextDueTime }, now) {
+  /** @param {string} time */
+  const relative = (time) => {
+    const seconds = (now - Date.parse(time)) / 1000;
+    if (Number.isNaN(seconds)) return `invalid time "${time}"`;
+    return seconds < 0 ? `in ${age(-seconds)}` : `${age(seconds)} ago`;
+  };
+  const lines = [
+    lastSuccessTime && `Last success: ${relative(lastSuccessTime)}${lastSuccessID ? ` (${lastSuccessID.slice(0, 8)})` : ''}`,
+    lastFailureTime && `Failed ${relative(lastFailureTime)}: ${lastFailureMessage ?? 'no reason was recorded'}`,
+    nextDueTime && `Next backup due: ${relative(nextDueTime)}`,
+    `Schedule: ${schedule ?? 'none'}`,
+    repository && `Repository: ${repository}`,
+  ].flatMap((line) => line || []);
+  if (lastFailureTime) return { state: 'The last backup failed', tone: 'bad', lines };
+  if (nextDueTime && now > Date.parse(nextDueTime) + BACKUP_GRACE) return { state: 'Overdue', tone: 'bad', lines };
+  if ([lastSuccessTime, nextDueTime].some((time) => time && Number.isNaN(Date.parse(time)))) return { state: 'Unknown', tone: 'wait', lines };
+  if (!lastSuccessTime) return { state: 'No backup is recorded', tone: 'wait', lines };
+  // Without a due time, nothing says whether the last backup is recent enough.
+  return nextDueTime ? { state: 'On schedule', tone: 'good', lines } : { state: 'The last backup succeeded', tone: '', lines };
+}
+
+/**
+ * A card that watches one object.
+ * @template T
+ * @param {object} options
+ * @param {string} options.title
+ * @param {string} options.path The collection that contains the object.
+ * @param {string} options.name
+ * @param {string} options.resource What the user needs permission to list.
+ * @param {(object: T | undefined) => Report} options.report
+ * @param {[string, string][]} [options.links] The URL and text of links that are shown if the object exists.
+ */
+function card({ title, path, name, resource, report, links = [] }) {
+  const body = h('div', { class: 'report' }, 'Loading…');
+  const more = h('span', { class: 'links', hidden: true }, links.map(([href, text]) => h('a', { href }, text)));
+  let draw = () => {};
+  const watch = new Watch(path, (/** @type {{ rows: Map<string, { object: T }> }} */ { rows }, /** @type {RequestError | null} */ error) => {
+    // HTTP 404 means that the server does not have the kind, so the object does not exist.
+    const failure = error?.code === 404 ? null : error;
+    const object = error ? undefined : [...rows.values()][0]?.object;
+    more.hidden = !object;
+    draw = () => {
+      const { state, tone, lines } = failure
+        ? { state: 'Unknown', tone: '', lines: [failure.code === 403 ? `You do not have permission to list ${resource}.` : failure.message] }
+        : report(object);
+      body.replaceChildren(h('strong', { class: `state ${tone}` }, state), ...lines.map((line) => h('small', {}, line)));
+    };
+    draw();
+  }, { table: false, parameters: { fieldSelector: `metadata.name=${name}` } });
+  const timer = setInterval(() => draw(), REDRAW_PERIOD);
+  const stop = () => {
+    watch.stop();
+    clearInterval(timer);
+  };
+  return { element: h('section', { class: 'card' }, h('h2', {}, title), body, more), stop };
+}
+
+export const upgradeCard = () => card({
+  title: 'Upgrade', path: '/apis/rk.io/v1/upgradeplans', name: 'cluster', resource: 'UpgradePlans', report: upgradeReport,
+  links: [[showPage({ group: 'rk.io', plural: 'upgradeplans' }, { name: 'cluster' }), 'Plan'], [listPage({ group: 'rk.io', plural: 'machineupgrades' }), 'Machines']],
+});
+
+export const backupCard = () => card({
+  title: 'Backups', path: '/api/v1/namespaces/kube-system/configmaps', name: 'rk-backup-status', resource: 'ConfigMaps in kube-system',
+  report: (/** @type {{ data?: Record<string, string> } | undefined} */ configMap) => backupReport(configMap?.data ?? {}, clock()),
+});
