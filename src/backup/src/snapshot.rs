@@ -8,7 +8,7 @@ mod catalog;
 mod keys;
 mod metadata;
 pub mod options;
-mod restore;
+pub(crate) mod restore;
 mod s3;
 mod s3_config;
 pub mod save_api;
@@ -16,13 +16,14 @@ mod schedule;
 mod settings;
 mod snapshotter;
 
+pub use restore::other_servers_warning;
 pub use settings::SnapshotSettings;
 pub use snapshotter::Snapshotter;
 
 use anyhow::{Context, ensure};
 use catalog::{SnapshotEntry, SnapshotState};
 use host::machine_name;
-use host::terminal::format_table;
+use host::terminal::{confirm, format_table};
 use jiff::Timestamp;
 use membership::members::local_state::{LocalClusterState, store_dir};
 use metadata::SnapshotMetadata;
@@ -42,6 +43,8 @@ pub struct Location {
     node: String,
     kubeconfig: PathBuf,
     s3: S3Options,
+    /// Whether destructive commands continue without a question.
+    yes: bool,
 }
 
 impl Location {
@@ -58,13 +61,19 @@ impl Location {
         let dir = settings::resolve_dir(snapshot_dir, &data_dir)?;
         let node = machine_name::for_command(&data_dir, node_name)?;
         machine_name::check_node_name(&node)?;
-        Ok(Self { data_dir, dir, elsewhere, node, kubeconfig, s3 })
+        Ok(Self { data_dir, dir, elsewhere, node, kubeconfig, s3, yes: true })
+    }
+
+    /// Makes destructive commands ask for confirmation on a terminal, unless `yes` is true.
+    #[must_use]
+    pub fn asking_unless(self, yes: bool) -> Self {
+        Self { yes, ..self }
     }
 }
 
 /// Takes a snapshot, through the server if it is running, and uploads it if S3 is configured.
 pub async fn save(location: Location, name: String) -> anyhow::Result<()> {
-    let Location { data_dir, dir, elsewhere, node, kubeconfig, s3 } = location;
+    let Location { data_dir, dir, elsewhere, node, kubeconfig, s3, .. } = location;
     let s3 = s3_config::for_command(s3, &kubeconfig).await?;
     let saved = if archive::in_use(&store_dir(&data_dir))? {
         save_api::request_snapshot(&kubeconfig, &name, elsewhere.then_some(dir)).await?
@@ -102,32 +111,54 @@ pub async fn restore(
     token: Option<String>,
     token_file: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let Location { data_dir, dir, node, s3, .. } = location;
+    let Location { data_dir, dir, node, s3, yes, .. } = location;
     let token = match token_file {
         Some(path) => Some(membership::token_file::read(&path).context("--token-file")?),
         None => token,
     };
-    restore::run(RestoreRequest { data_dir, dir, node, snapshot, token, s3 }).await?;
+    restore::run(RestoreRequest { data_dir, dir, node, snapshot, token, s3, yes }).await?;
     Ok(())
 }
 
 /// Deletes this node's snapshots with the base name `name`, except for the newest `keep`.
 pub async fn prune(location: Location, name: String, keep: usize) -> anyhow::Result<()> {
-    let Location { dir, node, kubeconfig, s3, .. } = location;
-    let (own, base) = (node.clone(), name.clone());
-    let removed = tokio::task::spawn_blocking(move || catalog::prune(&dir, &base, &own, keep)).await??;
-    removed.iter().for_each(|name| println!("removed {name}"));
-    if let Some(s3) = s3_config::for_command(s3, &kubeconfig).await? {
-        let removed = S3Bucket::new(&s3)?.prune(&name, &node, keep).await?;
-        removed.iter().for_each(|name| println!("removed {name} from the bucket"));
+    let Location { dir, node, kubeconfig, s3, yes, .. } = location;
+    let expired = |entries: &[SnapshotEntry]| -> Vec<String> {
+        catalog::beyond_retention(entries, &name, &node, keep).iter().map(|entry| entry.name.clone()).collect()
+    };
+    let listed = dir.clone();
+    let local = expired(&tokio::task::spawn_blocking(move || catalog::list(&listed)).await??);
+    if !local.is_empty() {
+        confirm(&deletion_warning(&local, &dir.display().to_string()), yes)?;
+    }
+    for name in &local {
+        let path = dir.join(name);
+        std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+        println!("removed {name}");
+    }
+    let Some(s3) = s3_config::for_command(s3, &kubeconfig).await? else { return Ok(()) };
+    let bucket = S3Bucket::new(&s3)?;
+    let remote = expired(&bucket.list().await?);
+    if !remote.is_empty() {
+        confirm(&deletion_warning(&remote, "the S3 bucket"), yes).context("prune the S3 bucket")?;
+    }
+    for name in &remote {
+        bucket.delete(name).await?;
+        println!("removed {name} from the bucket");
     }
     Ok(())
 }
 
+fn deletion_warning(names: &[String], location: &str) -> String {
+    format!("these snapshots will be permanently deleted from {location}:\n  {}", names.join("\n  "))
+}
+
 /// Deletes the named snapshots from the directory and from the bucket.
 pub async fn delete_named(location: Location, names: Vec<String>) -> anyhow::Result<()> {
-    let Location { dir, kubeconfig, s3, .. } = location;
+    let Location { dir, kubeconfig, s3, yes, .. } = location;
     let bucket = s3_config::for_command(s3, &kubeconfig).await?.map(|s3| S3Bucket::new(&s3)).transpose()?;
+    let remote = if bucket.is_some() { " and the S3 bucket" } else { "" };
+    confirm(&deletion_warning(&names, &format!("{}{remote}", dir.display())), yes)?;
     for name in names {
         delete(&dir, &name, bucket.as_ref()).await?;
     }

@@ -7,6 +7,7 @@ pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod check;
 mod completion;
+pub(crate) mod confirmation;
 pub(crate) mod crictl;
 pub(crate) mod dashboard;
 mod dispatch;
@@ -200,7 +201,10 @@ impl Command {
             Self::Volume(args) => Box::pin(dispatch::volume(args.command)).await?,
             Self::Net(args) => Box::pin(dispatch::net(args.command)).await?,
             Self::Gpu(args) => Box::pin(dispatch::gpu(args)).await?,
-            Self::KillAll(args) => Box::pin(admin::kill_all::run(args.into())).await?,
+            Self::KillAll(args) => {
+                args.confirmation.ask(confirmation::KILL_ALL)?;
+                Box::pin(admin::kill_all::run(args.into())).await?;
+            }
             Self::Completion { shell } => print!("{}", shell.script()),
             Self::Complete { words } => {
                 completion::candidates(Cli::command(), &words).iter().for_each(|word| println!("{word}"));

@@ -10,10 +10,20 @@ use super::options::S3Options;
 use super::s3::S3Bucket;
 use super::settings::S3Settings;
 use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use futures::future::join_all;
+use host::terminal::confirm;
+use jiff::Timestamp;
+use membership::https::HttpsClient;
+use membership::join::CA_PATH;
 use membership::members::local_state::{self, LocalClusterState};
 use std::path::{Path, PathBuf};
-use storage::archive::{self, Restored};
+use std::time::Duration;
+use storage::archive::{self, Manifest, Restored};
 use storage::{Config, Member};
+
+/// How long another server may take to respond before it counts as stopped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The arguments of a restore.
 pub(super) struct RestoreRequest {
@@ -23,6 +33,7 @@ pub(super) struct RestoreRequest {
     pub(super) snapshot: String,
     pub(super) token: Option<String>,
     pub(super) s3: S3Options,
+    pub(super) yes: bool,
 }
 
 /// A local snapshot file.
@@ -57,11 +68,53 @@ pub(super) async fn run(request: RestoreRequest) -> anyhow::Result<()> {
         "the server with data directory {} is running: stop it first (systemctl stop rk); its pods keep running",
         request.data_dir.display()
     );
-    let RestoreRequest { data_dir, dir, node, snapshot, token, s3 } = request;
+    let RestoreRequest { data_dir, dir, node, snapshot, token, s3, yes } = request;
     let source = find(&dir, &snapshot, s3).await?;
+    if local_state::has_store(&data_dir) {
+        let taken = Timestamp::from_second(archive::describe(source.path())?.created).unwrap_or_default();
+        let warning = format!(
+            "the cluster state will be replaced with the snapshot from {taken}. All later changes to objects are \
+             lost, and pods that are not in the snapshot are stopped. The data in volumes is not restored.\n{}",
+            other_servers_warning(&data_dir).await
+        );
+        confirm(&warning, yes)?;
+    }
     let restored = tokio::task::spawn_blocking(move || restore(&data_dir, &node, source.path(), token.as_deref()));
     restored.await.context("the restore task failed")??.print();
     Ok(())
+}
+
+/// Checks which other servers of this server's cluster are running, and describes what a restore or a recovery does to
+/// them. The text is empty for a single server.
+pub async fn other_servers_warning(data_dir: &Path) -> String {
+    let known = LocalClusterState::load(data_dir).ok().flatten().map(|state| state.servers).unwrap_or_default();
+    let ca = std::fs::read(data_dir.join("server/tls/ca.crt")).unwrap_or_default();
+    let probes = join_all(known.iter().map(|address| probe(address, &ca))).await;
+    let running: Vec<&str> =
+        known.iter().zip(probes).filter(|(_, probe)| probe.is_ok()).map(|(address, _)| address.as_str()).collect();
+    describe_other_servers(&known, &running)
+}
+
+async fn probe(address: &str, ca: &[u8]) -> anyhow::Result<()> {
+    let https = HttpsClient::new(&format!("https://{address}"), client::tls::trusting(ca, None)?);
+    let request = http::Request::get(CA_PATH).body(Bytes::new())?;
+    tokio::time::timeout(PROBE_TIMEOUT, Box::pin(https.send(request))).await?.map(drop)
+}
+
+fn describe_other_servers(known: &[String], running: &[&str]) -> String {
+    match (known, running) {
+        ([], _) => String::new(),
+        (_, []) => format!(
+            "The other servers ({}) do not respond. If they come back, they discard their data and rejoin this server.",
+            known.join(", ")
+        ),
+        _ => format!(
+            "OTHER SERVERS ARE RUNNING: {}. The cluster may be healthy. They will discard their current data and \
+             rejoin this server.\nTo repair only this server, do not continue: remove it with `rk member remove` on \
+             another server, and let it join again.",
+            running.join(", ")
+        ),
+    }
 }
 
 /// Finds the snapshot locally or downloads it.
@@ -109,10 +162,13 @@ struct RestoreReport {
     keys: Vec<PathBuf>,
 }
 
+fn metadata(manifest: &Manifest, file: &Path) -> anyhow::Result<SnapshotMetadata> {
+    SnapshotMetadata::from_manifest(manifest)
+        .with_context(|| format!("{} has invalid snapshot metadata", file.display()))
+}
+
 fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> anyhow::Result<RestoreReport> {
-    let manifest = archive::verify(file)?;
-    let about = SnapshotMetadata::from_manifest(&manifest)
-        .with_context(|| format!("{} has invalid snapshot metadata", file.display()))?;
+    let about = metadata(&archive::verify(file)?, file)?;
     let own = keys::ca_hash(data_dir)?;
     if let Some(own) = own.filter(|own| *own != about.ca)
         && !keys::is_previous_ca(data_dir, &about.ca)?
@@ -175,5 +231,18 @@ impl RestoreReport {
         println!(
             "now start the server; other servers of the old cluster discard their data and rejoin by themselves, unless this is a new machine"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_names_the_running_servers() {
+        let known = ["10.0.0.2:6443".to_owned(), "10.0.0.3:6443".to_owned()];
+        assert_eq!(describe_other_servers(&[], &[]), "");
+        assert!(describe_other_servers(&known, &[]).contains("(10.0.0.2:6443, 10.0.0.3:6443) do not respond"));
+        assert!(describe_other_servers(&known, &["10.0.0.3:6443"]).contains("ARE RUNNING: 10.0.0.3:6443. "));
     }
 }

@@ -1,6 +1,7 @@
 //! Flags of `rk certificate`.
 
 use super::KubeconfigArgs;
+use super::confirmation::Confirmation;
 use admin::ListFormat;
 use clap::{Args, Subcommand};
 
@@ -38,5 +39,7 @@ pub(crate) enum CertificateCommand {
         /// Remove the old CA even if a node still uses a certificate that it signed; that node must join again
         #[arg(long, requires = "finish")]
         force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }

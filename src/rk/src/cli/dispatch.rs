@@ -2,6 +2,7 @@
 
 use super::certificates::CertificateCommand;
 use super::check::{CheckArgs, Role};
+use super::confirmation;
 use super::crictl::{CrictlArgs, CrictlCommand};
 use super::encryption::SecretsEncryptCommand;
 use super::gpu::{GpuArgs, GpuCommand};
@@ -35,7 +36,8 @@ pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<(
         CertificateCommand::RotateCa { api, finish: false, .. } => {
             certificates::start_ca_rotation(&api.kubeconfig).await
         }
-        CertificateCommand::RotateCa { api, force, .. } => {
+        CertificateCommand::RotateCa { api, force, confirmation, .. } => {
+            confirmation.ask(confirmation::ca_removal(force))?;
             certificates::finish_ca_rotation(&api.kubeconfig, force).await
         }
     }
@@ -121,9 +123,15 @@ pub(super) async fn images(args: ImagesArgs) -> anyhow::Result<()> {
 pub(super) async fn member(command: MemberCommand) -> anyhow::Result<()> {
     match command {
         MemberCommand::List { api, output } => member_command::list(&api.kubeconfig, output).await,
-        MemberCommand::Remove { api, member } => member_command::remove(&api.kubeconfig, &member).await,
+        MemberCommand::Remove { api, member, confirmation } => {
+            confirmation.ask(&confirmation::member_removal(&member))?;
+            member_command::remove(&api.kubeconfig, &member).await
+        }
         MemberCommand::Promote { api, member } => member_command::promote(&api.kubeconfig, &member).await,
-        MemberCommand::Recover { data_dir } => member_command::recover(&data_dir),
+        MemberCommand::Recover { data_dir, confirmation } => {
+            confirmation.ask(&confirmation::recovery(&snapshot::other_servers_warning(&data_dir).await))?;
+            member_command::recover(&data_dir)
+        }
     }
 }
 
@@ -144,7 +152,10 @@ pub(super) async fn net(command: NetCommand) -> anyhow::Result<()> {
 
 pub(super) async fn node(command: NodeCommand) -> anyhow::Result<()> {
     match command {
-        NodeCommand::Exclude { api, node } => node_exclusion::exclude(&api.kubeconfig, &node).await,
+        NodeCommand::Exclude { api, node, confirmation } => {
+            confirmation.ask(&confirmation::node_exclusion(&node))?;
+            node_exclusion::exclude(&api.kubeconfig, &node).await
+        }
         NodeCommand::Admit { api, node } => node_exclusion::admit(&api.kubeconfig, &node).await,
         NodeCommand::Excluded { api } => node_exclusion::list_excluded(&api.kubeconfig).await,
     }
@@ -165,11 +176,15 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Save { name } => snapshot::save(location, name).await,
         SnapshotCommand::Ls { output } => snapshot::list(location, output).await,
-        SnapshotCommand::Restore { snapshot, token, token_file } => {
-            snapshot::restore(location, snapshot, token, token_file).await
+        SnapshotCommand::Restore { snapshot, token, token_file, confirmation } => {
+            snapshot::restore(location.asking_unless(confirmation.yes), snapshot, token, token_file).await
         }
-        SnapshotCommand::Prune { keep, name } => snapshot::prune(location, name, keep).await,
-        SnapshotCommand::Delete { names } => snapshot::delete_named(location, names).await,
+        SnapshotCommand::Prune { keep, name, confirmation } => {
+            snapshot::prune(location.asking_unless(confirmation.yes), name, keep).await
+        }
+        SnapshotCommand::Delete { names, confirmation } => {
+            snapshot::delete_named(location.asking_unless(confirmation.yes), names).await
+        }
     }
 }
 
@@ -178,7 +193,8 @@ pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::Agent => token::show(&args.data_dir, TokenRole::Agent),
         TokenCommand::Server => token::show(&args.data_dir, TokenRole::Server),
         TokenCommand::Witness => token::show_witness(&args.data_dir),
-        TokenCommand::Rotate { which, new_token, kubeconfig } => {
+        TokenCommand::Rotate { which, new_token, kubeconfig, confirmation } => {
+            confirmation.ask(confirmation::token_rotation(which))?;
             token::rotate(&kubeconfig, which, new_token.as_deref()).await
         }
         TokenCommand::Create { token, ttl, description, kubeconfig } => {
@@ -192,6 +208,9 @@ pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
 pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
     match command {
         VolumeCommand::Ls { api, folder, output } => volumes::list(&api.kubeconfig, folder, output).await,
-        VolumeCommand::Rm { api, node, folders } => volumes::remove(&api.kubeconfig, &node, folders).await,
+        VolumeCommand::Rm { api, node, folders, confirmation } => {
+            confirmation.ask(&confirmation::volume_removal(&node, &folders))?;
+            volumes::remove(&api.kubeconfig, &node, folders).await
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Flags of `rk kill-all`.
 
+use super::confirmation::Confirmation;
 use crate::config;
 use clap::Args;
 use std::path::PathBuf;
@@ -18,4 +19,6 @@ pub(crate) struct KillAllArgs {
     /// Kubelet directory, under which CSI drivers mount volumes
     #[arg(long, env = "RK_KUBELET_DIR", default_value = "/var/lib/kubelet")]
     pub(crate) kubelet_dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) confirmation: Confirmation,
 }

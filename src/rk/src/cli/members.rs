@@ -1,6 +1,7 @@
 //! Flags of `rk member`.
 
 use super::KubeconfigArgs;
+use super::confirmation::Confirmation;
 use crate::config;
 use admin::ListFormat;
 use clap::{Args, Subcommand};
@@ -30,6 +31,8 @@ pub(crate) enum MemberCommand {
         api: KubeconfigArgs,
         /// Server name or member ID
         member: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Promote a learner to a voting member; servers normally do this automatically when they join
     Promote {
@@ -44,5 +47,7 @@ pub(crate) enum MemberCommand {
         /// Data directory of the server
         #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR)]
         data_dir: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }

@@ -1,6 +1,7 @@
 //! Flags of `rk node`.
 
 use super::KubeconfigArgs;
+use super::confirmation::Confirmation;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -17,6 +18,8 @@ pub(crate) enum NodeCommand {
         api: KubeconfigArgs,
         /// Node name
         node: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Allow a host to join again under an excluded node name
     Admit {

@@ -6,7 +6,7 @@ use super::{crictl, gpu, images, kill_all, migrate, snapshot, status, top};
 
 impl From<kill_all::KillAllArgs> for admin::kill_all::KillAllOptions {
     fn from(args: kill_all::KillAllArgs) -> Self {
-        let kill_all::KillAllArgs { data_dir, state_dir, cgroup_root, kubelet_dir } = args;
+        let kill_all::KillAllArgs { data_dir, state_dir, cgroup_root, kubelet_dir, confirmation: _ } = args;
         Self { data_dir, state_dir, cgroup_root, kubelet_dir }
     }
 }

@@ -1,5 +1,6 @@
 //! Snapshot flags: those of `rk snapshot`, and the server's flags for scheduled snapshots.
 
+use super::confirmation::Confirmation;
 use super::heading;
 use crate::config;
 use backup::snapshot::options::{BucketLookup, Output, PART_SIZE, REGION, TIMEOUT};
@@ -122,6 +123,8 @@ pub(crate) enum SnapshotCommand {
         /// Path to a file that contains the join token
         #[arg(long, env = "RK_TOKEN_FILE", conflicts_with = "token")]
         token_file: Option<PathBuf>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Delete all but the newest snapshots of this node; with --s3, also in the bucket
     Prune {
@@ -131,11 +134,15 @@ pub(crate) enum SnapshotCommand {
         /// Name prefix of the snapshots to prune
         #[arg(long, default_value = "snapshot")]
         name: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Delete snapshots by name; with --s3, also in the bucket
     #[command(visible_alias = "rm")]
     Delete {
         #[arg(required = true)]
         names: Vec<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }

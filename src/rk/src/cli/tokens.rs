@@ -1,6 +1,7 @@
 //! Flags of `rk token`.
 
 use super::KubeconfigArgs;
+use super::confirmation::Confirmation;
 use crate::config;
 use admin::ListFormat;
 use admin::token::TokenRole;
@@ -35,6 +36,8 @@ pub(crate) enum TokenCommand {
         /// Path to the administrator's kubeconfig
         #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
         kubeconfig: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Create a bootstrap token, a join token that expires
     Create {

@@ -35,5 +35,7 @@ pub(crate) enum VolumeCommand {
         /// Directories to delete, as shown by `rk volume ls`
         #[arg(required = true)]
         folders: Vec<PathBuf>,
+        #[command(flatten)]
+        confirmation: super::confirmation::Confirmation,
     },
 }
