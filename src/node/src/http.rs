@@ -109,6 +109,7 @@ async fn handle(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
         Route::Gpus => responses::json(&api.host.gpu_uses().await),
         Route::Image { repository, part } => images::serve(&*api.host, &repository, &part, &request).await,
         Route::Volumes => volumes::serve(&*api.host, &request).await,
+        Route::VolumeTransfer => volumes::upgrade(api, request),
         Route::Connect(target) => connect::relay(api, target, request).await,
     }
 }

@@ -68,6 +68,7 @@ pub(crate) struct VolumeContext {
     pub(crate) references: ReferenceCache,
     pub(crate) volumes: Arc<MountedVolumes>,
     pub(crate) local: LocalVolumes,
+    pub(crate) transfers: local::transfers::Transfers,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) metrics: Arc<KubeletMetrics>,
     pub(crate) image_context: Arc<ImageContext>,
@@ -127,6 +128,11 @@ impl VolumeError {
             ),
             other => format!("MountVolume.SetUp failed for volume \"{volume}\" : {}", format_error(other)),
         }
+    }
+
+    /// Whether the volume is being restored or moved.
+    pub(crate) fn is_maintenance(&self) -> bool {
+        matches!(self, VolumeError::Local(local::LocalVolumeError::Maintenance { .. }))
     }
 
     /// The pod's failure, if retrying cannot help.
@@ -272,6 +278,7 @@ impl PodVolumes {
             self.mounted.insert(volume.name.clone(), mounted);
         }
         context.volumes.put(uid, &self.mounted);
+        local::maintenance::check_mounted(context, uid, &self.mounted).map_err(|(name, error)| (name, error.into()))?;
         if self.adopted { Ok(()) } else { mounts::check(pod, &self.mounted) }
     }
 
@@ -320,6 +327,7 @@ impl PodVolumes {
             return context.metrics.volume_mount(volume_plugins::plugin_name(volume), mounting).await;
         };
         let (claim, found) = pvc::resolve(context, pod, &named).await?;
+        local::maintenance::check(context, pod.metadata.uid.as_deref().unwrap_or_default(), &found)?;
         if !self.adopted {
             pvc::check(context, pod, &named, &found)?;
         }

@@ -1,2 +1,35 @@
 //! Reads and writes the files of local volumes over a connection.
-#![forbid(unsafe_code)]
+//!
+//! | Side | Modules |
+//! |---|---|
+//! | Client | [`Reader`] for backups, [`Writer`] for restores, and [`copy`] for moves |
+//! | Node | [`Session`], which serves them, and [`freezer`] |
+//!
+//! All calls block. Each side has one end of a Unix socket pair, and the caller relays the other end to the network.
+//!
+//! Invariants:
+//! - No symbolic link is followed and no mount point is crossed, also while a pod changes the volume.
+//! - Memory use does not depend on the number or size of the files.
+//! - Entries are ordered depth first: a directory precedes its contents, and names are sorted by their bytes.
+
+mod builder;
+mod consistency;
+mod entry;
+mod files;
+pub mod freezer;
+mod protocol;
+mod reader;
+mod session;
+mod sys;
+#[cfg(test)]
+mod testing;
+mod walk;
+mod writer;
+
+pub use consistency::Workload;
+pub use entry::{Entry, Kind, Time, Totals};
+pub use files::{WorkDir, replace_directory};
+pub use protocol::{Operation, PATH, PROTOCOL, PodReference, Request, Settled, call};
+pub use reader::{Content, Entries, Reader};
+pub use session::Session;
+pub use writer::{Writer, copy};

@@ -24,6 +24,8 @@ use crate::{
 const ALWAYS_ALLOWED: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 /// Pod subresources that give access to the inside of a pod.
 const POD_STREAM_SUBRESOURCES: [&str; 3] = ["attach", "exec", "portforward"];
+/// The `Upgrade` header of all versions of the `transfer` crate's protocol starts with this.
+const VOLUME_TRANSFER: &[u8] = b"rk-volume-transfer";
 
 /// The user for an extra route: that of the client certificate. These routes hand cluster keys to servers, so they
 /// accept neither tokens nor impersonation.
@@ -101,7 +103,19 @@ pub(super) async fn authorize_resource(
         let attributes = Attributes { verb: "create", ..attributes };
         call.api.authz.require(&attributes).await?;
     }
+    if is_volume_transfer(at, call.headers()) {
+        let everything = Attributes { verb: "*", group: "*", resource: "*", ..Attributes::for_user(&call.user) };
+        call.api.authz.require(&everything).await?;
+    }
     Ok(reason)
+}
+
+/// Whether the request can read or replace any local volume of a node. That is reserved for cluster administrators,
+/// because monitoring tools often have `nodes/proxy`.
+fn is_volume_transfer(at: &ResourcePath<'_>, headers: &HeaderMap) -> bool {
+    at.group().is_empty()
+        && at.resource == "nodes"
+        && headers.get_all(UPGRADE).iter().any(|protocol| protocol.as_bytes().starts_with(VOLUME_TRANSFER))
 }
 
 /// Whether the request opens a stream into a pod. A WebSocket starts with a GET, and read-only users have `get`, so

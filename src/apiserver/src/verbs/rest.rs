@@ -13,4 +13,5 @@ pub(crate) mod options;
 pub(crate) mod patch;
 pub(crate) mod scale;
 pub(crate) mod update;
+mod volume_relocation;
 pub(crate) mod watch;

@@ -139,6 +139,9 @@ pub trait Host: Send + Sync + 'static {
         Err(format!("{} does not exist on this node", path.display()))
     }
 
+    /// Serves one session of the volume transfer protocol on `connection`, until it ends.
+    async fn transfer_volume(&self, _connection: std::os::unix::net::UnixStream) {}
+
     /// Resolves when some container starts after the call.
     fn next_start(&self) -> BoxFuture<'static, ()>;
 

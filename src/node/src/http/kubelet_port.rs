@@ -3,8 +3,8 @@
 //! for everyone else the port is closed.
 //!
 //! Callers present a client certificate of the cluster or a bearer token, and need the same permissions as with
-//! upstream's kubelet ([`authorization`]). `CONNECT` is reserved for the API server and is not available here. The `rk`
-//! executable starts the port.
+//! upstream's kubelet ([`authorization`]). `CONNECT` and volume transfers are reserved for the API server and are not
+//! available here. The `rk` executable starts the port.
 
 mod authorization;
 mod certificate;
@@ -182,7 +182,7 @@ impl KubeletPort {
     }
 
     async fn authorize_and_handle(&self, client: Option<Identity>, request: Request<Incoming>) -> Response<Body> {
-        if request.method() == Method::CONNECT {
+        if request.method() == Method::CONNECT || super::volumes::is_transfer(&request) {
             return responses::text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
         }
         let attributes = RequestAttributes::from_request(&request);

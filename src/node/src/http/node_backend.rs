@@ -22,7 +22,7 @@ use super::cpu_rates::CpuMeter;
 use crate::images::pull_authorization;
 use crate::node_status::machine::{self, meminfo};
 use crate::pods::termination_metrics::TerminationCounts;
-use crate::volumes::local::inventory;
+use crate::volumes::local::{inventory, transfers};
 use crate::volumes::{bound_files, volume_stats};
 use crate::{ContainerHandle, GpuUse, HistoryQuery, KeptFolder, LookupError, Node, NodeHistory};
 
@@ -154,6 +154,10 @@ impl Host for Node {
 
     async fn remove_folder(&self, path: PathBuf) -> Result<(), String> {
         inventory::remove_orphan(&self.subsystems.volumes, path).await.map_err(|error| format_error(&error))
+    }
+
+    async fn transfer_volume(&self, connection: std::os::unix::net::UnixStream) {
+        transfers::serve(self.subsystems.volumes.clone(), connection).await;
     }
 
     fn next_start(&self) -> BoxFuture<'static, ()> {

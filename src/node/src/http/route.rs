@@ -44,6 +44,8 @@ pub(super) enum Route {
     History,
     /// Local volume directories, for `rk volume`.
     Volumes,
+    /// The files of a local volume, for backup, restore and `rk volume move`.
+    VolumeTransfer,
     /// An image manifest or blob, for another node.
     Image {
         repository: String,
@@ -93,7 +95,7 @@ impl Route {
         let route = Self::by_path(&segments).ok_or(RouteError::NotFound)?;
         let allowed = match route {
             Route::Exec(_) | Route::Attach(_) | Route::PortForward(_) => matches!(*method, Method::GET | Method::POST),
-            Route::Run(_) => *method == Method::POST,
+            Route::Run(_) | Route::VolumeTransfer => *method == Method::POST,
             Route::Volumes => matches!(*method, Method::GET | Method::DELETE),
             _ => matches!(*method, Method::GET | Method::HEAD),
         };
@@ -116,6 +118,7 @@ impl Route {
             ["gpus"] => Route::Gpus,
             ["history"] => Route::History,
             ["volumes"] => Route::Volumes,
+            ["volumes", "transfer"] => Route::VolumeTransfer,
             ["images", repository @ .., kind @ ("manifests" | "blobs"), which] => {
                 Route::Image { repository: repository.join("/"), part: format!("{kind}/{which}") }
             }

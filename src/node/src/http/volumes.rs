@@ -1,8 +1,17 @@
 //! `/volumes`: lists this node's local volume directories, and deletes orphaned ones. Used by `rk volume`.
+//!
+//! `/volumes/transfer` switches to the protocol of the [`transfer`] crate. The API server allows that `Upgrade` header
+//! only for cluster administrators, and the kubelet port refuses it.
 
-use http::{Method, Request, Response, StatusCode};
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
 
+use super::Api;
 use super::backend::Host;
 use super::query;
 use super::responses::{self, Body};
@@ -22,4 +31,35 @@ pub(super) async fn serve(host: &dyn Host, request: &Request<Incoming>) -> Respo
         },
         _ => responses::text(StatusCode::BAD_REQUEST, "exactly one directory must be specified"),
     }
+}
+
+/// The buffer for each direction of a transfer.
+const RELAY_BUFFER_BYTES: usize = 64 << 10;
+
+pub(super) fn is_transfer(request: &Request<Incoming>) -> bool {
+    request.headers().get(header::UPGRADE).is_some_and(|protocol| protocol == transfer::PROTOCOL)
+}
+
+/// Relays the upgraded connection to the session, which blocks and so has its own socket.
+pub(super) fn upgrade(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
+    if !is_transfer(&request) {
+        return responses::text(StatusCode::BAD_REQUEST, format!("Upgrade: {} is required", transfer::PROTOCOL));
+    }
+    let (host, upgraded) = (api.host.clone(), hyper::upgrade::on(request));
+    let session = async move {
+        let mut client = TokioIo::new(upgraded.await.map_err(io::Error::other)?);
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        let mut ours = tokio::net::UnixStream::from_std(ours)?;
+        let relay = async move {
+            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut ours, RELAY_BUFFER_BYTES, RELAY_BUFFER_BYTES).await
+        };
+        tokio::join!(relay, host.transfer_volume(theirs)).0
+    };
+    api.spawn(async move {
+        if let Err(error) = session.await {
+            tracing::debug!(%error, "the connection of a volume transfer failed");
+        }
+    });
+    responses::switching_protocols(transfer::PROTOCOL)
 }

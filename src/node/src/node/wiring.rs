@@ -42,6 +42,7 @@ use crate::pods::{PodContext, cleanup, runtime_class};
 use crate::volumes::VolumeContext;
 use crate::volumes::csi::CsiManager;
 use crate::volumes::local::LocalVolumes;
+use crate::volumes::local::transfers::Transfers;
 use crate::volumes::referenced_objects::ReferenceCache;
 
 /// The contexts of all subsystems. Only [`crate::Node`] holds this.
@@ -205,6 +206,7 @@ fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
         references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone()),
         volumes: Arc::default(),
         local: LocalVolumes::new(informers, &config.name),
+        transfers: Transfers::open(&config.root),
         csi: CsiManager::open(
             client.clone(),
             events.clone(),
@@ -233,9 +235,13 @@ fn pod_context(
         puller: puller.clone(),
         metrics: metrics.clone(),
     });
-    let probe_context =
-        Arc::new(ProbeContext { base: base.clone(), runtime: runtime.clone(), metrics: metrics.clone() });
     let volume_context = volume_context(&image_context);
+    let probe_context = Arc::new(ProbeContext {
+        base: base.clone(),
+        runtime: runtime.clone(),
+        metrics: metrics.clone(),
+        freezes: volume_context.transfers.freezes.clone(),
+    });
     Arc::new(PodContext {
         base: base.clone(),
         runtime,

@@ -5,6 +5,7 @@
 
 pub(crate) mod action;
 mod dial;
+pub(crate) mod freezes;
 mod grpc;
 pub(crate) mod http;
 pub(crate) mod metrics;
@@ -36,6 +37,7 @@ pub(crate) struct ProbeContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
     pub(crate) metrics: Arc<KubeletMetrics>,
+    pub(crate) freezes: Arc<freezes::PodFreezes>,
 }
 
 deref_to_base!(ProbeContext);
@@ -262,7 +264,8 @@ impl Prober {
                 if !self.is_running() {
                     return;
                 }
-                if !counts {
+                let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+                if !counts || self.context.freezes.was_frozen_since(uid, started_at.into_std()) {
                     continue;
                 }
                 self.record_metrics(false, started_at);

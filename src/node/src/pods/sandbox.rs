@@ -25,6 +25,8 @@ use crate::volumes::VolumeError;
 const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 const INITIAL_RETRY_DELAY: SignedDuration = SignedDuration::from_millis(500);
 const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(122);
+/// The longest delay between the end of a volume's restore and the start of its pods.
+const MAINTENANCE_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum SandboxError {
@@ -80,8 +82,11 @@ impl PodWorker {
                     error,
                     SandboxError::Network(NetError::NotReady) | SandboxError::Cni(CniNetworkError::NotReady(_))
                 );
-                let pause =
-                    self.sandbox_retry.map_or(INITIAL_RETRY_DELAY, |(_, pause)| (pause * 2).min(MAX_RETRY_DELAY));
+                let longest = match &error {
+                    SandboxError::Volume { source, .. } if source.is_maintenance() => MAINTENANCE_RETRY_DELAY,
+                    _ => MAX_RETRY_DELAY,
+                };
+                let pause = self.sandbox_retry.map_or(INITIAL_RETRY_DELAY, |(_, pause)| (pause * 2).min(longest));
                 let now = Timestamp::now();
                 self.sandbox_retry = Some((now.checked_add(pause).unwrap_or(now), pause));
             }

@@ -8,7 +8,10 @@
 mod directory;
 mod free_space;
 pub(crate) mod inventory;
+pub(crate) mod maintenance;
+mod quiesce;
 pub(crate) mod snapshots;
+pub(crate) mod transfers;
 mod work_queue;
 
 use std::collections::HashSet;
@@ -69,6 +72,8 @@ pub(crate) enum LocalVolumeError {
     Refused(PathBuf),
     #[error("{} is in a system or home directory, where rk removes only directories that it named; remove it by hand", .0.display())]
     System(PathBuf),
+    #[error("volume {volume} is under maintenance: {reason}")]
+    Maintenance { volume: String, reason: String },
     #[error("{}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("internal error: the background task for volume directory {} panicked or was cancelled", .0.display())]

@@ -58,6 +58,12 @@ impl MountedVolumes {
         all.filter(|volume| volume.expandable).cloned().collect()
     }
 
+    /// The UIDs of the pods that have set up the volume of a PVC.
+    pub(super) fn pods_with(&self, claim: &(String, String)) -> HashSet<String> {
+        let has_claim = |pod: &PodEntry| pod.mounted.values().any(|volume| volume.claim.as_ref() == Some(claim));
+        self.lock().iter().filter(|(_, pod)| has_claim(pod)).map(|(uid, _)| uid.clone()).collect()
+    }
+
     pub(crate) fn forget(&self, uid: &str) {
         if self.lock().remove(uid).is_some() {
             self.changed.notify_one();

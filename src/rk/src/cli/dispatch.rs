@@ -212,5 +212,14 @@ pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
             confirmation.ask(&confirmation::volume_removal(&node, &folders))?;
             volumes::remove(&api.kubeconfig, &node, folders).await
         }
+        VolumeCommand::Move { api, pvc, namespace, to, storage_path, cancel: _, confirmation } => {
+            let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
+            let (namespace, pvc) = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
+            let volume = cluster.of_claim(namespace, pvc).await?;
+            match to {
+                Some(node) => Box::pin(cluster.move_volume(&volume, &node, storage_path.as_deref(), confirmation.yes)).await,
+                None => Box::pin(cluster.cancel_move(&volume)).await,
+            }
+        }
     }
 }

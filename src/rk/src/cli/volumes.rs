@@ -25,6 +25,27 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
         output: ListFormat,
     },
+    /// Move a local volume and its data to another node; its pods are stopped meanwhile
+    Move {
+        #[command(flatten)]
+        api: KubeconfigArgs,
+        /// PersistentVolumeClaim of the volume, as NAME or NAMESPACE/NAME
+        pvc: String,
+        /// Namespace of the PersistentVolumeClaim
+        #[arg(short, long, default_value = "default")]
+        namespace: String,
+        /// Node to move the volume to
+        #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+        to: Option<String>,
+        /// Directory on the new node in which to store the volume [default: the same as on the old node]
+        #[arg(long, value_name = "DIRECTORY")]
+        storage_path: Option<PathBuf>,
+        /// Cancel an interrupted move, and keep the volume on its old node
+        #[arg(long, conflicts_with_all = ["to", "storage_path"])]
+        cancel: bool,
+        #[command(flatten)]
+        confirmation: super::confirmation::Confirmation,
+    },
     /// Delete orphaned volume directories and their data
     #[command(visible_alias = "remove")]
     Rm {

@@ -24,7 +24,7 @@ use storage::{Durability, KeyValue, Revision};
 use super::{
     body,
     create::{Created, create_object, strategy_user},
-    offload,
+    offload, volume_relocation,
 };
 use crate::{
     access::authn::User,
@@ -321,7 +321,12 @@ async fn prepare(
         user: Some(&requester),
         warnings: Some(&told),
     };
-    let revised = strategy.revise(change.part, draft, old, &context);
+    let relocated = if change.part == Part::Main && scope.resource.is("", "persistentvolumes") {
+        volume_relocation::baseline(old, draft.tree()?)
+    } else {
+        None
+    };
+    let revised = strategy.revise(change.part, draft, relocated.as_ref().unwrap_or(old), &context);
     review.warnings.append(&mut told.into_inner().unwrap_or_else(PoisonError::into_inner));
     let value = revised?;
     check_view(&scope.resource.kind, &value, Some(old))?;

@@ -187,7 +187,7 @@ pub(crate) async fn perform(
     }
 }
 
-async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> ProbeOutcome {
+pub(crate) async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> ProbeOutcome {
     let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
     let mut session = match runtime.exec(id, spec).await {
         Ok(session) => session,

@@ -1,0 +1,41 @@
+//! The node affinity and the path of a PersistentVolume are immutable, as upstream. The exception is a local volume
+//! under maintenance, so that a move or restore can point it to another node with one atomic write.
+
+use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER};
+use serde_json::Value;
+
+const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
+
+/// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance.
+pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
+    let annotations = &old["metadata"]["annotations"];
+    if annotations[PROVISIONED_BY] != PROVISIONER || annotations[MAINTENANCE].as_str().is_none_or(str::is_empty) {
+        return None;
+    }
+    let mut baseline = old.clone();
+    for field in LOCATION_FIELDS {
+        if let (Some(before), Some(after)) = (baseline.pointer_mut(field), new.pointer(field)) {
+            before.clone_from(after);
+        }
+    }
+    Some(baseline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_the_location_of_a_local_volume_under_maintenance_may_change() {
+        let volume = |provisioner: &str, reason: &str, location: &str, mode: &str| {
+            json!({"metadata": {"annotations": {PROVISIONED_BY: provisioner, MAINTENANCE: reason}},
+                   "spec": {"hostPath": {"path": location}, "nodeAffinity": {"required": location}, "volumeMode": mode}})
+        };
+        let new = volume(PROVISIONER, "move", "b", "Block");
+        let allowed = baseline(&volume(PROVISIONER, "move", "a", "Filesystem"), &new);
+        assert_eq!(allowed, Some(volume(PROVISIONER, "move", "b", "Filesystem")));
+        assert_eq!(baseline(&volume(PROVISIONER, "", "a", "Filesystem"), &new), None);
+        assert_eq!(baseline(&volume("other", "move", "a", "Filesystem"), &new), None);
+    }
+}

@@ -1,0 +1,347 @@
+//! Serves the sessions of the [`transfer`] crate, for backup, restore and `rk volume move`. Each session blocks a thread.
+//!
+//! Invariants: a volume is replaced or exported only while it is under [`maintenance`], locked, and unused by pods. Each
+//! temporary directory is recorded on disk before it is created, so the next start removes it after a crash.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use client::{Api, format_error};
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::api::ListParams;
+use objects::local_volumes::{MAINTENANCE, NODE, is_local, may_remove, path};
+use runtime::{dir_tree, project_quota};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use transfer::{Operation, PodReference, Request, Session, WorkDir, freezer, replace_directory};
+
+use super::quiesce::{Hook, VolumePods};
+use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
+use crate::pods::probes::freezes::PodFreezes;
+use crate::volumes::{VolumeContext, mountinfo};
+
+const MAX_SESSIONS: usize = 8;
+
+/// The node's state of volume transfers.
+pub(crate) struct Transfers {
+    pub(crate) freezes: Arc<PodFreezes>,
+    sessions: Semaphore,
+    /// The directory of the [`Cleanup`] records.
+    records: PathBuf,
+    /// The records that an earlier process left.
+    interrupted: Vec<PathBuf>,
+}
+
+/// What remains to be done if a session is interrupted.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Cleanup {
+    Directory(PathBuf),
+    PostHook(Hook),
+}
+
+impl Transfers {
+    pub(crate) fn open(root: &Path) -> Transfers {
+        let records = root.join("transfers");
+        let interrupted = fs::read_dir(&records).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        Transfers { freezes: Arc::default(), sessions: Semaphore::new(MAX_SESSIONS), records, interrupted }
+    }
+
+    /// Stores a record durably, and returns its file.
+    pub(super) fn record(&self, cleanup: &Cleanup) -> io::Result<PathBuf> {
+        let (file, content) = (self.records.join(random_name()), serde_json::to_vec(cleanup)?);
+        let written =
+            durable::create_dir_all_with_mode(&self.records, 0o700).and_then(|()| durable::replace(&file, &content));
+        written.map_err(cannot("write", &file))?;
+        Ok(file)
+    }
+}
+
+fn random_name() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+fn cannot<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> io::Error + 'a {
+    move |error| io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display()))
+}
+
+fn refused(error: LocalVolumeError) -> io::Error {
+    io::Error::other(format_error(&error))
+}
+
+/// Cleans up after the sessions of an earlier process. Never returns.
+pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
+    let context = context.clone();
+    Box::pin(async move {
+        if !context.transfers.interrupted.is_empty() {
+            drop(tokio::task::spawn_blocking(move || recover(&context)).await);
+        }
+        std::future::pending::<()>().await;
+    })
+}
+
+fn recover(context: &VolumeContext) {
+    let cgroups: Vec<_> = context.runtime.list_pods().into_iter().map(|pod| pod.cgroup_path).collect();
+    if let Err(error) = freezer::thaw(&cgroups) {
+        tracing::warn!(%error, "cannot thaw the pods of an interrupted backup");
+    }
+    let read = |file: &Path| serde_json::from_slice::<Cleanup>(&fs::read(file).ok()?).ok();
+    let mut records: Vec<_> = context.transfers.interrupted.iter().map(|file| (file, read(file))).collect();
+    // Applications wait for their hooks, and removing a directory can take long.
+    records.sort_by_key(|(_, cleanup)| matches!(cleanup, Some(Cleanup::Directory(_))));
+    for (file, cleanup) in records {
+        let done = match cleanup {
+            Some(Cleanup::Directory(dir)) => remove_work_dir(&dir).and_then(|()| durable::remove_file(file)),
+            Some(Cleanup::PostHook(hook)) => {
+                let ran = Handle::current().block_on(hook.run(context));
+                durable::remove_file(file).and(ran)
+            }
+            None => durable::remove_file(file),
+        };
+        if let Err(error) = done {
+            tracing::warn!(%error, "cannot clean up after an interrupted volume transfer");
+        }
+    }
+}
+
+fn remove_work_dir(dir: &Path) -> io::Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
+    drop(project_quota::release(dir));
+    dir_tree::remove(dir).and_then(|()| durable::sync_parent(dir)).map_err(cannot("remove", dir))
+}
+
+/// Serves one session. It ends when the connection closes.
+pub(crate) async fn serve(context: Arc<VolumeContext>, connection: UnixStream) {
+    let served = tokio::task::spawn_blocking(move || -> io::Result<()> {
+        let mut session = Session::new(connection)?;
+        let handled = session.request().and_then(|request| {
+            let handled = Handler { context: &context, request: &request }.run(&mut session);
+            handled.inspect_err(|error| {
+                let (volume, operation) = (&request.volume, request.operation);
+                tracing::warn!(volume, ?operation, %error, "volume transfer failed");
+            })
+        });
+        if let Err(error) = handled {
+            session.fail(&error.to_string());
+        }
+        Ok(())
+    });
+    if let Err(error) = served.await.map_err(io::Error::other).and_then(|served| served) {
+        tracing::warn!(%error, "cannot serve a volume transfer");
+    }
+}
+
+struct Handler<'a> {
+    context: &'a VolumeContext,
+    request: &'a Request,
+}
+
+impl Handler<'_> {
+    fn run(&self, session: &mut Session) -> io::Result<()> {
+        let Handler { context, request } = *self;
+        let busy = |_| io::Error::other(format!("the node already runs {MAX_SESSIONS} volume transfers: try again later"));
+        let _slot = context.transfers.sessions.try_acquire().map_err(busy)?;
+        check_request(request)?;
+        if context.is_offline() || !context.pods.is_synced() {
+            return Err(io::Error::other("the node has not listed its pods yet: try again"));
+        }
+        match request.operation {
+            Operation::Read => {
+                self.wait_for_volume(false)?;
+                self.check_exists()?;
+                let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
+                self.with_work_dir(|work| session.serve_reader(&request.path, work, &mut pods))
+            }
+            Operation::ListPods => session.reply(&self.pods()),
+            Operation::Write => {
+                let _lock = self.lock_unused()?;
+                self.receive(session, &request.path)
+            }
+            Operation::Export => {
+                let _lock = self.lock_unused()?;
+                self.check_exists()?;
+                session.send_files(&request.path)
+            }
+            Operation::Import => {
+                let _lock = self.lock()?;
+                self.check_absent()?;
+                // The copy of an earlier attempt would only take space.
+                remove_work_dir(&self.import_dir())?;
+                self.receive(session, &self.import_dir())
+            }
+            Operation::ActivateImport => self.activate_import().and_then(|()| session.reply(&())),
+            Operation::DiscardImport => {
+                let _lock = self.lock()?;
+                remove_work_dir(&self.import_dir()).and_then(|()| session.reply(&()))
+            }
+            Operation::RemoveSource => self.remove_source().and_then(|()| session.reply(&())),
+        }
+    }
+
+    fn pods(&self) -> Vec<PodReference> {
+        let users = maintenance::users(self.context, self.request.claim.as_ref()).into_iter();
+        users.map(|user| PodReference { uid: user.uid, name: user.pod.and_then(|pod| pod.metadata.name.clone()) }).collect()
+    }
+
+    /// Waits until the informer shows the requested volume on this node.
+    fn wait_for_volume(&self, in_maintenance: bool) -> io::Result<()> {
+        let Request { volume: name, path: dir, .. } = self.request;
+        let matches = |volume: &PersistentVolume| {
+            is_local(volume)
+                && path(volume).map(Path::new) == Some(dir.as_path())
+                && (!in_maintenance || maintenance::reason(volume).is_some())
+        };
+        let known = async { tokio::time::timeout(LOCK_TIMEOUT, self.context.local.volumes.until("", name, matches)).await };
+        if Handle::current().block_on(known) == Ok(true) {
+            return Ok(());
+        }
+        let condition = if in_maintenance { format!(" with the annotation {MAINTENANCE}") } else { String::new() };
+        Err(io::Error::other(format!("the node has no local volume {name} in {}{condition}", dir.display())))
+    }
+
+    fn lock(&self) -> io::Result<DirLock> {
+        Handle::current().block_on(self.context.local.lock(&self.request.path)).map_err(refused)
+    }
+
+    /// Locks a volume whose directory is about to be deleted, after checking that nothing else needs it.
+    fn lock_unused(&self) -> io::Result<DirLock> {
+        self.wait_for_volume(true)?;
+        let (lock, local, dir) = (self.lock()?, &self.context.local, &self.request.path);
+        if let Some(pod) = self.pods().pop() {
+            return Err(io::Error::other(format!("pod {} still uses the volume", pod.name.unwrap_or(pod.uid))));
+        }
+        let volumes = local.volumes.list();
+        let is_shared = volumes.iter().filter(|volume| path(volume).map(Path::new) == Some(dir.as_path())).count() > 1;
+        if is_shared || contains_other_volumes(dir, &known_dirs(local)) {
+            return Err(io::Error::other(format!("{} also holds the data of another volume", dir.display())));
+        }
+        if local.is_data_source(&dir.to_string_lossy()) {
+            return Err(io::Error::other("a snapshot or clone of the volume is not complete: finish or delete it first"));
+        }
+        if let Some(point) = mountinfo::mounts_below(&self.removable_path()?)?.first() {
+            return Err(io::Error::other(format!("{} is a mount point: unmount it first", point.display())));
+        }
+        Ok(lock)
+    }
+
+    /// The directory without symbolic links in its parents, unless it is one that rk never deletes.
+    fn removable_path(&self) -> io::Result<PathBuf> {
+        let dir = &self.request.path;
+        let resolve = |parent: &Path| Some(parent.canonicalize().ok()?.join(dir.strip_prefix(parent).ok()?));
+        let real = dir.ancestors().skip(1).find_map(resolve).unwrap_or_else(|| dir.clone());
+        if may_remove(&real) {
+            return Ok(real);
+        }
+        let why = "is in a system or home directory, where rk replaces and moves only directories that it named";
+        Err(io::Error::other(format!("{} {why}", real.display())))
+    }
+
+    fn check_exists(&self) -> io::Result<()> {
+        let Request { volume, path, .. } = self.request;
+        if path.exists() { Ok(()) } else { Err(refused(LocalVolumeError::Gone { path: path.clone(), volume: volume.clone() })) }
+    }
+
+    /// An existing directory may be the source itself, on a file system that both nodes share.
+    fn check_absent(&self) -> io::Result<()> {
+        let dir = self.removable_path()?;
+        if known_dirs(&self.context.local).iter().any(|known| *known != self.request.path && dir.starts_with(known)) {
+            return Err(io::Error::other(format!("{} is inside another volume", dir.display())));
+        }
+        if dir.symlink_metadata().is_err() {
+            return Ok(());
+        }
+        let hint = "choose another --storage-path, or delete it if `rk volume ls` shows it as Leftover";
+        Err(io::Error::other(format!("{} already exists: {hint}", dir.display())))
+    }
+
+    /// Where a move keeps the copy until the volume points to this node. `rk volume ls` shows it as a leftover.
+    fn import_dir(&self) -> PathBuf {
+        self.request.path.with_file_name(format!("pvc-moving-{}", self.request.volume))
+    }
+
+    /// Runs `work` with a temporary directory beside the volume.
+    fn with_work_dir<T>(&self, work: impl FnOnce(&WorkDir) -> io::Result<T>) -> io::Result<T> {
+        let path = self.request.path.with_file_name(format!(".transfer-{}", random_name()));
+        let record = self.context.transfers.record(&Cleanup::Directory(path.clone()))?;
+        let dir = WorkDir { path, min_free_percent: self.context.config.eviction.nodefs_available_percent };
+        let created = DirBuilder::new().mode(0o700).create(&dir.path).map_err(cannot("create", &dir.path));
+        let result = created.and_then(|()| work(&dir));
+        if let Err(error) = remove_work_dir(&dir.path).and_then(|()| durable::remove_file(&record)) {
+            tracing::warn!(%error, "cannot remove the temporary directory of a volume transfer; retrying at the next start");
+        }
+        result
+    }
+
+    /// Receives files and puts them at `target`. The previous files are deleted.
+    fn receive(&self, session: &mut Session, target: &Path) -> io::Result<()> {
+        directory::create_private_dir(target.parent().unwrap_or(target)).map_err(refused)?;
+        if target.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
+            return Err(refused(LocalVolumeError::NotADirectory(target.to_owned())));
+        }
+        let totals = self.with_work_dir(|work| {
+            let totals = session.receive_files(work, self.request)?;
+            replace_directory(&work.path, target).map(|()| totals)
+        })?;
+        tracing::info!(volume = self.request.volume, entries = totals.entries, bytes = totals.bytes, "local volume written");
+        session.reply(&totals)
+    }
+
+    /// Succeeds if it has been done before.
+    fn activate_import(&self) -> io::Result<()> {
+        self.wait_for_volume(false)?;
+        let (_lock, dir) = (self.lock()?, &self.request.path);
+        if !self.import_dir().exists() {
+            return self.check_exists().and_then(|()| durable::sync_parent(dir));
+        }
+        self.check_absent()?;
+        durable::rename(&self.import_dir(), dir).map_err(cannot("create", dir))
+    }
+
+    fn remove_source(&self) -> io::Result<()> {
+        let (_lock, dir) = (self.lock()?, &self.request.path);
+        // The informer may be stale, and the deletion is permanent.
+        let own = ListParams::default().labels(&format!("{NODE}={}", self.context.config.name));
+        let api = Api::<PersistentVolume>::all(self.context.client.clone());
+        let volumes = Handle::current().block_on(api.list(&own)).map_err(|error| io::Error::other(format_error(&error)))?;
+        let overlaps = |other: &Path| other.starts_with(dir) || dir.starts_with(other);
+        if volumes.iter().filter_map(path).map(Path::new).any(overlaps) || !self.pods().is_empty() {
+            return Err(refused(LocalVolumeError::Refused(dir.clone())));
+        }
+        if self.context.local.is_data_source(&dir.to_string_lossy()) {
+            return Err(refused(LocalVolumeError::Busy(dir.clone())));
+        }
+        directory::remove(dir).map_err(refused)
+    }
+}
+
+fn check_request(request: &Request) -> io::Result<()> {
+    let Request { volume, path, .. } = request;
+    let is_normal = path.is_absolute() && path.components().skip(1).all(|part| matches!(part, Component::Normal(_)));
+    if !is_normal || path.file_name().is_none() || volume.is_empty() || volume.contains('/') {
+        return Err(io::Error::other(format!("volume {volume:?} in {path:?} is not a valid local volume")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_relative_paths_and_names_with_a_separator() {
+        let is_valid = |volume: &str, path: &str| {
+            let (volume, path) = (volume.to_owned(), path.into());
+            check_request(&Request { operation: Operation::Import, volume, path, claim: None, capacity: 0 }).is_ok()
+        };
+        assert!(is_valid("pvc-1", "/srv/pvc-1"));
+        assert!(!is_valid("a/../b", "/srv/pvc-1") && !is_valid("", "/srv/pvc-1"));
+        assert!(["", "/", "srv/pvc-1", "/srv/../pvc-1"].iter().all(|path| !is_valid("pvc-1", path)));
+    }
+}
