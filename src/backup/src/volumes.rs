@@ -153,7 +153,11 @@ impl Cluster {
         self.session(volume, Operation::Write, transfer::Writer::new).await
     }
 
-    async fn call<T: DeserializeOwned + Send + 'static>(&self, volume: &Volume, operation: Operation) -> anyhow::Result<T> {
+    async fn call<T: DeserializeOwned + Send + 'static>(
+        &self,
+        volume: &Volume,
+        operation: Operation,
+    ) -> anyhow::Result<T> {
         self.session(volume, operation, |connection, request| transfer::call(&connection, request)).await
     }
 

@@ -60,7 +60,8 @@ impl Reader {
     fn exchange<T>(&self, tag: Tag, payload: &[u8], parse: impl FnOnce(Frame) -> io::Result<T>) -> io::Result<T> {
         self.check()?;
         let connection = &*self.0;
-        let remember = |error: io::Error| io::Error::other(connection.failure.get_or_init(|| error.to_string()).clone());
+        let remember =
+            |error: io::Error| io::Error::other(connection.failure.get_or_init(|| error.to_string()).clone());
         let mut frame = Vec::new();
         protocol::send(&mut frame, tag, payload).map_err(remember)?;
         let turn = {

@@ -1,18 +1,18 @@
 //! The client that writes a volume, and the copy from one node to another.
 
 use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::entry::{Entry, Kind, Totals};
 use crate::files::{WorkDir, failed, is_zero};
-use crate::session::Session;
 use crate::protocol::{self, CHUNK_BYTES, Operation, Request, Tag, unexpected};
+use crate::session::Session;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -77,7 +77,11 @@ impl Writer {
     }
 
     /// Sends about `bytes`, and fails early if the node has reported an error.
-    fn send(&mut self, bytes: usize, send: impl FnOnce(&mut BufWriter<UnixStream>) -> io::Result<()>) -> io::Result<()> {
+    fn send(
+        &mut self,
+        bytes: usize,
+        send: impl FnOnce(&mut BufWriter<UnixStream>) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.unchecked_bytes += bytes;
         if self.unchecked_bytes >= CHUNK_BYTES {
             self.unchecked_bytes = 0;
@@ -131,7 +135,9 @@ pub fn copy(
             Tag::Hole => {}
             tag => return Err(on("source", unexpected(tag))),
         }
-        target.send(payload.len(), |output| protocol::send(output, tag, &payload)).map_err(|error| on("target", error))?;
+        target
+            .send(payload.len(), |output| protocol::send(output, tag, &payload))
+            .map_err(|error| on("target", error))?;
         progress(sent);
     }
 }
@@ -139,8 +145,8 @@ pub fn copy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{contents, list, random_tree, request, serve, work_dir};
     use crate::Time;
+    use crate::testing::{contents, list, random_tree, request, serve, work_dir};
     use std::collections::BTreeMap;
     use std::fs;
     use std::os::unix::fs::{FileExt, MetadataExt};

@@ -96,7 +96,8 @@ impl Cluster {
     pub(super) async fn pods(&self, volume: &Volume) -> anyhow::Result<Vec<Pod>> {
         let Some((namespace, claim)) = &volume.claim else { return Ok(Vec::new()) };
         let api = Api::<Pod>::namespaced(self.client.clone(), namespace);
-        let mut pods = api.list(&ListParams::default()).await.with_context(|| format!("list the pods in {namespace}"))?;
+        let mut pods =
+            api.list(&ListParams::default()).await.with_context(|| format!("list the pods in {namespace}"))?;
         pods.retain(|pod| !is_terminal(pod) && uses_claim(pod, claim));
         Ok(pods)
     }
@@ -205,11 +206,15 @@ mod tests {
     #[test]
     fn affinity_uses_the_hostname_label_and_shared_volumes_get_none() {
         let node = serde_json::from_value(json!({"metadata": {"name": "b", "labels": {HOSTNAME: "host-b"}}})).unwrap();
-        let patch = |spec: Value| location_patch(&serde_json::from_value(json!({"spec": spec})).unwrap(), &node, "/new");
+        let patch =
+            |spec: Value| location_patch(&serde_json::from_value(json!({"spec": spec})).unwrap(), &node, "/new");
         let local = patch(json!({"local": {"path": "/old"}, "nodeAffinity": {}}));
         let hosts = local.pointer("/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values");
         assert_eq!(hosts, Some(&json!(["host-b"])));
-        assert_eq!((&local["metadata"]["labels"][NODE], &local["spec"]["local"]["path"]), (&json!("b"), &json!("/new")));
+        assert_eq!(
+            (&local["metadata"]["labels"][NODE], &local["spec"]["local"]["path"]),
+            (&json!("b"), &json!("/new"))
+        );
         assert_eq!(patch(json!({"hostPath": {"path": "/old"}}))["spec"], json!({"hostPath": {"path": "/new"}}));
     }
 }

@@ -51,7 +51,10 @@ impl MovePlan {
 
     /// Fails if someone else has changed the plan.
     fn check_current(&self, object: &PersistentVolume) -> anyhow::Result<()> {
-        ensure!(MovePlan::read(object)?.as_ref() == Some(self), "the move was cancelled, or another command continues it");
+        ensure!(
+            MovePlan::read(object)?.as_ref() == Some(self),
+            "the move was cancelled, or another command continues it"
+        );
         Ok(())
     }
 }
@@ -116,12 +119,23 @@ fn amount(totals: Totals) -> String {
 
 impl Cluster {
     /// Moves a volume to `node`, or continues an interrupted move. `storage` is the new parent directory.
-    pub async fn move_volume(&self, volume: &Volume, node: &str, storage: Option<&Path>, yes: bool) -> anyhow::Result<()> {
+    pub async fn move_volume(
+        &self,
+        volume: &Volume,
+        node: &str,
+        storage: Option<&Path>,
+        yes: bool,
+    ) -> anyhow::Result<()> {
         let (object, volume) = self.object(&volume.name).await?;
         let earlier = MovePlan::read(&object)?;
-        let hint = || format!("the move of {volume} is not complete (run this command again, or cancel it with --cancel)");
+        let hint =
+            || format!("the move of {volume} is not complete (run this command again, or cancel it with --cancel)");
         if let Some(plan) = earlier.as_ref().filter(|plan| plan.to.node == volume.node) {
-            ensure!(node == volume.node, "the move of {volume} is not complete: first run it with --to {}", volume.node);
+            ensure!(
+                node == volume.node,
+                "the move of {volume} is not complete: first run it with --to {}",
+                volume.node
+            );
             return self.finish_move(&volume, plan).await.with_context(hint);
         }
         if volume.node == node && earlier.is_none() {
@@ -208,7 +222,8 @@ impl Cluster {
     }
 
     async fn remove_annotations(&self, volume: &Volume, plan: &MovePlan, names: Value) -> anyhow::Result<()> {
-        let change = |object: &PersistentVolume, _: &Volume| plan.check_current(object).map(|()| annotations(names.clone()));
+        let change =
+            |object: &PersistentVolume, _: &Volume| plan.check_current(object).map(|()| annotations(names.clone()));
         self.update(&volume.name, &change).await.map(drop)
     }
 

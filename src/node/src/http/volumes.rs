@@ -52,7 +52,8 @@ pub(super) fn upgrade(api: &Arc<Api>, request: Request<Incoming>) -> Response<Bo
         ours.set_nonblocking(true)?;
         let mut ours = tokio::net::UnixStream::from_std(ours)?;
         let relay = async move {
-            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut ours, RELAY_BUFFER_BYTES, RELAY_BUFFER_BYTES).await
+            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut ours, RELAY_BUFFER_BYTES, RELAY_BUFFER_BYTES)
+                .await
         };
         tokio::join!(relay, host.transfer_volume(theirs)).0
     };

@@ -217,7 +217,9 @@ pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
             let (namespace, pvc) = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
             let volume = cluster.of_claim(namespace, pvc).await?;
             match to {
-                Some(node) => Box::pin(cluster.move_volume(&volume, &node, storage_path.as_deref(), confirmation.yes)).await,
+                Some(node) => {
+                    Box::pin(cluster.move_volume(&volume, &node, storage_path.as_deref(), confirmation.yes)).await
+                }
                 None => Box::pin(cluster.cancel_move(&volume)).await,
             }
         }

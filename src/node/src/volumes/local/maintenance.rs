@@ -72,7 +72,11 @@ pub(super) fn users(context: &VolumeContext, claim: Option<&(String, String)>) -
     let mut pods: BTreeMap<String, Option<Arc<Pod>>> = registered.iter().map(|uid| (uid.clone(), None)).collect();
     // An adopted pod runs before it has registered its volumes.
     for pod in context.pods.in_namespace(&claim.0) {
-        let has_claim = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| pvc::pvc_reference(&pod, volume).is_some_and(|to| to.claim == claim.1));
+        let has_claim = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.volumes.iter().flatten())
+            .any(|volume| pvc::pvc_reference(&pod, volume).is_some_and(|to| to.claim == claim.1));
         if has_claim && context.is_bound_here(&pod) {
             pods.insert(pod.metadata.uid.clone().unwrap_or_default(), Some(pod));
         }

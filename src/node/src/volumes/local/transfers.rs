@@ -146,7 +146,8 @@ struct Handler<'a> {
 impl Handler<'_> {
     fn run(&self, session: &mut Session) -> io::Result<()> {
         let Handler { context, request } = *self;
-        let busy = |_| io::Error::other(format!("the node already runs {MAX_SESSIONS} volume transfers: try again later"));
+        let busy =
+            |_| io::Error::other(format!("the node already runs {MAX_SESSIONS} volume transfers: try again later"));
         let _slot = context.transfers.sessions.try_acquire().map_err(busy)?;
         check_request(request)?;
         if context.is_offline() || !context.pods.is_synced() {
@@ -187,7 +188,9 @@ impl Handler<'_> {
 
     fn pods(&self) -> Vec<PodReference> {
         let users = maintenance::users(self.context, self.request.claim.as_ref()).into_iter();
-        users.map(|user| PodReference { uid: user.uid, name: user.pod.and_then(|pod| pod.metadata.name.clone()) }).collect()
+        users
+            .map(|user| PodReference { uid: user.uid, name: user.pod.and_then(|pod| pod.metadata.name.clone()) })
+            .collect()
     }
 
     /// Waits until the informer shows the requested volume on this node.
@@ -198,7 +201,8 @@ impl Handler<'_> {
                 && path(volume).map(Path::new) == Some(dir.as_path())
                 && (!in_maintenance || maintenance::reason(volume).is_some())
         };
-        let known = async { tokio::time::timeout(LOCK_TIMEOUT, self.context.local.volumes.until("", name, matches)).await };
+        let known =
+            async { tokio::time::timeout(LOCK_TIMEOUT, self.context.local.volumes.until("", name, matches)).await };
         if Handle::current().block_on(known) == Ok(true) {
             return Ok(());
         }
@@ -223,7 +227,9 @@ impl Handler<'_> {
             return Err(io::Error::other(format!("{} also holds the data of another volume", dir.display())));
         }
         if local.is_data_source(&dir.to_string_lossy()) {
-            return Err(io::Error::other("a snapshot or clone of the volume is not complete: finish or delete it first"));
+            return Err(io::Error::other(
+                "a snapshot or clone of the volume is not complete: finish or delete it first",
+            ));
         }
         if let Some(point) = mountinfo::mounts_below(&self.removable_path()?)?.first() {
             return Err(io::Error::other(format!("{} is a mount point: unmount it first", point.display())));
@@ -245,7 +251,11 @@ impl Handler<'_> {
 
     fn check_exists(&self) -> io::Result<()> {
         let Request { volume, path, .. } = self.request;
-        if path.exists() { Ok(()) } else { Err(refused(LocalVolumeError::Gone { path: path.clone(), volume: volume.clone() })) }
+        if path.exists() {
+            Ok(())
+        } else {
+            Err(refused(LocalVolumeError::Gone { path: path.clone(), volume: volume.clone() }))
+        }
     }
 
     /// An existing directory may be the source itself, on a file system that both nodes share.
@@ -289,7 +299,12 @@ impl Handler<'_> {
             let totals = session.receive_files(work, self.request)?;
             replace_directory(&work.path, target).map(|()| totals)
         })?;
-        tracing::info!(volume = self.request.volume, entries = totals.entries, bytes = totals.bytes, "local volume written");
+        tracing::info!(
+            volume = self.request.volume,
+            entries = totals.entries,
+            bytes = totals.bytes,
+            "local volume written"
+        );
         session.reply(&totals)
     }
 
@@ -309,7 +324,8 @@ impl Handler<'_> {
         // The informer may be stale, and the deletion is permanent.
         let own = ListParams::default().labels(&format!("{NODE}={}", self.context.config.name));
         let api = Api::<PersistentVolume>::all(self.context.client.clone());
-        let volumes = Handle::current().block_on(api.list(&own)).map_err(|error| io::Error::other(format_error(&error)))?;
+        let volumes =
+            Handle::current().block_on(api.list(&own)).map_err(|error| io::Error::other(format_error(&error)))?;
         let overlaps = |other: &Path| other.starts_with(dir) || dir.starts_with(other);
         if volumes.iter().filter_map(path).map(Path::new).any(overlaps) || !self.pods().is_empty() {
             return Err(refused(LocalVolumeError::Refused(dir.clone())));
