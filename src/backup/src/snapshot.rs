@@ -9,11 +9,11 @@ mod keys;
 mod metadata;
 pub mod options;
 pub(crate) mod restore;
-mod s3;
-mod s3_config;
+pub(crate) mod s3;
+pub(crate) mod s3_config;
 pub mod save_api;
 mod schedule;
-mod settings;
+pub(crate) mod settings;
 mod snapshotter;
 
 pub use restore::other_servers_warning;

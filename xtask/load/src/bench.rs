@@ -6,6 +6,7 @@
 //! stable metric. docs/reference/benchmarks.md explains each row.
 
 pub(crate) mod api;
+mod backup;
 mod churn;
 mod cli_latency;
 pub(crate) mod executable;
@@ -77,6 +78,8 @@ enum Step {
     Keyboard,
     /// Overhead of recording pod usage history
     History,
+    /// A backup of unchanged data, compared with restic if it is installed
+    Backup,
     /// Whole workloads on hollow nodes, compared with upstream's control plane if it is installed; not run by default
     Scale,
     /// The store alone, compared with etcd if it is installed; not run by default
@@ -217,6 +220,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     if wanted(Step::History) {
         history::run(rk, &args.dir, args.idle, report)?;
+    }
+    if wanted(Step::Backup) {
+        backup::run(rk, &args.dir, report)?;
     }
     if args.steps.contains(&Step::Scale) {
         scale::run(rk, &args.dir, args.peer_apiserver.as_deref(), &args.scale, report)?;

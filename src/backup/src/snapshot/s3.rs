@@ -3,6 +3,7 @@
 //! Signed URLs contain the access key ID and a signature, so they are never logged. Object keys are validated to have
 //! no empty, `.` or `..` segments.
 
+mod keys;
 mod transport;
 
 use super::catalog::{self, SnapshotEntry, SnapshotState};
@@ -26,13 +27,13 @@ const MAX_PARTS: u64 = 10_000;
 const HEADER_PREFETCH_BYTES: u64 = 128 << 10;
 
 /// A client for one bucket.
-pub(super) struct S3Bucket {
+pub(crate) struct S3Bucket {
     settings: S3Settings,
     exchange: S3Transport,
 }
 
 impl S3Bucket {
-    pub(super) fn new(settings: &S3Settings) -> anyhow::Result<Self> {
+    pub(crate) fn new(settings: &S3Settings) -> anyhow::Result<Self> {
         let exchange = S3Transport::new(settings)?;
         Ok(Self { settings: settings.clone(), exchange })
     }

@@ -31,7 +31,7 @@ impl S3Source {
     pub(super) async fn settings(&self, client: &Client) -> anyhow::Result<S3Settings> {
         match self {
             Self::Flags(settings) => Ok((**settings).clone()),
-            Self::Secret(name) => Box::pin(read(client, name))
+            Self::Secret(name) => Box::pin(read(client, name, None))
                 .await
                 .with_context(|| format!("read the S3 settings from Secret {NAMESPACE}/{name}")),
         }
@@ -50,9 +50,32 @@ pub(super) async fn for_command(args: S3Options, kubeconfig: &Path) -> anyhow::R
     }
 }
 
-async fn read(client: &Client, name: &str) -> anyhow::Result<S3Settings> {
+/// The settings for a bucket and folder that do not come from the flags, as in `s3://BUCKET/FOLDER`.
+pub(crate) async fn for_bucket(
+    args: S3Options,
+    kubeconfig: &Path,
+    bucket: &str,
+    folder: &str,
+) -> anyhow::Result<S3Settings> {
+    let mut settings = match args.s3_config_secret.clone().filter(|_| args.s3_access_key.is_none()) {
+        None => S3Settings::resolve_for(args, Some(bucket.to_owned()))?,
+        Some(name) => {
+            let from_secret = async {
+                let client = client::https(membership::kubeconfig::read(kubeconfig)?.into_https())?;
+                read(&client, &name, Some(bucket.to_owned())).await
+            };
+            Box::pin(from_secret).await.with_context(|| {
+                format!("read the S3 settings from Secret {NAMESPACE}/{name} (without a cluster, set RK_S3_ACCESS_KEY)")
+            })?
+        }
+    };
+    settings.folder = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+    Ok(settings)
+}
+
+async fn read(client: &Client, name: &str, bucket: Option<String>) -> anyhow::Result<S3Settings> {
     let secret = Api::<Secret>::namespaced(client.clone(), NAMESPACE).get(name).await?;
-    let mut settings = S3Settings::resolve_for(args(&secret)?, None)?;
+    let mut settings = S3Settings::resolve_for(args(&secret)?, bucket)?;
     let mut authorities: Vec<_> = text(&secret, "s3-endpoint-ca").map(String::into_bytes).into_iter().collect();
     if let Some(name) = text(&secret, "s3-endpoint-ca-name") {
         let map = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&name).await;

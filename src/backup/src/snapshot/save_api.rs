@@ -56,6 +56,11 @@ pub async fn handle(snapshots: &Snapshotter, groups: &[String], body: &[u8]) -> 
     serde_json::to_string(&saved).map_err(|error| SaveError::Failed(error.into()))
 }
 
+/// Requests a snapshot in `dir` from the running server, and returns its path.
+pub(crate) async fn save_in(kubeconfig: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
+    Ok(request_snapshot(kubeconfig, "backup", Some(dir.to_owned())).await?.path)
+}
+
 /// Requests a snapshot from the running server.
 pub(super) async fn request_snapshot(
     kubeconfig: &Path,

@@ -72,9 +72,14 @@ pub(super) fn resolve_dir(given: Option<PathBuf>, data_dir: &Path) -> anyhow::Re
 }
 
 fn parse_schedule(text: &str) -> anyhow::Result<Option<Schedule>> {
+    parse_schedule_flag("--snapshot-interval", text)
+}
+
+/// Parses an interval or a cron expression. `None` for the interval 0.
+pub(crate) fn parse_schedule_flag(flag: &str, text: &str) -> anyhow::Result<Option<Schedule>> {
     let malformed = || {
         format!(
-            "--snapshot-interval {text:?} must be a duration of at least 1s such as 12h, 0 to disable, or a \
+            "{flag} {text:?} must be a duration of at least 1s such as 12h, 0 to disable, or a \
              cron expression such as \"0 */5 * * *\""
         )
     };
@@ -84,7 +89,7 @@ fn parse_schedule(text: &str) -> anyhow::Result<Option<Schedule>> {
     }
     let schedule = Schedule::parse(text).with_context(malformed)?;
     let comes = schedule.next(Timestamp::now(), &TimeZone::UTC).is_some();
-    ensure!(comes, "--snapshot-interval {text:?} never fires: no month has such a day");
+    ensure!(comes, "{flag} {text:?} never fires: no month has such a day");
     Ok(Some(schedule))
 }
 

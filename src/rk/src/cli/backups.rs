@@ -1,13 +1,198 @@
-//! Flags of `rk backup`.
+//! Flags of `rk backup`, and the server's flags for scheduled backups.
 
-use clap::Args;
+use super::heading;
+use super::server::ServerArgs;
+use super::snapshot::S3Args;
+use crate::config;
+use crate::process::logging;
+use backup::repository::{
+    self, BackupSchedule, BackupScheduleOptions, CreateOptions, PruneOptions, RepositoryOptions, Retention,
+    ServerInputs,
+};
+use backup::snapshot::options::Output;
+use clap::{Args, Subcommand};
 use host::ExitAction;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const DEFAULT_RETENTION: &str = "last=3,daily=7,weekly=4";
+
+/// The server's flags for scheduled backups.
+#[derive(Debug, Args)]
+pub(crate) struct BackupScheduleArgs {
+    /// Interval between scheduled backups, such as 24h, or a cron expression in the host's time zone [default: no
+    /// scheduled backups]
+    #[arg(long, env = "RK_BACKUP_SCHEDULE", help_heading = heading::BACKUPS)]
+    pub(crate) backup_schedule: Option<String>,
+    /// Repository for backups: a directory or s3://BUCKET/FOLDER
+    #[arg(long, env = "RK_BACKUP_REPOSITORY", help_heading = heading::BACKUPS)]
+    pub(crate) backup_repository: Option<String>,
+    /// Path to a file that contains the password of the backup repository [default: the variable RK_BACKUP_PASSWORD]
+    #[arg(long, env = "RK_BACKUP_PASSWORD_FILE", help_heading = heading::BACKUPS)]
+    pub(crate) backup_password_file: Option<PathBuf>,
+    /// Backups to keep after each scheduled backup: a number, or counts for last, hourly, daily, weekly, monthly and
+    /// yearly
+    #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, help_heading = heading::BACKUPS)]
+    pub(crate) backup_retention: Retention,
+}
+
+/// Validates a server's backup flags, and collects the files that a backup needs to start that server again.
+pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
+    let BackupScheduleArgs { backup_schedule, backup_repository, backup_password_file, backup_retention } =
+        &args.backups;
+    let optional = [
+        &args.node.token_file,
+        &args.agent_token_file,
+        &args.encryption.encryption_provider_config,
+        &args.audit.audit_policy_file,
+        &args.audit.audit_webhook_config_file,
+        &args.sign_in.oidc_ca_file,
+        &args.sign_in.authentication_config,
+        &args.sign_in.authentication_token_webhook_config_file,
+        &args.sign_in.authorization_config,
+        &args.sign_in.authorization_webhook_config_file,
+    ];
+    let inputs = ServerInputs {
+        config: args.node.config.clone(),
+        files: optional.into_iter().flatten().chain([&args.node.registries, &args.node.gpu_config]).cloned().collect(),
+        arguments: std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect(),
+    };
+    let options = BackupScheduleOptions {
+        schedule: backup_schedule.clone(),
+        repository: backup_repository.clone(),
+        password_file: backup_password_file.clone(),
+        retention: *backup_retention,
+        inputs,
+        kubeconfig: args.write_kubeconfig.clone(),
+    };
+    BackupSchedule::resolve(options, &args.snapshots.s3.clone().into())
+}
 
 #[derive(Debug, Args)]
-pub(crate) struct BackupArgs {}
+pub(crate) struct BackupArgs {
+    #[command(flatten)]
+    common: BackupFlags,
+    /// The default of `prune --keep`, which the configuration file sets
+    #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, hide = true)]
+    backup_retention: Retention,
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+/// The flags of all `rk backup` commands.
+#[derive(Debug, Args)]
+pub(crate) struct BackupFlags {
+    /// Repository: a directory or s3://BUCKET/FOLDER
+    #[arg(short, long, visible_alias = "backup-repository", env = "RK_BACKUP_REPOSITORY", global = true)]
+    repository: Option<String>,
+    /// Path to a file that contains the repository password [default: the variable RK_BACKUP_PASSWORD]
+    #[arg(long, visible_alias = "backup-password-file", env = "RK_BACKUP_PASSWORD_FILE", global = true)]
+    password_file: Option<PathBuf>,
+    /// How long to wait if another process has locked the repository
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration, global = true)]
+    retry_lock: Duration,
+    /// Path to the server's configuration file; keys that are not flags of this command are ignored
+    #[arg(long, env = "RK_CONFIG", global = true, default_value = config::DEFAULT_CONFIG_FILE)]
+    pub(crate) config: PathBuf,
+    /// Data directory of the server
+    #[arg(long, env = "RK_DATA_DIR", global = true, default_value = config::DEFAULT_DATA_DIR)]
+    pub(crate) data_dir: PathBuf,
+    /// Node name [default: the hostname]
+    #[arg(long, env = "RK_NODE_NAME", global = true)]
+    pub(crate) node_name: Option<String>,
+    /// Path to the administrator's kubeconfig
+    #[arg(long, env = "KUBECONFIG", global = true, default_value = "/etc/rk/rk.yaml")]
+    pub(crate) kubeconfig: PathBuf,
+    #[command(flatten)]
+    s3: S3Args,
+}
+
+fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    let duration = objects::duration::parse(text).ok().and_then(|duration| Duration::try_from(duration).ok());
+    duration.ok_or("expected a duration such as 10m")
+}
+
+impl BackupFlags {
+    pub(super) fn repository_options(self) -> RepositoryOptions {
+        let Self { repository, password_file, retry_lock, kubeconfig, s3, .. } = self;
+        RepositoryOptions { repository, password_file, s3: s3.into(), kubeconfig, retry_lock }
+    }
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupCommand {
+    /// Back up the cluster state and the local volumes of all nodes; the first backup creates the repository
+    Create {
+        /// Marks a backup that the server has started
+        #[arg(long, hide = true)]
+        scheduled: bool,
+    },
+    /// List the backups in the repository
+    #[command(visible_alias = "ls")]
+    List {
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = Output::Table)]
+        output: Output,
+    },
+    /// Read backups and check that they are undamaged
+    Verify {
+        /// Backups to check: IDs or "latest" [default: all]
+        ids: Vec<String>,
+        /// Check only that all data exists, without reading the file contents
+        #[arg(long)]
+        quick: bool,
+    },
+    /// Delete the old backups of this cluster, and free their space
+    Prune {
+        /// Backups to keep: a number, or counts such as last=3,daily=7,weekly=4 [default: the server's
+        /// backup-retention]
+        #[arg(long)]
+        keep: Option<Retention>,
+        /// ID of the cluster whose backups to prune, from `rk backup list` [default: the local cluster]
+        #[arg(long)]
+        cluster: Option<String>,
+        /// Only list the backups that would be deleted
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Delete backups by ID, and free their space
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// IDs of the backups
+        #[arg(required = true)]
+        ids: Vec<String>,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
 
 impl BackupArgs {
     pub(super) async fn run(self) -> anyhow::Result<ExitAction> {
-        anyhow::bail!("`rk backup` is not implemented")
+        let Self { common, backup_retention, command } = self;
+        logging::start(0, logging::Format::Text)?;
+        match command {
+            BackupCommand::Create { scheduled } => {
+                let (data_dir, config) = (common.data_dir.clone(), common.config.clone());
+                let (node_name, repository) = (common.node_name.clone(), common.repository_options());
+                Box::pin(repository::create(CreateOptions { repository, data_dir, config, node_name, scheduled }))
+                    .await?;
+            }
+            BackupCommand::List { output } => Box::pin(repository::list(common.repository_options(), output)).await?,
+            BackupCommand::Verify { ids, quick } => {
+                Box::pin(repository::verify(common.repository_options(), ids, !quick)).await?;
+            }
+            BackupCommand::Prune { keep, cluster, dry_run, yes } => {
+                let options = PruneOptions { keep: keep.unwrap_or(backup_retention), cluster, dry_run, yes };
+                Box::pin(repository::prune(common.repository_options(), options)).await?;
+            }
+            BackupCommand::Delete { ids, yes } => {
+                Box::pin(repository::delete(common.repository_options(), ids, yes)).await?;
+            }
+        }
+        Ok(ExitAction::Success)
     }
 }

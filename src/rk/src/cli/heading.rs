@@ -11,6 +11,7 @@ pub(super) const KUBECONFIG: &str = "Kubeconfig";
 pub(super) const COMPONENTS: &str = "Components";
 pub(super) const EVICTION: &str = "Unhealthy nodes";
 pub(super) const SNAPSHOTS: &str = "Snapshots";
+pub(super) const BACKUPS: &str = "Backups";
 pub(super) const S3: &str = "S3 storage";
 pub(super) const AUTHENTICATION: &str = "Authentication";
 pub(super) const AUTHORIZATION: &str = "Authorization";

@@ -160,6 +160,8 @@ pub(crate) struct ServerArgs {
     #[command(flatten)]
     pub(crate) snapshots: snapshot::ScheduleArgs,
     #[command(flatten)]
+    pub(crate) backups: super::backups::BackupScheduleArgs,
+    #[command(flatten)]
     pub(crate) sign_in: authentication::AuthenticationArgs,
     #[command(flatten)]
     pub(crate) encryption: encryption::EncryptionArgs,

@@ -26,7 +26,7 @@ pub(crate) struct ScheduleArgs {
 
 /// Flags for S3-compatible storage. Keys belong in the configuration file or the environment, because any local user
 /// can read a process's arguments.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct S3Args {
     /// Also store snapshots in an S3-compatible bucket
     #[arg(long, env = "RK_S3", global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]

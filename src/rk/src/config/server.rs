@@ -66,6 +66,7 @@ pub(crate) struct ServerConfig {
     pub(crate) node: Option<NodeConfig>,
     pub(crate) demo: bool,
     pub(crate) snapshots: backup::snapshot::SnapshotSettings,
+    pub(crate) backups: backup::repository::BackupSchedule,
     pub(crate) sign_in: super::auth_config::AuthSettings,
     pub(crate) encryption: apiserver::EncryptionConfiguration,
     /// `None` without an audit log.
@@ -143,6 +144,7 @@ impl ServerConfig {
     }
 
     pub(crate) fn resolve(args: ServerArgs) -> anyhow::Result<Self> {
+        let backups = crate::cli::backups::schedule(&args)?;
         let ServerArgs {
             node,
             bind_address,
@@ -168,6 +170,7 @@ impl ServerConfig {
             write_kubeconfig_group,
             etcd_listen,
             snapshots,
+            backups: _,
             sign_in,
             encryption,
             audit,
@@ -224,6 +227,7 @@ impl ServerConfig {
             kubeconfig_group: write_kubeconfig_group.map(|group| membership::kubeconfig::group(&group)).transpose()?,
             etcd_listen,
             snapshots: backup::snapshot::SnapshotSettings::resolve(snapshots.into(), &node.data_dir)?,
+            backups,
             sign_in: super::auth_config::AuthSettings::resolve(sign_in)?,
             encryption: super::encryption::resolve(encryption)?,
             audit: audit::resolve(audit, &node.data_dir)?,

@@ -12,6 +12,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
 use std::io::{self, SeekFrom};
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 use tokio::fs::File;
@@ -114,6 +115,46 @@ impl S3Transport {
         let answer = self.once(url, request, text_body(content)).await?;
         let text = tokio::time::timeout(self.timeout, body(answer, MAX_TEXT_BYTES)).await.context(READ_TIMED_OUT)??;
         String::from_utf8(text.into()).context("the S3 response is not valid UTF-8")
+    }
+
+    /// Sends `content` and returns a response body of at most `most` bytes. With `range`, it returns only those bytes,
+    /// or fewer at the end of the object.
+    pub(super) async fn bytes(
+        &self,
+        method: Method,
+        sign: impl Fn() -> Url,
+        range: Option<Range<u64>>,
+        content: Bytes,
+        most: u64,
+    ) -> anyhow::Result<Bytes> {
+        let mut attempts = Attempts::new();
+        loop {
+            match self.bytes_once(method.clone(), sign(), range.clone(), content.clone(), most).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => attempts.wait_or_fail(error).await?,
+            }
+        }
+    }
+
+    async fn bytes_once(
+        &self,
+        method: Method,
+        url: Url,
+        range: Option<Range<u64>>,
+        content: Bytes,
+        most: u64,
+    ) -> anyhow::Result<Bytes> {
+        let mut request = Request::builder().method(method).header(header::CONTENT_LENGTH, content.len());
+        if let Some(Range { start, end }) = &range {
+            request = request.header(header::RANGE, format!("bytes={start}-{}", end.saturating_sub(1)));
+        }
+        let answer = self.once(url, request, text_body(content)).await?;
+        let is_whole = answer.status() != StatusCode::PARTIAL_CONTENT;
+        let bytes = tokio::time::timeout(self.timeout, body(answer, most)).await.context(READ_TIMED_OUT)??;
+        // The endpoint may ignore the Range header and send the whole object.
+        let Some(range) = range.filter(|_| is_whole) else { return Ok(bytes) };
+        let within = |offset: u64| usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
+        Ok(bytes.slice(within(range.start)..within(range.end)))
     }
 
     /// Downloads the first bytes of an object, up to the given limit.
@@ -269,6 +310,11 @@ fn classify_dial_error(error: DialError) -> anyhow::Error {
         DialError::Io(inner) if invalid(&inner) => UntrustedCertificate(DialError::Io(inner)).into(),
         other => other.into(),
     }
+}
+
+/// Whether S3 responded with 404.
+pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<S3ErrorResponse>().is_some_and(|response| response.status == StatusCode::NOT_FOUND)
 }
 
 /// Whether a retry may succeed.

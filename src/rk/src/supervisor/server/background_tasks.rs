@@ -91,6 +91,12 @@ impl Server {
                 stop.clone(),
             )),
             tokio::spawn(self.snapshots.clone().run_schedule(self.manifests_client(), stop.clone())),
+            tokio::spawn(config.backups.clone().run(
+                own.clone(),
+                config.name.clone(),
+                config.data_dir.clone(),
+                stop.clone(),
+            )),
             tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),

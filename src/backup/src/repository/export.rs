@@ -1,0 +1,197 @@
+//! Writes the objects of each namespace to a file, so that one namespace can be restored into a running cluster.
+
+use super::{API_TIMEOUT, manifest};
+use anyhow::{Context, ensure};
+use kube::Client;
+use kube::api::ListParams;
+use serde::Deserialize;
+use serde_json::value::{RawValue, to_raw_value};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The number of objects in one response.
+const PAGE_SIZE: u32 = 100;
+
+#[derive(Default)]
+pub(super) struct Exported {
+    pub(super) namespaces: BTreeSet<String>,
+    /// The resources that could not be listed.
+    pub(super) unlisted: Vec<String>,
+    /// The names of the PersistentVolumes.
+    pub(super) volumes: BTreeSet<String>,
+}
+
+struct Resource {
+    /// Empty for the core group.
+    group: String,
+    version: String,
+    kind: String,
+    plural: String,
+}
+
+impl Resource {
+    fn core(kind: &str, plural: &str) -> Self {
+        Self { group: String::new(), version: "v1".into(), kind: kind.into(), plural: plural.into() }
+    }
+
+    fn api_version(&self) -> String {
+        if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
+    }
+}
+
+/// The file in `staging` for a path in the snapshot.
+pub(super) fn staged(staging: &Path, path: &str) -> PathBuf {
+    staging.join(path.trim_start_matches('/'))
+}
+
+/// Writes [`manifest::NAMESPACES`] and [`manifest::PERSISTENT_VOLUMES`] under `staging`.
+pub(super) async fn run(client: &Client, staging: &Path) -> anyhow::Result<Exported> {
+    let (directory, volumes) = (staged(staging, manifest::NAMESPACES), staged(staging, manifest::PERSISTENT_VOLUMES));
+    std::fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
+    let file_of = |namespace: &str| directory.join(format!("{namespace}.jsonl"));
+    let mut exported = Exported::default();
+    append(&volumes, b"")?;
+    list(client, &Resource::core("PersistentVolume", "persistentvolumes"), &mut |object| {
+        exported.volumes.insert(object.name);
+        append(&volumes, &object.line)
+    })
+    .await?;
+    list(client, &Resource::core("Namespace", "namespaces"), &mut |object| {
+        ensure!(!object.name.contains('/'), "invalid namespace name {:?}", object.name);
+        append(&file_of(&object.name), &object.line)?;
+        exported.namespaces.insert(object.name);
+        Ok(())
+    })
+    .await?;
+    for resource in discover(client).await.context("cannot discover the cluster's resources")? {
+        // A namespace that was created in the meantime is not part of the backup.
+        let listed = list(client, &resource, &mut |object| match exported.namespaces.contains(&object.namespace) {
+            true => append(&file_of(&object.namespace), &object.line),
+            false => Ok(()),
+        })
+        .await;
+        match listed {
+            // A conversion webhook or an aggregated API server may be down. The datastore snapshot is still complete.
+            Err(error) if !resource.group.is_empty() && !error.is::<std::io::Error>() => {
+                let name = format!("{}.{}", resource.plural, resource.group);
+                let error = host::terminal::sanitize_line(&client::format_error(&*error));
+                eprintln!("Warning: {error}. A restore of a single namespace will lack {name}.");
+                exported.unlisted.push(name);
+            }
+            listed => listed?,
+        }
+    }
+    Ok(exported)
+}
+
+fn append(path: &Path, line: &[u8]) -> anyhow::Result<()> {
+    let file = File::options().create(true).append(true).mode(0o600).open(path);
+    file.and_then(|mut file| file.write_all(line)).with_context(|| format!("write {}", path.display()))
+}
+
+/// The namespaced resources that can be listed and created, each in its preferred version. Events are left out.
+async fn discover(client: &Client) -> anyhow::Result<Vec<Resource>> {
+    let groups =
+        async { tokio::try_join!(client.list_core_api_versions_aggregated(), client.list_api_groups_aggregated()) };
+    let (core, others) = tokio::time::timeout(API_TIMEOUT, Box::pin(groups)).await??;
+    let mut resources: Vec<Resource> = Vec::new();
+    for served in core.items.into_iter().chain(others.items) {
+        let group = served.metadata.and_then(|metadata| metadata.name).unwrap_or_default();
+        for version in served.versions {
+            for resource in version.resources {
+                let has_verbs = ["list", "create"].iter().all(|verb| resource.verbs.iter().any(|has| has == verb));
+                let kind = resource.response_kind.and_then(|kind| kind.kind);
+                let Some((plural, kind)) = resource.resource.zip(kind) else { continue };
+                let is_event = plural == "events" && matches!(group.as_str(), "" | "events.k8s.io");
+                let is_known = resources.iter().any(|known| known.group == group && known.plural == plural);
+                if has_verbs && resource.scope.as_deref() == Some("Namespaced") && !is_event && !is_known {
+                    let version = version.version.clone().unwrap_or_default();
+                    resources.push(Resource { group: group.clone(), version, kind, plural });
+                }
+            }
+        }
+    }
+    ensure!(!resources.is_empty(), "the API server returned no resources");
+    Ok(resources)
+}
+
+/// An object's members. They stay encoded, so that no depth of nesting is a problem.
+type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+#[derive(Deserialize)]
+struct Page<'a> {
+    #[serde(default)]
+    metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta,
+    #[serde(borrow, default)]
+    items: Option<Vec<Members<'a>>>,
+}
+
+struct Object {
+    name: String,
+    namespace: String,
+    line: Vec<u8>,
+}
+
+/// Calls `each` with the objects of all namespaces.
+async fn list(
+    client: &Client,
+    resource: &Resource,
+    each: &mut (dyn FnMut(Object) -> anyhow::Result<()> + Send),
+) -> anyhow::Result<()> {
+    let root = if resource.group.is_empty() { "api" } else { "apis" };
+    let path = format!("/{root}/{}/{}", resource.api_version(), resource.plural);
+    let failed = || format!("cannot list {path}");
+    let mut params = ListParams::default().limit(PAGE_SIZE);
+    loop {
+        let request = kube::core::Request::new(&path).list(&params).with_context(failed)?;
+        let text = tokio::time::timeout(API_TIMEOUT, client.request_text(request)).await.with_context(failed)?;
+        let text = text.with_context(failed)?;
+        let page: Page<'_> = serde_json::from_str(&text).with_context(failed)?;
+        for item in page.items.into_iter().flatten() {
+            each(encode(resource, item).with_context(failed)?)?;
+        }
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Adds the API version and the kind, which list items lack, and removes `managedFields`.
+fn encode(resource: &Resource, item: Members<'_>) -> anyhow::Result<Object> {
+    let mut metadata: Members<'_> = serde_json::from_str(item.get("metadata").context("no metadata")?.get())?;
+    metadata.remove("managedFields");
+    let text = |key: &str| metadata.get(key).map_or(Ok(String::new()), |value| serde_json::from_str(value.get()));
+    let (name, namespace) = (text("name")?, text("namespace")?);
+    let added = [
+        ("apiVersion", to_raw_value(&resource.api_version())?),
+        ("kind", to_raw_value(&resource.kind)?),
+        ("metadata", to_raw_value(&metadata)?),
+    ];
+    let mut members: Members<'_> = item;
+    members.extend(added.iter().map(|(key, value)| ((*key).to_owned(), &**value)));
+    let mut line = serde_json::to_vec(&members)?;
+    // In JSON, a newline can only be white space.
+    line.retain(|byte| *byte != b'\n');
+    line.push(b'\n');
+    Ok(Object { name, namespace, line })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_becomes_one_line_with_its_kind() {
+        let item = r#"{"data": {"a":
+"b\n"}, "metadata": {"name": "n", "namespace": "shop", "managedFields": []}}"#;
+        let object = encode(&Resource::core("Secret", "secrets"), serde_json::from_str(item).unwrap()).unwrap();
+        assert_eq!((object.name.as_str(), object.namespace.as_str()), ("n", "shop"));
+        let expected =
+            r#"{"apiVersion":"v1","data":{"a":"b\n"},"kind":"Secret","metadata":{"name":"n","namespace":"shop"}}"#;
+        assert_eq!(String::from_utf8(object.line).unwrap(), format!("{expected}\n"));
+    }
+}
