@@ -17,6 +17,7 @@
 #   INSTALL_RK_FROM           directory or URL with the files of one release, instead of a mirror
 #   INSTALL_RK_PUBLIC_KEY     PEM file with the key that verifies the release  [the key in this script]
 #   INSTALL_RK_SKIP_SIGNATURE true: verify only the checksum, not the signature
+#   INSTALL_RK_SKIP_DATA_CHECK true: install a version even if it cannot read the server's data
 #   INSTALL_RK_STALL_TIMEOUT  seconds without data until a download fails      [30]
 #   INSTALL_RK_TIMEOUT        seconds to wait for the service; 0: no limit     [300]
 #   INSTALL_RK_SKIP_DOWNLOAD  true: use the rk that is already in the bin directory
@@ -336,6 +337,7 @@ choose_command() {
     if [ "$CONFIG_DIR" != /etc/rk ]; then
         # An explicitly named configuration file must exist. The registries file is optional.
         [ ! -e "$CONFIG_DIR/config.yaml" ] || export RK_CONFIG="${RK_CONFIG:-$CONFIG_DIR/config.yaml}"
+        export RK_RELEASE_KEY="${RK_RELEASE_KEY:-$CONFIG_DIR/release-key.pem}"
         export RK_REGISTRIES="${RK_REGISTRIES:-$CONFIG_DIR/registries.yaml}"
         [ "$role" = agent ] || export RK_WRITE_KUBECONFIG="${RK_WRITE_KUBECONFIG:-$CONFIG_DIR/rk.yaml}"
     fi
@@ -401,7 +403,6 @@ choose_arch() {
 
 # Sets the file with the key that must have signed the release. It is empty if only the checksum is verified.
 choose_key() {
-    key=''
     if is_true "${INSTALL_RK_SKIP_SIGNATURE:-}"; then
         unsigned="INSTALL_RK_SKIP_SIGNATURE is set"
         return 0
@@ -594,6 +595,7 @@ download() {
 }
 
 stage_executable() {
+    key=''
     if is_true "${INSTALL_RK_SKIP_DOWNLOAD:-}"; then
         executable=$BIN_DIR/rk
         [ -x "$executable" ] || fatal "INSTALL_RK_SKIP_DOWNLOAD is set, but $executable does not exist"
@@ -602,6 +604,55 @@ stage_executable() {
         info "using $executable"
     else
         download
+    fi
+}
+
+# Succeeds if an executable can read a data format. Releases without a probe show in their help what they support.
+supports() { # EXECUTABLE FORMAT
+    probe=$("$1" upgrade-probe </dev/null 2>/dev/null) || probe=''
+    case "$probe" in
+        *'"formats":'*"\"$2\""*) return 0 ;;
+        *'"formats":'*) return 1 ;;
+    esac
+    case "$2" in
+        datastore-3) ;;
+        secrets-encryption) "$1" secrets-encrypt --help </dev/null >/dev/null 2>&1 ;;
+        witness) "$1" server --help </dev/null 2>/dev/null | grep -e --witness >/dev/null ;;
+        *) return 1 ;;
+    esac
+}
+
+# Prints the steps that are needed before an executable can read the server's data, or nothing. A server keeps a file
+# with these steps for each optional format that its data uses.
+steps_before() { # EXECUTABLE
+    [ "$role" = server ] || return 0
+    data=${RK_DATA_DIR:-$(eval "$(print_directories)"; printf %s "${RK_DATA_DIR:-/var/lib/rk}")}
+    for file in "$data/server/db/FORMAT" "$data/witness/db/FORMAT"; do
+        number=$(sed -n 's/.*"format": *\([0-9]*\).*/\1/p' "$file" 2>/dev/null) || number=''
+        [ -z "$number" ] || supports "$1" "datastore-$number" ||
+            printf ' %s' "The datastore has format $number. Restore a snapshot that the older version took instead."
+    done
+    for file in "$data"/server/formats/*; do
+        [ ! -f "$file" ] || supports "$1" "${file##*/}" || printf ' %s' "$(cat "$file")"
+    done
+    if [ -d "$data/witness/db" ] && ! supports "$1" witness; then
+        printf ' %s' "This machine is a witness. Remove it with 'rk member remove NAME' on a server, and uninstall rk here."
+    fi
+    # Version 0.1.0 does not record its formats.
+    if [ ! -d "$data/server/formats" ] && [ -f "$data/server/encryption-keys" ] && ! supports "$1" secrets-encryption; then
+        printf ' %s' "Secrets may be encrypted at rest. First run 'rk secrets-encrypt disable', and wait until 'rk secrets-encrypt status' shows that all Secrets are decrypted. Then set INSTALL_RK_SKIP_DATA_CHECK=true."
+    fi
+}
+
+# An older version does not always notice data that it cannot read. For example, it serves encrypted bytes as Secrets.
+check_data() {
+    steps=$(steps_before "$executable")
+    [ -n "$steps" ] || return 0
+    if is_true "${INSTALL_RK_SKIP_DATA_CHECK:-}"; then
+        warn "this version may be unable to read the server's data; continuing, because INSTALL_RK_SKIP_DATA_CHECK is set"
+    else
+        version=$(version_of "$executable")
+        abort "version ${version:-unknown} cannot read this server's data.$steps Then run this script again"
     fi
 }
 
@@ -814,7 +865,8 @@ for script in "$OPENRC_DIR"/rk "$OPENRC_DIR"/rk-agent "$OPENRC_DIR/$NAME"; do
 done
 EOF
     print_directories
-    echo "\"$BIN_DIR/rk\" kill-all"
+    # On a terminal, kill-all would ask for a confirmation.
+    echo "\"$BIN_DIR/rk\" kill-all </dev/null"
 }
 
 print_uninstall() {
@@ -918,7 +970,8 @@ unload_apparmor_profile() {
     stop "rk-killall.sh failed, see above (--force continues if nothing is still mounted)"
 data=${RK_DATA_DIR:-/var/lib/rk} state=${RK_STATE_DIR:-/run/rk} log=${RK_LOG_DIR:-/var/log}
 # The data directory may be a disk that also holds other files.
-set -- "$data/agent" "$data/server" "$data/storage" "$data/node-name" "$state" "$log/pods" "$log/containers" "$CONFIG_DIR"
+set -- "$data/agent" "$data/server" "$data/witness" "$data/storage" "$data/upgrade" "$data/node-name" "$state" \
+    "$log/pods" "$log/containers" "$CONFIG_DIR"
 # Deleting through a mount would destroy the data of hostPath volumes and PVCs.
 for directory in "$@"; do
     left=$(mounted_at "$directory" | tr '\n' ' ')
@@ -950,7 +1003,7 @@ fi
 for name in kubectl crictl; do
     [ "$(readlink "$BIN_DIR/$name")" != rk ] || rm -f "$BIN_DIR/$name"
 done
-rm -rf "$BIN_DIR"/.rk-install.*
+rm -rf "$BIN_DIR"/.rk-install.* "$BIN_DIR"/.rk-upgrade-*
 rm -f "$BIN_DIR/rk" "$BIN_DIR/rk.previous" "$BIN_DIR/rk-killall.sh" "$BIN_DIR/rk-uninstall.sh"
 echo "rk changes these sysctls when it runs pods. They were not reset, because other programs may depend on them.
 They return to their default or configured values at the next boot:
@@ -963,7 +1016,20 @@ They return to their default or configured values at the next boot:
 EOF
 }
 
+# `rk upgrade` verifies later releases with this key. An installed key is replaced only by one that was given explicitly,
+# or that verified this release.
+write_release_key() {
+    if [ -n "$key" ]; then
+        write_file "$CONFIG_DIR/release-key.pem" 644 cat "$key"
+    elif [ -f "${INSTALL_RK_PUBLIC_KEY:-}" ]; then
+        write_file "$CONFIG_DIR/release-key.pem" 644 cat "$INSTALL_RK_PUBLIC_KEY"
+    elif [ -n "$PUBLIC_KEY" ] && [ ! -e "$CONFIG_DIR/release-key.pem" ]; then
+        write_file "$CONFIG_DIR/release-key.pem" 644 printf '%s\n' "$PUBLIC_KEY"
+    fi
+}
+
 write_files() {
+    write_release_key
     # Only root can read the environment file, because it can contain RK_TOKEN.
     write_file "$CONFIG_DIR/$NAME.env" 600 print_environment
     write_file "$BIN_DIR/rk-killall.sh" 755 print_killall
@@ -1072,7 +1138,12 @@ give_up() { # MESSAGE
         info "to read its log, run: $read_log"
         if [ -e "$BIN_DIR/rk.previous" ]; then
             previous=$(version_of "$BIN_DIR/rk.previous")
-            info "to roll back to ${previous:-the previous version}, run: mv $BIN_DIR/rk.previous $BIN_DIR/rk && $restart"
+            steps=$(steps_before "$BIN_DIR/rk.previous")
+            if [ -n "$steps" ]; then
+                info "do not roll back to ${previous:-the previous version} yet, because it cannot read the data.$steps"
+            else
+                info "to roll back to ${previous:-the previous version}, run: mv $BIN_DIR/rk.previous $BIN_DIR/rk && $restart"
+            fi
         fi
     } >&2
     exit 1
@@ -1164,6 +1235,7 @@ main() {
     trap 'exit 130' INT
     trap 'exit 143' TERM
     stage_executable
+    check_data
     check_machine
     write_files
     commit

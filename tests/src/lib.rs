@@ -14,6 +14,7 @@ pub mod kubectl;
 pub mod members;
 pub mod need;
 pub mod process;
+pub mod releases;
 pub mod shared_cluster;
 pub mod traffic;
 pub mod upstream;

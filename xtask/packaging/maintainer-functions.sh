@@ -46,7 +46,7 @@ after_upgrade() {
 kill_all() ( # SERVICE
     set +e
     export_directories "$1"
-    /usr/bin/rk kill-all
+    /usr/bin/rk kill-all </dev/null
 )
 
 before_removal() {

@@ -16,6 +16,7 @@ pub mod certificates;
 pub mod cluster_ca;
 pub mod credentials;
 pub mod custom_ca;
+pub mod data_formats;
 pub mod dual_stack;
 pub mod encryption;
 pub mod join_api;

@@ -47,7 +47,7 @@ use std::sync::LazyLock;
 
 /// What `rk --version` prints after the name. The installer reads the first word.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("RK_SHORT_COMMIT"));
+    let (version, commit) = (upgrade::machine::version(), env!("RK_SHORT_COMMIT"));
     format!("{version} (commit {commit}, Kubernetes v{})", host::KUBERNETES_VERSION)
 });
 

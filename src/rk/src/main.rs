@@ -1,7 +1,8 @@
 //! `rk`: a whole Kubernetes cluster in one executable.
 //!
 //! The hidden `shim` and `data-plane` subcommands are dispatched first, because they fork and so must start with one
-//! thread. Neither the async runtime nor the argument parser may run before them.
+//! thread. Neither the async runtime nor the argument parser may run before them. The same holds for the watchdog of an
+//! upgrade, which blocks signals.
 #![forbid(unsafe_code)]
 
 mod addons;
@@ -15,6 +16,7 @@ mod web;
 
 use anyhow::Context;
 use host::{ExitAction, terminal};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use process::threads;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
@@ -36,8 +38,20 @@ fn main() -> ExitCode {
     if let Some(begin) = kubectl_arguments(&args) {
         return kubectl::main(args.into_iter().skip(begin));
     }
+    if let Some(status) = upgrade::machine::run_hidden_command(&args) {
+        return status;
+    }
     runtime::bound_heap();
-    match run(expand_crictl_alias(args)) {
+    let open_files = getrlimit(Resource::RLIMIT_NOFILE);
+    let outcome = run(expand_crictl_alias(args));
+    // rk raises its limit. After an exec, it must find the original limit again, because containers get that one.
+    if let Err(error) = open_files.and_then(|(soft, hard)| setrlimit(Resource::RLIMIT_NOFILE, soft, hard)) {
+        tracing::debug!(%error, "cannot restore the open file limit");
+    }
+    if let Some(status) = outcome.is_ok().then(upgrade::machine::continue_after_stop).flatten() {
+        return status;
+    }
+    match outcome {
         Ok(ExitAction::Success) => ExitCode::SUCCESS,
         Ok(ExitAction::Failure) => ExitCode::FAILURE,
         Ok(ExitAction::Restart) => {
@@ -45,7 +59,9 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
         Err(error) => {
-            eprintln!("rk: {}", terminal::sanitize_lines(&client::format_error(&*error)));
+            let message = terminal::sanitize_lines(&client::format_error(&*error));
+            upgrade::machine::note_exit_error(&message);
+            eprintln!("rk: {message}");
             // The systemd unit does not restart rk after this exit status.
             let excluded = error.is::<membership::members::bootstrap::ServerRemoved>()
                 || error.is::<storage::Exclusion>()

@@ -35,13 +35,21 @@ pub(crate) mod witness;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Waits for Ctrl-C or SIGTERM.
+/// Waits for Ctrl-C or SIGTERM, or until an upgrade needs rk to stop.
 async fn shutdown_signal() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // A task, so that a signal also takes effect while rk is stopping for an upgrade.
+    let signalled = tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        upgrade::machine::cancel_restart();
+    });
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        finished = signalled => finished?,
+        () = upgrade::machine::stop_requested() => {}
     }
     Ok(())
 }

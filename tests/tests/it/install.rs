@@ -3,6 +3,7 @@
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
 mod bad_input;
+mod downgrade;
 mod release;
 mod service;
 mod signature;

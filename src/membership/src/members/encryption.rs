@@ -15,7 +15,7 @@ pub use state::EncryptionChange;
 use super::credentials::PeerCredentials;
 use super::seal::{SealError, random};
 use super::sealed_record::{RecordError, SealedRecord};
-use super::{ENCRYPTION_PATH, peer_requests};
+use super::{ENCRYPTION_PATH, data_formats, peer_requests};
 use anyhow::{Context, bail, ensure};
 use apiserver::{BoxError, ConfiguredKey, DataKey, EncryptionConfiguration, KEYS_RECORD, KeyKeeper, KeyRing};
 use base64::Engine;
@@ -111,9 +111,15 @@ impl ClusterKeys {
         self.inner.record.read()
     }
 
-    /// Saves the record's keys to the key file and returns all saved keys.
+    /// Saves the record's keys to the key file and returns all saved keys. This precedes each use of a changed record, so
+    /// it also records whether a downgrade needs a version that can decrypt.
     fn save_keys(&self, state: Option<&EncryptionState>) -> anyhow::Result<Vec<EncryptionKey>> {
         let _turn = self.inner.file_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        // `state` may be older than the record.
+        let needed = self.are_needed().unwrap_or(true);
+        if let Err(error) = data_formats::record(&self.inner.data_dir, data_formats::SECRETS_ENCRYPTION, needed) {
+            tracing::warn!(%error, "cannot record whether Secrets are encrypted; install.sh may allow an unsafe downgrade");
+        }
         key_file::add(&self.inner.data_dir, state.into_iter().flat_map(|state| state.keys.iter().rev().cloned()))
     }
 
@@ -131,6 +137,9 @@ impl ClusterKeys {
             read => read.context("read the encryption keys")?,
         };
         let kept = key_file::load(&self.inner.data_dir)?;
+        if before == 0 && kept.is_empty() && data_formats::is_trial() {
+            return Ok(());
+        }
         let state = EncryptionState::at_start(found.as_ref(), &kept, || new_key().ok())
             .context("generate an encryption key")?;
         if found.as_ref() != Some(&state) {
@@ -165,6 +174,7 @@ impl ClusterKeys {
         let (before, state) = self.read()?;
         if state.is_none() || change == EncryptionChange::Enable {
             self.ensure_peers_can_decrypt(&[]).await.map_err(EncryptionError::Others)?;
+            self.check_can_enable().await.map_err(EncryptionError::Others)?;
         }
         let new = new_key().map_err(RecordError::from)?;
         let next = state.ok_or(EncryptionError::None)?.after(change, new).ok_or(EncryptionError::Underway)?;
@@ -227,6 +237,7 @@ impl ClusterKeys {
             self.ensure_peers_can_decrypt(&prints).await?;
         }
         if !begun {
+            self.check_can_enable().await?;
             let kept = self.save_keys(None)?;
             let state =
                 EncryptionState::at_start(None, &kept, || new_key().ok()).context("generate an encryption key")?;
@@ -234,6 +245,11 @@ impl ClusterKeys {
             self.inner.record.write(0, &state).await?;
         }
         Ok(())
+    }
+
+    async fn check_can_enable(&self) -> anyhow::Result<()> {
+        let Inner { record, credentials, .. } = &*self.inner;
+        data_formats::check_can_enable(&record.store, credentials, data_formats::SECRETS_ENCRYPTION).await
     }
 
     /// Fails, naming the server, if one cannot decrypt or lacks any of these keys.

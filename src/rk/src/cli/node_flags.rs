@@ -19,6 +19,9 @@ pub(crate) struct NodeArgs {
     /// Directory for sockets and mounts, which a reboot clears
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk", help_heading = heading::DATA)]
     pub(crate) state_dir: PathBuf,
+    /// Path to the public key (PEM) that verifies the releases that `rk upgrade` installs on this machine
+    #[arg(long, env = "RK_RELEASE_KEY", default_value = "/etc/rk/release-key.pem", help_heading = heading::DATA)]
+    pub(crate) release_key: PathBuf,
     /// Join token. Prefer RK_TOKEN or --token-file, because any local user can read a process's arguments. On a server
     /// without --server, this sets the cluster's token; only a single-server cluster can change its token this way
     #[arg(long, env = "RK_TOKEN", hide_env_values = true, help_heading = heading::CLUSTER)]

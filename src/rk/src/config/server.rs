@@ -24,6 +24,8 @@ pub(crate) struct ServerConfig {
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) state_dir: PathBuf,
+    #[expect(dead_code, reason = "the upgrade client reads it")]
+    pub(crate) release_key: PathBuf,
     pub(crate) cgroup_root: String,
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: IpAddr,
@@ -204,6 +206,7 @@ impl ServerConfig {
             name: node.name.clone(),
             data_dir: node.data_dir.clone(),
             state_dir: node.state_dir.clone(),
+            release_key: node.release_key.clone(),
             cgroup_root: node.cgroup_root.clone(),
             listen: SocketAddr::new(bind_address, https_listen_port),
             advertise: advertise_address.unwrap_or(node.ip),

@@ -8,10 +8,13 @@ use anyhow::ensure;
 use membership::members::local_state;
 use membership::options::ServerOptions;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 
 pub(crate) struct WitnessConfig {
     pub(crate) options: ServerOptions,
     pub(crate) listen: SocketAddr,
+    #[expect(dead_code, reason = "the upgrade client reads it")]
+    pub(crate) release_key: PathBuf,
     /// The address at which the servers reach this witness.
     pub(crate) advertise: IpAddr,
     /// How `advertise` is selected. `None` with `--advertise-address`.
@@ -37,6 +40,7 @@ impl WitnessConfig {
         Ok(Self {
             options: ServerOptions { name: node.name, data_dir: node.data_dir, servers, token, agent_token: None },
             listen: SocketAddr::new(bind, args.https_listen_port),
+            release_key: node.release_key,
             advertise,
             address_source: args.advertise_address.is_none().then_some(node.address_source),
         })

@@ -7,7 +7,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// The crates to which the log level of the target `rk` also applies, unless the filter names them.
-const PARTS_OF_RK: [&str; 4] = ["admin", "backup", "host", "membership"];
+const PARTS_OF_RK: [&str; 5] = ["admin", "backup", "host", "membership", "upgrade"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {

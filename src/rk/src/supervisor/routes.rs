@@ -19,6 +19,7 @@ use ingress::controller::IngressServer;
 use ingress::table_delta::PATH as INGRESS_PATH;
 use membership::join::server::{JoinAuth, JoinService};
 use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
+use membership::members::data_formats;
 use membership::members::join_api::{self, MembershipApi};
 use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, MEMBERS_PATH, RAFT_PATH, SERVER_JOIN_PATH, TOKENS_PATH};
 use membership::tunnel::server::Tunnels;
@@ -76,6 +77,9 @@ impl ExtraRoute for Routes {
                 (&Method::POST, witness::PATH) => routes.join_witness(request, &user).await,
                 // Servers check that their peers support witnesses.
                 (&Method::GET, witness::PATH) if server_name(&user).is_some() => membership_response(Ok(())),
+                (&Method::GET, data_formats::PATH) if server_name(&user).is_some() => {
+                    membership_response(Ok(data_formats::offered()))
+                }
                 (&Method::POST, TOKENS_PATH) => routes.tokens(request, &user).await,
                 (&Method::GET | &Method::HEAD, path) if path.starts_with(PEERS_PATH) => {
                     let wanted = MirrorRequest::from_request(&request, &user);

@@ -35,7 +35,7 @@ use membership::members::encryption::ClusterKeys;
 use membership::members::local_state::{self, LocalClusterState};
 use membership::members::self_registration::SelfRegistration;
 use membership::members::tokens::replicated::ClusterTokens;
-use membership::members::{dual_stack, tokens};
+use membership::members::{data_formats, dual_stack, tokens};
 use membership::network_settings::SecondaryCidrs;
 use pki::{Ca, Identity, files};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -54,6 +54,7 @@ const STORE_FAILED: &str = "the datastore has failed, most likely because of its
 
 pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> {
     let progress = Progress::new();
+    data_formats::check_supported(&config.data_dir)?;
     reaper::start();
     if let Some(node) = &mut config.node {
         node_startup::check("rk server", node, Some(&config.network))?;

@@ -44,11 +44,16 @@ fn a_signed_release_is_verified() {
     let said = place.run(&[PUBLISHED[0], ("INSTALL_RK_BASE_URL", &url)], "install_rk; bin/rk --version");
     assert_contains(&said, &["verified the signature", "rk 0.2.0"]);
     assert!(!said.contains("warning"), "{said}");
+    assert_eq!(place.read("config/release-key.pem").trim(), place.read("release.pub").trim());
+    assert_contains(&place.read("config/rk.env"), &["/config/release-key.pem'"]);
     sign(&place, "own");
     for script in [&PUBLISHED[..], &PUBLISHED[1..]] {
         let said = place.run(&[script, &[("INSTALL_RK_PUBLIC_KEY", "own.pub")]].concat(), "install_rk");
         assert_contains(&said, &["verified the signature"]);
     }
+    // The key in the script has verified nothing here, so it does not replace the administrator's key.
+    place.run(&[PUBLISHED[0], ("INSTALL_RK_SKIP_DOWNLOAD", "true")], "install_rk");
+    assert_eq!(place.read("config/release-key.pem"), place.read("own.pub"));
 }
 
 #[test]

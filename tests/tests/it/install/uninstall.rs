@@ -37,7 +37,8 @@ fn uninstall_removes_the_kubelet_directory_profile_and_previous_executable() {
         return;
     }
     let said = uninstall_between(
-        "touch bin/rk.previous; echo 'rk-default (enforce)' >/sys/kernel/security/apparmor/profiles",
+        "mkdir -p bin/.rk-upgrade-0/0 /var/lib/rk/upgrade /var/lib/rk/witness
+        touch bin/rk.previous; echo 'rk-default (enforce)' >/sys/kernel/security/apparmor/profiles",
         r#"echo "left: [$(find /var/lib bin -mindepth 1)]"; echo "removed: $(cat /sys/kernel/security/apparmor/.remove)""#,
     );
     assert_contains(&said, &["left: []", "net.ipv4.ip_forward", "nf_conntrack_max", "at the next boot"]);

@@ -11,6 +11,7 @@ use client::Informers;
 use client::election::Timing;
 use client::restart_on_panic::run_with_restart;
 use kube::Client;
+use membership::members::data_formats;
 use pki::{Ca, Identity};
 use std::net::IpAddr;
 use tokio::sync::watch;
@@ -100,6 +101,7 @@ impl Server {
             tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),
+            tokio::spawn(data_formats::watch_witness(self.store.clone(), config.data_dir.clone(), stop.clone())),
             tokio::spawn(heap_trim::trim_after_startup(stop.clone())),
             tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
