@@ -304,7 +304,9 @@ async fn download(body: impl AsyncRead + Unpin, size: u64, path: &Path) -> anyho
     while body.limit() > 0 {
         let count = body.read(&mut buffer).await.context(DownloadFailed)?;
         if count == 0 {
-            return Err(anyhow::anyhow!("the last {} of {size} bytes are missing", body.limit()).context(DownloadFailed));
+            return Err(
+                anyhow::anyhow!("the last {} of {size} bytes are missing", body.limit()).context(DownloadFailed)
+            );
         }
         file.write_all(&buffer[..count]).await.with_context(cannot_write)?;
     }

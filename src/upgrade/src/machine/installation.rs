@@ -220,7 +220,8 @@ mod tests {
         fs::write(directory.path().join("rk.previous"), "older").unwrap();
         let staged = installation.new_staged_path().unwrap();
         fs::write(&staged, "new").unwrap();
-        let outcome = Outcome { id: "1".into(), sha256: sha256_of(&staged).unwrap(), version: "2".into(), failure: None };
+        let outcome =
+            Outcome { id: "1".into(), sha256: sha256_of(&staged).unwrap(), version: "2".into(), failure: None };
         (directory, installation, Record { outcome, finished: false, staged, timeout_seconds: 1 })
     }
 

@@ -66,8 +66,8 @@ impl SignedChecksums {
     /// Reads both files from the directory of a release.
     pub fn read(directory: &Path, arch: &str) -> anyhow::Result<Self> {
         let path = directory.join(checksums_name(arch));
-        let checksums = String::from_utf8(read_small(&path)?)
-            .map_err(|_| anyhow!("{} is not a checksum file", path.display()))?;
+        let checksums =
+            String::from_utf8(read_small(&path)?).map_err(|_| anyhow!("{} is not a checksum file", path.display()))?;
         let signature = read_small(&directory.join(signature_name(arch)))
             .context("the release has no usable signature, and `rk upgrade` installs only signed releases")?;
         Ok(Self { checksums, signature })
@@ -223,7 +223,8 @@ pub(super) mod tests {
         let (release, arch) = (signer.sign(b""), architecture());
         let sent: SignedChecksums = serde_json::from_str(&serde_json::to_string(&release).unwrap()).unwrap();
         assert!(sent.verify(&signer.key(), arch).unwrap().starts_with("e3b0c44298fc1c14"));
-        let refusal = |release: &SignedChecksums, key: &Path, arch| format!("{:#}", release.verify(key, arch).unwrap_err());
+        let refusal =
+            |release: &SignedChecksums, key: &Path, arch| format!("{:#}", release.verify(key, arch).unwrap_err());
         assert!(refusal(&release, &other.key(), arch).contains("is not valid"));
         assert!(refusal(&release, &signer.key(), "riscv64").contains("no line for rk-riscv64"));
         assert!(refusal(&release, &signer.0.path().join("absent"), arch).contains("--release-key"));

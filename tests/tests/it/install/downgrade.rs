@@ -18,7 +18,10 @@ fn refuses_a_version_that_cannot_read_the_data() {
     place.release("first", &without_probe(2));
     place.release("second", &without_probe(0));
     let probe = r#"{"version":"0.2.0","formats":["datastore-3","secrets-encryption","witness"]}"#;
-    place.release("probed", format!("#!/bin/sh\n[ $1 = upgrade-probe ] && echo '{probe}' || [ $1 = --version ]\n").as_bytes());
+    place.release(
+        "probed",
+        format!("#!/bin/sh\n[ $1 = upgrade-probe ] && echo '{probe}' || [ $1 = --version ]\n").as_bytes(),
+    );
     let [first, second, probed] = ["first", "second", "probed"].map(|name| [("INSTALL_RK_FROM", name)]);
     let setup = r#"echo "data-dir: $PWD/data" >config/config.yaml
         mkdir -p data/server/db; echo '{"format":3}' >data/server/db/FORMAT; touch data/server/encryption-keys"#;
