@@ -54,6 +54,7 @@ mod static_pods;
 mod status;
 mod tidy;
 mod tokens;
+mod upgrade_trials;
 mod upgrades;
 mod virtual_machine;
 mod volume_consistency;
