@@ -10,6 +10,7 @@
 //! chain, a [`FirewallConflict`] says how to fix it. Called by [`crate::Net`] and [`crate::remove`].
 
 mod accept_rules;
+pub(crate) mod inbound;
 mod iptables_legacy;
 mod plan;
 mod ruleset;

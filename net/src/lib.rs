@@ -52,6 +52,7 @@ pub use config::{
 pub use error::NetError;
 pub use family::Address;
 pub use host_firewall::FirewallConflict;
+pub use host_firewall::inbound::{InboundCheck, InboundVerdict};
 pub use ipam::placeholder_cidr;
 pub use kernel_features::{MissingFeature, probe, probe_wireguard};
 pub use l2_announcer::virtual_ip::{VirtualIp, VirtualIpError};
@@ -271,6 +272,12 @@ impl Net {
     /// Host firewalls that block pod traffic and to which rk cannot add exceptions.
     pub fn firewall_conflicts(&self) -> tokio::sync::watch::Receiver<Vec<FirewallConflict>> {
         self.inner.host_firewall.conflicts()
+    }
+
+    /// Whether the host's firewalls accept a new TCP connection to each of these addresses of the host. It only reads
+    /// the rules.
+    pub async fn check_inbound(&self, addresses: &[std::net::SocketAddr]) -> Vec<InboundCheck> {
+        host_firewall::inbound::check(&self.inner.host, &self.inner.config.table, addresses).await
     }
 
     /// Removes all links, routes, leases and tables. Sysctls are left unchanged.

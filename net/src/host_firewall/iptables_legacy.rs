@@ -46,10 +46,22 @@ pub(super) async fn reconcile(links: Option<&TrafficSelectors>) -> Vec<FirewallC
     conflicts
 }
 
+/// The binary and the output of `-S` for the family's filter table. `None` if that table is not in use.
+pub(super) async fn listing(family: Family) -> Result<Option<(&'static str, String)>, String> {
+    let Some(legacy) = BOTH.iter().find(|legacy| legacy.family == family && legacy.is_in_use()) else {
+        return Ok(None);
+    };
+    let tool = legacy.tools[0];
+    legacy.list().await.map(Some).ok_or_else(|| format!("legacy iptables is in use, but `{tool} -S` cannot be run"))
+}
+
 impl Legacy {
+    fn is_in_use(&self) -> bool {
+        std::fs::read_to_string(self.in_use).is_ok_and(|tables| tables.lines().any(|table| table == "filter"))
+    }
+
     async fn reconcile(&self, links: Option<&TrafficSelectors>) -> Vec<FirewallConflict> {
-        let in_use = std::fs::read_to_string(self.in_use).unwrap_or_default();
-        if !in_use.lines().any(|table| table == "filter") {
+        if !self.is_in_use() {
             return Vec::new();
         }
         let Some((tool, listed)) = self.list().await else {

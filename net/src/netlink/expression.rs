@@ -103,7 +103,7 @@ impl Verdict {
         Attributes::new().nest(VERDICT, &verdict)
     }
 
-    fn read(data: &[u8]) -> Option<Self> {
+    pub(crate) fn read(data: &[u8]) -> Option<Self> {
         let verdict = attributes::find(data, VERDICT)?;
         let chain = || attributes::find(verdict, CHAIN).map(attributes::text);
         Some(match attributes::number(verdict, CODE)?.cast_signed() {

@@ -26,7 +26,9 @@ const NEW_RULE: u16 = 6;
 const GET_RULE: u16 = 7;
 const DELETE_RULE: u16 = 8;
 const NEW_SET: u16 = 9;
+const GET_SET: u16 = 10;
 const NEW_ELEMENTS: u16 = 12;
+const GET_ELEMENTS: u16 = 13;
 const DELETE_ELEMENTS: u16 = 14;
 
 /// Fails if the object exists.
@@ -428,6 +430,22 @@ impl Nftables {
 
     pub(crate) async fn rules(&self, family: Family, table: &str) -> Result<Vec<Rule>> {
         self.list(GET_RULE, family as u8, &Attributes::new().text(TABLE, table), Rule::read).await
+    }
+
+    /// The name of each set of the table, and whether the set holds intervals.
+    pub(crate) async fn sets(&self, family: Family, table: &str) -> Result<Vec<(String, bool)>> {
+        const INTERVAL: u32 = 4;
+        let read = |body: &[u8]| {
+            let (_, all) = split(body)?;
+            Some((text(all, 2)?, attributes::number(all, 3).unwrap_or_default() & INTERVAL != 0))
+        };
+        self.list(GET_SET, family as u8, &Attributes::new().text(TABLE, table), read).await
+    }
+
+    /// The elements of a set, as lists of encoded attributes.
+    pub(crate) async fn elements(&self, family: Family, table: &str, set: &str) -> Result<Vec<Vec<u8>>> {
+        let read = |body: &[u8]| attributes::find(split(body)?.1, 3).map(<[u8]>::to_vec);
+        self.list(GET_ELEMENTS, family as u8, &Attributes::new().text(TABLE, table).text(2, set), read).await
     }
 
     async fn list<T: Send + 'static>(

@@ -22,6 +22,10 @@ use std::fmt;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+/// The names of two checks in the JSON output, which scripts may use. The text output has other names for them.
+const DATA_DIRECTORY: &str = "data folder";
+const PERMISSIONS: &str = "rights";
+
 /// The output format of `rk check`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Form {
@@ -77,6 +81,15 @@ struct Finding {
 impl Finding {
     fn new(result: Level, message: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { check: "", result, message: message.into(), fix: fix.into() }
+    }
+
+    /// The name of the check, for people.
+    fn title(&self) -> &'static str {
+        match self.check {
+            DATA_DIRECTORY => "data directory",
+            PERMISSIONS => "permissions",
+            name => name,
+        }
     }
 
     fn note(message: impl Into<String>) -> Self {
@@ -141,7 +154,7 @@ fn run_checks(plan: &CheckConfig, depth: Depth) -> Vec<Finding> {
         add("cgroups", cgroups::CgroupCheck::read(&plan.cgroup_root, depth).evaluate());
         add("kernel", kernel::KernelCheck::read(depth, plan.pods == Some(PodNetwork::Wireguard)).evaluate());
     }
-    add("data folder", disk::DiskCheck::read(plan, depth).evaluate());
+    add(DATA_DIRECTORY, disk::DiskCheck::read(plan, depth).evaluate());
     add("clock", clock::evaluate(clock::now(), clock::last_write_time(&plan.data_dir)));
     if plan.node {
         add("network", host_network::NetworkCheck::read().evaluate(&plan.ranges));
@@ -183,7 +196,7 @@ pub fn run(options: CheckOptions, planned: impl FnOnce() -> anyhow::Result<Clust
     let mut findings = run_checks(&plan, Depth::Full);
     if !nix::unistd::geteuid().is_root() {
         let root = Finding::warning("not running as root, so checks that need root were skipped", "sudo rk check");
-        findings.push(Finding { check: "rights", ..root });
+        findings.push(Finding { check: PERMISSIONS, ..root });
     }
     let text = match output {
         Form::Text => report::text(&findings, kubectl::terminal_width().map_or(usize::MAX, usize::from)),
@@ -231,7 +244,7 @@ pub fn before_start(node: &NodeOptions, network: Option<&ClusterNetwork>) -> any
     let depth = if mark(node).is_set() { Depth::ReadOnly } else { Depth::Probe };
     let findings = run_checks(&plan, depth);
     for finding in findings.iter().filter(|finding| finding.result == Level::Warning) {
-        tracing::warn!(check = finding.check, "{finding}");
+        tracing::warn!(check = finding.title(), "{finding}");
     }
     enforce(&findings, node.skip_check || was_node_before(&node.data_dir))
 }

@@ -95,6 +95,10 @@ fn list(inventory: &Inventory) -> String {
     if !inventory.gpus.is_empty() {
         let mut rows = vec![["GPU", "NAME", "MEMORY", "UUID", "STATE"].map(str::to_owned)];
         rows.extend(inventory.gpus.iter().flat_map(gpu_rows));
+        // A problem of the host is the state of every GPU, and is already printed.
+        for [.., state] in rows.iter_mut().filter(|[.., state]| Some(state) == inventory.problem.as_ref()) {
+            "unusable".clone_into(state);
+        }
         text.push_str(&format_table(&rows));
     }
     for resource in &inventory.resources {
@@ -142,6 +146,15 @@ mod tests {
         add_node_health(&mut inventory, &[device]);
         let text = list(&inventory);
         assert!(text.contains("XID 79") && text.ends_with("allocatable nvidia.com/gpu: 0 of 1\n"), "{text}");
+    }
+
+    #[test]
+    fn prints_a_problem_of_the_host_once() {
+        let (mut inventory, mut gpu) = (Inventory::default(), Gpu::default());
+        (gpu.ill, inventory.problem) = (Some("no libcuda".into()), Some("no libcuda".into()));
+        (inventory.driver, inventory.gpus) = (Some(Driver::default()), vec![gpu]);
+        let text = list(&inventory);
+        assert!(text.matches("no libcuda").count() == 1 && text.ends_with("unusable\n"), "{text}");
     }
 
     #[test]

@@ -153,7 +153,7 @@ mod tests {
             row("long-name", false, Some(7), Some(0.25)),
             row("c", false, None, None),
         ];
-        let list = MemberList { cluster: "1/0".into(), told_by: "a".into(), members };
+        let list = MemberList { cluster: "1/0".into(), told_by: "a".into(), members, virtual_ip: None };
         assert_eq!(
             table(&list),
             "NAME        ID                 ROLE    LEADER   ADDRESS         LAG   LAST-CONTACT\n\

@@ -1,147 +1,171 @@
-//! `rk status`: a one-screen health summary with a next step for each problem. It exits with an error if there are
-//! problems.
+//! `rk status`: a one-screen health summary with a next step for each problem.
 //!
-//! All requests are sent concurrently over one connection, and [`report`] turns the responses into findings. Nodes and
-//! pods are required. Anything else that cannot be read, for example because of RBAC, is omitted.
+//! Invariant: every check ends as ok, as a problem, or as not checked with the reason. The command succeeds only if all
+//! checks are ok. The requests are sent concurrently and share one deadline.
+//!
+//! With the admin kubeconfig, it checks the whole cluster. An agent or witness has no such kubeconfig, and checks itself
+//! with its own certificate ([`own_role`]).
 
+mod disk;
 mod events;
+mod load_balancers;
 mod manifests;
 mod memory;
+mod nodes;
+mod operations;
+mod own_role;
 mod pods;
 mod replacements;
 mod report;
+mod servers;
 mod volumes;
 mod webhooks;
 mod workloads;
 
 use crate::ListFormat;
-use anyhow::Context;
-use client::Api;
-use futures::future::{join, join3};
+use crate::local_machine::{self, LocalMachine, Role};
+use crate::requests::{Deadline, Failure, Requests};
+use anyhow::{Context, anyhow};
+use client::{Api, Kubeconfig};
+use futures::future::{join, join_all, join3};
+use futures::{FutureExt, StreamExt};
 use host::ExitAction;
-use http::Request;
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::Client;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::List;
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::api::ListParams;
 use membership::kubeconfig;
+use membership::members::CERTIFICATES_PATH;
 use membership::members::certificates::CertificateList;
-use membership::members::join_api::MemberList;
-use membership::members::{CERTIFICATES_PATH, MEMBERS_PATH};
-use report::ClusterStatus;
-use serde::de::DeserializeOwned;
+pub(crate) use report::Report;
+use report::{Check, Finding};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout of optional requests, so that an unreachable node does not delay the rest.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
-const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many nodes are queried at the same time.
+const CONCURRENT_NODES: usize = 32;
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The options of `rk status`. Each field holds the flag with the same name.
 #[derive(Debug)]
 pub struct StatusOptions {
     pub kubeconfig: PathBuf,
+    pub data_dir: Option<PathBuf>,
     pub state_dir: PathBuf,
     pub within: String,
+    pub timeout: String,
     pub output: ListFormat,
 }
 
-pub async fn run(args: StatusOptions) -> anyhow::Result<ExitAction> {
-    let within = objects::duration::parse(&args.within)
-        .with_context(|| format!("--within {:?} must look like 720h", args.within))?;
-    let config = kubeconfig::read(&args.kubeconfig)
-        .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
-    let server = config.server.clone();
-    let client = client::https(config.into_https())?;
-    let asked =
-        tokio::time::timeout(TOTAL_TIMEOUT, gather(&client)).await.map_err(anyhow::Error::from).and_then(|facts| facts);
-    let mut facts = asked.map_err(|error| {
-        let way_out = connection_advice(&format!("{error:#}"));
-        error.context(format!("cannot query the API server at {server}: {way_out}"))
-    })?;
-    facts.own_memory = memory::local_rk_memory(&args.state_dir).await;
-    let report = report::build_report(&facts, within, Timestamp::now());
-    match args.output {
+pub async fn run(options: StatusOptions) -> anyhow::Result<ExitAction> {
+    let report = Box::pin(collect(&options)).await?;
+    match options.output {
         ListFormat::Table => print!("{}", report.text(kubectl::terminal_width().map_or(usize::MAX, usize::from))),
         ListFormat::Json => println!("{}", serde_json::to_string_pretty(&report)?),
     }
     Ok(if report.well { ExitAction::Success } else { ExitAction::Failure })
 }
 
-/// Advice for a failed connection, based on the error text.
-fn connection_advice(why: &str) -> &'static str {
-    let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
-    if says(&["xpired", "NotValidYet", "not valid yet"]) {
-        "a certificate is expired or not yet valid; compare the clocks (`date` on both machines), or copy \
-         /etc/rk/rk.yaml from a server again"
-    } else if says(&["UnknownIssuer", "BadSignature", "Unauthorized"]) {
-        "the server belongs to another cluster than this kubeconfig; run `rk check` on that machine to see \
-         what uses the port (for example k3s), or copy /etc/rk/rk.yaml from a server again"
-    } else if says(&["no leader", "waiting for a leader"]) {
-        "the cluster has lost quorum; `rk member list` shows which members do not respond; start them, or, if they \
-         are permanently lost, see `rk member recover --help`"
-    } else {
-        "on that server, check `systemctl status rk` and `journalctl -u rk`"
-    }
-}
-
-async fn gather(client: &Client) -> anyhow::Result<ClusterStatus> {
-    let all = ListParams::default();
-    let pods = Api::<Pod>::all(client.clone());
-    let nodes = async {
-        let nodes = Api::<Node>::all(client.clone()).list(&all).await.context("list the nodes")?;
-        let memory = memory::node_summaries(client, &nodes).await;
-        anyhow::Ok((nodes, memory))
+pub(crate) async fn collect(options: &StatusOptions) -> anyhow::Result<Report> {
+    let within = objects::duration::parse(&options.within)
+        .with_context(|| format!("--within {:?} must look like 720h", options.within))?;
+    let timeout = objects::duration::parse(&options.timeout).ok().and_then(|timeout| Duration::try_from(timeout).ok());
+    let timeout = timeout
+        .filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT)
+        .with_context(|| format!("--timeout {:?} must look like 30s, and be at most 1h", options.timeout))?;
+    let deadline = Deadline::after(timeout);
+    let (data_dir, owner) = (options.data_dir.clone(), local_machine::socket_owner(&options.state_dir).await);
+    let machine = deadline.blocking(move || LocalMachine::find(data_dir, owner)).await;
+    let machine = machine.map_err(|failure| anyhow!("cannot read the data directory: {failure}; check its disk"))?;
+    let (scope, remote) = match (kubeconfig::read(&options.kubeconfig), machine.role) {
+        (Ok(config), _) => (None, cluster(config, &machine, within, deadline).boxed_local()),
+        (Err(_), Some(role @ (Role::Agent | Role::Witness))) => {
+            (Some(role.name()), own_role::checks(&machine, &options.state_dir, within, deadline).boxed_local())
+        }
+        (Err(error), Some(Role::Server)) => {
+            let reason = format!("{error:#}; pass --kubeconfig");
+            (None, std::future::ready(vec![Check::of("cluster", Err(Failure::new(reason)))]).boxed_local())
+        }
+        (Err(error), None) => {
+            return Err(error.context(format!(
+                "found neither an admin kubeconfig nor rk's data in {}: run this command as root on a machine of the \
+                 cluster, or pass --kubeconfig or --data-dir",
+                machine.data_dir.display()
+            )));
+        }
     };
-    let objects = join(nodes, pods.list(&all));
-    let cluster = join3(
-        document::<MemberList>(client, MEMBERS_PATH),
-        document::<CertificateList>(client, CERTIFICATES_PATH),
-        text(client, "/metrics"),
-    );
-    let held = join3(
-        webhooks::unavailable(client),
-        Box::pin(workloads::failing(client)),
-        Box::pin(manifests::failures(client)),
-    );
-    let ((nodes, pods), (members, certificates, metrics), (webhooks, refused, manifests)) =
-        join3(objects, cluster, held).await;
-    let ((nodes, memory), pods) = (nodes?, pods.context("list the pods")?);
-    let replacements = Box::pin(replacements::findings(client, &pods)).await;
-    let store = metrics.as_deref().and_then(report::store_size);
-    Ok(ClusterStatus {
-        nodes,
-        pods,
-        members,
-        certificates,
-        store,
-        webhooks,
-        refused: [replacements, manifests, refused].concat(),
-        memory,
-        own_memory: None,
-    })
+    let (disk, remote) = join(disk::check(&machine, deadline), remote).await;
+    Ok(Report::new(scope, process(&machine).into_iter().chain(disk).chain(remote).collect()))
 }
 
-/// Returns `None` on timeout or any error, including 403.
-async fn text(client: &Client, path: &str) -> Option<String> {
-    let request = Request::get(path).body(Vec::new()).ok()?;
-    tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await.ok()?.ok()
-}
-
-async fn document<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
-    serde_json::from_str(&text(client, path).await?).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::connection_advice;
-
-    #[test]
-    fn advice_depends_on_the_error() {
-        assert!(
-            connection_advice("invalid peer certificate: certificate expired: verification time 1").contains("`date`")
-        );
-        assert!(connection_advice("invalid peer certificate: UnknownIssuer").contains("k3s"));
-        assert!(connection_advice("Connection refused (os error 111)").contains("journalctl"));
+/// `None` if rk is not installed on this machine.
+fn process(machine: &LocalMachine) -> Option<Check> {
+    if let Some(error) = machine.unreadable.as_ref().filter(|_| machine.role.is_none()) {
+        return Some(Check::of("process", Err(Failure::new(error.as_str()))));
     }
+    let (role, service) = machine.role.map(|role| (role.name(), role.service()))?;
+    let stopped = machine.process.is_none().then(|| {
+        let next = format!("systemctl status {service}; journalctl -u {service} shows why it stopped");
+        Finding::new(format!("the {role} on this machine is not running"), next)
+    });
+    Some(Check::of("process", Ok(Vec::from_iter(stopped))))
+}
+
+async fn cluster(config: Kubeconfig, machine: &LocalMachine, within: SignedDuration, deadline: Deadline) -> Vec<Check> {
+    let api = &match Requests::new(config.clone().into_https(), deadline) {
+        Ok(api) => api,
+        Err(failure) => return vec![Check::of("cluster", Err(failure))],
+    };
+    let certificates = async {
+        let list = api.get::<CertificateList>(CERTIFICATES_PATH).await;
+        vec![servers::certificates(list, within, Timestamp::now())]
+    };
+    let independent = async {
+        let (webhooks, manifests, workloads) =
+            join3(webhooks::unavailable(api), manifests::failures(api), workloads::failing(api)).await;
+        vec![Check::of("webhooks", webhooks), Check::of("manifests", manifests), workloads]
+    };
+    let groups = [
+        servers::checks(api, &config, machine.role == Some(Role::Server)).boxed_local(),
+        nodes_and_pods(api, machine).boxed_local(),
+        independent.boxed_local(),
+        certificates.boxed_local(),
+        operations::checks(api).boxed_local(),
+    ];
+    join_all(groups).await.into_iter().flatten().collect()
+}
+
+/// The checks that need the lists of nodes, pods or Services.
+async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
+    let all = ListParams::default();
+    let list_nodes = async {
+        let list = api.deadline.limit(Api::<Node>::all(api.client.clone()).list(&all)).await?;
+        let queries = futures::stream::iter(&list).map(|node| nodes::query(api, node));
+        let mut reports: Vec<nodes::NodeReport> = queries.buffer_unordered(CONCURRENT_NODES).collect().await;
+        reports.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok::<_, Failure>((list, reports))
+    };
+    let list_pods = async {
+        let pod_api = Api::<Pod>::all(api.client.clone());
+        let (pods, services) =
+            join(api.deadline.limit(pod_api.list(&all)), api.get::<List<Service>>("/api/v1/services")).await;
+        let services = services.map(|list| list.items.into_iter().map(Arc::new).collect::<Vec<_>>());
+        let replaced = async {
+            replacements::findings(
+                api,
+                pods.as_ref().map_err(Failure::clone)?,
+                services.as_ref().map_err(Failure::clone)?,
+            )
+            .await
+        };
+        let (replaced, balancers) = join(replaced, load_balancers::check(api, services.as_deref())).await;
+        (pods, [balancers, Check::of("replaced components", replaced)])
+    };
+    let (listed, (pods, others)) = join(Box::pin(list_nodes), Box::pin(list_pods)).await;
+    let reports = listed.as_ref().map(|(_, reports)| reports.as_slice());
+    let mut checks = vec![nodes::conditions(listed.as_ref().map(|(list, _)| list.as_slice()))];
+    checks.extend(nodes::checks(reports, pods.as_deref(), machine.memory()));
+    checks.extend(others);
+    checks
 }

@@ -8,6 +8,7 @@
 pub mod https;
 pub mod join;
 pub mod kubeconfig;
+pub mod local_credentials;
 pub mod members;
 pub mod network_settings;
 pub mod options;

@@ -10,6 +10,7 @@
 pub mod backend;
 mod connect;
 pub mod cpu_rates;
+pub mod diagnostics;
 mod exec;
 mod history;
 mod images;
@@ -105,6 +106,7 @@ async fn handle(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
         Route::HealthMetrics => metrics::health(),
         Route::SystemLogs(path) => system_logs::serve(api.host.logs(), path).await,
         Route::Configz => responses::json(&api.host.configuration()),
+        Route::Diagnostics => responses::json(&api.host.diagnostics().await),
         Route::History => history::serve(&*api.host, request.uri().query().unwrap_or_default()).await,
         Route::Gpus => responses::json(&api.host.gpu_uses().await),
         Route::Image { repository, part } => images::serve(&*api.host, &repository, &part, &request).await,

@@ -4,7 +4,6 @@ use super::{CheckConfig, Depth, Finding};
 use host::startup_requirements::{Protocol, port_owner};
 use membership::network_settings::PodNetwork;
 use std::fs;
-use std::path::Path;
 
 /// Process name, distribution, and how to disable it. The standalone kubelet comes last, because some distributions run
 /// one too.
@@ -33,9 +32,8 @@ pub(super) struct ConflictCheck {
 
 impl ConflictCheck {
     pub(super) fn read(depth: Depth) -> Self {
-        let links = Path::new("/sys/class/net");
         let own = uses_cni_plugins();
-        let links = LINKS.into_iter().filter(|name| !own && links.join(name).exists()).collect();
+        let links = LINKS.into_iter().filter(|name| !own && has_interface(name)).collect();
         let volumes = fs::read_dir("/var/lib/kubelet/pods").is_ok_and(|mut pods| pods.next().is_some());
         Self { processes: if depth == Depth::Full { processes() } else { Vec::new() }, links, volumes }
     }
@@ -64,6 +62,11 @@ impl ConflictCheck {
     }
 }
 
+/// Queries the kernel, because /sys/class/net shows the network namespace in which /sys was mounted.
+fn has_interface(name: &str) -> bool {
+    nix::net::if_::if_nametoindex(name).is_ok()
+}
+
 /// Whether rk's pods use CNI plugins here. If so, those interfaces and the VXLAN port belong to the plugins.
 fn uses_cni_plugins() -> bool {
     fs::read_to_string("/sys/class/net/rk0/ifalias").is_ok_and(|alias| alias.trim() == net::STAND_ALIAS)
@@ -83,7 +86,7 @@ pub(super) fn ports(plan: &CheckConfig) -> Vec<Finding> {
     if plan.node {
         // A VXLAN port is held by the kernel, whether it is rk's or another network's.
         let is_theirs = plan.pods == Some(PodNetwork::Cni) || uses_cni_plugins();
-        if !is_theirs && !Path::new("/sys/class/net/rk-vxlan").exists() {
+        if !is_theirs && !has_interface("rk-vxlan") {
             ports.push((OVERLAY_PORT, Protocol::Udp, PortPurpose::Overlay));
         }
         ports.extend([80, 443, 10250].map(|port| (port, Protocol::Tcp, PortPurpose::Pods)));

@@ -8,7 +8,7 @@ pub(super) fn text(findings: &[Finding], columns: usize) -> String {
     let fine: Vec<_> = findings.iter().filter(|one| one.result == Level::Ok && one.message.is_empty()).collect();
     let mut text = String::new();
     if !fine.is_empty() {
-        let names: Vec<_> = fine.iter().map(|one| one.check).collect();
+        let names: Vec<_> = fine.iter().map(|one| one.title()).collect();
         text.push_str(&format!("{}\n", kubectl::wrap_text(&format!("ok: {}", names.join(", ")), columns, 0)));
     }
     let mut told: Vec<_> = findings.iter().filter(|one| !one.message.is_empty()).collect();
@@ -19,7 +19,7 @@ pub(super) fn text(findings: &[Finding], columns: usize) -> String {
             Level::Warning => "warning",
             Level::Error => "error",
         };
-        let told = format!("{level}: {}: {}", one.check, one.message);
+        let told = format!("{level}: {}: {}", one.title(), one.message);
         text.push_str(&format!("\n{}\n", kubectl::wrap_text(&told, columns, 0)));
         if !one.fix.is_empty() {
             text.push_str(&format!("  fix: {}\n", one.fix));

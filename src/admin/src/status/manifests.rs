@@ -1,16 +1,15 @@
 //! Reports manifest files that failed to apply, based on the servers' Events.
 
-use super::document;
 use super::events::{message, newest, text};
 use super::report::Finding;
 use crate::manifest_events::{EVENT_SOURCE, file_of};
-use kube::Client;
+use crate::requests::{Fetched, Requests};
 use serde_json::Value;
 
-pub(super) async fn failures(client: &Client) -> Vec<Finding> {
+pub(super) async fn failures(api: &Requests) -> Fetched<Vec<Finding>> {
     let path =
         format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode%2Csource%3D{EVENT_SOURCE}");
-    findings(&document::<Value>(client, &path).await.unwrap_or_default())
+    Ok(findings(&api.get::<Value>(&path).await?))
 }
 
 /// The node and file that an Event refers to.

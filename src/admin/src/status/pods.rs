@@ -1,14 +1,42 @@
 //! Diagnoses why a pod is not running and suggests a next step.
 
-use super::report::Finding;
+use super::report::{Check, Finding, count};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-/// A pod is not reported during this time.
-const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
+/// A new pod or Service is not reported during this time, unless an error is known.
+pub(super) const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
+
+/// `volume_wait` returns the node's last error, or an empty text, if a pod waits for its volumes.
+pub(super) fn check(check: &mut Check, pods: &[Pod], volume_wait: impl Fn(&Pod) -> Option<String>, now: Timestamp) {
+    let mut others = Vec::new();
+    for pod in pods {
+        match diagnose(pod, volume_wait(pod).as_deref(), now) {
+            Some(finding) => check.findings.push(finding),
+            None => others.push(pod),
+        }
+    }
+    check.summary = Some(summary(&others, check.findings.len()));
+}
+
+/// Pods with problems are not counted in any phase.
+fn summary(others: &[&Pod], troubled: usize) -> String {
+    let in_phase = |wanted: &str| {
+        let phase = |pod: &&&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(wanted);
+        others.iter().filter(phase).count()
+    };
+    let mut text = format!("{} running", in_phase("Running"));
+    for (phase, word) in [("Pending", "pending"), ("Succeeded", "succeeded"), ("Failed", "failed")] {
+        let count = in_phase(phase);
+        if count > 0 {
+            text.push_str(&format!(", {count} {word}"));
+        }
+    }
+    if troubled > 0 { format!("{text}; {troubled} with problems") } else { text }
+}
 
 /// Returns `None` if the pod is healthy, has succeeded or has just started.
-pub(super) fn diagnose(pod: &Pod, now: Timestamp) -> Option<Finding> {
+fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Finding> {
     let status = pod.status.as_ref()?;
     let place = PodName::new(pod);
     let old = |since: Option<Timestamp>| since.is_some_and(|since| now.duration_since(since) > GRACE_PERIOD);
@@ -46,6 +74,18 @@ pub(super) fn diagnose(pod: &Pod, now: Timestamp) -> Option<Finding> {
         return Some(Finding::new(
             format!("{} cannot be scheduled: {message}", place.title),
             place.scheduling_advice(message),
+        ));
+    }
+    // A mount that hangs has no error.
+    let scheduled =
+        condition(status, "PodScheduled").and_then(|it| it.last_transition_time.as_ref()).map(|time| time.0);
+    if let Some(error) =
+        volume_wait.filter(|error| !error.is_empty() || (phase == "Pending" && old(scheduled.or(born))))
+    {
+        let why = if error.is_empty() { "the node is still waiting for its volumes" } else { error };
+        return Some(Finding::new(
+            format!("{} is stuck on a volume mount: {why}", place.title),
+            place.mount_advice(why),
         ));
     }
     let ready = condition(status, "Ready").filter(|ready| ready.status == "True").is_some();
@@ -93,8 +133,9 @@ fn stuck(container: &ContainerStatus, place: &PodName) -> Option<Finding> {
                 None => "exit code unknown".to_owned(),
             };
             let told = format!(
-                "{}: container {name} is in CrashLoopBackOff ({how}, {} restarts)",
-                place.title, container.restart_count
+                "{}: container {name} is in CrashLoopBackOff ({how}, {})",
+                place.title,
+                count(container.restart_count, "restart")
             );
             Some(Finding::new(told, place.logs(name, true)))
         }
@@ -159,6 +200,18 @@ impl PodName {
         }
     }
 
+    /// Advice for a pod that waits for a volume, based on the node's message.
+    fn mount_advice(&self, message: &str) -> String {
+        let fix = if message.contains("not found") {
+            "create the missing object, or correct the pod's volumes"
+        } else if message.contains("hostPath") {
+            "create the path on the node, or correct the volume's path or type"
+        } else {
+            "check the volume's storage server or CSI driver"
+        };
+        format!("{fix}; for details: {}", self.describe())
+    }
+
     fn logs(&self, container: &str, previous: bool) -> String {
         let container = if container.is_empty() { String::new() } else { format!(" -c {container}") };
         format!(
@@ -176,9 +229,13 @@ mod tests {
     use serde_json::json;
 
     fn told(status: serde_json::Value) -> Option<String> {
+        with_volume_wait(status, None)
+    }
+
+    fn with_volume_wait(status: serde_json::Value, wait: Option<&str>) -> Option<String> {
         let meta = json!({"name": "a", "namespace": "n", "creationTimestamp": "2026-06-01T00:00:00Z"});
         let pod: Pod = serde_json::from_value(json!({"metadata": meta, "status": status})).unwrap();
-        diagnose(&pod, "2026-06-01T00:05:00Z".parse().unwrap())
+        diagnose(&pod, wait, "2026-06-01T00:05:00Z".parse().unwrap())
             .map(|finding| format!("{} > {}", finding.what, finding.next))
     }
 
@@ -215,6 +272,36 @@ mod tests {
         assert!(told(refused).unwrap().contains("Cannot enforce AppArmor > boot the node's kernel with `apparmor=1"));
         let evicted = json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource"});
         assert!(told(evicted).unwrap().ends_with("> rk kubectl -n n describe pod a"));
+    }
+
+    #[test]
+    fn a_failed_mount_is_reported_at_once_and_a_hanging_mount_later() {
+        let pending = |since: &str| {
+            let condition =
+                |kind: &str, status: &str| json!({"type": kind, "status": status, "lastTransitionTime": since});
+            json!({"phase": "Pending", "conditions": [condition("PodScheduled", "True"), condition("Ready", "False")]})
+        };
+        let (new, old) = ("2026-06-01T00:04:50Z", "2026-06-01T00:00:00Z");
+        let failed = with_volume_wait(pending(new), Some("secret \"s\" not found")).unwrap();
+        assert!(
+            failed.starts_with("pod n/a is stuck on a volume mount: secret \"s\" not found > create the"),
+            "{failed}"
+        );
+        assert_eq!(with_volume_wait(pending(new), Some("")), None);
+        assert!(with_volume_wait(pending(old), Some("")).unwrap().contains("still waiting for its volumes"));
+    }
+
+    #[test]
+    fn crashing_pod_is_not_counted_as_running() {
+        let pod = |state: serde_json::Value| -> Pod {
+            let ready = json!([{"type": "Ready", "status": "True"}]);
+            let status = json!({"phase": "Running", "conditions": ready, "containerStatuses": [container(&state)]});
+            serde_json::from_value(json!({"metadata": {"name": "p"}, "status": status})).unwrap()
+        };
+        let pods = [pod(json!({"running": {}})), pod(json!({"waiting": {"reason": "CrashLoopBackOff"}}))];
+        let mut result = Check::new("pods");
+        check(&mut result, &pods, |_| None, Timestamp::UNIX_EPOCH);
+        assert_eq!(result.summary.unwrap(), "1 running; 1 with problems");
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! Reports built-in components that are only half replaced: cluster DNS, the Ingress proxy and the volume provisioner.
 
 use super::report::Finding;
-use super::{document, text};
-use futures::future::join3;
+use crate::requests::{Fetched, Requests};
+use futures::future::try_join;
 use ingress::controller::handover::{is_pending, load_balancers_of};
 use k8s_openapi::List;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::networking::v1::IngressClass;
-use kube::{Client, ResourceExt};
+use kube::ResourceExt;
 use node::network::dns::replacement;
 use std::sync::Arc;
 
@@ -17,23 +17,20 @@ const CONTROLLERS: [(&str, &str); 2] =
 /// `--disable local-storage` deletes this class.
 const SNAPSHOT_CLASS_PATH: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotclasses/local-path";
 
-pub(super) async fn findings(client: &Client, pods: &[Pod]) -> Vec<Finding> {
-    let (services, classes, snapshot_class) = join3(
-        document::<List<Service>>(client, "/api/v1/services"),
-        document::<List<IngressClass>>(client, "/apis/networking.k8s.io/v1/ingressclasses"),
-        text(client, SNAPSHOT_CLASS_PATH),
+pub(super) async fn findings(api: &Requests, pods: &[Pod], services: &[Arc<Service>]) -> Fetched<Vec<Finding>> {
+    let (classes, snapshot_class) = try_join(
+        api.get::<List<IngressClass>>("/apis/networking.k8s.io/v1/ingressclasses"),
+        api.optional::<serde_json::Value>(SNAPSHOT_CLASS_PATH),
     )
-    .await;
-    let services: Vec<_> = services.into_iter().flat_map(|list| list.items).map(Arc::new).collect();
-    let classes = classes.map(|list| list.items).unwrap_or_default();
+    .await?;
     let ready: Vec<&Pod> = pods.iter().filter(|pod| is_ready(pod)).collect();
-    let mut findings = Vec::from_iter(dns(&services, &ready));
+    let mut findings = Vec::from_iter(dns(services, &ready));
     // `--disable ingress` deletes this class.
-    if classes.iter().any(|class| class.name_any() == "rk") {
-        findings.extend(classes.iter().filter_map(|class| ingress_controller(class, &services, &ready)));
+    if classes.items.iter().any(|class| class.name_any() == "rk") {
+        findings.extend(classes.items.iter().filter_map(|class| ingress_controller(class, services, &ready)));
     }
     findings.extend(snapshot_class.and_then(|_| second_provisioner(&ready)));
-    findings
+    Ok(findings)
 }
 
 fn is_ready(pod: &Pod) -> bool {
@@ -73,22 +70,29 @@ fn ingress_controller(class: &IngressClass, services: &[Arc<Service>], ready: &[
     let controller = class.spec.as_ref()?.controller.as_deref()?;
     let (_, image) = CONTROLLERS.iter().find(|(name, _)| *name == controller)?;
     let (name, load_balancers) = (class.name_any(), load_balancers_of(class, services));
-    if let Some(service) = load_balancers.first().filter(|_| load_balancers.iter().copied().all(is_pending)) {
-        let (namespace, service) = (service.namespace().unwrap_or_default(), service.name_any());
-        return Some(Finding::new(
-            format!(
-                "the controller of IngressClass {name} gets no traffic: Service {namespace}/{service} has no address"
-            ),
-            format!(
-                "to free ports 80 and 443, set --disable ingress on all servers; for details: rk kubectl -n \
-                 {namespace} describe service {service}"
-            ),
-        ));
-    }
     let label = class.labels().get(NAME_LABEL);
     let is_controller =
         |pod: &&Pod| has_image(pod, image) || (label.is_some() && pod.labels().get(NAME_LABEL) == label);
-    (!ready.iter().any(is_controller)).then(|| {
+    let has_ready_pod = ready.iter().any(is_controller);
+    if let Some(service) = load_balancers.first().filter(|_| load_balancers.iter().copied().all(is_pending)) {
+        let (namespace, service) = (service.namespace().unwrap_or_default(), service.name_any());
+        // rk closes ports 80 and 443 by itself once the controller is ready, unless rk has routes of its own.
+        let next = if has_ready_pod {
+            format!(
+                "rk kubectl -n {namespace} describe service {service}; if the Ingress proxy uses ports 80 and 443, move \
+                 rk's routes to this class, or set --disable ingress on all servers"
+            )
+        } else {
+            format!(
+                "the controller has no ready pod, so rk still serves its routes: rk kubectl -n {namespace} get pods"
+            )
+        };
+        let what = format!(
+            "the controller of IngressClass {name} gets no traffic: Service {namespace}/{service} has no address"
+        );
+        return Some(Finding::new(what, next));
+    }
+    (!has_ready_pod).then(|| {
         Finding::new(
             format!("the routes of IngressClass {name} are not served: its controller has no ready pod"),
             format!("start the controller; to have rk serve the routes: rk kubectl delete ingressclass {name}"),
@@ -147,6 +151,17 @@ mod tests {
             object(json!({"metadata": {"name": "traefik"}, "spec": {"controller": CONTROLLERS[0].0}}));
         assert!(ingress_controller(&class, &[], &[]).unwrap().what.contains("are not served"));
         assert!(ingress_controller(&class, &[], &[&pod("traefik:v3", &[])]).is_none());
+    }
+
+    #[test]
+    fn advises_to_disable_ingress_only_if_the_controller_is_ready() {
+        let labels = json!({"app.kubernetes.io/name": "traefik", "app.kubernetes.io/instance": "traefik"});
+        let metadata = json!({"namespace": "kube-system", "name": "traefik", "labels": labels});
+        let class: IngressClass = object(json!({"metadata": metadata, "spec": {"controller": CONTROLLERS[0].0}}));
+        let services = [Arc::new(object(json!({"metadata": metadata, "spec": {"type": "LoadBalancer"}})))];
+        let advice = |ready: &[&Pod]| ingress_controller(&class, &services, ready).unwrap().next;
+        assert!(advice(&[&pod("traefik:v3", &[])]).contains("--disable ingress"));
+        assert!(advice(&[]).contains("no ready pod") && !advice(&[]).contains("--disable"));
     }
 
     #[test]

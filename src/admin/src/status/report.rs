@@ -1,40 +1,14 @@
-//! Evaluates the cluster's state into findings and formats the report.
+//! The results of the checks, and their text and JSON formats.
 
-use super::memory::Summary;
-use super::pods::diagnose;
-use super::volumes;
+use crate::requests::Fetched;
 use host::terminal;
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use membership::members::certificates::CertificateList;
-use membership::members::join_api::MemberList;
-use objects::nodes::is_ready;
 use serde::Serialize;
+use std::fmt::Display;
 
-/// A server without contact for this many seconds is unreachable.
-const UNREACHABLE_AFTER_SECONDS: f64 = 10.0;
 /// Further findings are only counted.
 const MAX_FINDINGS: usize = 12;
-/// How many pods are listed by memory usage.
-const TOP_PODS: usize = 3;
-
-/// The data collected from the cluster. `None` means that a request failed.
-#[derive(Default)]
-pub(super) struct ClusterStatus {
-    pub(super) nodes: Vec<Node>,
-    pub(super) pods: Vec<Pod>,
-    pub(super) members: Option<MemberList>,
-    pub(super) certificates: Option<CertificateList>,
-    /// The datastore size in bytes.
-    pub(super) store: Option<u64>,
-    /// Unavailable webhooks that block requests.
-    pub(super) webhooks: Vec<Finding>,
-    /// Half-replaced components, manifests that fail to apply, and workloads that cannot create pods.
-    pub(super) refused: Vec<Finding>,
-    pub(super) memory: Vec<Summary>,
-    /// The memory usage of the local rk process.
-    pub(super) own_memory: Option<u64>,
-}
+/// Further reasons why one check is incomplete are only counted.
+const MAX_REASONS: usize = 3;
 
 /// A problem that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -50,11 +24,57 @@ impl Finding {
     }
 }
 
+/// What one check has found, and what it could not examine.
+#[derive(Debug, Default)]
+pub(super) struct Check {
+    name: &'static str,
+    /// A line for the summary.
+    pub(super) summary: Option<String>,
+    pub(super) findings: Vec<Finding>,
+    /// Why the check is incomplete.
+    pub(super) gaps: Vec<String>,
+}
+
+impl Check {
+    pub(super) fn new(name: &'static str) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    pub(super) fn of(name: &'static str, findings: Fetched<Vec<Finding>>) -> Self {
+        let mut check = Self::new(name);
+        check.findings = check.read(findings).unwrap_or_default();
+        check
+    }
+
+    /// Returns the data, or records why it is missing.
+    pub(super) fn read<T>(&mut self, data: Result<T, impl Display>) -> Option<T> {
+        data.map_err(|reason| self.gaps.push(reason.to_string())).ok()
+    }
+
+    fn outcome(&self) -> Outcome {
+        let result = match (self.findings.is_empty(), self.gaps.is_empty()) {
+            (false, _) => CheckResult::Problem,
+            (true, false) => CheckResult::NotChecked,
+            (true, true) => CheckResult::Ok,
+        };
+        let mut reasons = self.gaps.clone();
+        reasons.dedup();
+        let more = reasons.len().saturating_sub(MAX_REASONS);
+        reasons.truncate(MAX_REASONS);
+        reasons.extend((more > 0).then(|| format!("and {more} more")));
+        Outcome { check: self.name, result, reason: (!reasons.is_empty()).then(|| reasons.join("; ")) }
+    }
+}
+
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
+    /// Whether all checks are complete and found no problem.
     pub(super) well: bool,
+    /// `cluster`, `agent` or `witness`.
+    scope: &'static str,
     findings: Vec<Finding>,
     facts: Vec<SummaryLine>,
+    checks: Vec<Outcome>,
 }
 
 /// One line of the summary.
@@ -64,182 +84,94 @@ struct SummaryLine {
     state: String,
 }
 
-pub(super) fn build_report(facts: &ClusterStatus, within: SignedDuration, now: Timestamp) -> Report {
-    let mut findings = Vec::new();
-    let mut lines = Vec::new();
-    if let Some(members) = &facts.members {
-        findings.extend(unreachable_servers(members));
-        lines.push(("servers", servers(members)));
-    }
-    findings.extend(facts.nodes.iter().flat_map(node_findings));
-    findings.extend(facts.webhooks.iter().chain(&facts.refused).cloned());
-    lines.push(("nodes", nodes(&facts.nodes)));
-    let (mut troubles, mut others) = (Vec::new(), Vec::new());
-    for pod in &facts.pods {
-        match diagnose(pod, now) {
-            Some(finding) => troubles.push(finding),
-            None => others.push(pod),
-        }
-    }
-    lines.push(("pods", pods(&others, troubles.len())));
-    findings.extend(troubles);
-    findings.extend(volumes::full(&facts.memory));
-    lines.extend(facts.store.map(|bytes| ("store", size(bytes))));
-    if let Some(certificates) = &facts.certificates {
-        let (line, finding) = first_expiry(certificates, within, now);
-        lines.push(("certificates", line));
-        findings.extend(finding);
-    }
-    lines.extend(memory(facts).map(|line| ("memory", line)));
-    Report {
-        well: findings.is_empty(),
-        findings,
-        facts: lines.into_iter().map(|(subject, state)| SummaryLine { subject, state }).collect(),
+#[derive(Debug, Serialize)]
+struct Outcome {
+    check: &'static str,
+    result: CheckResult,
+    /// Why the check is incomplete. A check with a problem can be incomplete too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum CheckResult {
+    Ok,
+    Problem,
+    NotChecked,
+}
+
+const CLUSTER: &str = "cluster";
+
+pub(super) fn size(bytes: u64) -> String {
+    match bytes {
+        _ if bytes >= 10 << 30 => format!("{} GiB", bytes >> 30),
+        _ if bytes >= 1 << 20 => format!("{} MiB", bytes >> 20),
+        _ => format!("{} KiB", bytes.div_ceil(1 << 10)),
     }
 }
 
-fn is_unreachable(seconds: Option<f64>) -> bool {
-    seconds.is_none_or(|seconds| seconds > UNREACHABLE_AFTER_SECONDS)
-}
-
-fn unreachable_servers(members: &MemberList) -> impl Iterator<Item = Finding> {
-    let lost = members.members.iter().filter(|row| row.name != members.told_by && is_unreachable(row.heard_seconds));
-    lost.map(|row| {
-        let next =
-            format!("on that host: systemctl status rk; if it is permanently gone: rk member remove {}", row.name);
-        let role = if row.role == "witness" { "witness" } else { "server" };
-        Finding::new(format!("{role} {} is unreachable from the other servers", row.name), next)
-    })
-}
-
-fn servers(members: &MemberList) -> String {
-    let answer =
-        members.members.iter().filter(|row| row.name == members.told_by || !is_unreachable(row.heard_seconds)).count();
-    let leader = members.members.iter().find(|row| row.leader).map_or("none", |row| row.name.as_str());
-    let voters = members.members.iter().filter(|row| row.role != "learner").count();
-    let advice = if voters == 2 { "; two voters tolerate no failure" } else { "" };
-    format!("{answer} of {} reachable, leader: {leader}{advice}", members.members.len())
-}
-
-fn node_findings(node: &Node) -> Vec<Finding> {
-    let name = node.metadata.name.as_deref().unwrap_or_default();
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let bad = conditions.filter(|condition| (condition.type_ == "Ready") != (condition.status == "True"));
-    bad.map(|condition| {
-        let message = condition.message.as_deref().unwrap_or_default();
-        match condition.type_.as_str() {
-            "Ready" => {
-                let next = "on that host: rk check, and systemctl status rk rk-agent".to_owned();
-                Finding::new(format!("node {name} is not ready: {message}"), next)
-            }
-            "DiskPressure" => {
-                let next = "on that host: df -h; rk images ls and rk volume ls show what uses the space".to_owned();
-                Finding::new(format!("node {name} has disk pressure: {message}"), next)
-            }
-            "GPUUnavailable" => Finding::new(
-                format!("node {name} has an unusable GPU: {message}"),
-                "on that host: rk gpu ls".to_owned(),
-            ),
-            kind => {
-                Finding::new(format!("node {name} has {kind}: {message}"), format!("rk kubectl describe node {name}"))
-            }
-        }
-    })
-    .collect()
-}
-
-fn nodes(nodes: &[Node]) -> String {
-    let ready = nodes.iter().filter(|node| is_ready(node)).count();
-    let closed =
-        nodes.iter().filter(|node| node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))).count();
-    let closed = if closed > 0 { format!(", {closed} cordoned (rk kubectl uncordon)") } else { String::new() };
-    format!("{ready} of {} ready{closed}", nodes.len())
-}
-
-/// Pods with problems are not counted in any phase.
-fn pods(others: &[&Pod], troubled: usize) -> String {
-    let in_phase = |wanted: &str| {
-        let phase = |pod: &&&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(wanted);
-        others.iter().filter(phase).count()
-    };
-    let mut text = format!("{} running", in_phase("Running"));
-    for (phase, word) in [("Pending", "pending"), ("Succeeded", "succeeded"), ("Failed", "failed")] {
-        let count = in_phase(phase);
-        if count > 0 {
-            text.push_str(&format!(", {count} {word}"));
-        }
-    }
-    if troubled > 0 { format!("{text}; {troubled} with problems") } else { text }
-}
-
-fn first_expiry(certificates: &CertificateList, within: SignedDuration, now: Timestamp) -> (String, Option<Finding>) {
-    let all = certificates.authorities.iter().chain(&certificates.leaves);
-    let first = all.filter_map(|held| Some((held.end?, held.holder.as_str()))).min();
-    let Some((end, holder)) = first else { return ("expiry dates unknown".to_owned(), None) };
-    let left = end.duration_since(now);
-    let days = left.as_hours() / 24;
-    let ends =
-        if left.is_negative() { format!("expired {} days ago", -days) } else { format!("expires in {days} days") };
-    let next = match holder {
-        "authority" => "rk certificate rotate-ca",
-        _ if left.is_negative() => {
-            "start rk on that machine, which renews its certificate automatically; on this server: rk \
-             certificate rotate"
-        }
-        _ => "rk certificate rotate",
-    };
-    let finding = (left < within).then(|| Finding::new(format!("the certificate of {holder} {ends}"), next.to_owned()));
-    (format!("the first {ends} ({holder})"), finding)
-}
-
-fn size(bytes: u64) -> String {
-    if bytes >= 10 << 30 { format!("{} GiB", bytes >> 30) } else { format!("{} MiB", bytes >> 20) }
-}
-
-fn memory(facts: &ClusterStatus) -> Option<String> {
-    let mut parts: Vec<String> = facts.own_memory.iter().map(|bytes| format!("local rk {}", size(*bytes))).collect();
-    let mut pods: Vec<_> = facts.memory.iter().flat_map(|summary| &summary.pods).collect();
-    pods.sort_by_key(|pod| std::cmp::Reverse(pod.memory.working_set_bytes));
-    if !pods.is_empty() {
-        let all: u64 = pods.iter().map(|pod| pod.memory.working_set_bytes).sum();
-        let named = pods.iter().take(TOP_PODS);
-        let named: Vec<_> = named
-            .map(|pod| format!("{}/{} {}", pod.pod_ref.namespace, pod.pod_ref.name, size(pod.memory.working_set_bytes)))
-            .collect();
-        parts.push(format!("pods {} ({})", size(all), named.join(", ")));
-    }
-    let free = facts.memory.iter().map(|summary| &summary.node).min_by_key(|node| node.memory.available_bytes);
-    parts.extend(free.map(|node| format!("{} free on {}", size(node.memory.available_bytes), node.node_name)));
-    (!parts.is_empty()).then(|| parts.join("; "))
-}
-
-/// The datastore size in bytes, from the server's metrics.
-pub(super) fn store_size(metrics: &str) -> Option<u64> {
-    let line = metrics.lines().find(|line| line.starts_with("apiserver_storage_size_bytes"))?;
-    let number = line.rsplit(' ').next()?;
-    // Large numbers may be written with an exponent.
-    let bytes = number.parse::<f64>().ok().filter(|bytes| (0.0..1e18).contains(bytes))?;
-    format!("{bytes:.0}").parse().ok()
+/// Such as `1 restart` or `2 restarts`.
+pub(super) fn count(number: impl Display, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
 impl Report {
+    /// `role` is set if only this machine was checked.
+    pub(super) fn new(role: Option<&'static str>, checks: Vec<Check>) -> Self {
+        let outcomes: Vec<Outcome> = checks.iter().map(Check::outcome).collect();
+        let summary = |check: &Check| Some(SummaryLine { subject: check.name, state: check.summary.clone()? });
+        Self {
+            well: outcomes.iter().all(|outcome| outcome.result == CheckResult::Ok),
+            scope: role.unwrap_or(CLUSTER),
+            facts: checks.iter().filter_map(summary).collect(),
+            findings: checks.into_iter().flat_map(|check| check.findings).collect(),
+            checks: outcomes,
+        }
+    }
+
+    /// The incomplete checks, grouped by their reason.
+    fn incomplete(&self) -> Vec<(&str, Vec<&str>)> {
+        let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
+        for Outcome { check, reason, .. } in &self.checks {
+            let Some(reason) = reason.as_deref() else { continue };
+            match groups.iter_mut().find(|(known, _)| *known == reason) {
+                Some((_, checks)) => checks.push(*check),
+                None => groups.push((reason, vec![*check])),
+            }
+        }
+        groups
+    }
+
     /// Formats the report for a terminal of this width. Commands are not wrapped, so that they can be copied.
-    pub(super) fn text(&self, columns: usize) -> String {
+    pub(crate) fn text(&self, columns: usize) -> String {
+        let indented = |line: &str| kubectl::wrap_text(line, columns.saturating_sub(2), 2);
+        let place = if self.scope == CLUSTER { String::new() } else { format!(" on this {}", self.scope) };
         let mut text = match self.findings.len() {
-            0 => "No problems found.\n\n".to_owned(),
-            1 => "1 problem found:\n\n".to_owned(),
-            count => format!("{count} problems found:\n\n"),
+            0 if self.well => format!("No problems found{place}.\n\n"),
+            0 => "Health is unknown, because some checks could not be completed.\n\n".to_owned(),
+            number => format!("{} found{place}:\n\n", count(number, "problem")),
         };
-        for finding in self.findings.iter().take(MAX_FINDINGS) {
-            let what = kubectl::wrap_text(&finding.what, columns.saturating_sub(2), 2);
-            text.push_str(&format!("{what}\n    > {}\n", finding.next));
+        for Finding { what, next } in self.findings.iter().take(MAX_FINDINGS) {
+            text.push_str(&format!("{}\n    > {}\n", indented(what), terminal::sanitize_line(next)));
         }
         if self.findings.len() > MAX_FINDINGS {
             text.push_str(&format!("  and {} more: rk status -o json\n", self.findings.len() - MAX_FINDINGS));
         }
         text.push_str(if self.findings.is_empty() { "" } else { "\n" });
-        let width = self.facts.iter().map(|fact| fact.subject.len()).max().unwrap_or(0);
-        for SummaryLine { subject, state } in &self.facts {
+        let line = |(reason, checks): (&str, Vec<&str>)| indented(&format!("{}: {reason}", checks.join(", "))) + "\n";
+        let incomplete: String = self.incomplete().into_iter().map(line).collect();
+        if !incomplete.is_empty() {
+            text.push_str(&format!("Not checked:\n{incomplete}\n"));
+        }
+        let passed = self.checks.iter().filter(|outcome| outcome.result == CheckResult::Ok);
+        let passed = passed.map(|outcome| outcome.check).collect::<Vec<_>>().join(", ");
+        let mut lines: Vec<(&str, &str)> = self.facts.iter().map(|fact| (fact.subject, fact.state.as_str())).collect();
+        lines.extend((!passed.is_empty()).then_some(("passed", passed.as_str())));
+        lines.extend((self.scope != CLUSTER).then_some(("cluster", "to check it, run rk status on a server")));
+        let width = lines.iter().map(|(subject, _)| subject.len()).max().unwrap_or(0);
+        for (subject, state) in lines {
             let state = kubectl::wrap_text(state, columns.saturating_sub(width + 2), width + 2);
             text.push_str(&format!("{subject:<width$}  {}\n", state.trim_start()));
         }
@@ -250,144 +182,56 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use membership::join::certificates::CertificateInfo;
-    use membership::members::join_api::MemberRow;
+    use crate::requests::Failure;
     use serde_json::json;
 
-    fn node(ready: &str) -> Node {
-        let conditions =
-            json!([{"type": "Ready", "status": ready, "message": "why"}, {"type": "DiskPressure", "status": "False"}]);
-        serde_json::from_value(json!({"metadata": {"name": "one"}, "status": {"conditions": conditions}})).unwrap()
-    }
-
-    fn server(name: &str, heard_seconds: Option<f64>) -> MemberRow {
-        let (id, role, leader) = ("1".into(), "voter".into(), name == "a");
-        MemberRow { name: name.into(), id, role, leader, addresses: vec![], lag: None, heard_seconds }
-    }
-
-    fn told(facts: &ClusterStatus) -> Report {
-        build_report(facts, SignedDuration::from_hours(720), "2026-06-01T00:00:00Z".parse().unwrap())
-    }
-
-    #[test]
-    fn only_an_unusable_gpu_is_a_finding() {
-        let findings = |status: &str| {
-            let conditions = json!([{"type": "GPUUnavailable", "status": status, "message": "no libcuda"}]);
-            let node = json!({"metadata": {"name": "one"}, "status": {"conditions": conditions}});
-            node_findings(&serde_json::from_value(node).unwrap()).len()
-        };
-        assert_eq!((findings("True"), findings("False")), (1, 0));
+    fn passed(name: &'static str, summary: &str) -> Check {
+        Check { summary: Some(summary.to_owned()), ..Check::new(name) }
     }
 
     #[test]
     fn healthy_cluster_has_a_short_report() {
-        let members = MemberList {
-            cluster: "1/0".into(),
-            told_by: "a".into(),
-            members: vec![server("a", None), server("b", Some(0.1))],
-        };
-        let facts = ClusterStatus {
-            nodes: vec![node("True")],
-            members: Some(members),
-            store: Some(13 << 20),
-            ..ClusterStatus::default()
-        };
-        let report = told(&facts);
+        let report = Report::new(None, vec![passed("nodes", "1 of 1 ready"), Check::new("webhooks")]);
         assert!(report.well);
-        let text = "No problems found.\n\nservers  2 of 2 reachable, leader: a; two voters tolerate no failure\nnodes    1 of 1 ready\npods     0 \
-             running\nstore    13 MiB\n";
-        assert_eq!(report.text(80), text);
+        assert_eq!(report.text(80), "No problems found.\n\nnodes   1 of 1 ready\npassed  nodes, webhooks\n");
+        assert!(
+            Report::new(Some("agent"), vec![Check::new("disk")])
+                .text(80)
+                .starts_with("No problems found on this agent.")
+        );
     }
 
     #[test]
-    fn crashing_pod_is_not_counted_as_running() {
-        let pod = |state: serde_json::Value| -> Pod {
-            let container =
-                json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 3, "state": state});
-            let ready = json!([{"type": "Ready", "status": "True"}]);
-            let status = json!({"phase": "Running", "conditions": ready, "containerStatuses": [container]});
-            serde_json::from_value(json!({"metadata": {"name": "p"}, "status": status})).unwrap()
-        };
-        let crashing = pod(json!({"waiting": {"reason": "CrashLoopBackOff"}}));
-        let report =
-            told(&ClusterStatus { pods: vec![pod(json!({"running": {}})), crashing], ..ClusterStatus::default() });
-        assert!(report.text(80).ends_with("pods   1 running; 1 with problems\n"), "{}", report.text(80));
+    fn an_incomplete_check_is_not_healthy() {
+        let late = |name| Check::of(name, Err(Failure::new("no response within 10s")));
+        let report = Report::new(None, vec![late("servers"), passed("nodes", "1 of 1 ready"), late("store")]);
+        assert!(!report.well);
+        let expected = "Health is unknown, because some checks could not be completed.\n\n\
+            Not checked:\n  servers, store: no response within 10s\n\nnodes   1 of 1 ready\npassed  nodes\n";
+        assert_eq!(report.text(80), expected);
+        let first = json!({"check": "servers", "result": "not-checked", "reason": "no response within 10s"});
+        assert_eq!(serde_json::to_value(&report).unwrap()["checks"][0], first);
+    }
+
+    #[test]
+    fn a_problem_does_not_hide_that_its_check_is_incomplete() {
+        let mut check = Check::of("volumes", Ok(vec![Finding::new("\u{1b}[2Jfull\nagain".into(), "free\nit".into())]));
+        check.gaps = (1..=5).map(|node| format!("node {node}")).collect();
+        let expected = "1 problem found:\n\n  \u{fffd}[2Jfull\n  again\n    > free\u{fffd}it\n\n\
+            Not checked:\n  volumes: node 1; node 2; node 3; and 2 more\n\n";
+        assert_eq!(Report::new(None, vec![check]).text(80), expected);
     }
 
     #[test]
     fn long_summary_lines_wrap_with_indent() {
-        let state = "pods 20 MiB (shop/report 20 MiB); 19 GiB free".to_owned();
-        let report = Report { well: true, findings: Vec::new(), facts: vec![SummaryLine { subject: "memory", state }] };
-        let text = "No problems found.\n\nmemory  pods 20 MiB\n        (shop/report 20\n        MiB); 19 GiB\n        \
-             free\n";
-        assert_eq!(report.text(24), text);
-        assert!(report.text(usize::MAX).ends_with("MiB (shop/report 20 MiB); 19 GiB free\n"));
+        let report = Report::new(None, vec![passed("memory", "pods 20 MiB (shop/report 20 MiB); 19 GiB free")]);
+        let text = "memory  pods 20 MiB\n        (shop/report 20\n        MiB); 19 GiB\n        free\n";
+        assert!(report.text(24).contains(text), "{}", report.text(24));
     }
 
     #[test]
-    fn problems_come_first_with_a_next_step() {
-        let members = MemberList {
-            cluster: "1/0".into(),
-            told_by: "a".into(),
-            members: vec![server("a", None), server("b", None)],
-        };
-        let held = CertificateInfo {
-            holder: "node one".into(),
-            end: Some("2026-06-11T00:00:00Z".parse().unwrap()),
-            authority: None,
-        };
-        let certificates = CertificateList { authorities: vec![], leaves: vec![held] };
-        let report = told(&ClusterStatus {
-            nodes: vec![node("False")],
-            members: Some(members),
-            certificates: Some(certificates),
-            ..ClusterStatus::default()
-        });
-        assert!(!report.well);
-        let text = report.text(80);
-        for line in [
-            "3 problems found:",
-            "  server b is unreachable from the other servers",
-            "  node one is not ready: why",
-            "    > rk certificate rotate",
-        ] {
-            assert!(text.lines().any(|it| it == line), "{line}\n{text}");
-        }
-    }
-
-    #[test]
-    fn expired_certificate_advises_renewal_on_its_host() {
-        let ended = |holder: &str| {
-            let end = Some("2026-05-29T00:00:00Z".parse().unwrap());
-            let leaves = vec![CertificateInfo { holder: holder.into(), end, authority: None }];
-            told(&ClusterStatus {
-                certificates: Some(CertificateList { authorities: vec![], leaves }),
-                ..ClusterStatus::default()
-            })
-            .text(200)
-        };
-        let node = ended("node one");
-        assert!(
-            node.contains("the certificate of node one expired 3 days ago\n    > start rk on that machine"),
-            "{node}"
-        );
-        assert!(ended("authority").contains("    > rk certificate rotate-ca\n"));
-    }
-
-    #[test]
-    fn sanitizes_node_messages() {
-        let conditions = json!([{"type": "Ready", "status": "False", "message": "\u{1b}[2Jgone\nfor good"}]);
-        let node = json!({"metadata": {"name": "one"}, "status": {"conditions": conditions}});
-        let text =
-            told(&ClusterStatus { nodes: vec![serde_json::from_value(node).unwrap()], ..ClusterStatus::default() })
-                .text(80);
-        assert!(text.contains("[2Jgone\n  for good\n") && !text.contains('\u{1b}'), "{text}");
-    }
-
-    #[test]
-    fn finds_the_datastore_size_in_metrics() {
-        let metrics = "# TYPE apiserver_storage_size_bytes gauge\napiserver_storage_size_bytes{storage_cluster_id=\"x\"} 1.048576e6\n";
-        assert_eq!(store_size(metrics), Some(1 << 20));
-        assert_eq!(store_size("other 1\n"), None);
+    fn small_sizes_are_not_zero() {
+        assert_eq!([size(300_000), size(13 << 20), size(20 << 30)], ["293 KiB", "13 MiB", "20 GiB"]);
+        assert_eq!([count(1, "restart"), count(2, "restart")], ["1 restart", "2 restarts"]);
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct VolumeStats {
 }
 
 /// Reports each PVC once. Volumes on the node's own disk are skipped, because DiskPressure covers them.
-pub(super) fn full(nodes: &[Summary]) -> Vec<Finding> {
+pub(super) fn full(nodes: &[&Summary]) -> Vec<Finding> {
     let mut found = BTreeMap::new();
     for node in nodes {
         for volume in node.pods.iter().flat_map(|pod| &pod.volume) {
@@ -61,7 +61,7 @@ mod tests {
         let volumes = json!([volume("db", 0, 10), volume("roomy", 5, 10), volume("shared", 1, 1000), {"name": "tmp"}]);
         let pod = json!({"podRef": {"namespace": "shop", "name": "a"}, "volume": volumes});
         let node = json!({"node": {"nodeName": "n", "fs": {"capacityBytes": 1000 << 20}}, "pods": [pod, pod]});
-        let found = full(&[serde_json::from_value(node).unwrap()]);
+        let found = full(&[&serde_json::from_value(node).unwrap()]);
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].what, "PersistentVolumeClaim shop/db is almost full: 0 of 10 MiB are free");
     }

@@ -1,9 +1,8 @@
 //! Reports admission webhooks without ready endpoints. They block all requests that match their rules.
 
-use super::document;
 use super::report::Finding;
-use futures::future::join_all;
-use kube::Client;
+use crate::requests::{Failure, Fetched, Requests};
+use futures::future::try_join_all;
 use serde_json::Value;
 
 const KINDS: [&str; 2] = ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"];
@@ -16,27 +15,27 @@ struct Webhook<'l> {
     service: &'l str,
 }
 
-pub(super) async fn unavailable(client: &Client) -> Vec<Finding> {
+pub(super) async fn unavailable(api: &Requests) -> Fetched<Vec<Finding>> {
     let mut found = Vec::new();
     for kind in KINDS {
         let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}");
-        let Some(list) = document::<Value>(client, &path).await else { continue };
+        let list = api.get::<Value>(&path).await?;
         let asked = fail_closed(kind, &list).into_iter().map(|webhook| async move {
             let Webhook { namespace, service, .. } = webhook;
             let place = format!("/api/v1/namespaces/{namespace}/services/{service}");
             // An ExternalName Service has no endpoints to check.
-            if document::<Value>(client, &place).await.is_some_and(|known| known["spec"]["type"] == "ExternalName") {
-                return None;
+            if api.optional::<Value>(&place).await?.is_some_and(|known| known["spec"]["type"] == "ExternalName") {
+                return Ok::<_, Failure>(None);
             }
             let path = format!(
                 "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{service}"
             );
-            let slices = document::<Value>(client, &path).await?;
-            (!has_ready_endpoint(&slices)).then(|| finding(&webhook))
+            let slices = api.get::<Value>(&path).await?;
+            Ok((!has_ready_endpoint(&slices)).then(|| finding(&webhook)))
         });
-        found.extend(join_all(asked).await.into_iter().flatten());
+        found.extend(try_join_all(asked).await?.into_iter().flatten());
     }
-    found
+    Ok(found)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -4,18 +4,17 @@
 //! Deployments have the ReplicaFailure condition. For other kinds, FailedCreate Events give the candidates, and the
 //! object's status shows whether the failure persists.
 
-use super::document;
 use super::events::{items, message, newest, text};
-use super::report::Finding;
-use futures::future::{join, join_all};
-use kube::Client;
+use super::report::{Check, Finding};
+use crate::requests::{Failure, Requests};
+use futures::StreamExt;
+use futures::future::join;
 use objects::names::dns1123_subdomain;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
 
 const EVENTS: &str = "/api/v1/events?fieldSelector=reason%3DFailedCreate";
-/// How many objects are fetched because of an Event. ReplicaSets come last, because their Deployments report for them.
-const MAX_LOOKUPS: usize = 24;
+const CONCURRENT_LOOKUPS: usize = 24;
 /// Kind, API path and resource name.
 const KINDS: [[&str; 3]; 5] = [
     ["StatefulSet", "apis/apps/v1", "statefulsets"],
@@ -25,20 +24,22 @@ const KINDS: [[&str; 3]; 5] = [
     ["ReplicaSet", "apis/apps/v1", "replicasets"],
 ];
 
-pub(super) async fn failing(client: &Client) -> Vec<Finding> {
-    let asked = join(document::<Value>(client, "/apis/apps/v1/deployments"), document::<Value>(client, EVENTS));
-    let (deployments, events) = asked.await;
-    let (deployments, events) = (deployments.unwrap_or_default(), events.unwrap_or_default());
-    let mut found: Vec<Finding> = items(&deployments).filter_map(deployment_finding).collect();
-    let others = round_robin(newest(&events, workload_key)).take(MAX_LOOKUPS).map(
-        |((kind, namespace, name), event)| async move {
-            let [kind, api, plural] = KINDS[kind];
-            let object = document::<Value>(client, &format!("/{api}/namespaces/{namespace}/{plural}/{name}")).await?;
-            lacks_pods(kind, &object).then(|| finding(&kind.to_lowercase(), [namespace, name], message(event)))
-        },
-    );
-    found.extend(join_all(others).await.into_iter().flatten());
-    found
+pub(super) async fn failing(api: &Requests) -> Check {
+    let mut check = Check::new("workloads");
+    let (deployments, events) = join(api.get::<Value>("/apis/apps/v1/deployments"), api.get::<Value>(EVENTS)).await;
+    let (deployments, events) = (check.read(deployments).unwrap_or_default(), check.read(events).unwrap_or_default());
+    check.findings = items(&deployments).filter_map(deployment_finding).collect();
+    let lookups = round_robin(newest(&events, workload_key)).map(|((kind, namespace, name), event)| async move {
+        let [kind, group, plural] = KINDS[kind];
+        let object = api.optional::<Value>(&format!("/{group}/namespaces/{namespace}/{plural}/{name}")).await?;
+        let is_failing = object.is_some_and(|object| lacks_pods(kind, &object));
+        Ok::<_, Failure>(is_failing.then(|| finding(&kind.to_lowercase(), [namespace, name], message(event))))
+    });
+    for result in futures::stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect::<Vec<_>>().await {
+        let found = check.read(result).flatten();
+        check.findings.extend(found);
+    }
+    check
 }
 
 /// The index in `KINDS`, the namespace and the name.

@@ -102,6 +102,7 @@ pub(crate) struct Metrics {
     pub(crate) connections: Gauge,
     /// Set on each scrape.
     pub(crate) stored: Gauge,
+    pub(crate) storage_quota: Gauge,
     /// The remaining validity of client certificates, observed for each connection.
     pub(crate) certificates: Histogram,
     /// A counter that is registered as a gauge, because the library would otherwise give it the same name as
@@ -154,6 +155,8 @@ impl Metrics {
         );
         let stored = Gauge::default();
         registry.register("apiserver_storage_size_bytes", "Total size of all stored objects in bytes", stored.clone());
+        let storage_quota = Gauge::default();
+        registry.register("rk_storage_quota_bytes", "Limit for the size of all stored objects", storage_quota.clone());
         let certificates = Histogram::new(CERT_EXPIRY_BUCKETS);
         let help = "Remaining lifetime of client certificates in seconds";
         registry.register("apiserver_client_certificate_expiration_seconds", help, certificates.clone());
@@ -183,6 +186,7 @@ impl Metrics {
             panics,
             connections,
             stored,
+            storage_quota,
             certificates,
             unavailable_total,
             unavailable,

@@ -154,6 +154,9 @@ pub struct MemberList {
     /// The name of the reporting server.
     pub told_by: String,
     pub members: Vec<MemberRow>,
+    /// The cluster's `--api-vip`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub virtual_ip: Option<std::net::IpAddr>,
 }
 
 #[derive(Clone)]
@@ -314,7 +317,8 @@ impl MembershipApi {
         };
         let mut members: Vec<_> = status.members.iter().map(present).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
-        MemberList { cluster: status.cluster.to_string(), told_by: self.name.clone(), members }
+        let virtual_ip = super::api_vip::stored(&self.store).ok().flatten();
+        MemberList { cluster: status.cluster.to_string(), told_by: self.name.clone(), members, virtual_ip }
     }
 
     async fn list_from_leader(&self, leader: &MemberStatus) -> Option<MemberList> {

@@ -3,6 +3,7 @@
 use super::{PATH, TOKEN_USER, WitnessRequest, WitnessResponse};
 use crate::https::HttpsClient;
 use crate::join::client::{basic, trusted_ca, verified_tls};
+use crate::local_credentials::LocalCredentials;
 use crate::members::bootstrap::retry_across_servers;
 use crate::members::credentials::PeerCredentials;
 use crate::members::peer_requests;
@@ -29,6 +30,25 @@ fn servers_path(data_dir: &Path) -> PathBuf {
     dir(data_dir).join("servers")
 }
 
+/// Saves the URLs of the servers, for `rk status` and the next join.
+pub fn save_servers(data_dir: &Path, servers: &[String]) -> anyhow::Result<()> {
+    Ok(files::write_private(&servers_path(data_dir), servers.join("\n").as_bytes())?)
+}
+
+/// The credentials of the witness with this data directory. `None` if it has not joined.
+pub(crate) fn local_credentials(data_dir: &Path) -> anyhow::Result<Option<LocalCredentials>> {
+    let path = Enrollment::path(data_dir);
+    let Some(text) = files::read_if_present(&path)? else { return Ok(None) };
+    let Enrollment { key, issued, .. } =
+        serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))?;
+    let servers = files::read_if_present(&servers_path(data_dir))?.unwrap_or_default();
+    Ok(Some(LocalCredentials {
+        ca_pem: issued.ca_cert,
+        client: KeyCert { key_pem: key, cert_pem: issued.client_cert },
+        servers: servers.lines().map(str::to_owned).collect(),
+    }))
+}
+
 /// Deletes the enrollment and the log, so that the next start joins again. That join also tries `servers`.
 pub fn reset(data_dir: &Path, servers: &[String]) -> anyhow::Result<()> {
     // The rename is atomic, so that a power failure cannot leave an enrollment without its log.
@@ -36,7 +56,7 @@ pub fn reset(data_dir: &Path, servers: &[String]) -> anyhow::Result<()> {
     drop(std::fs::remove_dir_all(&old));
     durable::rename(&dir(data_dir), &old)?;
     startup_requirements::create_private_dir(&dir(data_dir))?;
-    files::write_private(&servers_path(data_dir), servers.join("\n").as_bytes())?;
+    save_servers(data_dir, servers)?;
     Ok(std::fs::remove_dir_all(&old)?)
 }
 

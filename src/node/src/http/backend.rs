@@ -167,6 +167,11 @@ pub trait Host: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Problems that only this node can see.
+    async fn diagnostics(&self) -> super::diagnostics::Diagnostics {
+        super::diagnostics::Diagnostics::default()
+    }
+
     /// The usage history of the node and its pods.
     async fn history(&self, _query: HistoryQuery) -> Result<NodeHistory, String> {
         Err("this node does not record usage history".to_owned())

@@ -219,6 +219,10 @@ impl Host for Node {
         Node::gpu_uses(self).await
     }
 
+    async fn diagnostics(&self) -> super::diagnostics::Diagnostics {
+        super::diagnostics::collect(self).await
+    }
+
     async fn held_gpus(&self) -> Vec<GpuUse> {
         crate::devices::gpu_usage::usage_if_allocated(&self.subsystems.devices).await
     }

@@ -40,6 +40,8 @@ pub(super) enum Route {
     Configz,
     /// The users of each GPU. Specific to rk.
     Gpus,
+    /// Problems that only this node can see, for `rk status`.
+    Diagnostics,
     /// The usage history of the node and its pods, for `rk top`.
     History,
     /// Local volume directories, for `rk volume`.
@@ -116,6 +118,7 @@ impl Route {
             ["metrics", "slis"] => Route::HealthMetrics,
             ["configz"] => Route::Configz,
             ["gpus"] => Route::Gpus,
+            ["diagnostics"] => Route::Diagnostics,
             ["history"] => Route::History,
             ["volumes"] => Route::Volumes,
             ["volumes", "transfer"] => Route::VolumeTransfer,

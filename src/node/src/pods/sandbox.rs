@@ -212,6 +212,16 @@ impl PodWorker {
         } else if self.volumes.are_complete(pod) {
             return Ok(());
         }
+        self.context.workers.begin_volume_wait(&self.uid, None);
+        let result = self.set_up_volumes(pod).await;
+        match &result {
+            Ok(()) => self.context.workers.end_volume_wait(&self.uid),
+            Err(error) => self.context.workers.begin_volume_wait(&self.uid, Some(error.message())),
+        }
+        result
+    }
+
+    async fn set_up_volumes(&mut self, pod: &Arc<Pod>) -> Result<(), VolumesError> {
         let held =
             tokio::time::timeout(OBJECTS_TIMEOUT, self.volumes.watch_references(&self.context.volume_context, pod))
                 .await;

@@ -34,6 +34,8 @@ impl DesiredPodState {
 struct WorkerHandle {
     desired: watch::Sender<DesiredPodState>,
     wake: Arc<Notify>,
+    /// While the pod waits for its volumes: the last error, or an empty text.
+    volume_wait: Option<String>,
 }
 
 /// By pod UID.
@@ -67,8 +69,26 @@ impl PodWorkers {
         let (sender, receiver) =
             watch::channel(DesiredPodState { pod: pod.clone(), gone, failure: None, shutdown_deadline: None });
         let wake = Arc::new(Notify::new());
-        handles.insert(uid.to_owned(), WorkerHandle { desired: sender, wake: wake.clone() });
+        handles.insert(uid.to_owned(), WorkerHandle { desired: sender, wake: wake.clone(), volume_wait: None });
         Some((receiver, wake))
+    }
+
+    /// Records that the pod waits for its volumes. Without `error`, the previous error stays.
+    pub(crate) fn begin_volume_wait(&self, uid: &str, error: Option<String>) {
+        if let Some(handle) = self.lock().get_mut(uid) {
+            handle.volume_wait = Some(error.or(handle.volume_wait.take()).unwrap_or_default());
+        }
+    }
+
+    pub(crate) fn end_volume_wait(&self, uid: &str) {
+        if let Some(handle) = self.lock().get_mut(uid) {
+            handle.volume_wait = None;
+        }
+    }
+
+    /// The pods that wait for their volumes, by UID, each with its last error or an empty text.
+    pub(crate) fn volume_waits(&self) -> std::collections::BTreeMap<String, String> {
+        self.lock().iter().filter_map(|(uid, handle)| Some((uid.clone(), handle.volume_wait.clone()?))).collect()
     }
 
     pub(crate) fn has(&self, uid: &str) -> bool {

@@ -13,8 +13,8 @@ impl From<kill_all::KillAllArgs> for admin::kill_all::KillAllOptions {
 
 impl From<status::StatusArgs> for admin::status::StatusOptions {
     fn from(args: status::StatusArgs) -> Self {
-        let status::StatusArgs { api, state_dir, within, output } = args;
-        Self { kubeconfig: api.kubeconfig, state_dir, within, output }
+        let status::StatusArgs { api, data_dir, state_dir, within, timeout, output } = args;
+        Self { kubeconfig: api.kubeconfig, data_dir, state_dir, within, timeout, output }
     }
 }
 

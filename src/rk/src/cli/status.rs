@@ -9,12 +9,18 @@ use std::path::PathBuf;
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     pub(crate) api: KubeconfigArgs,
+    /// Data directory of rk on this machine [default: that of the running rk, or /var/lib/rk]
+    #[arg(long, env = "RK_DATA_DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
     /// Directory for sockets and mounts
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
     pub(crate) state_dir: PathBuf,
     /// Warn about certificates that expire within this duration
     #[arg(long, default_value = "720h")]
     pub(crate) within: String,
+    /// Report a check as not checked if it has no result after this duration
+    #[arg(long, default_value = "10s")]
+    pub(crate) timeout: String,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
     pub(crate) output: ListFormat,

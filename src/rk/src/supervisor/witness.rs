@@ -63,6 +63,9 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
             }
         }
         wait_for_leader(&store).await;
+        if let Err(error) = enrollment::save_servers(&options.data_dir, &registrar.servers()) {
+            tracing::warn!(error = format!("{error:#}"), "cannot save the list of servers for `rk status`");
+        }
         progress.step(&format!("witness ready at {address}, one of {} members", store.members().len()));
         notify::ready();
         if store.members().len() == 2 {
