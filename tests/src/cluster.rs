@@ -163,6 +163,14 @@ impl Machine {
         }
     }
 
+    /// Stops everything on this machine and deletes its data directory and kubeconfig, as a new disk does.
+    pub fn wipe(&mut self) {
+        self.clear();
+        std::fs::remove_dir_all(self.data_dir()).expect("delete the data directory");
+        // An agent has no kubeconfig.
+        drop(std::fs::remove_file(self.kubeconfig()));
+    }
+
     /// `rk kill-all` for this machine, not yet run.
     pub fn kill_all(&self) -> Command {
         let mut command = self.rk(&["kill-all"]);

@@ -35,7 +35,12 @@ const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 impl Image {
     pub fn busybox() -> Self {
-        let layer = busybox_layer();
+        Self::busybox_with(&[])
+    }
+
+    /// The busybox image with more files and directories of this machine, at the same paths.
+    pub fn busybox_with(paths: &[&Path]) -> Self {
+        let layer = busybox_layer(paths);
         let config = serde_json::json!({
             "architecture": match std::env::consts::ARCH {
                 "x86_64" => "amd64",
@@ -116,7 +121,7 @@ impl Image {
     }
 }
 
-fn busybox_layer() -> Vec<u8> {
+fn busybox_layer(paths: &[&Path]) -> Vec<u8> {
     let mut layer = tar::Builder::new(Vec::new());
     let busybox = std::fs::read("/bin/busybox").expect("read /bin/busybox");
     file(&mut layer, "bin/busybox", 0o755, &busybox);
@@ -135,6 +140,11 @@ fn busybox_layer() -> Vec<u8> {
         header.set_size(0);
         header.set_mode(mode);
         layer.append_data(&mut header, folder, std::io::empty()).expect("append to a tar in memory");
+    }
+    for path in paths {
+        let name = path.strip_prefix("/").expect("the path is absolute");
+        let added = if path.is_dir() { layer.append_dir_all(name, path) } else { layer.append_path_with_name(path, name) };
+        added.unwrap_or_else(|error| panic!("add {} to the image: {error}", path.display()));
     }
     layer.into_inner().expect("finish a tar in memory")
 }

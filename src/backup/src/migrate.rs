@@ -4,8 +4,8 @@
 //! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
 mod bolt;
-mod create_objects;
-mod filter;
+pub(crate) mod create_objects;
+pub(crate) mod filter;
 mod nodes;
 mod source;
 mod sqlite;

@@ -3,6 +3,7 @@
 pub(crate) mod agent;
 pub(crate) mod audit;
 pub(crate) mod authentication;
+mod backup_restore;
 pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod check;
@@ -161,8 +162,11 @@ impl Command {
             host::terminal::exit_on_broken_pipe();
         }
         match self {
-            Self::Server(args) => {
+            Self::Server(mut args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
+                if !args.witness && Box::pin(backup_restore::apply_pending(&mut args.node)).await? {
+                    return Ok(ExitAction::Restart);
+                }
                 config::k3s::warn_about_k3s_variables();
                 if args.witness {
                     return Box::pin(supervisor::witness::run(config::witness::WitnessConfig::resolve(*args)?)).await;

@@ -1,7 +1,8 @@
 //! `cargo xtask chaos`: runs the store's power failure, simulation and multi-process tests over many seeds. A failing
 //! seed is printed and its trace is written to a file. A seed reproduces power failures exactly, and simulations almost
-//! always (ADR 0009). The `claims` and `traffic` models inject faults into the real executable.
+//! always (ADR 0009). The `claims`, `traffic` and `backup` models inject faults into the real executable.
 
+mod backup;
 mod pvcs;
 pub(crate) mod traffic;
 
@@ -39,10 +40,10 @@ pub(crate) struct Args {
     /// Number of seeds to run in parallel [default: the number of cores].
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// With `--model claims`: the number of times that rk is killed.
-    #[arg(long, default_value_t = 200)]
-    kills: u64,
-    /// With `--model claims` or `traffic`: the executable [default: built with `cargo build --release -p rk`].
+    /// With `--model claims` or `backup`: the number of times that rk is killed [default: 200 and 12].
+    #[arg(long)]
+    kills: Option<u64>,
+    /// With `--model claims`, `traffic` or `backup`: the executable [default: built with `cargo build --release -p rk`].
     #[arg(long)]
     rk: Option<PathBuf>,
     /// With claims: the parent of the server's directory, which is kept on failure.
@@ -78,6 +79,8 @@ enum Model {
     Claims,
     /// Steady clients of three servers and two agents that restart, crash, are upgraded, partitioned and lose power.
     Traffic,
+    /// PostgreSQL under write load is backed up and restored on a wiped machine, while rk is killed.
+    Backup,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -91,6 +94,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Model::Simulation => ("simulation", run_seeds(args, 500, simulation::run, simulation::Tried::add)?),
         Model::Processes => ("processes", clusters(args)?),
         Model::Claims => ("claims", claims(args)?),
+        Model::Backup => return backup::run(args.rk.as_deref(), args.seed.unwrap_or(args.from), args.kills.unwrap_or(12)),
         Model::Traffic => return traffic::run(&args.traffic, args.rk.as_deref(), &args.out),
     };
     println!("took {:.1?}", began.elapsed());
@@ -110,7 +114,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 fn claims(args: &Args) -> anyhow::Result<Vec<Violation>> {
     bench::check_machine("chaos")?;
     let rk = bench::executable::find(args.rk.as_deref())?;
-    pvcs::run(&rk, &args.dir, args.seed.unwrap_or(args.from), args.kills)
+    pvcs::run(&rk, &args.dir, args.seed.unwrap_or(args.from), args.kills.unwrap_or(200))
 }
 
 /// How long faults are injected into each cluster of processes.

@@ -17,24 +17,28 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duratio
 
 /// The result of an import.
 #[derive(Default)]
-pub(super) struct ImportResult {
-    pub(super) created: usize,
+pub(crate) struct ImportResult {
+    pub(crate) created: usize,
     /// Objects that already existed and were left unchanged.
-    pub(super) existing: usize,
-    pub(super) refused: Vec<(String, String)>,
+    pub(crate) existing: usize,
+    pub(crate) refused: Vec<(String, String)>,
+    /// Services that got another cluster IP or node port, with the reason.
+    pub(crate) reallocated: Vec<(String, String)>,
 }
 
-pub(super) struct Importer {
+pub(crate) struct Importer {
     client: Client,
     kinds: HashMap<(String, String), (ApiResource, Scope)>,
     /// Maps old UIDs to new ones, for owner references.
     uids: HashMap<String, String>,
+    restores_namespaces: bool,
+    reallocated: Vec<(String, String)>,
 }
 
 /// An object to import, with its old UID.
-pub(super) struct ImportItem {
-    pub(super) uid: String,
-    pub(super) object: Value,
+pub(crate) struct ImportItem {
+    pub(crate) uid: String,
+    pub(crate) object: Value,
 }
 
 impl ImportItem {
@@ -44,11 +48,17 @@ impl ImportItem {
 }
 
 impl Importer {
-    pub(super) fn new(client: Client) -> Self {
-        Self { client, kinds: HashMap::new(), uids: HashMap::new() }
+    pub(crate) fn new(client: Client) -> Self {
+        Self { client, kinds: HashMap::new(), uids: HashMap::new(), restores_namespaces: false, reallocated: Vec::new() }
     }
 
-    pub(super) async fn send(mut self, mut parcels: Vec<ImportItem>) -> ImportResult {
+    /// An importer for `rk backup restore`. It creates no cluster-scoped objects except Namespaces. If a Service's
+    /// cluster IP or node port is unavailable, the Service gets another one.
+    pub(crate) fn for_namespaces(client: Client) -> Self {
+        Self { restores_namespaces: true, ..Self::new(client) }
+    }
+
+    pub(crate) async fn send(mut self, mut parcels: Vec<ImportItem>) -> ImportResult {
         let mut outcome = ImportResult::default();
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
         let (mut idle, mut refused) = (0, Vec::new());
@@ -82,12 +92,13 @@ impl Importer {
             }
         }
         outcome.refused = refused;
+        outcome.reallocated = self.reallocated;
         outcome
     }
 
     /// Validates the objects with server-side dry runs, and removes those that an import would reject. Returns their
     /// names with the reasons. Fails if the cluster is unreachable or denies access.
-    pub(super) async fn remove_rejected(mut self, objects: &mut Vec<Value>) -> Result<Vec<(String, String)>, Error> {
+    pub(crate) async fn remove_rejected(mut self, objects: &mut Vec<Value>) -> Result<Vec<(String, String)>, Error> {
         self.client.list_core_api_versions().await?;
         let custom_kinds: HashSet<_> = objects.iter().filter_map(defined_kind).collect();
         let is_denied = |message: &str| message.contains("cannot create resource");
@@ -141,11 +152,22 @@ impl Importer {
 
     /// Returns whether the object was created, or false if it already existed.
     async fn create(&mut self, parcel: &ImportItem) -> Result<bool, Error> {
-        let object = self.with_new_owners(parcel.object.clone());
+        let mut object = self.with_new_owners(parcel.object.clone());
         let path = self.path(&object).await?;
-        let body = serde_json::to_vec(&object).map_err(Error::SerdeError)?;
-        let request = Request::new(path.clone()).create(&PostParams::default(), body).map_err(Error::BuildRequest)?;
-        let (made, answer) = match self.client.request_text(request).await {
+        let mut conflicts = Vec::new();
+        let response = loop {
+            let body = serde_json::to_vec(&object).map_err(Error::SerdeError)?;
+            let request = Request::new(path.clone()).create(&PostParams::default(), body);
+            match self.client.request_text(request.map_err(Error::BuildRequest)?).await {
+                Err(Error::Api(status))
+                    if self.restores_namespaces && status.code == 422 && release(&mut object, &status.message) =>
+                {
+                    conflicts.push((parcel.name(), status.message.clone()));
+                }
+                response => break response,
+            }
+        };
+        let (made, answer) = match response {
             Err(Error::Api(status)) if status.reason == "AlreadyExists" => {
                 let request = Request::new(path.clone()).get(text(&object, "/metadata/name"), &GetParams::default());
                 (false, self.client.request_text(request.map_err(Error::BuildRequest)?).await?)
@@ -153,7 +175,9 @@ impl Importer {
             answer => (true, answer?),
         };
         let answer: Value = serde_json::from_str(&answer).map_err(Error::SerdeError)?;
-        if !made {
+        if made {
+            self.reallocated.append(&mut conflicts);
+        } else {
             self.copy_pull_secrets(path, &object, &answer).await?;
         }
         self.uids.insert(parcel.uid.clone(), text(&answer, "/metadata/uid").to_owned());
@@ -196,11 +220,37 @@ impl Importer {
             }
         };
         let namespace = match scope {
+            Scope::Cluster if self.restores_namespaces && (api_version, kind) != ("v1", "Namespace") => {
+                return Err(Error::Service(format!("{kind} is not a namespaced kind").into()));
+            }
             Scope::Cluster => None,
             Scope::Namespaced => Some(text(object, "/metadata/namespace")),
         };
         Ok(<DynamicObject as kube::Resource>::url_path(&resource, namespace))
     }
+}
+
+/// Removes the cluster IPs and node ports that a validation error names from a Service, so that the API server
+/// allocates others. Returns whether anything was removed.
+fn release(object: &mut Value, message: &str) -> bool {
+    if object["apiVersion"] != "v1" || object["kind"] != "Service" {
+        return false;
+    }
+    let Some(spec) = object["spec"].as_object_mut() else { return false };
+    let mut released = false;
+    if message.contains("failed to allocate IP") {
+        released |= spec.remove("clusterIP").is_some() | spec.remove("clusterIPs").is_some();
+    }
+    if message.contains("spec.healthCheckNodePort") {
+        released |= spec.remove("healthCheckNodePort").is_some();
+    }
+    let ports = spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten();
+    for (index, port) in ports.enumerate() {
+        if message.contains(&format!("spec.ports[{index}].nodePort")) {
+            released |= port.as_object_mut().and_then(|port| port.remove("nodePort")).is_some();
+        }
+    }
+    released
 }
 
 fn owners(object: &Value) -> impl Iterator<Item = &str> {
@@ -220,5 +270,23 @@ fn error_message(error: &Error) -> String {
         Error::Api(status) => status.message.clone(),
         Error::Discovery(_) => "the cluster has no such kind".to_owned(),
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_only_the_allocations_that_the_error_names() {
+        let ports = json!([{"port": 80, "nodePort": 30080}, {"port": 81, "nodePort": 30081}]);
+        let spec = json!({"clusterIP": "10.43.0.9", "clusterIPs": ["10.43.0.9"], "ports": ports});
+        let mut service = json!({"apiVersion": "v1", "kind": "Service", "spec": spec});
+        let port = "spec.ports[1].nodePort: Invalid value: 30081: provided port is already allocated";
+        assert!(!release(&mut service, "spec.type: Unsupported value"));
+        assert!(release(&mut service, port) && !release(&mut service, port));
+        assert_eq!(service["spec"]["clusterIP"], "10.43.0.9");
+        assert!(release(&mut service, "failed to allocate IP 10.43.0.9: provided IP is already allocated"));
+        assert_eq!(service["spec"], json!({"ports": [{"port": 80, "nodePort": 30080}, {"port": 81}]}));
     }
 }

@@ -48,7 +48,7 @@ const TRAEFIK_KINDS: [&str; 10] = [
     "TraefikService",
 ];
 
-pub(super) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
+pub(crate) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
 const SKIP_DELETED: &str = "being deleted";
 const SKIP_K3S_COMPONENT: &str = "part of k3s";
 const SKIP_RECREATED: &str = "recreated by controllers";
@@ -56,7 +56,7 @@ const SKIP_BUILT_IN: &str = "built into the cluster";
 const SKIP_FINISHED: &str = "finished";
 
 /// Decides which objects to import.
-pub(super) struct ImportFilter {
+pub(crate) struct ImportFilter {
     /// As `namespace/name`. Their endpoints are recreated.
     services_with_selector: BTreeSet<String>,
     terminating_namespaces: BTreeSet<String>,
@@ -69,23 +69,23 @@ fn is_deleted(object: &Value) -> bool {
 }
 
 /// The group and kind of an object.
-pub(super) fn group_kind(object: &Value) -> (String, String) {
+pub(crate) fn group_kind(object: &Value) -> (String, String) {
     let group = text(object, "/apiVersion").split_once('/').map_or("", |(group, _)| group);
     (group.to_owned(), text(object, "/kind").to_owned())
 }
 
 /// The group and kind that an object defines, if it is a CRD.
-pub(super) fn defined_kind(object: &Value) -> Option<(String, String)> {
+pub(crate) fn defined_kind(object: &Value) -> Option<(String, String)> {
     (object["kind"] == "CustomResourceDefinition")
         .then(|| (text(object, "/spec/group").to_owned(), text(object, "/spec/names/kind").to_owned()))
 }
 
-pub(super) fn text<'o>(object: &'o Value, path: &str) -> &'o str {
+pub(crate) fn text<'o>(object: &'o Value, path: &str) -> &'o str {
     object.pointer(path).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns `namespace/name`, or only the name for a cluster-scoped object.
-pub(super) fn qualified_name(object: &Value) -> String {
+pub(crate) fn qualified_name(object: &Value) -> String {
     let (namespace, name) = (text(object, "/metadata/namespace"), text(object, "/metadata/name"));
     if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
 }
@@ -95,7 +95,7 @@ fn metadata_entry<'o>(object: &'o Value, of: &str, name: &str) -> &'o str {
 }
 
 impl ImportFilter {
-    pub(super) fn new(objects: &[Value]) -> Self {
+    pub(crate) fn new(objects: &[Value]) -> Self {
         let services = objects.iter().filter(|object| object["kind"] == "Service");
         let chosen = services.filter(|one| one["spec"]["selector"].as_object().is_some_and(|all| !all.is_empty()));
         let terminating = objects.iter().filter(|object| object["kind"] == "Namespace" && is_deleted(object));
@@ -119,7 +119,7 @@ impl ImportFilter {
     }
 
     /// Why an object is skipped, or `None` to import it.
-    pub(super) fn skip_reason(&self, object: &Value) -> Option<&'static str> {
+    pub(crate) fn skip_reason(&self, object: &Value) -> Option<&'static str> {
         if is_deleted(object) || self.terminating_namespaces.contains(text(object, "/metadata/namespace")) {
             return Some(SKIP_DELETED);
         }
@@ -187,7 +187,7 @@ impl ImportFilter {
 }
 
 /// Whether the ServiceAccount has imagePullSecrets.
-pub(super) fn has_pull_secrets(account: &Value) -> bool {
+pub(crate) fn has_pull_secrets(account: &Value) -> bool {
     account["imagePullSecrets"].as_array().is_some_and(|secrets| !secrets.is_empty())
 }
 
@@ -231,7 +231,7 @@ fn is_of_helm(name: &str) -> bool {
 
 /// The import order: CRDs before custom resources, PVs before PVCs, workloads after their configuration, and last the
 /// kinds that can reject other objects.
-pub(super) fn rank(object: &Value) -> usize {
+pub(crate) fn rank(object: &Value) -> usize {
     match text(object, "/kind") {
         "CustomResourceDefinition" => 0,
         "Namespace" => 1,
@@ -253,7 +253,7 @@ pub(super) fn rank(object: &Value) -> usize {
 }
 
 /// The object without status and server-set metadata.
-pub(super) fn cleaned(mut object: Value) -> Value {
+pub(crate) fn cleaned(mut object: Value) -> Value {
     let kind = text(&object, "/kind").to_owned();
     if let Some(members) = object.as_object_mut() {
         members.remove("status");

@@ -77,6 +77,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
         failed = server.run_until_failure(&config, joining.is_some(), &progress, &mut running, &mut local) => Err(failed),
         stopped = super::shutdown_signal() => stopped.map(|()| StopReason::Signal),
         exclusion = server.store.excluded() => Ok(StopReason::Excluded(exclusion)),
+        () = backup::restore::committed(&config.data_dir) => Ok(StopReason::Restore),
         () = server.store.failed() => Err(anyhow!(STORE_FAILED)),
         second = dual_stack::wait_until_enabled(&server.store, config.network.second) => Ok(StopReason::DualStackEnabled(second)),
     };
@@ -91,6 +92,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     server.node_threads.shutdown().await;
     match ended? {
         StopReason::Signal => Ok(ExitAction::Success),
+        StopReason::Restore => Ok(ExitAction::Restart),
         StopReason::Excluded(exclusion) => handle_exclusion(&config, exclusion),
         StopReason::DualStackEnabled(second) => {
             dual_stack::save(&config.data_dir, second).map(|()| ExitAction::Restart)
@@ -120,6 +122,8 @@ async fn join(
 enum StopReason {
     Signal,
     Excluded(Exclusion),
+    /// `rk backup restore` has committed a restore, which the next start applies.
+    Restore,
     /// The cluster became dual-stack.
     DualStackEnabled(SecondaryCidrs),
 }

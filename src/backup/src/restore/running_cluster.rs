@@ -1,0 +1,342 @@
+//! Restores namespaces and volumes into a running cluster, through the API.
+//!
+//! Missing objects are created, and existing objects stay unchanged. A volume has the maintenance annotation from before
+//! its PVC is created until all selected volumes have their data, so no pod starts with a partial state. Each step can
+//! be repeated, so running the command again completes an interrupted restore.
+
+use super::selection::{self, SavedClaim, Selection};
+use super::source::Source;
+use super::storage_dirs::StorageDirs;
+use super::{Deadline, RestoreOptions, blocking, report};
+use crate::migrate::create_objects::Importer;
+use crate::repository::{self, RepositoryOptions};
+use crate::volumes::{Cluster, Volume};
+use anyhow::{Context, bail, ensure};
+use client::Api;
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use kube::api::{Patch, PatchParams, PostParams};
+use objects::local_volumes::MAINTENANCE;
+use serde_json::json;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the command waits for a deletion to finish, or for a PVC to be bound.
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+struct Restore {
+    cluster: Cluster,
+    source: Arc<Source>,
+    storage: StorageDirs,
+    /// The node that receives the volumes.
+    node: Option<String>,
+    /// The value of the maintenance annotation.
+    reason: String,
+}
+
+pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
+    let needs_cluster = "--namespace, --volume and --volumes-of need a running cluster";
+    let cluster = Cluster::connect(&options.kubeconfig).context(needs_cluster)?;
+    let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
+    let source = Arc::new(Source::open(repository, options.backup.clone(), Some(id)).await?);
+    let (from, wanted) = (source.clone(), options.clone());
+    let selection = blocking(move || selection::select(&from, &wanted)).await?;
+    selection.notes.iter().for_each(|note| report(note));
+    let reason = format!("`rk backup restore {}` has not finished", source.short_id);
+    let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node, reason };
+
+    let losses = Box::pin(restore.check(&selection)).await?;
+    if !losses.is_empty() {
+        let warning = format!(
+            "the current data of these volumes will be permanently replaced with the backup from {:.0}:\n  {}\n\
+             Pods that use them are deleted. Their controllers, if they have any, create new pods.",
+            restore.source.time,
+            losses.join("\n  ")
+        );
+        host::terminal::confirm(&warning, options.yes)?;
+    }
+    let problems = Box::pin(restore.run(selection)).await.with_context(|| {
+        format!(
+            "the restore is incomplete, and pods wait for its volumes: run the command again, or release a volume \
+             with `kubectl annotate pv NAME {MAINTENANCE}-`; the cause"
+        )
+    })?;
+    ensure!(problems.is_empty(), "everything else is restored, but:\n  {}", problems.join("\n  "));
+    Ok(())
+}
+
+impl Restore {
+    fn volumes(&self) -> Api<PersistentVolume> {
+        Api::all(self.cluster.client().clone())
+    }
+
+    /// The PVC that has the saved name now. If it is being deleted, waits for that.
+    async fn current_claim(&self, saved: &SavedClaim) -> anyhow::Result<Option<PersistentVolumeClaim>> {
+        let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.cluster.client().clone(), &saved.namespace);
+        let deadline = Deadline::after(TIMEOUT);
+        loop {
+            let claim = claims.get_opt(&saved.name).await?;
+            if claim.as_ref().is_none_or(|claim| claim.metadata.deletion_timestamp.is_none()) {
+                return Ok(claim);
+            }
+            deadline.wait(&format!("PVC {saved} is still being deleted: delete the pods that use it")).await?;
+        }
+    }
+
+    /// The PersistentVolume that has the saved name now. If it is being deleted, waits for that.
+    async fn current_volume(&self, saved: &SavedClaim, uid: Option<&str>) -> anyhow::Result<Option<PersistentVolume>> {
+        let (deadline, name) = (Deadline::after(TIMEOUT), saved.volume_name());
+        loop {
+            let Some(volume) = self.volumes().get_opt(name).await? else { return Ok(None) };
+            match availability(&volume, saved, uid) {
+                Availability::Free => return Ok(Some(volume)),
+                Availability::Taken(other) => bail!("PersistentVolume {name} of {saved} now belongs to PVC {other}"),
+                Availability::Deleting => {
+                    let advice = "if its node is lost, delete the Node first";
+                    deadline.wait(&format!("PersistentVolume {name} is still being deleted: {advice}")).await?;
+                }
+            }
+        }
+    }
+
+    /// Checks what can be checked without a change. Returns the volumes whose current data will be lost.
+    async fn check(&self, selection: &Selection) -> anyhow::Result<Vec<String>> {
+        let namespaces: Api<Namespace> = Api::all(self.cluster.client().clone());
+        for name in &selection.namespaces {
+            let deadline = Deadline::after(TIMEOUT);
+            while namespaces.get_opt(name).await?.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
+                deadline.wait(&format!("namespace {name} is still being deleted: try again when it is gone")).await?;
+            }
+        }
+        let (mut losses, others) = (Vec::new(), self.cluster.list().await?);
+        for saved in selection.claims.iter().filter(|saved| saved.has_data) {
+            let claim = self.current_claim(saved).await?;
+            let current = match claim.as_ref().and_then(bound_volume) {
+                Some(name) => Some(self.volumes().get(name).await?),
+                None => self.current_volume(saved, uid(claim.as_ref())).await?,
+            };
+            let volume = Volume::from_object(current.as_ref().unwrap_or(&saved.volume));
+            let volume = volume.with_context(|| format!("PVC {saved} is not bound to a local volume: delete it first"))?;
+            let node = self.target_node(&volume).unwrap_or(&volume.node);
+            self.check_node(node, saved).await?;
+            if current.is_none() {
+                self.storage.containing(&volume.name, Path::new(&volume.path))?;
+                check_unused(&volume, node, &others)?;
+            } else if volume.created {
+                let pods = self.cluster.pods_using(&volume).await?.join(", ");
+                let users = if pods.is_empty() { pods } else { format!(", used by {pods}") };
+                losses.push(format!("{saved} on node {}{users}", volume.node));
+            }
+        }
+        Ok(losses)
+    }
+
+    /// The node to which a volume must move, if any.
+    fn target_node(&self, volume: &Volume) -> Option<&str> {
+        self.node.as_deref().filter(|node| !volume.shared && *node != volume.node)
+    }
+
+    async fn check_node(&self, name: &str, saved: &SavedClaim) -> anyhow::Result<()> {
+        let node = Api::<Node>::all(self.cluster.client().clone()).get_opt(name).await?;
+        ensure!(
+            node.is_some_and(|node| objects::nodes::is_ready(&node)),
+            "cannot restore volume {saved}, because node {name} is missing or not Ready: start that node, or choose \
+             another with --node"
+        );
+        Ok(())
+    }
+
+    /// Returns what could not be restored.
+    async fn run(&self, selection: Selection) -> anyhow::Result<Vec<String>> {
+        let Selection { objects, claims, .. } = selection;
+        let (mut problems, mut in_use) = (Vec::new(), Vec::new());
+        for saved in &claims {
+            let claim = self.current_claim(saved).await?;
+            match claim.as_ref().and_then(bound_volume) {
+                Some(name) if saved.has_data => in_use.push(self.cluster.get(name).await?),
+                None if saved.has_data || claim.is_none() => {
+                    problems.extend(Box::pin(self.provide_volume(saved, uid(claim.as_ref()))).await?);
+                }
+                _ => {}
+            }
+            if !saved.has_data && Volume::from_object(&saved.volume).is_some_and(|volume| volume.created) {
+                problems.push(format!("the backup has no data for volume {saved}: use --volume with another backup"));
+            }
+        }
+        // Before the objects are created, so that a pod without a controller comes back from the backup.
+        Box::pin(self.take_offline(&in_use)).await?;
+
+        let created = Box::pin(Importer::for_namespaces(self.cluster.client().clone()).send(objects)).await;
+        println!("objects: {} created, {} already existed and were not changed", created.created, created.existing);
+        for (service, why) in &created.reallocated {
+            report(&format!("{service} got another address or port: {why}"));
+        }
+        problems.extend(created.refused.iter().map(|(object, why)| format!("{object} was rejected: {why}")));
+
+        let with_data: Vec<&SavedClaim> = claims.iter().filter(|saved| saved.has_data).collect();
+        let mut volumes = Vec::new();
+        for saved in &with_data {
+            volumes.push(Box::pin(self.wait_until_bound(saved, &problems)).await?);
+        }
+        Box::pin(self.take_offline(&volumes)).await?;
+        for (saved, volume) in with_data.iter().zip(&mut volumes) {
+            Box::pin(self.write(saved, volume)).await.with_context(|| format!("restore volume {saved}"))?;
+            report(&format!("restored volume {saved} on node {}", volume.node));
+        }
+        for volume in &volumes {
+            self.cluster.end_maintenance(volume).await?;
+        }
+        Ok(problems)
+    }
+
+    /// Makes the saved PersistentVolume available to its PVC, and only to it. Returns a problem for the final report.
+    async fn provide_volume(&self, saved: &SavedClaim, uid: Option<&str>) -> anyhow::Result<Option<String>> {
+        let (name, context) = (saved.volume_name(), || format!("restore the PersistentVolume of {saved}"));
+        let annotations = if saved.has_data { json!({MAINTENANCE: self.reason}) } else { json!({}) };
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": saved.namespace,
+            "name": saved.name, "uid": uid, "resourceVersion": null});
+        if let Some(current) = self.current_volume(saved, uid).await? {
+            let metadata = json!({"uid": current.metadata.uid, "annotations": annotations});
+            let patch = Patch::Merge(json!({"metadata": metadata, "spec": {"claimRef": claim}}));
+            self.volumes().patch(name, &PatchParams::default(), &patch).await.with_context(context)?;
+            return Ok(None);
+        }
+        if !objects::local_volumes::is_local(&saved.volume) && is_deleted_with_claim(&saved.volume) {
+            return Ok(Some(format!("PVC {saved} stays Pending: its volume was deleted, and only local volumes are backed up")));
+        }
+        let mut volume = saved.volume.clone();
+        volume.spec.get_or_insert_default().claim_ref = Some(serde_json::from_value(claim)?);
+        if saved.has_data {
+            volume.metadata.annotations.get_or_insert_default().insert(MAINTENANCE.to_owned(), self.reason.clone());
+        }
+        self.volumes().create(&PostParams::default(), &volume).await.with_context(context)?;
+        Ok(None)
+    }
+
+    async fn take_offline(&self, volumes: &[Volume]) -> anyhow::Result<()> {
+        for volume in volumes {
+            self.cluster.begin_maintenance(volume, &self.reason).await?;
+        }
+        for volume in volumes {
+            self.cluster.stop_pods(volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_until_bound(&self, saved: &SavedClaim, problems: &[String]) -> anyhow::Result<Volume> {
+        let deadline = Deadline::after(TIMEOUT);
+        loop {
+            let claim = self.current_claim(saved).await?;
+            let claim = claim.with_context(|| format!("PVC {saved} was not created:\n  {}", problems.join("\n  ")))?;
+            if let Some(name) = bound_volume(&claim) {
+                return self.cluster.get(name).await;
+            }
+            deadline.wait(&format!("PVC {saved} does not bind to PersistentVolume {}", saved.volume_name())).await?;
+        }
+    }
+
+    async fn write(&self, saved: &SavedClaim, volume: &mut Volume) -> anyhow::Result<()> {
+        if let Some(node) = self.target_node(volume) {
+            *volume = Box::pin(self.cluster.reassign(volume, node)).await?;
+        }
+        let writer = Box::pin(self.cluster.writer(volume)).await?;
+        let (source, name) = (self.source.clone(), saved.volume_name().to_owned());
+        blocking(move || source.write_volume(source.record(&name).context("the backup has no such volume")?, writer)).await
+    }
+}
+
+fn uid(claim: Option<&PersistentVolumeClaim>) -> Option<&str> {
+    claim?.metadata.uid.as_deref()
+}
+
+fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let is_bound = claim.status.as_ref()?.phase.as_deref() == Some("Bound");
+    claim.spec.as_ref()?.volume_name.as_deref().filter(|_| is_bound)
+}
+
+fn is_deleted_with_claim(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
+}
+
+/// Fails if the directory of a volume that is about to be created on `node` overlaps that of an existing volume.
+fn check_unused(volume: &Volume, node: &str, others: &[Volume]) -> anyhow::Result<()> {
+    let path = Path::new(&volume.path);
+    let overlaps = |other: &&Volume| {
+        let is_same_disk = other.node == node || other.shared;
+        let is_nested = path.starts_with(&other.path) || Path::new(&other.path).starts_with(path);
+        other.name != volume.name && is_same_disk && is_nested
+    };
+    match others.iter().find(overlaps) {
+        Some(other) => bail!("the directory {} of volume {volume} is in use by volume {}", volume.path, other.name),
+        None => Ok(()),
+    }
+}
+
+/// Whether an existing PersistentVolume can be bound to a restored PVC.
+#[derive(Debug, PartialEq, Eq)]
+enum Availability {
+    Free,
+    /// It is being deleted, or will be because its PVC was deleted.
+    Deleting,
+    /// It belongs to the PVC with this namespace and name.
+    Taken(String),
+}
+
+/// `uid` is that of the PVC, if it exists.
+fn availability(volume: &PersistentVolume, saved: &SavedClaim, uid: Option<&str>) -> Availability {
+    if volume.metadata.deletion_timestamp.is_some() {
+        return Availability::Deleting;
+    }
+    let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return Availability::Free };
+    let name = format!("{}/{}", owner.namespace.as_deref().unwrap_or_default(), owner.name.as_deref().unwrap_or_default());
+    let is_released = owner.uid.as_deref().is_some_and(|owner| !owner.is_empty() && Some(owner) != uid);
+    if name != saved.to_string() {
+        Availability::Taken(name)
+    } else if is_released && is_deleted_with_claim(volume) {
+        Availability::Deleting
+    } else {
+        Availability::Free
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_is_reused_only_if_it_stays_and_has_no_other_owner() {
+        let (namespace, name) = ("shop".to_owned(), "data".to_owned());
+        let saved = SavedClaim { namespace, name, volume: PersistentVolume::default(), has_data: true };
+        let check = |policy: &str, name: &str, owner: Option<&str>, uid| {
+            let claim = json!({"namespace": "shop", "name": name, "uid": owner});
+            let volume = json!({"spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": claim}});
+            availability(&serde_json::from_value(volume).unwrap(), &saved, uid)
+        };
+        assert_eq!(check("Retain", "data", Some("old"), None), Availability::Free);
+        assert_eq!(check("Delete", "data", Some("old"), None), Availability::Deleting);
+        assert_eq!(check("Delete", "data", Some("old"), Some("new")), Availability::Deleting);
+        assert_eq!(check("Delete", "data", Some("new"), Some("new")), Availability::Free);
+        assert_eq!(check("Delete", "data", None, None), Availability::Free, "an interrupted restore created it");
+        assert_eq!(check("Retain", "logs", Some("other"), None), Availability::Taken("shop/logs".to_owned()));
+    }
+
+    #[test]
+    fn a_restored_volume_cannot_take_the_directory_of_another() {
+        let volume = |name: &str, path: &str| Volume {
+            name: name.to_owned(),
+            claim: None,
+            node: "a".to_owned(),
+            path: path.to_owned(),
+            capacity: 1,
+            created: true,
+            shared: false,
+            maintenance: None,
+        };
+        let others = [volume("other", "/v/shop/data")];
+        for path in ["/v/shop", "/v/shop/data", "/v/shop/data/inner"] {
+            assert!(check_unused(&volume("new", path), "a", &others).is_err(), "{path}");
+            check_unused(&volume("new", path), "b", &others).unwrap();
+        }
+        check_unused(&volume("new", "/v/shop/data2"), "a", &others).unwrap();
+    }
+}

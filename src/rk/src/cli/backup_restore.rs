@@ -1,0 +1,77 @@
+//! Flags of `rk backup restore`, and the step of `rk server` that applies a committed restore.
+
+use super::backups::BackupFlags;
+use super::confirmation::Confirmation;
+use super::node_flags::NodeArgs;
+use admin::kill_all::KillAllOptions;
+use anyhow::Context;
+use backup::restore::{self, PendingRestore, RestoreOptions};
+use clap::Args;
+use host::ExitAction;
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    /// Backup to restore: an ID from `rk backup list`, or latest
+    backup: String,
+    /// Restore only this namespace into the running cluster: its missing objects and its volumes; repeatable
+    #[arg(short, long, value_name = "NAMESPACE")]
+    namespace: Vec<String>,
+    /// Restore only this volume into the running cluster; repeatable
+    #[arg(long, value_name = "NAMESPACE/PVC")]
+    volume: Vec<String>,
+    /// Restore only the volumes that were on this node into the running cluster
+    #[arg(long, value_name = "NODE")]
+    volumes_of: Option<String>,
+    /// Node that receives the restored volumes [default: their own node]. When restoring the whole cluster: the node
+    /// that this machine replaces [default: the server that took the backup]
+    #[arg(long)]
+    node: Option<String>,
+    /// Directory in which the restore may create volumes, besides storage in the data directory; repeatable
+    #[arg(long, value_name = "DIRECTORY")]
+    storage_dir: Vec<PathBuf>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+impl RestoreArgs {
+    pub(super) async fn run(self, flags: BackupFlags) -> anyhow::Result<ExitAction> {
+        let Self { backup, namespace, volume, volumes_of, node, storage_dir, confirmation } = self;
+        let options = RestoreOptions {
+            backup,
+            data_dir: flags.data_dir.clone(),
+            config: flags.config.clone(),
+            kubeconfig: flags.kubeconfig.clone(),
+            namespaces: namespace,
+            volumes: volume,
+            volumes_of,
+            node,
+            storage_dirs: storage_dir,
+            yes: confirmation.yes,
+        };
+        Box::pin(restore::run(flags.repository_options(), options)).await.map(|()| ExitAction::Success)
+    }
+}
+
+/// Applies a committed restore before the server starts. Returns whether it did; the server must then restart, to read
+/// the restored configuration.
+pub(super) async fn apply_pending(node: &mut NodeArgs) -> anyhow::Result<bool> {
+    let data_dir = host::paths::real_path(&node.data_dir)?;
+    let Some(pending) = PendingRestore::open(&data_dir)? else {
+        if let Some(restored) = restore::inherited_node_name(&data_dir) {
+            if node.node_name.as_ref().is_some_and(|given| !given.eq_ignore_ascii_case(&restored)) {
+                tracing::warn!(node = %restored, "ignoring --node-name, because this machine replaces a node from a backup");
+            }
+            node.node_name = None;
+        }
+        return Ok(false);
+    };
+    // Pods must not keep using the volumes and the network of the previous state.
+    if admin::images::store_path(&data_dir).exists() {
+        let (state_dir, kubelet_dir) = (node.state_dir.clone(), node.kubelet_dir.clone());
+        let options = KillAllOptions { data_dir, state_dir, cgroup_root: node.cgroup_root.clone(), kubelet_dir };
+        admin::kill_all::run(options).await.context("stop the pods before restoring the backup")?;
+    }
+    tokio::task::spawn_blocking(move || pending.apply()).await??;
+    Ok(true)
+}
