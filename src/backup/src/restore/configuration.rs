@@ -38,6 +38,12 @@ pub(super) fn stage(
     if !install {
         return Ok(());
     }
+    if source.manifest.server_arguments.iter().any(|argument| argument.starts_with('-')) {
+        // They may contain a token, so they are not printed.
+        let path = stage.join("server-arguments");
+        files::write_private(&path, format!("{}\n", source.manifest.server_arguments.join("\n")).as_bytes())?;
+        report(&format!("the old server had command-line flags, which are not restored: see {}", path.display()));
+    }
     let mut relocated = BTreeMap::new();
     for file in other_files {
         let (old, relative) = (Path::new("/").join(&file), Path::new(RELOCATED).join(&file));

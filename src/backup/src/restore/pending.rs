@@ -27,9 +27,10 @@ pub(super) const STAGE: &str = "restore";
 /// Files in the staging directory.
 pub(super) const DATASTORE: &str = "datastore.snapshot";
 pub(super) const TOKEN: &str = "token";
-/// Directories in the staging directory, with the files for the configuration directory and for `server`.
+/// Directories in the staging directory, with the files for the configuration directory, `server` and `agent`.
 pub(super) const NEW_CONFIG: &str = "new-config";
 pub(super) const NEW_SERVER_FILES: &str = "new-server-files";
+pub(super) const NEW_AGENT_FILES: &str = "new-agent-files";
 /// The file in the data directory with the node name that this machine took over from a backup.
 const INHERITED_NAME: &str = "restored-node-name";
 /// What ties the directory `server` to one cluster, besides the datastore.
@@ -132,7 +133,7 @@ impl PendingRestore {
         for file in [DATASTORE, TOKEN] {
             drop(fs::remove_file(stage.join(file)));
         }
-        for dir in [NEW_CONFIG, NEW_SERVER_FILES] {
+        for dir in [NEW_CONFIG, NEW_SERVER_FILES, NEW_AGENT_FILES] {
             drop(fs::remove_dir_all(stage.join(dir)));
         }
         for volume in &self.plan.volumes {
@@ -155,7 +156,8 @@ impl PendingRestore {
         }
         machine_name::save(data_dir, &plan.node)?;
         snapshot::restore::apply(data_dir, &plan.node, &stage.join(DATASTORE), &token)?;
-        for (from, to) in [(NEW_SERVER_FILES, &server), (NEW_CONFIG, &plan.config_dir)] {
+        let agent = data_dir.join("agent");
+        for (from, to) in [(NEW_SERVER_FILES, &server), (NEW_AGENT_FILES, &agent), (NEW_CONFIG, &plan.config_dir)] {
             copy_missing(&stage.join(from), to).with_context(|| format!("restore the files in {}", to.display()))?;
         }
         durable::remove_file(&data_dir.join(MARKER)).context("delete the marker file")

@@ -73,6 +73,9 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
         source.read_objects(&format!("{NAMESPACES}/{namespace}.jsonl"), &mut objects, &is_selected)?;
     }
     let (objects, mut notes) = restorable(objects.list);
+    if !options.namespaces.is_empty() && !source.manifest.unlisted.is_empty() {
+        notes.push(format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
+    }
     let claims = saved_claims(source, &objects)?;
     for volume in &options.volumes {
         if !claims.iter().any(|claim| claim.has_data && claim.to_string() == *volume) {

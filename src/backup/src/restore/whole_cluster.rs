@@ -1,7 +1,7 @@
 //! Restores the whole cluster on this machine: stages and verifies everything, and commits it ([`super::pending`]).
 //! A server may be running meanwhile.
 
-use super::pending::{DATASTORE, MARKER, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
+use super::pending::{DATASTORE, MARKER, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
 use super::source::{Objects, Source};
 use super::storage_dirs::{self, STAGING, StorageDirs};
 use super::{Deadline, RestoreOptions, blocking, configuration, report};
@@ -159,6 +159,9 @@ fn stage(
     }
     source.save_files(manifest::MANIFESTS, &stage.join(NEW_SERVER_FILES).join("manifests"))?;
     source.save_files(manifest::STATIC, &stage.join(NEW_SERVER_FILES).join("static"))?;
+    if plan.node == source.manifest.server {
+        source.save_files(manifest::POD_MANIFESTS, &stage.join(NEW_AGENT_FILES).join("pod-manifests"))?;
+    }
     configuration::stage(source, &stage, data_dir, &plan.config_dir, !same_cluster)?;
     durable::sync(&stage).with_context(|| format!("sync {}", stage.display()))?;
     Ok((plan, notes))
