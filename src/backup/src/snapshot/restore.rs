@@ -167,6 +167,21 @@ fn metadata(manifest: &Manifest, file: &Path) -> anyhow::Result<SnapshotMetadata
         .with_context(|| format!("{} has invalid snapshot metadata", file.display()))
 }
 
+/// Verifies a snapshot and its token, and changes nothing. Returns whether `data_dir` belongs to the snapshot's
+/// cluster. Blocking.
+pub(crate) fn verify(data_dir: &Path, file: &Path, token: &str) -> anyhow::Result<bool> {
+    let about = metadata(&archive::verify(file)?, file)?;
+    keys::unseal(&about.keys, token, &about.ca)?;
+    // A damaged CA certificate must not prevent the restore that replaces it.
+    let own = keys::ca_hash(data_dir).ok().flatten();
+    Ok(own.is_some_and(|own| own == about.ca || keys::is_previous_ca(data_dir, &about.ca).unwrap_or(false)))
+}
+
+/// Restores a snapshot without printing anything. It can be repeated after an interruption. Blocking.
+pub(crate) fn apply(data_dir: &Path, node: &str, file: &Path, token: &str) -> anyhow::Result<()> {
+    restore(data_dir, node, file, Some(token)).map(drop)
+}
+
 fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> anyhow::Result<RestoreReport> {
     let about = metadata(&archive::verify(file)?, file)?;
     let own = keys::ca_hash(data_dir)?;
