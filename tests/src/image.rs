@@ -143,7 +143,8 @@ fn busybox_layer(paths: &[&Path]) -> Vec<u8> {
     }
     for path in paths {
         let name = path.strip_prefix("/").expect("the path is absolute");
-        let added = if path.is_dir() { layer.append_dir_all(name, path) } else { layer.append_path_with_name(path, name) };
+        let added =
+            if path.is_dir() { layer.append_dir_all(name, path) } else { layer.append_path_with_name(path, name) };
         added.unwrap_or_else(|error| panic!("add {} to the image: {error}", path.display()));
     }
     layer.into_inner().expect("finish a tar in memory")

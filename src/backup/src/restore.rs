@@ -38,6 +38,7 @@ pub struct RestoreOptions {
     pub volumes: Vec<String>,
     pub volumes_of: Option<String>,
     pub node: Option<String>,
+    pub skipped_volumes: Vec<String>,
     pub storage_dirs: Vec<PathBuf>,
     pub yes: bool,
 }

@@ -172,6 +172,7 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     toggle_damage(&repository);
     fails(restore(&[]));
     toggle_damage(&repository);
+    assert!(fails(restore(&["--skip-volume=shop/typo"])).contains("no volume shop/typo"));
     let warning = declined(restore(&[]));
     assert!(warning.contains("this machine becomes node server"), "{warning}");
     assert!(!cluster.server.data_dir().join("restore").exists());

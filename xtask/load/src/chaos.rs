@@ -94,7 +94,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Model::Simulation => ("simulation", run_seeds(args, 500, simulation::run, simulation::Tried::add)?),
         Model::Processes => ("processes", clusters(args)?),
         Model::Claims => ("claims", claims(args)?),
-        Model::Backup => return backup::run(args.rk.as_deref(), args.seed.unwrap_or(args.from), args.kills.unwrap_or(12)),
+        Model::Backup => {
+            return backup::run(args.rk.as_deref(), args.seed.unwrap_or(args.from), args.kills.unwrap_or(12));
+        }
         Model::Traffic => return traffic::run(&args.traffic, args.rk.as_deref(), &args.out),
     };
     println!("took {:.1?}", began.elapsed());

@@ -49,7 +49,13 @@ impl ImportItem {
 
 impl Importer {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, kinds: HashMap::new(), uids: HashMap::new(), restores_namespaces: false, reallocated: Vec::new() }
+        Self {
+            client,
+            kinds: HashMap::new(),
+            uids: HashMap::new(),
+            restores_namespaces: false,
+            reallocated: Vec::new(),
+        }
     }
 
     /// An importer for `rk backup restore`. It creates no cluster-scoped objects except Namespaces. If a Service's

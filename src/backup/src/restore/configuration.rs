@@ -34,7 +34,8 @@ pub(super) fn stage(
     install: bool,
 ) -> anyhow::Result<()> {
     let (config_copy, files_copy, new) = (stage.join("config"), stage.join("files"), stage.join(NEW_CONFIG));
-    let (config_files, other_files) = (source.save_files(CONFIG, &config_copy)?, source.save_files(FILES, &files_copy)?);
+    let (config_files, other_files) =
+        (source.save_files(CONFIG, &config_copy)?, source.save_files(FILES, &files_copy)?);
     if !install {
         return Ok(());
     }
@@ -63,7 +64,11 @@ pub(super) fn stage(
         let (copy, target) = (config_copy.join(&file), config_dir.join(&file));
         let Some(mut content) = read(&copy)? else { continue };
         let skipped = |why: &str| {
-            report(&format!("not restoring {}, because {why}; the backup's copy is {}", target.display(), copy.display()));
+            report(&format!(
+                "not restoring {}, because {why}; the backup's copy is {}",
+                target.display(),
+                copy.display()
+            ));
         };
         match fs::read(&target) {
             Ok(own) if own == content => continue,

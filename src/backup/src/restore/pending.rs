@@ -21,7 +21,9 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
 /// The marker file, in the data directory. It contains a [`Plan`].
-pub(super) const MARKER: &str = "restore-pending.json";
+const MARKER: &str = "restore-pending.json";
+/// The marker's name once the server has begun to apply the restore. It can then no longer be cancelled.
+const APPLYING: &str = "restore-applying.json";
 /// The staging directory, in the data directory.
 pub(super) const STAGE: &str = "restore";
 /// Files in the staging directory.
@@ -48,6 +50,8 @@ pub(super) struct Plan {
     pub(super) same_cluster: bool,
     pub(super) config_dir: PathBuf,
     pub(super) volumes: Vec<StagedVolume>,
+    /// What the user must know or do after the restore.
+    pub(super) notes: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,9 +65,17 @@ pub(super) struct StagedVolume {
 
 impl Plan {
     pub(super) fn load(data_dir: &Path) -> anyhow::Result<Option<Self>> {
-        let path = data_dir.join(MARKER);
-        let Some(text) = files::read_if_present(&path)? else { return Ok(None) };
-        serde_json::from_str(&text).map(Some).with_context(|| format!("read {}", path.display()))
+        for path in [MARKER, APPLYING].map(|name| data_dir.join(name)) {
+            if let Some(text) = files::read_if_present(&path)? {
+                return serde_json::from_str(&text).map(Some).with_context(|| format!("read {}", path.display()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether a restore is committed and not yet completely applied.
+    pub(super) fn exists(data_dir: &Path) -> bool {
+        [MARKER, APPLYING].iter().any(|name| data_dir.join(name).exists())
     }
 
     /// All staged files must be on disk.
@@ -109,7 +121,7 @@ pub struct PendingRestore {
 impl PendingRestore {
     /// Returns `None` if no restore is committed. Blocking.
     pub fn open(data_dir: &Path) -> anyhow::Result<Option<Self>> {
-        if !data_dir.join(MARKER).exists() {
+        if !Plan::exists(data_dir) {
             return Ok(None);
         }
         let lock = File::open(data_dir).and_then(|dir| dir.lock().map(|()| dir));
@@ -147,6 +159,9 @@ impl PendingRestore {
         let Self { data_dir, plan, .. } = self;
         let (stage, server) = (data_dir.join(STAGE), data_dir.join("server"));
         let token = files::read(&stage.join(TOKEN))?;
+        if data_dir.join(MARKER).exists() {
+            durable::rename(&data_dir.join(MARKER), &data_dir.join(APPLYING)).context("rename the marker file")?;
+        }
         for volume in &plan.volumes {
             volume.install(plan.started).with_context(|| format!("replace {}", volume.path.display()))?;
         }
@@ -155,12 +170,16 @@ impl PendingRestore {
             files::write_private(&data_dir.join(INHERITED_NAME), plan.node.as_bytes())?;
         }
         machine_name::save(data_dir, &plan.node)?;
-        snapshot::restore::apply(data_dir, &plan.node, &stage.join(DATASTORE), &token)?;
-        let agent = data_dir.join("agent");
-        for (from, to) in [(NEW_SERVER_FILES, &server), (NEW_AGENT_FILES, &agent), (NEW_CONFIG, &plan.config_dir)] {
-            copy_missing(&stage.join(from), to).with_context(|| format!("restore the files in {}", to.display()))?;
+        for (from, to) in [(NEW_SERVER_FILES, server), (NEW_AGENT_FILES, data_dir.join("agent"))] {
+            copy_missing(&stage.join(from), &to).with_context(|| format!("restore the files in {}", to.display()))?;
         }
-        durable::remove_file(&data_dir.join(MARKER)).context("delete the marker file")
+        // The configuration directory is read-only on some systems.
+        if let Err(error) = copy_missing(&stage.join(NEW_CONFIG), &plan.config_dir) {
+            let copies = stage.join("config");
+            tracing::error!(%error, copies = %copies.display(), "cannot restore the configuration files; copy them by hand");
+        }
+        snapshot::restore::apply(data_dir, &plan.node, &stage.join(DATASTORE), &token)?;
+        durable::remove_file(&data_dir.join(APPLYING)).context("delete the marker file")
     }
 }
 

@@ -1,7 +1,7 @@
 //! Restores namespaces and volumes into a running cluster, through the API.
 //!
 //! Missing objects are created, and existing objects stay unchanged. A volume has the maintenance annotation from before
-//! its PVC is created until all selected volumes have their data, so no pod starts with a partial state. Each step can
+//! its PVC is created until all selected volumes of its namespace have their data, so no pod starts with a partial state. Each step can
 //! be repeated, so running the command again completes an interrupted restore.
 
 use super::selection::{self, SavedClaim, Selection};
@@ -15,7 +15,7 @@ use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use kube::api::{Patch, PatchParams, PostParams};
-use objects::local_volumes::MAINTENANCE;
+use objects::local_volumes::{MAINTENANCE, SIZE};
 use serde_json::json;
 use std::path::Path;
 use std::sync::Arc;
@@ -40,28 +40,36 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
     let source = Arc::new(Source::open(repository, options.backup.clone(), Some(id)).await?);
     let (from, wanted) = (source.clone(), options.clone());
-    let selection = blocking(move || selection::select(&from, &wanted)).await?;
-    selection.notes.iter().for_each(|note| report(note));
+    let selections = blocking(move || selection::select(&from, &wanted)).await?;
     let reason = format!("`rk backup restore {}` has not finished", source.short_id);
     let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node, reason };
 
-    let losses = Box::pin(restore.check(&selection)).await?;
+    let (mut losses, volumes) = (Vec::new(), restore.cluster.list().await?);
+    for selection in &selections {
+        losses.extend(Box::pin(restore.check(selection, &volumes)).await?);
+    }
     if !losses.is_empty() {
         let warning = format!(
-            "the current data of these volumes will be permanently replaced with the backup from {:.0}:\n  {}\n\
-             Pods that use them are deleted. Their controllers, if they have any, create new pods.",
+            "this data will be permanently replaced with the backup from {:.0}:\n  {}\n\
+             Pods that use these volumes are deleted. Their controllers, if they have any, create new pods.",
             restore.source.time,
             losses.join("\n  ")
         );
         host::terminal::confirm(&warning, options.yes)?;
     }
-    let problems = Box::pin(restore.run(selection)).await.with_context(|| {
-        format!(
-            "the restore is incomplete, and pods wait for its volumes: run the command again, or release a volume \
-             with `kubectl annotate pv NAME {MAINTENANCE}-`; the cause"
-        )
-    })?;
-    ensure!(problems.is_empty(), "everything else is restored, but:\n  {}", problems.join("\n  "));
+    let mut problems = Vec::new();
+    // A failure in one namespace must not keep the applications of the others down.
+    for selection in selections {
+        let namespace = selection.namespace.clone();
+        match Box::pin(restore.run(selection)).await {
+            Ok(found) => problems.extend(found),
+            Err(error) => problems.push(format!(
+                "namespace {namespace}: {error:#}\n    Its pods may wait for their volumes: run the command again, or \
+                 release a volume with `kubectl annotate pv NAME {MAINTENANCE}-`"
+            )),
+        }
+    }
+    ensure!(problems.is_empty(), "the restore is incomplete:\n  {}", problems.join("\n  "));
     Ok(())
 }
 
@@ -100,15 +108,13 @@ impl Restore {
     }
 
     /// Checks what can be checked without a change. Returns the volumes whose current data will be lost.
-    async fn check(&self, selection: &Selection) -> anyhow::Result<Vec<String>> {
+    async fn check(&self, selection: &Selection, others: &[Volume]) -> anyhow::Result<Vec<String>> {
         let namespaces: Api<Namespace> = Api::all(self.cluster.client().clone());
-        for name in &selection.namespaces {
-            let deadline = Deadline::after(TIMEOUT);
-            while namespaces.get_opt(name).await?.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
-                deadline.wait(&format!("namespace {name} is still being deleted: try again when it is gone")).await?;
-            }
+        let (name, deadline) = (&selection.namespace, Deadline::after(TIMEOUT));
+        while namespaces.get_opt(name).await?.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
+            deadline.wait(&format!("namespace {name} is still being deleted: try again when it is gone")).await?;
         }
-        let (mut losses, others) = (Vec::new(), self.cluster.list().await?);
+        let mut losses = Vec::new();
         for saved in selection.claims.iter().filter(|saved| saved.has_data) {
             let claim = self.current_claim(saved).await?;
             let current = match claim.as_ref().and_then(bound_volume) {
@@ -116,13 +122,18 @@ impl Restore {
                 None => self.current_volume(saved, uid(claim.as_ref())).await?,
             };
             let volume = Volume::from_object(current.as_ref().unwrap_or(&saved.volume));
-            let volume = volume.with_context(|| format!("PVC {saved} is not bound to a local volume: delete it first"))?;
+            let volume =
+                volume.with_context(|| format!("PVC {saved} is not bound to a local volume: delete it first"))?;
             let node = self.target_node(&volume).unwrap_or(&volume.node);
             self.check_node(node, saved).await?;
             if current.is_none() {
                 self.storage.containing(&volume.name, Path::new(&volume.path))?;
-                check_unused(&volume, node, &others)?;
-            } else if volume.created {
+            }
+            if current.is_none() || node != volume.node {
+                check_unused(&volume, node, others)?;
+                losses.push(format!("{saved}: the directory {} on node {node}, if it exists", volume.path));
+            }
+            if current.is_some() && volume.created {
                 let pods = self.cluster.pods_using(&volume).await?.join(", ");
                 let users = if pods.is_empty() { pods } else { format!(", used by {pods}") };
                 losses.push(format!("{saved} on node {}{users}", volume.node));
@@ -148,8 +159,8 @@ impl Restore {
 
     /// Returns what could not be restored.
     async fn run(&self, selection: Selection) -> anyhow::Result<Vec<String>> {
-        let Selection { objects, claims, .. } = selection;
-        let (mut problems, mut in_use) = (Vec::new(), Vec::new());
+        let Selection { namespace, objects, claims, mut problems } = selection;
+        let mut in_use = Vec::new();
         for saved in &claims {
             let claim = self.current_claim(saved).await?;
             match claim.as_ref().and_then(bound_volume) {
@@ -167,7 +178,10 @@ impl Restore {
         Box::pin(self.take_offline(&in_use)).await?;
 
         let created = Box::pin(Importer::for_namespaces(self.cluster.client().clone()).send(objects)).await;
-        println!("objects: {} created, {} already existed and were not changed", created.created, created.existing);
+        let (new, existing) = (created.created, created.existing);
+        report(&format!(
+            "namespace {namespace}: {new} objects created, {existing} already existed and were not changed"
+        ));
         for (service, why) in &created.reallocated {
             report(&format!("{service} got another address or port: {why}"));
         }
@@ -202,7 +216,9 @@ impl Restore {
             return Ok(None);
         }
         if !objects::local_volumes::is_local(&saved.volume) && is_deleted_with_claim(&saved.volume) {
-            return Ok(Some(format!("PVC {saved} stays Pending: its volume was deleted, and only local volumes are backed up")));
+            return Ok(Some(format!(
+                "PVC {saved} stays Pending: its volume was deleted, and only local volumes are backed up"
+            )));
         }
         let mut volume = saved.volume.clone();
         volume.spec.get_or_insert_default().claim_ref = Some(serde_json::from_value(claim)?);
@@ -241,7 +257,15 @@ impl Restore {
         }
         let writer = Box::pin(self.cluster.writer(volume)).await?;
         let (source, name) = (self.source.clone(), saved.volume_name().to_owned());
-        blocking(move || source.write_volume(source.record(&name).context("the backup has no such volume")?, writer)).await
+        blocking(move || source.write_volume(source.record(&name).context("the backup has no such volume")?, writer))
+            .await?;
+        if !volume.created {
+            // Without this annotation, the volume counts as empty until its first pod starts.
+            let object = self.volumes().get(&volume.name).await?;
+            let patch = json!({"metadata": {"annotations": {SIZE: objects::local_volumes::capacity(&object)}}});
+            self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+        }
+        Ok(())
     }
 }
 
@@ -288,7 +312,8 @@ fn availability(volume: &PersistentVolume, saved: &SavedClaim, uid: Option<&str>
         return Availability::Deleting;
     }
     let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return Availability::Free };
-    let name = format!("{}/{}", owner.namespace.as_deref().unwrap_or_default(), owner.name.as_deref().unwrap_or_default());
+    let name =
+        format!("{}/{}", owner.namespace.as_deref().unwrap_or_default(), owner.name.as_deref().unwrap_or_default());
     let is_released = owner.uid.as_deref().is_some_and(|owner| !owner.is_empty() && Some(owner) != uid);
     if name != saved.to_string() {
         Availability::Taken(name)

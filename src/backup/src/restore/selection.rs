@@ -1,11 +1,11 @@
 //! Selects the objects and volumes of a backup that `--namespace`, `--volume` and `--volumes-of` name.
 
-use super::RestoreOptions;
 use super::source::{Objects, Source};
+use super::{RestoreOptions, report};
 use crate::migrate::create_objects::ImportItem;
 use crate::migrate::filter::{ImportFilter, cleaned, qualified_name, rank, text};
 use crate::repository::manifest::{NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,17 +33,18 @@ impl fmt::Display for SavedClaim {
     }
 }
 
+/// The selected part of one namespace.
 pub(super) struct Selection {
-    pub(super) namespaces: BTreeSet<String>,
+    pub(super) namespace: String,
     /// The objects to create if they are missing, in that order.
     pub(super) objects: Vec<ImportItem>,
     pub(super) claims: Vec<SavedClaim>,
-    /// What cannot be restored.
-    pub(super) notes: Vec<String>,
+    /// The selected volumes that cannot be restored.
+    pub(super) problems: Vec<String>,
 }
 
-/// Blocking.
-pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Result<Selection> {
+/// Also prints which objects are skipped. Blocking.
+pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Result<Vec<Selection>> {
     let mut namespaces: BTreeSet<String> = options.namespaces.iter().cloned().collect();
     for volume in &options.volumes {
         let (namespace, _) =
@@ -58,53 +59,92 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
     let is_saved = |namespace: &String| source.manifest.namespaces.contains(namespace);
     namespaces.extend(of_node.iter().filter_map(|record| record.namespace.clone()).filter(is_saved));
 
-    let mut objects = Objects::default();
+    for record in of_node.iter().filter(|record| !record.namespace.as_ref().is_some_and(is_saved)) {
+        report(&format!("skipping volume {}: it has no PVC", record.name));
+    }
+    if !options.namespaces.is_empty() && !source.manifest.unlisted.is_empty() {
+        report(&format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
+    }
+
+    let (mut objects, mut volumes, mut selections) = (Objects::default(), Objects::default(), Vec::new());
+    let is_candidate = |volume: &Value| namespaces.contains(text(volume, "/spec/claimRef/namespace"));
+    source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_candidate)?;
     for namespace in &namespaces {
         ensure!(is_saved(namespace), "backup {} has no namespace {namespace}", source.short_id);
         let is_whole = options.namespaces.contains(namespace);
+        let is_own = |record: &&VolumeRecord| record.namespace.as_ref() == Some(namespace);
         let is_named = |object: &Value| {
+            let name = Some(text(object, "/metadata/name"));
             options.volumes.contains(&qualified_name(object))
-                || of_node.iter().any(|record| record.name == text(object, "/spec/volumeName"))
+                || of_node.iter().copied().filter(is_own).any(|record| record.claim.as_deref() == name)
         };
         let is_selected = |object: &Value| match text(object, "/metadata/namespace") {
             "" => object["kind"] == "Namespace" && text(object, "/metadata/name") == namespace,
             own => own == namespace && (is_whole || (is_claim(object) && is_named(object))),
         };
         source.read_objects(&format!("{NAMESPACES}/{namespace}.jsonl"), &mut objects, &is_selected)?;
+        let (items, notes) = restorable(std::mem::take(&mut objects.list));
+        notes.iter().for_each(|note| report(note));
+        let has_data = |volume: &str| source.record(volume).is_some_and(|record| record.snapshot.is_some());
+        let mut claims = saved_claims(&items, &volumes.list, &has_data)?;
+        let is_of_node = |name: &str| of_node.iter().any(|record| record.name == name);
+        // A released volume of the node can name a PVC that now has another volume.
+        claims.retain(|claim| {
+            is_whole || options.volumes.contains(&claim.to_string()) || is_of_node(claim.volume_name())
+        });
+        let records =
+            source.manifest.volumes.iter().filter(is_own).filter(|record| is_whole || is_of_node(&record.name));
+        let unclaimed = records.filter(|record| !claims.iter().any(|claim| claim.volume_name() == record.name));
+        let why = "it had no PVC, or belonged to a pod";
+        let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
+        selections.push(Selection { namespace: namespace.clone(), objects: items, claims, problems });
     }
-    let (objects, mut notes) = restorable(objects.list);
-    if !options.namespaces.is_empty() && !source.manifest.unlisted.is_empty() {
-        notes.push(format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
-    }
-    let claims = saved_claims(source, &objects)?;
     for volume in &options.volumes {
-        if !claims.iter().any(|claim| claim.has_data && claim.to_string() == *volume) {
-            bail!("backup {} has no data for a local volume {volume}", source.short_id);
-        }
+        let mut claims = selections.iter().flat_map(|selection| &selection.claims);
+        ensure!(
+            claims.any(|claim| claim.has_data && claim.to_string() == *volume),
+            "backup {} has no data for a local volume {volume}",
+            source.short_id
+        );
     }
-    let unclaimed = of_node.iter().filter(|record| !claims.iter().any(|claim| claim.volume_name() == record.name));
-    notes.extend(unclaimed.map(|record| format!("volume {} is not restored, because it has no PVC", record.name)));
-    Ok(Selection { namespaces, objects, claims, notes })
+    Ok(selections)
 }
 
-fn saved_claims(source: &Source, objects: &[ImportItem]) -> anyhow::Result<Vec<SavedClaim>> {
-    let claims = objects.iter().map(|item| &item.object).filter(|object| is_claim(object));
-    let claims: BTreeMap<&str, &Value> = claims.map(|claim| (text(claim, "/spec/volumeName"), claim)).collect();
-    let mut volumes = Objects::default();
-    let is_bound = |volume: &Value| claims.contains_key(text(volume, "/metadata/name"));
-    source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_bound)?;
+/// Pairs PVCs with their volumes. The owner of a PVC can name any volume in it, so the volume must name the PVC too.
+fn saved_claims(
+    objects: &[ImportItem],
+    volumes: &[Value],
+    has_data: &dyn Fn(&str) -> bool,
+) -> anyhow::Result<Vec<SavedClaim>> {
+    let volumes: BTreeMap<&str, &Value> =
+        volumes.iter().map(|volume| (text(volume, "/metadata/name"), volume)).collect();
     let mut saved = Vec::new();
-    for volume in volumes.list {
-        let name = text(&volume, "/metadata/name").to_owned();
-        let Some(claim) = claims.get(name.as_str()) else { continue };
+    for ImportItem { uid, object } in objects.iter().filter(|item| is_claim(&item.object)) {
+        let [namespace, name, volume_name] =
+            ["/metadata/namespace", "/metadata/name", "/spec/volumeName"].map(|path| text(object, path));
+        let Some(volume) = volumes.get(volume_name) else { continue };
+        let owner = ["namespace", "name", "uid"].map(|field| text(volume, &format!("/spec/claimRef/{field}")));
+        if owner != [namespace, name, uid.as_str()] && owner != [namespace, name, ""] {
+            continue;
+        }
+        let mut volume = (*volume).clone();
+        undelete(&mut volume);
         saved.push(SavedClaim {
-            namespace: text(claim, "/metadata/namespace").to_owned(),
-            name: text(claim, "/metadata/name").to_owned(),
-            volume: serde_json::from_value(cleaned(volume)).with_context(|| format!("read PersistentVolume {name}"))?,
-            has_data: source.record(&name).is_some_and(|record| record.snapshot.is_some()),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            volume: serde_json::from_value(cleaned(volume))
+                .with_context(|| format!("read PersistentVolume {volume_name}"))?,
+            has_data: has_data(volume_name),
         });
     }
     Ok(saved)
+}
+
+/// A deleted PVC and its volume stay in use for as long as a pod runs, so backups can have their latest data.
+fn undelete(object: &mut Value) {
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata.remove("deletionTimestamp");
+    }
 }
 
 fn is_claim(object: &Value) -> bool {
@@ -113,7 +153,8 @@ fn is_claim(object: &Value) -> bool {
 
 /// Drops the objects that controllers create again, and removes the fields that the API server sets. Also returns notes
 /// about objects that cannot be restored.
-fn restorable(objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
+fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
+    objects.iter_mut().filter(|object| is_claim(object) || object["kind"] == "Namespace").for_each(undelete);
     let filter = ImportFilter::new(&objects);
     let (mut items, mut notes) = (Vec::new(), Vec::new());
     for mut object in objects {
@@ -147,6 +188,24 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn claim(namespace: &str, uid: &str) -> Value {
+        let metadata =
+            json!({"namespace": namespace, "name": "data", "uid": uid, "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": {"volumeName": "pv"}})
+    }
+
+    #[test]
+    fn a_terminating_pvc_gets_its_volume_and_no_other_pvc_does() {
+        let metadata = json!({"name": "pv", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let volume =
+            json!({"metadata": metadata, "spec": {"claimRef": {"namespace": "shop", "name": "data", "uid": "1"}}});
+        let (items, _) = restorable(vec![claim("other", "2"), claim("shop", "1"), claim("shop", "3")]);
+        assert_eq!(items.len(), 3);
+        let claims = saved_claims(&items, &[volume], &|_| true).unwrap();
+        assert_eq!(claims.iter().map(ToString::to_string).collect::<Vec<_>>(), ["shop/data"]);
+        assert_eq!(claims[0].volume.metadata.deletion_timestamp, None);
+    }
+
     #[test]
     fn keeps_what_controllers_do_not_create_again() {
         let object = |kind: &str, name: &str, owner: &str| {
@@ -163,7 +222,10 @@ mod tests {
             object("Secret", "generated", "Database"),
         ]);
         assert_eq!(items.iter().map(|item| item.uid.as_str()).collect::<Vec<_>>(), ["generated", "data-db-0", "db"]);
-        assert_eq!(items[1].object["metadata"], json!({"name": "data-db-0", "namespace": "shop", "ownerReferences": []}));
+        assert_eq!(
+            items[1].object["metadata"],
+            json!({"name": "data-db-0", "namespace": "shop", "ownerReferences": []})
+        );
         assert_eq!(items[0].object["metadata"]["ownerReferences"][0]["kind"], "Database");
         assert!(notes.len() == 1 && notes[0].contains("shop/monday"), "{notes:?}");
     }

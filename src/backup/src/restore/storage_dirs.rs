@@ -75,7 +75,8 @@ mod tests {
         assert_eq!(containing("/rk/storage/shop/data"), Ok(Path::new("/rk/storage")));
         assert_eq!(containing("/mnt/disk/a"), Ok(Path::new("/mnt/disk")));
         assert!(containing("/srv/volumes/a").unwrap_err().ends_with("--storage-dir /srv/volumes"));
-        for path in ["", "/", "rk/storage/a", "/rk/storage", "/rk/storage/", "/rk/storage2/a", "/rk/storage/../server"] {
+        for path in ["", "/", "rk/storage/a", "/rk/storage", "/rk/storage/", "/rk/storage2/a", "/rk/storage/../server"]
+        {
             assert!(containing(path).is_err(), "{path}");
         }
         assert!(containing("/mnt/.restore/a").is_err() && containing("/mnt/.before-restore-1").is_err());

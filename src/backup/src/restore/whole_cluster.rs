@@ -1,7 +1,7 @@
 //! Restores the whole cluster on this machine: stages and verifies everything, and commits it ([`super::pending`]).
 //! A server may be running meanwhile.
 
-use super::pending::{DATASTORE, MARKER, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
+use super::pending::{DATASTORE, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
 use super::source::{Objects, Source};
 use super::storage_dirs::{self, STAGING, StorageDirs};
 use super::{Deadline, RestoreOptions, blocking, configuration, report};
@@ -32,7 +32,7 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     // A freshly installed server has its own cluster ID, which must not select the backup.
     let source = Source::open(repository, options.backup.clone(), None).await?;
     let other_servers = snapshot::other_servers_warning(&data_dir).await;
-    let (was_running, notes) = blocking(move || stage_and_commit(&source, &options, &other_servers)).await?;
+    let was_running = blocking(move || stage_and_commit(&source, &options, &other_servers)).await?;
     if was_running {
         println!("the restore is committed; waiting for the server to restart");
         Box::pin(wait_for_server(&data_dir, &kubeconfig)).await?;
@@ -40,7 +40,6 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     } else {
         println!("the restore is committed; the server applies it when it starts: start or install rk now");
     }
-    notes.iter().for_each(|note| report(note));
     Ok(())
 }
 
@@ -55,12 +54,8 @@ fn check_role(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether a server was running just before the commit, and notes for the user.
-fn stage_and_commit(
-    source: &Source,
-    options: &RestoreOptions,
-    other_servers: &str,
-) -> anyhow::Result<(bool, Vec<String>)> {
+/// Returns whether a server was running just before the commit.
+fn stage_and_commit(source: &Source, options: &RestoreOptions, other_servers: &str) -> anyhow::Result<bool> {
     let data_dir = &options.data_dir;
     let is_running = || storage::archive::in_use(&local_state::store_dir(data_dir));
     let _lock = lock(data_dir)?;
@@ -69,11 +64,12 @@ fn stage_and_commit(
             pending.backup == source.id && options.node.as_ref().is_none_or(|node| *node == pending.node),
             "another restore is already committed: start the server to apply it, and then run this command again"
         );
-        return Ok((is_running()?, Vec::new()));
+        pending.notes.iter().for_each(|note| report(note));
+        return Ok(is_running()?);
     }
     let storage = StorageDirs::new(options)?;
     remove_staged(data_dir, &storage)?;
-    let (plan, notes) = match stage(source, options, &storage, other_servers) {
+    let plan = match stage(source, options, &storage, other_servers) {
         Ok(staged) => staged,
         Err(error) => {
             // The next restore removes what this leaves.
@@ -83,7 +79,7 @@ fn stage_and_commit(
     };
     let was_running = is_running()?;
     plan.commit(data_dir)?;
-    Ok((was_running, notes))
+    Ok(was_running)
 }
 
 fn lock(data_dir: &Path) -> anyhow::Result<File> {
@@ -111,7 +107,7 @@ fn stage(
     options: &RestoreOptions,
     storage: &StorageDirs,
     other_servers: &str,
-) -> anyhow::Result<(Plan, Vec<String>)> {
+) -> anyhow::Result<Plan> {
     let data_dir = &options.data_dir;
     let stage = data_dir.join(STAGE);
     startup_requirements::create_private_dir(&stage)?;
@@ -125,9 +121,19 @@ fn stage(
 
     let mut objects = Objects::default();
     source.read_objects(manifest::PERSISTENT_VOLUMES, &mut objects, &|_| true)?;
-    let volumes = objects.list.into_iter().filter_map(|object| Volume::from_object(&serde_json::from_value(object).ok()?));
+    let volumes =
+        objects.list.into_iter().filter_map(|object| Volume::from_object(&serde_json::from_value(object).ok()?));
     let has_data = |volume: &Volume| source.record(&volume.name).is_some_and(|record| record.snapshot.is_some());
-    let (own, mut notes) = select_volumes(volumes.collect(), &node, &has_data, &source.short_id);
+    let (mut own, mut notes) = select_volumes(volumes.collect(), &node, &has_data, &source.short_id);
+    for skipped in &options.skipped_volumes {
+        let index = own.iter().position(|volume| volume.to_string() == *skipped);
+        own.remove(
+            index.with_context(|| format!("--skip-volume: the backup has no volume {skipped} for node {node}"))?,
+        );
+        notes.push(format!(
+            "volume {skipped} is NOT restored, because of --skip-volume: restore it later with --volume"
+        ));
+    }
     let config_dir = std::path::absolute(&options.config)?.parent().context("--config is not a file")?.to_owned();
     let mut plan = Plan {
         backup: source.id.clone(),
@@ -136,26 +142,29 @@ fn stage(
         same_cluster,
         config_dir,
         volumes: Vec::new(),
+        notes,
     };
     for volume in &own {
         let name = volume.name.clone();
         ensure!(objects::names::dns1123_subdomain(&name).is_empty(), "the backup has the invalid volume name {name:?}");
-        let storage_dir = storage.containing(&name, Path::new(&volume.path))?.to_owned();
+        let storage_dir = storage.containing(&name, Path::new(&volume.path)).with_context(|| skip_advice(volume))?;
+        let storage_dir = storage_dir.to_owned();
         plan.volumes.push(StagedVolume { name, storage_dir, path: volume.path.clone().into() });
     }
     let replaced: Vec<&StagedVolume> = plan.volumes.iter().filter(|volume| volume.path.exists()).collect();
+    let mut previous: Vec<_> = replaced.iter().map(|volume| volume.previous_dir(plan.started)).collect();
+    previous.dedup();
+    plan.notes.extend(previous.iter().map(|dir| {
+        format!("the previous data of the volumes is kept in {}: delete it when you no longer need it", dir.display())
+    }));
+    plan.notes.iter().chain(&space_notes(source, &plan.volumes)).for_each(|note| report(note));
     if local_state::has_store(data_dir) || !replaced.is_empty() {
         terminal::confirm(&warning(&plan, source.time, replaced.len(), other_servers), options.yes)?;
     }
-    let mut previous: Vec<_> = replaced.iter().map(|volume| volume.previous_dir(plan.started)).collect();
-    previous.dedup();
-    notes.extend(previous.iter().map(|dir| {
-        format!("the previous data of the volumes is kept in {}: delete it when you no longer need it", dir.display())
-    }));
 
     for (volume, staged) in own.iter().zip(&plan.volumes) {
         report(&format!("restoring volume {volume}"));
-        stage_volume(source, volume, staged).with_context(|| format!("restore volume {volume}"))?;
+        stage_volume(source, volume, staged).with_context(|| skip_advice(volume))?;
     }
     source.save_files(manifest::MANIFESTS, &stage.join(NEW_SERVER_FILES).join("manifests"))?;
     source.save_files(manifest::STATIC, &stage.join(NEW_SERVER_FILES).join("static"))?;
@@ -164,7 +173,27 @@ fn stage(
     }
     configuration::stage(source, &stage, data_dir, &plan.config_dir, !same_cluster)?;
     durable::sync(&stage).with_context(|| format!("sync {}", stage.display()))?;
-    Ok((plan, notes))
+    Ok(plan)
+}
+
+fn skip_advice(volume: &Volume) -> String {
+    format!("cannot restore volume {volume} (to restore everything else, add --skip-volume {volume})")
+}
+
+/// Notes about storage directories that may be too small. Sparse files need less space, so that is no error.
+fn space_notes(source: &Source, volumes: &[StagedVolume]) -> Vec<String> {
+    let mut needed = BTreeMap::<&Path, u64>::new();
+    for volume in volumes {
+        let total = needed.entry(volume.storage_dir.as_path()).or_default();
+        *total = total.saturating_add(source.record(&volume.name).map_or(0, |record| record.bytes));
+    }
+    let note = |(dir, bytes): (&Path, u64)| {
+        let disk = dir.ancestors().find_map(|ancestor| nix::sys::statvfs::statvfs(ancestor).ok())?;
+        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+        let (dir, needed, available) = (dir.display(), bytes >> 20, free >> 20);
+        (bytes > free).then(|| format!("the volumes in {dir} have {needed} MiB, but only {available} MiB are free"))
+    };
+    needed.into_iter().filter_map(note).collect()
 }
 
 fn stage_volume(source: &Source, volume: &Volume, staged: &StagedVolume) -> anyhow::Result<()> {
@@ -251,12 +280,14 @@ fn warning(plan: &Plan, taken: Timestamp, replaced_volumes: usize, other_servers
 
 async fn wait_for_server(data_dir: &Path, kubeconfig: &Path) -> anyhow::Result<()> {
     let deadline = Deadline::after(RESTART_TIMEOUT);
-    while data_dir.join(MARKER).exists() {
+    while Plan::exists(data_dir) {
         deadline.wait("the server has not applied the restore yet: read its log, and restart it").await?;
     }
     let deadline = Deadline::after(RESTART_TIMEOUT);
     while let Err(error) = Box::pin(check_api(kubeconfig)).await {
-        deadline.wait(&format!("the restore is applied, but the API is not ready: {error:#}: read the server's log")).await?;
+        deadline
+            .wait(&format!("the restore is applied, but the API is not ready: {error:#}: read the server's log"))
+            .await?;
     }
     Ok(())
 }

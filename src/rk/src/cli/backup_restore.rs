@@ -27,6 +27,9 @@ pub(crate) struct RestoreArgs {
     /// that this machine replaces [default: the server that took the backup]
     #[arg(long)]
     node: Option<String>,
+    /// When restoring the whole cluster, leave out this volume; repeatable
+    #[arg(long, value_name = "NAMESPACE/PVC", conflicts_with_all = ["namespace", "volume", "volumes_of"])]
+    skip_volume: Vec<String>,
     /// Directory in which the restore may create volumes, besides storage in the data directory; repeatable
     #[arg(long, value_name = "DIRECTORY")]
     storage_dir: Vec<PathBuf>,
@@ -36,7 +39,7 @@ pub(crate) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) async fn run(self, flags: BackupFlags) -> anyhow::Result<ExitAction> {
-        let Self { backup, namespace, volume, volumes_of, node, storage_dir, confirmation } = self;
+        let Self { backup, namespace, volume, volumes_of, node, skip_volume, storage_dir, confirmation } = self;
         let options = RestoreOptions {
             backup,
             data_dir: flags.data_dir.clone(),
@@ -46,6 +49,7 @@ impl RestoreArgs {
             volumes: volume,
             volumes_of,
             node,
+            skipped_volumes: skip_volume,
             storage_dirs: storage_dir,
             yes: confirmation.yes,
         };

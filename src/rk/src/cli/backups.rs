@@ -127,6 +127,8 @@ enum BackupCommand {
         #[arg(long, hide = true)]
         scheduled: bool,
     },
+    /// Restore the whole cluster on this machine, or namespaces and volumes into the running cluster
+    Restore(super::backup_restore::RestoreArgs),
     /// List the backups in the repository
     #[command(visible_alias = "ls")]
     List {
@@ -181,6 +183,7 @@ impl BackupArgs {
                 Box::pin(repository::create(CreateOptions { repository, data_dir, config, node_name, scheduled }))
                     .await?;
             }
+            BackupCommand::Restore(args) => return Box::pin(args.run(common)).await,
             BackupCommand::List { output } => Box::pin(repository::list(common.repository_options(), output)).await?,
             BackupCommand::Verify { ids, quick } => {
                 Box::pin(repository::verify(common.repository_options(), ids, !quick)).await?;

@@ -221,16 +221,18 @@ impl Run {
         let mut restore = self.in_background(&["restore", "latest"]);
         sleep(self.random_part(usual_time));
         restore.end(Signal::SIGKILL);
-        let marker = self.cluster.server.data_dir().join("restore-pending.json");
+        let markers =
+            ["restore-pending.json", "restore-applying.json"].map(|name| self.cluster.server.data_dir().join(name));
+        let is_committed = || markers.iter().any(|marker| marker.exists());
         if after_install {
             // If the killed command has committed, the server applies the restore without it.
-            until("no restore is pending", TIMEOUT, || if marker.exists() { Err("the marker exists") } else { Ok(()) });
+            until("no restore is pending", TIMEOUT, || if is_committed() { Err("the marker exists") } else { Ok(()) });
             self.cluster.api_answers();
         }
 
         let mut restore = self.in_background(&["restore", "latest"]);
         until("the restore is committed", TIMEOUT, || {
-            let is_done = restore.ended().is_some() || (after_install && marker.exists());
+            let is_done = restore.ended().is_some() || (after_install && is_committed());
             is_done.then_some(()).ok_or("it is staging")
         });
         if !after_install {
