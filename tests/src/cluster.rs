@@ -280,6 +280,14 @@ impl Cluster {
 
     /// Like [`Cluster::agent`], but `prepare` can write files before the agent starts.
     pub fn agent_with(&mut self, name: &str, extra: &[&str], prepare: impl FnOnce(&Machine)) -> &mut Machine {
+        let machine = self.prepare_agent(name, extra);
+        prepare(machine);
+        machine.start();
+        machine
+    }
+
+    /// Prepares an agent on a new host. It is not started.
+    pub fn prepare_agent(&mut self, name: &str, extra: &[&str]) -> &mut Machine {
         let token = std::fs::read_to_string(self.server.data_dir().join("server/node-token")).expect("read the token");
         let place = self.folder.path().join(name);
         let mut arguments = vec!["agent".to_owned(), format!("--node-name={name}")];
@@ -287,10 +295,7 @@ impl Cluster {
         arguments.push(format!("--token={}", token.trim()));
         arguments.extend(directory_flags(&place));
         arguments.extend(extra.iter().map(|&flag| flag.to_owned()));
-        let mut machine = Machine::new(self.network.host(), place, arguments);
-        prepare(&machine);
-        machine.start();
-        self.agents.push(machine);
+        self.agents.push(Machine::new(self.network.host(), place, arguments));
         self.agents.last_mut().expect("just pushed")
     }
 

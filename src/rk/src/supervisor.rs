@@ -31,6 +31,7 @@ pub(crate) mod routes;
 pub(crate) mod server;
 mod serving_certificate;
 mod shutdown_kind;
+mod upgrade_routes;
 pub(crate) mod witness;
 
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,6 +1,7 @@
 //! A server's client certificate for connections to other servers. The server issues it with the cluster CA and renews
 //! it, when due, before connecting.
 
+use crate::https::HttpsClient;
 use crate::join::client::verified_tls;
 use crate::join::client_certificate::RotatingClientCert;
 use jiff::Timestamp;
@@ -58,6 +59,12 @@ impl PeerCredentials {
             *certificate = pair.cert_pem;
         }
         Ok(())
+    }
+
+    /// A client of the API server at `server` (`https://HOST:PORT`) that presents this certificate.
+    pub fn api_client(&self, server: &str) -> anyhow::Result<HttpsClient> {
+        self.refresh()?;
+        Ok(HttpsClient::new(server, self.client_tls()?).by_name())
     }
 
     /// A TLS configuration that trusts only the cluster CA and presents this certificate.

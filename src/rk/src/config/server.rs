@@ -24,7 +24,6 @@ pub(crate) struct ServerConfig {
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) state_dir: PathBuf,
-    #[expect(dead_code, reason = "the upgrade client reads it")]
     pub(crate) release_key: PathBuf,
     pub(crate) cgroup_root: String,
     pub(crate) listen: SocketAddr,

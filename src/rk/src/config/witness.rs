@@ -13,7 +13,6 @@ use std::path::PathBuf;
 pub(crate) struct WitnessConfig {
     pub(crate) options: ServerOptions,
     pub(crate) listen: SocketAddr,
-    #[expect(dead_code, reason = "the upgrade client reads it")]
     pub(crate) release_key: PathBuf,
     /// The address at which the servers reach this witness.
     pub(crate) advertise: IpAddr,

@@ -29,6 +29,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use upgrade::machine::Machine;
 
 /// This machine is a clone of a running node. The service must not restart it.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +46,7 @@ pub(crate) struct DuplicateNode {
 pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
     node_startup::check("rk agent", &mut config.node, None)?;
     let _alone = startup_requirements::lock_data_dir(&config.node.data_dir)?;
+    let machine = Machine::open(&config.node.data_dir, &config.node.release_key).await;
     runtime::open_files::raise().context("raise the open file limit")?;
     reaper::start();
     let kept = server_list::path(&config.node.data_dir);
@@ -64,7 +66,7 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
     config.node.select_address(&membership.network)?;
     // The servers' names may not have resolved earlier.
     detect_address(&mut config).await;
-    Box::pin(run_node(config, servers, kept, membership, shutdown)).await
+    Box::pin(run_node(config, servers, kept, membership, machine, shutdown)).await
 }
 
 /// Resolves on SIGTERM or SIGINT.
@@ -76,6 +78,7 @@ async fn run_node(
     servers: ServerList,
     kept: PathBuf,
     membership: Membership,
+    machine: Machine,
     mut shutdown: ShutdownSignal,
 ) -> anyhow::Result<ExitAction> {
     let presented = RotatingClientCert::new(&membership.client)?;
@@ -101,6 +104,7 @@ async fn run_node(
     worker.runtime.images().share_with(registry_mirror::peers(caller(&membership, &presented), servers.clone()));
     worker.node.serve_kubelet_port(ServingCertIssuer::ControlPlane(membership.ca_pem.clone()));
     let serving = connections::serve(caller(&membership, &presented), worker.node.clone());
+    tokio::spawn(upgrade_worker(machine, &worker.node, &servers, caller(&membership, &presented)).run(stop.clone()));
     let (name, data_dir) = (config.node.name.clone(), config.node.data_dir.display().to_string());
     let own = watch::Sender::new(config.node.ip);
     tokio::spawn(address::follow(
@@ -144,6 +148,23 @@ async fn run_node(
         return Ok(ExitAction::Success);
     }
     Ok(next)
+}
+
+fn upgrade_worker(
+    machine: Machine,
+    node: &node::Node,
+    servers: &ServerList,
+    caller: ClientFactory,
+) -> upgrade::cluster::Worker {
+    let (node, servers) = (node.clone(), servers.clone());
+    upgrade::cluster::Worker {
+        machine,
+        client: Some(node.client().clone()),
+        servers: upgrade::cluster::Servers::new(move || servers.candidates(), caller),
+        cache: None,
+        runs_node: true,
+        local_problem: Box::new(move || node.problem()),
+    }
 }
 
 /// Opens the offline cache, or removes it if offline start is disabled. A failure does not stop the node.

@@ -42,7 +42,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 const RAFT_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Further joins get 503. Each join costs a datastore round trip.
 const MAX_CONCURRENT_JOINS: usize = 64;
-const ADMINISTRATORS: &str = "system:masters";
+pub(super) const ADMINISTRATORS: &str = "system:masters";
 
 #[derive(Clone)]
 pub(crate) struct Routes {
@@ -322,7 +322,7 @@ fn server_name(user: &User) -> Option<&str> {
 }
 
 /// The name in the Raft membership, if the user is a server or a witness.
-fn member_name(user: &User) -> Option<&str> {
+pub(super) fn member_name(user: &User) -> Option<&str> {
     server_name(user).or_else(|| witness::member_name(&user.name, &user.groups))
 }
 
@@ -382,7 +382,7 @@ fn membership_response<T: Serialize>(outcome: Result<T, join_api::MembershipErro
     }
 }
 
-fn status_response(status: StatusCode, message: &str) -> Response<Body> {
+pub(super) fn status_response(status: StatusCode, message: &str) -> Response<Body> {
     // Respond with a `Status`, so that kubectl shows the message.
     let reason = match status {
         StatusCode::UNAUTHORIZED => "Unauthorized",

@@ -6,6 +6,7 @@ mod local_node;
 mod node_connection;
 mod open_datastore;
 mod startup;
+mod upgrades;
 
 use self::local_node::{LocalNode, NodeSignals};
 use super::address_change::AddressUpdater;
@@ -198,6 +199,7 @@ struct Server {
     ingresses: IngressServer,
     policies: AdminPolicyServer,
     snapshots: Snapshotter,
+    upgrades: Arc<upgrade::cluster::Routes>,
     tokens: ClusterTokens,
     keys: ClusterKeys,
     token_flags: tokens::TokenFlags,
@@ -225,16 +227,18 @@ impl Server {
             stop: running.stop.clone(),
         };
         config.network.exempt_from_proxies();
+        let started = Box::pin(self.start_upgrade_worker(config, &running.stop)).await;
         let control_plane = async {
             self.start_control_plane(config, joining, progress, running).await?;
             api_started.cancel();
             anyhow::Ok(())
         };
         let node = self.node_threads.enter(Box::pin(self.start_node(config, joining, progress, signals, local)));
-        match tokio::try_join!(control_plane, node) {
-            Ok(_) => std::future::pending().await,
-            Err(error) => error,
+        if let Err(error) = tokio::try_join!(control_plane, node) {
+            return error;
         }
+        started.get_or_init(|| local.worker.as_ref().map(|worker| worker.node.clone()));
+        std::future::pending().await
     }
 
     async fn start_control_plane(

@@ -1,6 +1,7 @@
 //! `rk server --witness`: a Raft voter and nothing else. It restarts itself to use new certificates or a new address.
 
 use super::heap_trim;
+use super::upgrade_routes::other_servers;
 use crate::address;
 use crate::config::witness::WitnessConfig;
 use crate::process::notify;
@@ -20,6 +21,8 @@ use std::time::Duration;
 use storage::{Exclusion, Member, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use upgrade::cluster::Worker;
+use upgrade::machine::Machine;
 
 /// The log that a witness retains for a server that was down.
 const RETAINED_LOG_BYTES: u64 = 128 << 20;
@@ -46,6 +49,15 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     let stop = CancellationToken::new();
     tokio::spawn(listener.clone().serve(tokio::net::TcpListener::from_std(port).context("register the listener")?));
     tokio::spawn(heap_trim::trim_periodically(stop.clone()));
+    let upgrades = Worker {
+        machine: Machine::open(&options.data_dir, &config.release_key).await,
+        client: None,
+        servers: other_servers(&store, &credentials, &peers, &me),
+        cache: None,
+        runs_node: false,
+        local_problem: Box::new(|| None),
+    };
+    tokio::spawn(upgrades.run(stop.clone()));
     let own = watch::Sender::new(config.advertise);
     let mut moved = own.subscribe();
     if let Some(source) = config.address_source.clone() {

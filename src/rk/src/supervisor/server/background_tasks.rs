@@ -58,6 +58,8 @@ impl Server {
             }
         };
         let vip = self.vip.changes();
+        let upgrades = self.upgrades.clone();
+        let name = config.name.clone();
         let candidate = Candidate::new(&self.store, &config.name, stop);
         let timing = settings.fast_failover.map_or_else(Timing::default, |_| controllers::FastFailover::ELECTION);
         vec![
@@ -66,6 +68,7 @@ impl Server {
                     (controllers.clone(), watched.clone(), settings.clone(), ca.clone());
                 let reports = ingresses.clone().report(reporter.clone(), leading.clone());
                 let findings = policies.clone().report(reporter.clone(), leading.clone());
+                let rollouts = Box::pin(upgrades.clone().coordinate(name.clone(), leading.clone()));
                 let vip = vip.clone();
                 // The controllers get the CA bundle and the virtual IP at startup, so restart them when one changes.
                 let controllers = authority.clone().restart_on_ca_change(leading, move |turn| {
@@ -73,7 +76,7 @@ impl Server {
                     run_controllers(client.clone(), informers.clone(), settings, vip.clone(), turn)
                 });
                 async move {
-                    tokio::join!(controllers, reports, findings);
+                    tokio::join!(controllers, reports, findings, rollouts);
                 }
             }),
             candidate.run(leader_election::SCHEDULER, Timing::default(), scheduler.clone(), move |leading| {
@@ -118,6 +121,7 @@ impl Server {
                 "the admin network policy CRDs",
                 stop.clone(),
             )),
+            self.start_upgrade_routes(stop),
             tokio::spawn(helm_charts::define(own.clone(), config.helm_image.is_some(), stop.clone())),
             tokio::spawn(manifests::apply_with_retry(own, classes, "the GPU DeviceClasses", stop.clone())),
         ]

@@ -13,6 +13,7 @@ use crate::supervisor::dialer::KubeletDialer;
 use crate::supervisor::pod_index_server::PodIndexServer;
 use crate::supervisor::routes::{PREFIX, Routes};
 use crate::supervisor::serving_certificate::ServingCertificate;
+use crate::supervisor::upgrade_routes::{UpgradeRoutes, other_servers};
 use crate::web::dashboard::{self, Pages};
 use crate::web::static_files::{self, StaticFiles};
 use anyhow::Context;
@@ -39,6 +40,7 @@ use pki::Ca;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use storage::{ClusterId, Member, Store, StoreThread};
+use upgrade::cluster::ReleaseCache;
 
 /// Awaits `work`, and logs once if it is slow.
 async fn await_with_warning<F: Future + Unpin>(what: &str, mut work: F) -> F::Output {
@@ -119,6 +121,7 @@ impl Server {
             settings,
         };
         let server = Self {
+            upgrades: upgrade_routes(config, &informers, &registration),
             vip: ApiVip::new(config, port, &store, &api, &serving),
             store,
             thread,
@@ -188,6 +191,9 @@ impl Server {
         };
         let (dialer, snapshots) = (self.dialer.clone(), self.snapshots.clone());
         let directory = PodIndexServer::new(self.informers.clone(), config.network_policies);
+        // The first matching prefix wins.
+        let upgrades = UpgradeRoutes { routes: self.upgrades.clone(), store: self.store.clone() };
+        self.api.add_route(upgrade::cluster::PREFIX, Arc::new(upgrades));
         self.api.add_route(
             PREFIX,
             Arc::new(Routes::new(
@@ -207,6 +213,15 @@ impl Server {
             self.api.front_page(dashboard::PREFIX);
         }
     }
+}
+
+fn upgrade_routes(
+    config: &ServerConfig,
+    informers: &Informers,
+    own: &SelfRegistration,
+) -> Arc<upgrade::cluster::Routes> {
+    let peers = other_servers(&own.store, &own.credentials, &own.peers, &own.me);
+    upgrade::cluster::Routes::new(informers.clone(), ReleaseCache::new(&config.data_dir, &config.release_key), peers)
 }
 
 /// The keys for encrypting Secrets at rest.
