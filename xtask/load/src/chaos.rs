@@ -1,10 +1,11 @@
 //! `cargo xtask chaos`: runs the store's power failure, simulation and multi-process tests over many seeds. A failing
 //! seed is printed and its trace is written to a file. A seed reproduces power failures exactly, and simulations almost
-//! always (ADR 0009). The `claims`, `traffic` and `backup` models inject faults into the real executable.
+//! always (ADR 0009). The `claims`, `traffic`, `backup` and `upgrade` models run the real executable.
 
 mod backup;
 mod pvcs;
 pub(crate) mod traffic;
+mod upgrades;
 
 use std::fmt::Debug;
 use std::fs;
@@ -28,7 +29,7 @@ pub(crate) struct Args {
     /// What to run.
     #[arg(long, value_enum, default_value = "power-cut")]
     model: Model,
-    /// Number of seeds [default: 10,000 for power cuts, 500 for clusters].
+    /// Number of seeds [default: 10,000 for power cuts, 500 for clusters, 20 for upgrades].
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed.
@@ -43,7 +44,7 @@ pub(crate) struct Args {
     /// With `--model claims` or `backup`: the number of times that rk is killed [default: 200 and 12].
     #[arg(long)]
     kills: Option<u64>,
-    /// With `--model claims`, `traffic` or `backup`: the executable [default: built with `cargo build --release -p rk`].
+    /// For the models that run rk: the executable [default: built with `cargo build --release -p rk`].
     #[arg(long)]
     rk: Option<PathBuf>,
     /// With claims: the parent of the server's directory, which is kept on failure.
@@ -81,6 +82,8 @@ enum Model {
     Traffic,
     /// PostgreSQL under write load is backed up and restored on a wiped machine, while rk is killed.
     Backup,
+    /// Upgrades and rollbacks of three servers and an agent, one of which is killed or loses power at a random step.
+    Upgrade,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -98,6 +101,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             return backup::run(args.rk.as_deref(), args.seed.unwrap_or(args.from), args.kills.unwrap_or(12));
         }
         Model::Traffic => return traffic::run(&args.traffic, args.rk.as_deref(), &args.out),
+        Model::Upgrade => {
+            let (first, count) = args.seed.map_or((args.from, args.seeds.unwrap_or(20)), |seed| (seed, 1));
+            return upgrades::run(args.rk.as_deref(), first..first.saturating_add(count));
+        }
     };
     println!("took {:.1?}", began.elapsed());
     if failed.is_empty() {
