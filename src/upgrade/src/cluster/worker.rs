@@ -159,28 +159,37 @@ impl Worker {
             };
             if !prepared {
                 instructions.mark_changed();
-            } else if instruction.admitted
-                && let Some((rollout, executable)) = staged.take()
+            } else if instruction.admitted && Box::pin(self.restart(&instruction, &mut staged, &mut instructions)).await
             {
-                // A new instruction must not interrupt this, or the machine could restart while it reports `Staged`.
-                let report = new_report(&instruction, MachinePhase::Upgrading, String::new());
-                if let Err(error) = self.post(RESTART, json_line(&report)).await {
-                    tracing::debug!(error = format!("{error:#}"), "cannot start the upgrade yet; retrying");
-                    staged = Some((rollout, executable));
-                    tokio::time::sleep(HEALTH_INTERVAL).await;
-                    instructions.mark_changed();
-                    continue;
-                }
-                let timeout = Duration::from_secs(instruction.health_timeout_seconds);
-                let Err(error) = Box::pin(self.machine.start_trial(executable, &rollout, timeout)).await else {
-                    return;
-                };
-                tokio::select! {
-                    () = self.report(&instruction, MachinePhase::Failed, format!("{error:#}")) => {}
-                    _ = instructions.changed() => instructions.mark_changed(),
-                }
+                return;
             }
         }
+    }
+
+    /// Starts the trial of the staged executable, and returns whether it has started. A new instruction must not
+    /// interrupt this, or the machine could restart while it reports `Staged`.
+    async fn restart(
+        &self,
+        instruction: &Instruction,
+        staged: &mut StagedFor,
+        instructions: &mut watch::Receiver<Option<Instruction>>,
+    ) -> bool {
+        let Some((rollout, executable)) = staged.take() else { return false };
+        let report = new_report(instruction, MachinePhase::Upgrading, String::new());
+        if let Err(error) = self.post(RESTART, json_line(&report)).await {
+            tracing::debug!(error = format!("{error:#}"), "cannot start the upgrade yet; retrying");
+            *staged = Some((rollout, executable));
+            tokio::time::sleep(HEALTH_INTERVAL).await;
+            instructions.mark_changed();
+            return false;
+        }
+        let timeout = Duration::from_secs(instruction.health_timeout_seconds);
+        let Err(error) = self.machine.start_trial(executable, &rollout, timeout).await else { return true };
+        tokio::select! {
+            () = self.report(instruction, MachinePhase::Failed, format!("{error:#}")) => {}
+            _ = instructions.changed() => instructions.mark_changed(),
+        }
+        false
     }
 
     /// Stages the release if necessary, and reports the result.
