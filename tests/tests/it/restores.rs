@@ -61,7 +61,7 @@ fn backup(server: &Machine, arguments: &[&str]) -> Command {
 }
 
 fn ok(mut command: Command) -> String {
-    check(&mut command, None).unwrap_or_else(|error| panic!("{error:#}"))
+    check(&mut command, None).expect("the command succeeds")
 }
 
 fn fails(mut command: Command) -> String {

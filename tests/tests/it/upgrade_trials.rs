@@ -63,7 +63,7 @@ impl Site {
 
     fn upgrade(&self, release: &Release, flags: &[&str]) {
         let mut command = self.rk(&["upgrade", "--no-wait", "--from"]);
-        check(command.arg(&release.directory).args(flags), None).unwrap_or_else(|error| panic!("{error:#}"));
+        check(command.arg(&release.directory).args(flags), None).expect("the command succeeds");
     }
 
     /// Waits for the end of the rollout, and returns the plan's phase and message.
