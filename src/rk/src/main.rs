@@ -16,9 +16,7 @@ mod web;
 
 use anyhow::Context;
 use host::{ExitAction, terminal};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use process::threads;
-use std::os::unix::process::CommandExt;
+use process::{exec, threads};
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -42,26 +40,24 @@ fn main() -> ExitCode {
         return status;
     }
     runtime::bound_heap();
-    let open_files = getrlimit(Resource::RLIMIT_NOFILE);
+    exec::remember_limits();
     let outcome = run(expand_crictl_alias(args));
-    // rk raises its limit. After an exec, it must find the original limit again, because containers get that one.
-    if let Err(error) = open_files.and_then(|(soft, hard)| setrlimit(Resource::RLIMIT_NOFILE, soft, hard)) {
-        tracing::debug!(%error, "cannot restore the open file limit");
+    if let Err(error) = &outcome {
+        let message = terminal::sanitize_lines(&client::format_error(&**error));
+        upgrade::machine::note_exit_error(&message);
+        eprintln!("rk: {message}");
     }
-    if let Some(status) = outcome.is_ok().then(upgrade::machine::continue_after_stop).flatten() {
+    if let Some(status) = exec::continue_upgrade(outcome.is_ok()) {
         return status;
     }
     match outcome {
         Ok(ExitAction::Success) => ExitCode::SUCCESS,
         Ok(ExitAction::Failure) => ExitCode::FAILURE,
         Ok(ExitAction::Restart) => {
-            eprintln!("rk: cannot restart itself: {}", reexec());
+            eprintln!("rk: cannot restart itself: {}", exec::restart());
             ExitCode::FAILURE
         }
         Err(error) => {
-            let message = terminal::sanitize_lines(&client::format_error(&*error));
-            upgrade::machine::note_exit_error(&message);
-            eprintln!("rk: {message}");
             // The systemd unit does not restart rk after this exit status.
             let excluded = error.is::<membership::members::bootstrap::ServerRemoved>()
                 || error.is::<storage::Exclusion>()
@@ -97,14 +93,6 @@ fn run(args: Vec<std::ffi::OsString>) -> anyhow::Result<ExitAction> {
     let outcome = runtime.block_on(command.run());
     runtime.shutdown_timeout(threads::SHUTDOWN_TIMEOUT);
     outcome
-}
-
-/// Re-executes rk with the same arguments. Returns only on failure.
-fn reexec() -> std::io::Error {
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_else(|| "rk".into());
-    // This path works even if the executable was replaced on disk.
-    std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Setup of the rk process: logging, async runtimes, startup progress and systemd notification.
+//! Setup of the rk process: logging, async runtimes, startup progress, systemd notification and restarts.
 
+pub(crate) mod exec;
 pub(crate) mod logging;
 pub(crate) mod notify;
 pub(crate) mod progress;

@@ -50,7 +50,7 @@ async fn shutdown_signal() -> anyhow::Result<()> {
     });
     tokio::select! {
         finished = signalled => finished?,
-        () = upgrade::machine::stop_requested() => {}
+        () = upgrade::machine::stop_requested() => crate::process::exec::limit_stop_for_upgrade()?,
     }
     Ok(())
 }

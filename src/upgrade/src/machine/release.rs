@@ -21,7 +21,9 @@ pub const MAX_CHECKSUM_BYTES: u64 = 1 << 20;
 pub const ARCHITECTURES: [&str; 3] = ["amd64", "arm64", "ppc64le"];
 /// The `e_machine` value of the ELF header for each of [`ARCHITECTURES`].
 const ELF_MACHINES: [u16; 3] = [0x3e, 0xb7, 0x15];
-/// The space that must stay free after an executable is written.
+/// Below this share of free space, a node evicts pods by default.
+const EVICTION_PERCENT: u128 = 5;
+/// The space that must stay free above the eviction threshold after an executable is written.
 const RESERVE_BYTES: u64 = 32 << 20;
 
 /// This machine's architecture, as releases name it.
@@ -166,16 +168,21 @@ pub fn check_free_space(directory: &Path, bytes: u64) -> anyhow::Result<()> {
     let usage = nix::sys::statvfs::statvfs(existing)
         .with_context(|| format!("cannot read the free space of {}", directory.display()))?;
     let free = u128::from(usage.blocks_available()) * u128::from(usage.fragment_size());
-    // A rollback writes no executable, and must also work on a disk that is almost full.
-    let needed = if bytes == 0 { 0 } else { u128::from(bytes) + u128::from(RESERVE_BYTES) };
+    let needed = needed_space(bytes, u128::from(usage.blocks()) * u128::from(usage.fragment_size()));
     ensure!(
         free >= needed,
-        "{} has {} MiB free, but the upgrade needs {} MiB: free some disk space",
+        "{} has {} MiB free, but the upgrade needs {} MiB, including a reserve that prevents the eviction of pods: \
+         free some disk space",
         directory.display(),
         free >> 20,
         needed.div_ceil(1 << 20)
     );
     Ok(())
+}
+
+fn needed_space(bytes: u64, capacity: u128) -> u128 {
+    // A rollback writes no executable, and must also work on a disk that is almost full.
+    if bytes == 0 { 0 } else { u128::from(bytes) + capacity * EVICTION_PERCENT / 100 + u128::from(RESERVE_BYTES) }
 }
 
 #[cfg(test)]
@@ -261,7 +268,8 @@ pub(super) mod tests {
     #[test]
     fn reports_a_lack_of_disk_space() {
         let directory = std::env::temp_dir().join("not/created/yet");
-        check_free_space(&directory, 1).unwrap();
+        check_free_space(&directory, 0).unwrap();
+        assert_eq!(needed_space(60 << 20, 16_000 << 20) >> 20, 60 + 800 + 32);
         assert!(check_free_space(&directory, u64::MAX).unwrap_err().to_string().contains("free some disk space"));
     }
 }

@@ -46,11 +46,12 @@ pub fn cancel_restart() {
     CANCELLED.store(true, Ordering::Relaxed);
 }
 
-/// Called after a graceful stop. Returns the exit status if an upgrade requested the stop, or starts the trial.
-pub fn continue_after_stop() -> Option<ExitCode> {
+/// Called after the stop. Returns the exit status if an upgrade requested the stop, or starts the trial. A version that
+/// cannot stop cleanly can be replaced, but is not installed.
+pub fn continue_after_stop(stopped_cleanly: bool) -> Option<ExitCode> {
     Some(match REQUEST.get().filter(|_| !CANCELLED.load(Ordering::Relaxed))? {
-        Request::Confirm => ExitCode::from(watchdog::EXIT_HEALTHY),
-        Request::Fail => ExitCode::from(watchdog::EXIT_FAILED),
+        Request::Confirm if stopped_cleanly => ExitCode::from(watchdog::EXIT_HEALTHY),
+        Request::Confirm | Request::Fail => ExitCode::from(watchdog::EXIT_FAILED),
         Request::Trial(data_dir) => {
             // The exec releases the memory, the locks and the sockets of this process.
             let mut arguments = std::env::args_os();
