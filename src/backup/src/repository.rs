@@ -7,6 +7,7 @@
 //!
 //! `rustic_core` implements the format. Its calls block, and so do the methods of [`Repository`].
 
+mod ambiguous_blobs;
 mod archive;
 mod backend;
 mod catalog;

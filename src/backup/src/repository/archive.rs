@@ -10,19 +10,18 @@ use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile, SnapshotId};
 use rustic_core::{BackupOptions, FileType, ReadSource, ReadSourceEntry, RusticResult};
 use std::ffi::OsString;
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Instant;
 use transfer::{Entry, Kind, Time};
 
-/// After this much new data, the index is loaded again, so that the next volume is deduplicated against that data.
-const RELOAD_AFTER_BYTES: u64 = 1 << 20;
 /// The estimated peak memory for one entry of a directory, without its names, and for each MiB of a file. restic
 /// stores a directory as one blob, which is in memory as nodes, as JSON, and for the parent snapshot.
 const ENTRY_BYTES: u64 = 1500;
 const BYTES_PER_MIB: u64 = 200;
-/// How the blob of a directory starts.
-const TREE_PREFIX: &[u8] = b"{\"nodes\":[";
+const MAX_NAME_BYTES: usize = 255;
 
 /// An entry, with the reader of its content. The root directory is first, and the order is depth first by name.
 pub(super) type Files = Box<dyn Iterator<Item = io::Result<(Entry, Box<dyn Read + Send>)>> + Send>;
@@ -45,9 +44,10 @@ impl Failure {
 /// Saves the snapshots of one backup. Blocking.
 pub(super) struct Archiver {
     pub(super) session: Session,
+    /// `None` if blobs were added since it was loaded.
     index: Option<Arc<Indexed>>,
-    /// The size of the blobs that were added since the index was loaded.
-    unindexed_bytes: u64,
+    /// The time at which reading the current volume fails.
+    pub(super) deadline: Option<Instant>,
     /// The limit for the memory of the directories that are open at one time.
     pub(super) memory_limit: u64,
     /// How much the repository has grown.
@@ -58,14 +58,10 @@ impl Archiver {
     pub(super) fn new(session: Session) -> anyhow::Result<Self> {
         let memory_limit = nix::sys::sysinfo::sysinfo().context("read the memory size")?.ram_total() / 4;
         let index = Some(Arc::new(session.load_index()?));
-        Ok(Self { session, index, unindexed_bytes: 0, memory_limit, added_bytes: 0 })
+        Ok(Self { session, index, deadline: None, memory_limit, added_bytes: 0 })
     }
 
-    /// Returns the index. It is loaded again if more than `tolerated` bytes were added since the last time.
-    fn index(&mut self, tolerated: u64) -> anyhow::Result<Arc<Indexed>> {
-        if self.unindexed_bytes > tolerated {
-            (self.index, self.unindexed_bytes) = (None, 0);
-        }
+    fn index(&mut self) -> anyhow::Result<Arc<Indexed>> {
         let index = self.index.take().map_or_else(|| self.session.load_index().map(Arc::new), Ok)?;
         Ok(self.index.insert(index).clone())
     }
@@ -79,24 +75,27 @@ impl Archiver {
         parent: Option<SnapshotId>,
         files: Files,
     ) -> Result<SnapshotFile, Failure> {
-        let is_known = |parent| self.session.catalog.snapshots.iter().any(|snapshot| snapshot.id == parent);
-        let tolerated = if parent.is_none_or(is_known) { RELOAD_AFTER_BYTES } else { 0 };
-        let index = self.index(tolerated).map_err(Failure::Repository)?;
+        let index = self.index().map_err(Failure::Repository)?;
         let mut options = BackupOptions::default().no_scan(true);
+        // This makes `rustic_core` 0.13 compare inodes, because its condition is inverted. Without the comparison, the
+        // files of two swapped directories could look unchanged.
+        options.parent_opts.ignore_inode = true;
         options.parent_opts.force = parent.is_none();
         options.parent_opts.parents = parent.map(catalog::hex).into_iter().collect();
         let progress = Arc::new(Progress {
             backend: self.session.backend.clone(),
             error: OnceLock::new(),
             files: AtomicU64::new(0),
-            has_tree_content: AtomicBool::new(false),
+            deadline: self.deadline,
         });
         let source = Source::new(root, files, self.memory_limit, &progress);
         let saved = index.archive(&options, &source, snapshot, &[root.to_owned()]);
         drop(index);
         let saved = self.session.written(saved).map_err(Failure::Repository)?;
         let summary = saved.summary.clone().unwrap_or_default();
-        self.unindexed_bytes += summary.data_added;
+        if summary.data_added > 0 {
+            self.index = None;
+        }
         self.added_bytes += summary.data_added_packed;
         if let Some(error) = progress.error.get() {
             return Err(Failure::Source(anyhow!("{error}")));
@@ -105,11 +104,14 @@ impl Archiver {
         if listed != processed {
             return Err(Failure::Source(anyhow!("only {processed} of {listed} files were saved")));
         }
-        if progress.has_tree_content.load(Ordering::Relaxed) {
-            let index = self.index(0).map_err(Failure::Repository)?;
-            check_blobs(&index, &saved).context("a blob was not saved; try again").map_err(Failure::Source)?;
-        }
         Ok(saved)
+    }
+
+    /// Checks that all blobs of a snapshot exist. If a part of a file has the content of a directory's blob,
+    /// `rustic_core` may save only one of the two. The next backup then adds the other.
+    pub(super) fn check(&mut self, snapshot: &SnapshotFile) -> Result<(), Failure> {
+        let index = self.index().map_err(Failure::Repository)?;
+        check_blobs(&index, snapshot).context("the saved data is incomplete; try again").map_err(Failure::Source)
     }
 
     /// Writes the snapshot of the last [`Archiver::archive`] call.
@@ -118,8 +120,6 @@ impl Archiver {
     }
 }
 
-/// Checks that all blobs of a snapshot exist. If a file and a directory have the same content, `rustic_core` may save
-/// only one of the two blobs. The next backup then adds the other.
 fn check_blobs(index: &Arc<Indexed>, snapshot: &SnapshotFile) -> anyhow::Result<()> {
     for entry in read::walk(index.clone(), read::root(snapshot.tree)) {
         for id in entry?.1.content.iter().flatten() {
@@ -136,13 +136,15 @@ struct Progress {
     error: OnceLock<String>,
     /// The number of entries other than directories.
     files: AtomicU64,
-    /// Whether a file starts like the blob of a directory.
-    has_tree_content: AtomicBool,
+    deadline: Option<Instant>,
 }
 
 impl Progress {
     /// `rustic_core` continues to read after an error, so the source has to stop.
     fn has_failed(&self) -> bool {
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            self.error.get_or_init(|| "it took longer than --backup-volume-timeout".into());
+        }
         self.error.get().is_some() || self.backend.has_failed()
     }
 }
@@ -167,7 +169,7 @@ impl Source {
             let path: PathBuf = root.iter().chain(&entry.path).collect();
             let node = node(&path, &entry);
             progress.files.fetch_add(u64::from(!node.is_dir()), Ordering::Relaxed);
-            let open = node.is_file().then(|| Content { reader, offset: 0, progress: progress.clone() });
+            let open = node.is_file().then(|| Content { reader, progress: progress.clone() });
             Some(ReadSourceEntry { path, node, open })
         });
         Self(Mutex::new(Some(Box::new(parent.into_iter().chain(entries.fuse()).map(Ok)))))
@@ -191,7 +193,6 @@ impl ReadSource for Source {
 /// Records the errors of a file's reader.
 struct Content {
     reader: Box<dyn Read + Send>,
-    offset: usize,
     progress: Arc<Progress>,
 }
 
@@ -200,16 +201,11 @@ impl Read for Content {
         if self.progress.has_failed() {
             return Err(io::Error::other("the backup has failed"));
         }
-        let length = self.reader.read(buffer).inspect_err(|error| {
+        self.reader.read(buffer).inspect_err(|error| {
             if error.kind() != io::ErrorKind::Interrupted {
                 self.progress.error.get_or_init(|| error.to_string());
             }
-        })?;
-        if self.offset == 0 && buffer[..length].starts_with(TREE_PREFIX) {
-            self.progress.has_tree_content.store(true, Ordering::Relaxed);
-        }
-        self.offset = self.offset.saturating_add(length);
-        Ok(length)
+        })
     }
 }
 
@@ -223,6 +219,7 @@ struct OpenDirectories {
 
 impl OpenDirectories {
     fn add(&mut self, entry: &Entry) -> anyhow::Result<()> {
+        ensure!(entry.path.as_os_str().len() <= read::MAX_PATH_BYTES, "a path is longer than 4095 bytes");
         let unexpected = || format!("the list of files has an unexpected entry {:?}", entry.path);
         if self.levels.is_empty() {
             ensure!(entry.path.as_os_str().is_empty() && entry.kind == Kind::Directory, unexpected());
@@ -232,7 +229,8 @@ impl OpenDirectories {
                 self.memory -= memory;
             }
             let (_, last, memory) = self.levels.last_mut().with_context(unexpected)?;
-            ensure!(name > last.as_os_str(), unexpected());
+            let is_valid = name.len() <= MAX_NAME_BYTES && read::is_file_name(name.as_bytes());
+            ensure!(is_valid && name > last.as_os_str(), unexpected());
             name.clone_into(last);
             let link = if let Kind::Symlink(target) = &entry.kind { target.as_os_str().len() } else { 0 };
             let xattrs: usize = entry.xattrs.iter().map(|(name, value)| name.len() + value.len() + 32).sum();
@@ -299,10 +297,10 @@ fn node(path: &Path, entry: &Entry) -> Node {
         links: if entry.kind == Kind::Directory { 0 } else { entry.links },
         ..Metadata::default()
     };
-    // The type of an attribute is not exported, so it is built through serde.
+    // The type of an attribute is not exported, so it is built through serde. Its name must be UTF-8.
     let attribute = |(name, value): &(OsString, Vec<u8>)| {
         let value = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, value);
-        serde_json::from_value(serde_json::json!({"name": name.to_string_lossy(), "value": value})).ok()
+        serde_json::from_value(serde_json::json!({"name": name.to_str()?, "value": value})).ok()
     };
     meta.extended_attributes = entry.xattrs.iter().filter_map(attribute).collect();
     Node::new_node(path.file_name().unwrap_or_default(), node_type, meta)
@@ -382,6 +380,27 @@ mod tests {
         assert_eq!(archive(&mut archiver, None, cut).unwrap_err().to_string(), "connection lost");
     }
 
+    #[test]
+    fn a_file_with_another_inode_is_read_again() {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut archiver = Archiver::new(session(temporary.path())).unwrap();
+        let with_inode = |inode| vec![Entry { inode, ..file("a") }];
+        let first = archive(&mut archiver, None, files(with_inode(1), true)).unwrap();
+        assert!(archiver.check(&first).is_ok());
+        archive(&mut archiver, Some(first.id), files(with_inode(1), false)).unwrap();
+        let error = archive(&mut archiver, Some(first.id), files(with_inode(2), false)).unwrap_err();
+        assert_eq!(error.to_string(), "disk error");
+    }
+
+    #[test]
+    fn reading_stops_at_the_deadline() {
+        let temporary = tempfile::tempdir().unwrap();
+        let mut archiver = Archiver::new(session(temporary.path())).unwrap();
+        archiver.deadline = Some(Instant::now());
+        let error = archive(&mut archiver, None, files(vec![file("a")], true)).unwrap_err();
+        assert!(error.to_string().contains("--backup-volume-timeout"), "{error}");
+    }
+
     fn check(entries: &[Entry], memory_limit: u64) -> anyhow::Result<()> {
         let mut open = OpenDirectories { levels: Vec::new(), memory: 0, memory_limit };
         std::iter::once(&directory("")).chain(entries).try_for_each(|entry| open.add(entry))
@@ -392,6 +411,7 @@ mod tests {
         for paths in [["b", "a"], ["a", "a"], ["a", "a/b"], ["a", "../b"], ["a", "/b"], ["a", ""], ["a", ".."]] {
             assert!(check(&paths.map(file), u64::MAX).is_err(), "{paths:?}");
         }
+        assert!(check(&[file("a\0")], u64::MAX).is_err() && check(&[file(&"a".repeat(256))], u64::MAX).is_err());
     }
 
     #[test]

@@ -5,14 +5,14 @@ use super::catalog::Backup;
 use super::retention::Retention;
 use super::session::{Access, Opened, Session, Target};
 use super::store::Full;
-use super::{Repository, RepositoryOptions, blocking, cluster_id, format_size};
+use super::{Repository, RepositoryOptions, ambiguous_blobs, blocking, cluster_id, format_size};
 use crate::snapshot::options::Output;
 use crate::volumes::Cluster;
 use anyhow::{Context, ensure};
 use host::terminal::{confirm, format_table, sanitize_line};
 use jiff::tz::TimeZone;
-use rustic_core::repofile::{BlobType, IndexFile, SnapshotId};
-use rustic_core::{BlobId, CheckOptions, LimitOption};
+use rustic_core::repofile::SnapshotId;
+use rustic_core::{CheckOptions, LimitOption};
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -204,11 +204,7 @@ fn remove(session: &Session, backups: &[Backup], clusters: &BTreeSet<&str>, yes:
 /// Deletes the data that no snapshot of any program uses, and returns its size. With `repack`, it also rewrites files
 /// that are partly unused, which needs free space.
 fn free_data(session: &Session, repository: &Opened, repack: bool) -> anyhow::Result<u64> {
-    ensure!(
-        !has_ambiguous_blob(repository)?,
-        "a saved file has the same content as restic's encoding of a directory, which rk cannot prune safely: run \
-         `restic prune`"
-    );
+    ambiguous_blobs::pin(session, repository)?;
     // The exclusive lock makes it safe to delete at once.
     let mut options = rustic_core::PruneOptions::default().instant_delete(true);
     if !repack {
@@ -221,17 +217,6 @@ fn free_data(session: &Session, repository: &Opened, repack: bool) -> anyhow::Re
     Ok(freed)
 }
 
-/// Whether an ID names both a tree blob and a data blob. `rustic_core` would delete one of them as a duplicate.
-fn has_ambiguous_blob(repository: &Opened) -> anyhow::Result<bool> {
-    let mut blobs: Vec<(BlobId, bool)> = Vec::new();
-    for file in repository.stream_files::<IndexFile>().map_err(from_rustic)? {
-        let (_, index) = file.map_err(from_rustic)?;
-        blobs.extend(index.packs.iter().flat_map(|pack| &pack.blobs).map(|blob| (blob.id, blob.tpe == BlobType::Tree)));
-    }
-    blobs.sort_unstable();
-    Ok(blobs.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -241,20 +226,24 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn does_not_prune_when_a_file_equals_a_directory_blob() {
+    fn pruning_keeps_a_file_that_equals_a_directory_blob_until_neither_is_used() {
         let temporary = tempfile::tempdir().unwrap();
         let mut archiver = Archiver::new(session(temporary.path())).unwrap();
         // The first snapshot has an empty directory, and the second has a file with that directory's encoding.
-        for entry in [directory("a"), transfer::Entry { kind: transfer::Kind::File, size: 13, ..directory("a") }] {
-            assert_eq!(free_data(&archiver.session, &archiver.session.connect().unwrap(), true).unwrap(), 0);
+        let file = transfer::Entry { kind: transfer::Kind::File, size: 13, ..directory("a") };
+        let ids = [directory("a"), file].map(|entry| {
             let content = || -> Box<dyn Read + Send> { Box::new(&b"{\"nodes\":[]}\n"[..]) };
             let files = [Ok((directory(""), content())), Ok((entry, content()))];
             let saved = archiver.archive(SnapshotFile::default(), Path::new("/a"), None, Box::new(files.into_iter()));
             assert!(saved.is_ok());
-            archiver.commit().unwrap();
-        }
-        let error = free_data(&archiver.session, &archiver.session.connect().unwrap(), true).unwrap_err();
-        assert!(error.to_string().contains("restic prune"), "{error}");
+            archiver.commit().unwrap()
+        });
+        let (session, repository) = (&archiver.session, archiver.session.connect().unwrap());
+        free_data(session, &repository, true).unwrap();
+        repository.check(CheckOptions::default().read_data(true)).unwrap().is_ok().unwrap();
+        repository.delete_snapshots(&ids).unwrap();
+        free_data(session, &repository, true).unwrap();
+        assert_eq!(session.backend.store.list(crate::repository::store::DATA).unwrap(), []);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 /// Holds the cluster state during a backup.
@@ -34,13 +35,15 @@ pub struct CreateOptions {
     pub data_dir: PathBuf,
     pub config: PathBuf,
     pub node_name: Option<String>,
+    /// The time limit for reading one volume.
+    pub volume_timeout: Duration,
     /// Whether the server started this backup. It then records failures itself.
     pub scheduled: bool,
 }
 
 /// Creates a backup, and records the result in the status ConfigMap. A partial backup is an error.
 pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
-    let CreateOptions { repository, data_dir, config, node_name, scheduled } = options;
+    let CreateOptions { repository, data_dir, config, node_name, volume_timeout, scheduled } = options;
     let kubeconfig = repository.kubeconfig.clone();
     let target = Target::resolve(repository).await?;
     host::startup_requirements::require_root("rk backup create")?;
@@ -57,8 +60,18 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
     let inputs = ServerInputs::load(&data_dir)?;
     let inputs = inputs.unwrap_or(ServerInputs { config: std::path::absolute(config)?, ..ServerInputs::default() });
     let (location, client, started) = (target.location().to_owned(), cluster.client().clone(), Timestamp::now());
-    let run =
-        Run { cluster, id, server, data_dir, kubeconfig, inputs, token, staging: staging.path.clone(), scheduled };
+    let run = Run {
+        cluster,
+        id,
+        server,
+        data_dir,
+        kubeconfig,
+        inputs,
+        token,
+        staging: staging.path.clone(),
+        volume_timeout,
+        scheduled,
+    };
     let result = target.interruptible().run(Box::pin(run.run(target))).await;
     drop(staging);
     let recorded = match &result {
@@ -131,6 +144,7 @@ struct Run {
     inputs: ServerInputs,
     token: String,
     staging: PathBuf,
+    volume_timeout: Duration,
     scheduled: bool,
 }
 
@@ -156,10 +170,8 @@ impl Run {
         blocking(move || self.save(archiver, &volumes, exported, directory, &runtime)).await
     }
 
-    /// Lists the volumes, and writes the datastore snapshot, the token and the objects to the staging directory.
+    /// Writes the datastore snapshot, the token and the objects to the staging directory, and lists the volumes.
     async fn stage(&self) -> anyhow::Result<(Vec<Volume>, Exported)> {
-        // The volumes come first, so that the datastore snapshot has the PersistentVolume of each.
-        let volumes = self.cluster.list().await?;
         let directory = staged(&self.staging, manifest::ROOT);
         let (saved, exported) = tokio::join!(
             Box::pin(save_api::save_in(&self.kubeconfig, &directory)),
@@ -168,7 +180,10 @@ impl Run {
         fs::rename(saved?, staged(&self.staging, manifest::DATASTORE)).context("rename the datastore snapshot")?;
         ensure!(read_token(&self.data_dir)? == self.token, "the server token was rotated during the backup: try again");
         pki::files::write_private(&staged(&self.staging, manifest::TOKEN), self.token.as_bytes())?;
-        Ok((volumes, exported?))
+        // The volumes come last, so that none gets its directory unnoticed before the datastore snapshot.
+        let (exported, mut volumes) = (exported?, self.cluster.list().await?);
+        volumes.retain(|volume| exported.volumes.contains(&volume.name));
+        Ok((volumes, exported))
     }
 
     /// The snapshot that all snapshots of this backup start from.
@@ -222,6 +237,7 @@ impl Run {
         if problem.is_some() {
             snapshot.tags.add(PARTIAL_TAG.to_owned());
         }
+        archiver.deadline = None;
         let files = self.cluster_files(records, exported, repository)?;
         let saved = archiver.archive(snapshot, Path::new(manifest::ROOT), None, files).map_err(Failure::into_error)?;
         let id = archiver.commit()?;
@@ -310,6 +326,8 @@ impl Run {
         if let Some(reason) = &volume.maintenance {
             return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
         }
+        archiver.deadline = Instant::now().checked_add(self.volume_timeout);
+        let added_before = archiver.added_bytes;
         let reader = runtime.block_on(self.cluster.reader(volume)).map_err(Failure::Source)?;
         let pass = |archiver: &mut Archiver, parent| {
             let opener = reader.clone();
@@ -325,6 +343,10 @@ impl Run {
         let parent = archiver.session.catalog.parent(&self.id, &root.to_string_lossy());
         let first = pass(archiver, parent)?;
         let settled = reader.settle().map_err(|error| Failure::Source(error.into()))?;
-        if settled.changed { pass(archiver, Some(first.id)) } else { Ok(first) }
+        let snapshot = if settled.changed { pass(archiver, Some(first.id))? } else { first };
+        if archiver.added_bytes > added_before {
+            archiver.check(&snapshot)?;
+        }
+        Ok(snapshot)
     }
 }

@@ -227,7 +227,7 @@ fn decode(key: &MasterKey, content: &[u8]) -> anyhow::Result<LockFile> {
 
 /// restic's encryption, which `rustic_core` does not export: the nonce, the AES-256-CTR ciphertext, and its
 /// Poly1305-AES MAC.
-fn encrypt(key: &MasterKey, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
+pub(super) fn encrypt(key: &MasterKey, plain: &[u8]) -> anyhow::Result<Vec<u8>> {
     let nonce: [u8; BLOCK] = ring::rand::generate(&ring::rand::SystemRandom::new())
         .ok()
         .context("the system random number generator failed")?

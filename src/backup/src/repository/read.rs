@@ -15,7 +15,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
-const MAX_PATH_BYTES: usize = 4095;
+pub(super) const MAX_PATH_BYTES: usize = 4095;
 
 impl Repository {
     pub(crate) fn manifest(&self, backup: &Backup) -> anyhow::Result<Manifest> {
@@ -100,15 +100,19 @@ fn children(indexed: &Indexed, node: &Node) -> anyhow::Result<Vec<Node>> {
     if !node.is_dir() {
         return Ok(Vec::new());
     }
-    let id = node.subtree.context("a directory has no tree")?;
-    let Tree { nodes } = serde_json::from_slice(&blob(indexed, BlobType::Tree, *id)?).context("a tree is damaged")?;
+    let nodes = tree(indexed, node.subtree.context("a directory has no tree")?)?;
     for name in nodes.iter().map(Node::name) {
         ensure!(is_file_name(name.as_bytes()), "a directory contains the invalid name {name:?}");
     }
     Ok(nodes)
 }
 
-fn is_file_name(name: &[u8]) -> bool {
+pub(super) fn tree(indexed: &Indexed, id: TreeId) -> anyhow::Result<Vec<Node>> {
+    let Tree { nodes } = serde_json::from_slice(&blob(indexed, BlobType::Tree, *id)?).context("a tree is damaged")?;
+    Ok(nodes)
+}
+
+pub(super) fn is_file_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/') && !name.contains(&0)
 }
 

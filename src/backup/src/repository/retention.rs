@@ -1,7 +1,9 @@
-//! Decides which backups of a cluster to keep. Only complete backups count, so partial ones never displace them.
+//! Decides which backups of a cluster to keep. Complete and partial backups are counted separately, so a partial
+//! backup never displaces a complete one. Partial backups expire once a newer backup is complete.
 
 use super::catalog::Backup;
 use jiff::tz::TimeZone;
+use std::collections::HashSet;
 use std::str::FromStr;
 
 /// The name of each rule, and the format of the period from which it keeps the newest backup.
@@ -13,8 +15,6 @@ const RULES: [(&str, Option<&str>); 6] = [
     ("monthly", Some("%Y %m")),
     ("yearly", Some("%Y")),
 ];
-/// The number of partial backups that are kept while no newer backup is complete.
-const PARTIAL_BACKUPS: usize = 3;
 
 /// A retention policy, such as `7` or `last=3,daily=7,monthly=12`. It keeps at least one backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,28 +46,26 @@ impl std::fmt::Display for Retention {
 impl Retention {
     /// The backups of `cluster` to delete. `backups` is sorted newest first.
     pub(super) fn expired(&self, backups: &[Backup], cluster: &str, zone: &TimeZone) -> Vec<Backup> {
-        let (mut left, mut periods) = (self.0, [const { String::new() }; RULES.len()]);
-        let (mut partial_left, mut expired) = (PARTIAL_BACKUPS, Vec::new());
-        for backup in backups.iter().filter(|backup| backup.cluster == cluster) {
-            let mut is_kept = false;
-            if backup.partial {
-                is_kept = partial_left > 0;
-                partial_left = partial_left.saturating_sub(1);
-            } else {
-                partial_left = 0;
-                let time = backup.time.to_zoned(zone.clone());
-                for (((_, format), left), previous) in RULES.iter().zip(&mut left).zip(&mut periods) {
-                    let period = format.map_or_else(|| backup.id.clone(), |format| time.strftime(format).to_string());
-                    if *left > 0 && period != *previous {
-                        (*left, *previous, is_kept) = (*left - 1, period, true);
-                    }
+        let own = || backups.iter().filter(|backup| backup.cluster == cluster);
+        let mut kept = self.kept(&mut own().filter(|backup| !backup.partial), zone);
+        kept.extend(self.kept(&mut own().take_while(|backup| backup.partial), zone));
+        own().filter(|backup| !kept.contains(&backup.id)).cloned().collect()
+    }
+
+    /// The IDs of the backups that a rule keeps.
+    fn kept(&self, backups: &mut dyn Iterator<Item = &Backup>, zone: &TimeZone) -> HashSet<String> {
+        let (mut left, mut periods, mut kept) = (self.0, [const { String::new() }; RULES.len()], HashSet::new());
+        for backup in backups {
+            let time = backup.time.to_zoned(zone.clone());
+            for (((_, format), left), previous) in RULES.iter().zip(&mut left).zip(&mut periods) {
+                let period = format.map_or_else(|| backup.id.clone(), |format| time.strftime(format).to_string());
+                if *left > 0 && period != *previous {
+                    (*left, *previous) = (*left - 1, period);
+                    kept.insert(backup.id.clone());
                 }
             }
-            if !is_kept {
-                expired.push(backup.clone());
-            }
         }
-        expired
+        kept
     }
 }
 
@@ -101,7 +99,8 @@ mod tests {
     #[test]
     fn partial_backups_never_displace_the_last_complete_one() {
         let backups = "03-09T00p 03-08T00p 03-07T00p 03-06T00p 03-05T00 03-04T00p 03-03T00";
-        assert_eq!(kept("1", backups), "03-09T00p 03-08T00p 03-07T00p 03-05T00");
+        assert_eq!(kept("1", backups), "03-09T00p 03-05T00");
+        assert_eq!(kept("daily=3", backups), "03-09T00p 03-08T00p 03-07T00p 03-05T00 03-03T00");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use super::cluster_files::ServerInputs;
 use super::retention::Retention;
 use super::status::{self, SCHEDULED_BY, SCHEDULED_REPOSITORY, Status};
-use super::store::Address;
+use super::store::{Address, IS_FULL};
 use super::{blocking, create, password};
 use crate::snapshot::options::S3Options;
 use crate::snapshot::settings::parse_schedule_flag;
@@ -35,6 +35,8 @@ const ELECTION: Timing =
 const PAUSE: Duration = Duration::from_secs(60);
 /// The shortest delay after a failed backup.
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
+/// A partial backup is repeated once, this long after its due time. Each attempt runs the hooks of all volumes.
+const PARTIAL_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(1);
 /// The longest sleep, because the clock may be set in the meantime.
 const MAX_SLEEP: Duration = Duration::from_secs(30 * 60);
 /// How long a child process gets to remove its lock.
@@ -47,6 +49,7 @@ pub struct BackupScheduleOptions {
     pub repository: Option<String>,
     pub password_file: Option<PathBuf>,
     pub retention: Retention,
+    pub volume_timeout: Duration,
     pub inputs: ServerInputs,
     pub kubeconfig: PathBuf,
 }
@@ -77,7 +80,15 @@ struct Job {
 
 impl BackupSchedule {
     pub fn resolve(options: BackupScheduleOptions, s3: &S3Options) -> anyhow::Result<Self> {
-        let BackupScheduleOptions { schedule, repository, password_file, retention, mut inputs, kubeconfig } = options;
+        let BackupScheduleOptions {
+            schedule,
+            repository,
+            password_file,
+            retention,
+            volume_timeout,
+            mut inputs,
+            kubeconfig,
+        } = options;
         inputs.files.extend(password_file.iter().chain(&s3.s3_endpoint_ca).cloned());
         inputs.files = inputs.files.iter().filter_map(|path| std::path::absolute(path).ok()).collect();
         inputs.config = std::path::absolute(&inputs.config).context("--config")?;
@@ -108,6 +119,7 @@ impl BackupSchedule {
         ];
         let mut environment: Vec<_> =
             environment.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        environment.push(("RK_BACKUP_VOLUME_TIMEOUT", format!("{}s", volume_timeout.as_secs()).into()));
         environment.push(("RK_S3_TIMEOUT", s3.s3_timeout.clone().into()));
         Ok(Self { inputs, job: Some(Job { text, schedule, repository, retention, environment }) })
     }
@@ -214,25 +226,30 @@ impl Job {
     }
 
     async fn back_up(&self, client: &Client, stop: &CancellationToken) {
+        match self.create_and_prune(stop).await {
+            Ok(()) => tracing::info!(repository = self.repository, "scheduled backup complete"),
+            Err(_) if stop.is_cancelled() => {}
+            Err(error) => {
+                stop.run_until_cancelled(self.report(client, format!("{error:#}"))).await;
+            }
+        }
+    }
+
+    async fn create_and_prune(&self, stop: &CancellationToken) -> anyhow::Result<()> {
         let created = self.child(&["create", "--scheduled", "--retry-lock=30m"], stop).await;
-        // After a failure, keep the uploaded data, so that the next attempt continues with it.
-        let mut pruned = Ok(());
-        if created.as_ref().err().is_none_or(|error| error.to_string().contains(create::IS_PARTIAL)) {
-            let keep = format!("--keep={}", self.retention);
-            pruned = self.child(&["prune", "--yes", "--retry-lock=10m", &keep], stop).await;
+        // After other failures, keep the uploaded data, so that the next attempt continues with it.
+        let message = created.as_ref().err().map(ToString::to_string);
+        if message.is_some_and(|message| !message.contains(create::IS_PARTIAL) && !message.contains(IS_FULL)) {
+            return created;
         }
-        if stop.is_cancelled() {
-            return;
-        }
-        let Err(error) = created.and(pruned.context("the backup is complete, but the retention failed")) else {
-            tracing::info!(repository = self.repository, "scheduled backup complete");
-            return;
-        };
-        let error = format!("{error:#}");
+        let keep = format!("--keep={}", self.retention);
+        let pruned = self.child(&["prune", "--yes", "--retry-lock=10m", &keep], stop).await;
+        created.and(pruned.context("the backup is complete, but the retention failed"))
+    }
+
+    async fn report(&self, client: &Client, error: String) {
         tracing::error!(repository = self.repository, error, "the scheduled backup failed");
-        if let Some(Err(error)) =
-            stop.run_until_cancelled(status::record_failure(client, &self.repository, &error)).await
-        {
+        if let Err(error) = status::record_failure(client, &self.repository, &error).await {
             tracing::warn!(error = format!("{error:#}"), "cannot record the failed backup");
         }
     }
@@ -277,7 +294,13 @@ fn next_attempt(status: &Status, now: Timestamp, zone: &TimeZone) -> Timestamp {
     let Some(failed) = status.time(keys::LAST_FAILURE_TIME).filter(|failed| (due..=now).contains(failed)) else {
         return due;
     };
-    let retry = failed.checked_add(failed.duration_since(due).max(MIN_RETRY_DELAY)).unwrap_or(now);
+    let late = failed.duration_since(due);
+    let is_partial = status.get(keys::LAST_FAILURE_MESSAGE).is_some_and(|text| text.contains(create::IS_PARTIAL));
+    let retry = match is_partial {
+        false => failed.checked_add(late.max(MIN_RETRY_DELAY)).unwrap_or(now),
+        true if late < PARTIAL_RETRY_DELAY => due.checked_add(PARTIAL_RETRY_DELAY).unwrap_or(now),
+        true => Timestamp::MAX,
+    };
     status.schedule().and_then(|schedule| schedule.next(failed, zone)).map_or(retry, |slot| slot.min(retry))
 }
 
@@ -344,5 +367,15 @@ mod tests {
         assert_eq!(retry("02T03:01"), time("02T03:06"));
         assert_eq!(retry("02T04:00"), time("02T05:00"));
         assert_eq!(retry("09T12:00"), time("10T03:00"));
+    }
+
+    #[test]
+    fn a_partial_backup_is_repeated_once() {
+        let mut status = daily();
+        status.set(keys::LAST_FAILURE_MESSAGE, &format!("backup 1 {} a volume is missing", create::IS_PARTIAL));
+        for (failed, expected) in [("02T03:01", "02T04:00"), ("02T04:01", "03T03:00")] {
+            status.set_time(keys::LAST_FAILURE_TIME, time(failed));
+            assert_eq!(next_attempt(&status, time(failed), &TimeZone::UTC), time(expected));
+        }
     }
 }

@@ -20,6 +20,9 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 const TEMPORARY: &str = "tmp";
 const DIRECTORIES: [&str; 6] = [DATA, INDEX, KEYS, LOCKS, SNAPSHOTS, TEMPORARY];
 
+/// The part of the error by which the schedule recognizes a full repository.
+pub(super) const IS_FULL: &str = "is full:";
+
 /// The limit for one read, so that a damaged repository cannot exhaust the memory.
 const MAX_READ_BYTES: u64 = 512 << 20;
 /// Data files leave this much space free, because deleting backups needs space for a lock and a new index.
@@ -69,7 +72,7 @@ impl std::fmt::Display for Address {
 
 /// The repository's file system has no space for a file.
 #[derive(Debug, thiserror::Error)]
-#[error("the repository {} is full: free some space, or delete backups with `rk backup prune`", .0.display())]
+#[error("the repository {} {} free some space, or delete backups with `rk backup prune`", .0.display(), IS_FULL)]
 pub(super) struct Full(PathBuf);
 
 /// All methods block. Do not call them in an async task.

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const DEFAULT_RETENTION: &str = "last=3,daily=7,weekly=4";
+const DEFAULT_VOLUME_TIMEOUT: &str = "6h";
 
 /// The server's flags for scheduled backups.
 #[derive(Debug, Args)]
@@ -34,12 +35,21 @@ pub(crate) struct BackupScheduleArgs {
     /// yearly
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, help_heading = heading::BACKUPS)]
     pub(crate) backup_retention: Retention,
+    /// Time limit for backing up one volume; a volume that takes longer makes the backup partial
+    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
+    #[arg(help_heading = heading::BACKUPS)]
+    pub(crate) backup_volume_timeout: Duration,
 }
 
 /// Validates a server's backup flags, and collects the files that a backup needs to start that server again.
 pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
-    let BackupScheduleArgs { backup_schedule, backup_repository, backup_password_file, backup_retention } =
-        &args.backups;
+    let BackupScheduleArgs {
+        backup_schedule,
+        backup_repository,
+        backup_password_file,
+        backup_retention,
+        backup_volume_timeout,
+    } = &args.backups;
     let optional = [
         &args.node.token_file,
         &args.agent_token_file,
@@ -62,6 +72,7 @@ pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
         repository: backup_repository.clone(),
         password_file: backup_password_file.clone(),
         retention: *backup_retention,
+        volume_timeout: *backup_volume_timeout,
         inputs,
         kubeconfig: args.write_kubeconfig.clone(),
     };
@@ -75,6 +86,10 @@ pub(crate) struct BackupArgs {
     /// The default of `prune --keep`, which the configuration file sets
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, hide = true)]
     backup_retention: Retention,
+    /// Time limit for backing up one volume; a volume that takes longer makes the backup partial
+    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
+    #[arg(global = true)]
+    backup_volume_timeout: Duration,
     #[command(subcommand)]
     command: BackupCommand,
 }
@@ -174,14 +189,21 @@ enum BackupCommand {
 
 impl BackupArgs {
     pub(super) async fn run(self) -> anyhow::Result<ExitAction> {
-        let Self { common, backup_retention, command } = self;
+        let Self { common, backup_retention, backup_volume_timeout: volume_timeout, command } = self;
         logging::start(0, logging::Format::Text)?;
         match command {
             BackupCommand::Create { scheduled } => {
                 let (data_dir, config) = (common.data_dir.clone(), common.config.clone());
                 let (node_name, repository) = (common.node_name.clone(), common.repository_options());
-                Box::pin(repository::create(CreateOptions { repository, data_dir, config, node_name, scheduled }))
-                    .await?;
+                Box::pin(repository::create(CreateOptions {
+                    repository,
+                    data_dir,
+                    config,
+                    node_name,
+                    volume_timeout,
+                    scheduled,
+                }))
+                .await?;
             }
             BackupCommand::Restore(args) => return Box::pin(args.run(common)).await,
             BackupCommand::List { output } => Box::pin(repository::list(common.repository_options(), output)).await?,

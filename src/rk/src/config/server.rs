@@ -196,10 +196,8 @@ impl ServerConfig {
             ..ClusterFlags::ranges(cluster_cidr, service_cidr)
         };
         let settings = cluster_settings(&cluster_flags, &node, !server.is_empty())?;
-        ensure!(
-            !demo || settings.network.pods.is_built_in(),
-            "--demo needs the built-in pod network: remove --network"
-        );
+        let is_built_in = settings.network.pods.is_built_in();
+        ensure!(!demo || is_built_in, "--demo needs the built-in pod network: remove --network");
         let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
         let mut config = Self {
             name: node.name.clone(),
