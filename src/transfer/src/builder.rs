@@ -44,9 +44,8 @@ struct OpenFile {
 impl TreeBuilder {
     pub(crate) fn new(work: &WorkDir) -> io::Result<TreeBuilder> {
         let root = open_root(&work.path)?;
-        let mut name = std::ffi::OsString::from(".links");
-        name.push(work.path.file_name().unwrap_or_default());
-        let links = work.path.join(name);
+        // The volume's owner must not be able to take this name.
+        let links = work.path.join(format!(".links-{:016x}", rand::random::<u64>()));
         fs::create_dir(&links).map_err(failed("create", &links))?;
         let (dir, space) = (root.try_clone()?, SpaceGuard::new(work));
         Ok(TreeBuilder { root, ancestors: Vec::new(), dir, file: None, links, space, totals: Totals::default() })
@@ -54,7 +53,7 @@ impl TreeBuilder {
 
     pub(crate) fn add(&mut self, entry: Entry) -> io::Result<()> {
         self.close_file()?;
-        self.space.add(BLOCK_BYTES as u64)?;
+        self.space.add((BLOCK_BYTES + entry.xattr_bytes()) as u64)?;
         self.totals.entries += 1;
         if self.ancestors.is_empty() {
             if entry.kind != Kind::Directory || !entry.path.as_os_str().is_empty() {
@@ -79,7 +78,11 @@ impl TreeBuilder {
     fn create(&mut self, entry: Entry, to: &Path) -> io::Result<()> {
         let first_link = (entry.links > 1 && entry.kind != Kind::Directory).then(|| self.links.join(entry.identity()));
         if let Some(first) = first_link.as_ref().filter(|first| first.symlink_metadata().is_ok()) {
-            fs::hard_link(first, to)?;
+            match fs::hard_link(first, to) {
+                // The file has the most links that the file system allows, so the temporary one becomes its last.
+                Err(error) if error.kind() == io::ErrorKind::TooManyLinks => fs::rename(first, to)?,
+                linked => linked?,
+            }
             self.file = (entry.kind == Kind::File).then_some(OpenFile { entry, file: None, offset: 0 });
             return Ok(());
         }
@@ -227,6 +230,15 @@ mod tests {
                 assert!(built.is_err(), "{path:?}");
             }
         }
+    }
+
+    #[test]
+    fn restores_a_file_with_the_most_links_that_ext4_allows() {
+        let built = build(|file, builder| {
+            let link = |number: u32| Entry { path: format!("{number:05}").into(), links: 65_000, ..file.clone() };
+            (0..65_000).try_for_each(|number| builder.add(link(number)))
+        });
+        assert_eq!(built.unwrap().entries, 65_002);
     }
 
     #[test]

@@ -88,7 +88,7 @@ impl ConsistentView {
         match &mut self.pass {
             Pass::First(walk, listing) => {
                 let entry = walk.next().transpose()?;
-                record(listing, entry.as_ref()).map_err(failed("write to", &self.work))?;
+                record(listing, entry.as_ref(), &mut self.space).map_err(failed("write to", &self.work))?;
                 if entry.is_none() {
                     self.pass = Pass::Listed;
                 }
@@ -124,6 +124,14 @@ impl ConsistentView {
             return Err(malformed("the first pass is not complete"));
         }
         let settled = workload.run_pre_hooks().and_then(|()| self.capture(workload));
+        if settled.is_err() {
+            // Free the space now, because the post-hooks can take minutes. The caller removes what remains.
+            fs::read_dir(&self.work)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .for_each(|file| drop(fs::remove_file(file.path())));
+        }
         let settled = match (settled, workload.run_post_hooks()) {
             (Err(first), Err(second)) => return Err(io::Error::other(format!("{first}; then {second}"))),
             (settled, hooks) => hooks.and(settled)?,
@@ -197,9 +205,9 @@ impl ConsistentView {
                 // first pass nor the next backup is taken for this version.
                 entry.ctime = Time { seconds: now.seconds.min(entry.ctime.seconds) - 1, nanos: now.nanos };
             }
-            record(&mut listing, Some(&entry)).map_err(failed("write to", &self.work))?;
+            record(&mut listing, Some(&entry), &mut self.space).map_err(failed("write to", &self.work))?;
         }
-        record(&mut listing, None).map_err(failed("write to", &self.work))
+        record(&mut listing, None, &mut self.space).map_err(failed("write to", &self.work))
     }
 
     /// Copies a file. Returns false if it no longer exists.
@@ -259,9 +267,13 @@ fn missed_bit(inode: u64) -> (usize, u64) {
 }
 
 /// Appends an entry to a listing, or ends the listing.
-fn record(listing: &mut BufWriter<File>, entry: Option<&Entry>) -> io::Result<()> {
+fn record(listing: &mut BufWriter<File>, entry: Option<&Entry>, space: &mut SpaceGuard) -> io::Result<()> {
     match entry {
-        Some(entry) => protocol::send_entry(listing, entry),
+        Some(entry) => {
+            let mut payload = Vec::new();
+            entry.encode(&mut payload);
+            space.add(payload.len() as u64).and_then(|()| protocol::send(listing, Tag::Entry, &payload))
+        }
         None => protocol::send(listing, Tag::End, &[]).and_then(|()| protocol::flush(listing)),
     }
 }

@@ -25,7 +25,7 @@ pub(crate) const BLOCK_BYTES: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct WorkDir {
     pub path: PathBuf,
-    /// The share of the disk that must stay free, so that the node does not evict pods.
+    /// The share of free disk space below which the node evicts pods.
     pub min_free_percent: u8,
 }
 
@@ -49,8 +49,12 @@ impl SpaceGuard {
         self.unchecked_bytes = 0;
         // A directory with a quota reports only that quota.
         let parent = self.dir.path.parent().unwrap_or(&self.dir.path);
-        let (disk, percent) = (statvfs(parent)?, self.dir.min_free_percent);
-        if u128::from(disk.blocks_available()) * 100 < u128::from(disk.blocks()) * u128::from(percent) {
+        // One more percent, so that the transfer stops before the node starts to evict pods.
+        let (disk, percent) = (statvfs(parent)?, u128::from(self.dir.min_free_percent) + 1);
+        let block = u128::from(disk.fragment_size());
+        let needed = u128::from(disk.blocks()) * block * percent / 100 + u128::from(SPACE_CHECK_BYTES);
+        let is_out_of_inodes = u128::from(disk.files_available()) * 100 < u128::from(disk.files()) * percent;
+        if (disk.blocks() > 0 && u128::from(disk.blocks_available()) * block < needed) || is_out_of_inodes {
             let text = format!("less than {percent}% of the disk of {} is free: free some space", parent.display());
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }

@@ -21,6 +21,10 @@ pub const PATH: &str = "/volumes/transfer";
 /// The most file data in one frame.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 const MAX_FRAME_BYTES: usize = 2 << 20;
+/// How long a client waits for a node that neither sends nor receives.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
+/// The same for steps that process the whole volume: hooks and staging, or flushing and deleting the old files.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The first frame of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,11 +128,12 @@ pub(crate) fn unexpected(tag: Tag) -> io::Error {
 /// Replaces the errors of a closed connection. `UnexpectedEof` must not reach callers, which may take it for the end
 /// of a file.
 fn lost(error: io::Error) -> io::Error {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof, WouldBlock};
     match error.kind() {
         BrokenPipe | ConnectionReset | UnexpectedEof => {
             io::Error::new(ConnectionAborted, "the connection was lost during the volume transfer")
         }
+        WouldBlock => io::Error::other("the other side of the volume transfer stopped responding: check its disk"),
         _ => error,
     }
 }
@@ -181,8 +186,10 @@ pub(crate) fn parse<T: DeserializeOwned>(expected: Tag, (tag, payload): Frame) -
     serde_json::from_slice(&payload).map_err(|error| malformed(&error.to_string()))
 }
 
-/// Sends a request and returns the node's reply.
+/// Sends a request and returns the node's reply. It also sets the connection's timeouts.
 pub fn call<T: DeserializeOwned>(mut connection: &UnixStream, request: &Request) -> io::Result<T> {
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.set_write_timeout(Some(TIMEOUT))?;
     send(&mut connection, Tag::Request, &serde_json::to_vec(request)?)?;
     parse(Tag::Reply, receive(&mut connection)?)
 }
@@ -190,6 +197,13 @@ pub fn call<T: DeserializeOwned>(mut connection: &UnixStream, request: &Request)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn silent_node_is_an_error() {
+        let (mut client, _node) = UnixStream::pair().unwrap();
+        client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+        assert!(receive(&mut client).unwrap_err().to_string().contains("stopped responding"));
+    }
 
     #[test]
     fn rejects_oversized_unknown_and_truncated_frames() {

@@ -74,7 +74,9 @@ impl Reader {
         let input = connection.input.lock().unwrap_or_else(PoisonError::into_inner);
         let input = connection.received.wait_while(input, |input| input.1 != turn);
         let mut input = input.unwrap_or_else(PoisonError::into_inner);
-        let response = self.check().and_then(|()| protocol::receive(&mut input.0)).and_then(parse).map_err(remember);
+        let timeout = if tag == Tag::Settle { protocol::LONG_TIMEOUT } else { protocol::TIMEOUT };
+        let response = self.check().and_then(|()| input.0.get_ref().set_read_timeout(Some(timeout)));
+        let response = response.and_then(|()| protocol::receive(&mut input.0)).and_then(parse).map_err(remember);
         input.1 += 1;
         connection.received.notify_all();
         response

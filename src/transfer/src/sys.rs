@@ -10,6 +10,9 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
+/// The name and value of an extended attribute.
+type Xattr = (OsString, Vec<u8>);
+
 /// The kernel's limit for the list of names, and for one value.
 const MAX_XATTR_BYTES: usize = 1 << 16;
 
@@ -34,7 +37,7 @@ fn c_string(text: &OsStr) -> io::Result<CString> {
 
 /// The extended attributes, sorted by name. A final symbolic link is not followed. `None` if their total size exceeds
 /// `max_bytes`.
-pub(crate) fn xattrs(path: &Path, max_bytes: usize) -> io::Result<Option<Vec<(OsString, Vec<u8>)>>> {
+pub(crate) fn xattrs(path: &Path, max_bytes: usize) -> io::Result<Option<Vec<Xattr>>> {
     let path = c_string(path.as_os_str())?;
     // SAFETY: the path is NUL-terminated. With a size of 0, the kernel does not use the buffer.
     match Errno::result(unsafe { libc::llistxattr(path.as_ptr(), std::ptr::null_mut(), 0) }) {

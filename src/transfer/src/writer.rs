@@ -15,6 +15,8 @@ use crate::protocol::{self, CHUNK_BYTES, Operation, Request, Tag, unexpected};
 use crate::session::Session;
 
 const BUFFER_BYTES: usize = 64 << 10;
+/// The default eviction threshold, because a server may be running beside a local writer.
+const DEFAULT_MIN_FREE_PERCENT: u8 = 5;
 
 /// Sends the new contents of a volume. Dropping it without [`Writer::commit`] leaves the old data.
 pub struct Writer {
@@ -37,7 +39,7 @@ impl Writer {
         let mut session = Session::new(server)?;
         std::thread::Builder::new().name("rk-writer".to_owned()).spawn(move || {
             let received = session.request().and_then(|request| {
-                let work = WorkDir { path: request.path.clone(), min_free_percent: 0 };
+                let work = WorkDir { path: request.path.clone(), min_free_percent: DEFAULT_MIN_FREE_PERCENT };
                 let totals = session.receive_files(&work, &request)?;
                 durable::sync_parent(&work.path)?;
                 session.reply(&totals)
@@ -73,6 +75,7 @@ impl Writer {
     /// Returns after the volume has been replaced atomically and durably.
     pub fn commit(mut self) -> io::Result<Totals> {
         self.send(0, |output| protocol::send(output, Tag::End, &[]).and_then(|()| protocol::flush(output)))?;
+        self.output.get_ref().set_read_timeout(Some(protocol::LONG_TIMEOUT))?;
         protocol::parse(Tag::Reply, protocol::receive(self.output.get_mut())?)
     }
 

@@ -168,7 +168,12 @@ impl Cluster {
         self.stop_pods(volume).await?;
         let has_data = self.get(&volume.name).await?.created;
         if has_data {
-            println!("copied {}", amount(self.copy(volume, plan).await?));
+            let totals = self.copy(volume, plan).await?;
+            println!("copied {}", amount(totals));
+            if totals.bytes > volume.capacity {
+                let size = volume.capacity.div_ceil(1 << 20);
+                eprintln!("Warning: that exceeds the volume's size of {size} MiB, so its quota may not be enforced");
+            }
         }
         let switch = |object: &PersistentVolume, now: &Volume| -> anyhow::Result<Value> {
             plan.check_current(object)?;

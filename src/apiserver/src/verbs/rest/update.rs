@@ -310,6 +310,14 @@ async fn prepare(
     if change.part == Part::Main {
         change.api.allocators.assign(change.api, &scope.resource, &mut draft, Some(old))?;
     }
+    let relocated = if change.part == Part::Main && scope.resource.is("", "persistentvolumes") {
+        volume_relocation::baseline(old, draft.tree()?)
+    } else {
+        None
+    };
+    if relocated.is_some() {
+        Box::pin(change.api.authz.require(&volume_relocation::permission(change.user))).await?;
+    }
     let requester = strategy_user(change.user);
     let told = Mutex::default();
     let context = Context {
@@ -320,11 +328,6 @@ async fn prepare(
         name_suffix: "",
         user: Some(&requester),
         warnings: Some(&told),
-    };
-    let relocated = if change.part == Part::Main && scope.resource.is("", "persistentvolumes") {
-        volume_relocation::baseline(old, draft.tree()?)
-    } else {
-        None
     };
     let revised = strategy.revise(change.part, draft, relocated.as_ref().unwrap_or(old), &context);
     review.warnings.append(&mut told.into_inner().unwrap_or_else(PoisonError::into_inner));

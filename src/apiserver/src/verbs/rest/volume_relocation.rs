@@ -4,9 +4,12 @@
 use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER};
 use serde_json::Value;
 
+use crate::access::{authn::User, authz::Attributes};
+
 const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
 
-/// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance.
+/// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance
+/// and its location changes.
 pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
     let annotations = &old["metadata"]["annotations"];
     if annotations[PROVISIONED_BY] != PROVISIONER || annotations[MAINTENANCE].as_str().is_none_or(str::is_empty) {
@@ -18,7 +21,12 @@ pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
             before.clone_from(after);
         }
     }
-    Some(baseline)
+    (baseline != *old).then_some(baseline)
+}
+
+/// Choosing a volume's path gives access to the host, so it needs the permission to create a volume with that path.
+pub(super) fn permission(user: &User) -> Attributes<'_> {
+    Attributes { verb: "create", version: "v1", resource: "persistentvolumes", ..Attributes::for_user(user) }
 }
 
 #[cfg(test)]
@@ -36,6 +44,7 @@ mod tests {
         let allowed = baseline(&volume(PROVISIONER, "move", "a", "Filesystem"), &new);
         assert_eq!(allowed, Some(volume(PROVISIONER, "move", "b", "Filesystem")));
         assert_eq!(baseline(&volume(PROVISIONER, "", "a", "Filesystem"), &new), None);
+        assert_eq!(baseline(&new, &new), None);
         assert_eq!(baseline(&volume("other", "move", "a", "Filesystem"), &new), None);
     }
 }

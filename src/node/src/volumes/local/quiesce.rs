@@ -112,13 +112,16 @@ impl Workload for VolumePods<'_> {
     }
 
     fn run_pre_hooks(&mut self) -> io::Result<()> {
+        let deadline = Instant::now() + MAX_TIMEOUT;
         for user in self.running() {
             let (pre, post) = (hook(&user, PRE_HOOK)?, hook(&user, POST_HOOK)?);
             if let Some(post) = post {
                 let record = self.context.transfers.record(&Cleanup::PostHook(post.clone()))?;
                 self.post_hooks.push((post, record));
             }
-            if let Some(pre) = pre {
+            if let Some(mut pre) = pre {
+                // All pre-hooks share one limit, so that a tenant cannot hold up the backup with many pods.
+                pre.timeout = pre.timeout.min(deadline.saturating_duration_since(Instant::now()));
                 Handle::current().block_on(pre.run(self.context))?;
             }
         }
@@ -127,11 +130,12 @@ impl Workload for VolumePods<'_> {
 
     fn run_post_hooks(&mut self) -> io::Result<()> {
         let mut result = Ok(());
-        while let Some((hook, record)) = self.post_hooks.pop() {
-            let ran = Handle::current().block_on(hook.run(self.context));
+        let hooks = std::mem::take(&mut self.post_hooks);
+        let running = futures::future::join_all(hooks.iter().map(|(hook, _)| hook.run(self.context)));
+        for (ran, (_, record)) in Handle::current().block_on(running).into_iter().zip(&hooks) {
             // If rk is stopping, the hook may not have run. The next start repeats it.
             if ran.is_ok() || !self.context.stop.is_cancelled() {
-                result = result.and(durable::remove_file(&record));
+                result = result.and(durable::remove_file(record));
             }
             result = result.and(ran);
         }
