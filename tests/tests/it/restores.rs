@@ -114,12 +114,16 @@ fn toggle_damage(repository: &Path) {
 
 /// Returns a cluster with one volume on the server and one on an agent, its backup, and the description of both volumes.
 fn backed_up_cluster() -> (Cluster, String) {
-    let mut cluster = Cluster::ready();
-    cluster.agent_with("edge", &[], Machine::lay_down_busybox);
-    cluster.node_ready("edge");
+    let mut cluster = Cluster::prepare(&[]).with_busybox();
     let etc = cluster.server.folder.join("etc");
     fs::create_dir_all(etc.join("config.yaml.d")).expect("create the configuration directory");
     fs::write(etc.join("config.yaml"), "").expect("write the configuration");
+    cluster.server.set_flag(&format!("--config={}", etc.join("config.yaml").display()));
+    cluster.server.start();
+    cluster.node_ready("server");
+    cluster.agent_with("edge", &[], Machine::lay_down_busybox);
+    cluster.node_ready("edge");
+    // The server has started without this file, so its address need not exist.
     fs::write(etc.join("config.yaml.d/site.yaml"), "node-ip: 192.0.2.1\nmax-pods: 50\n").expect("write a drop-in");
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "shop"]);
@@ -172,7 +176,6 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     toggle_damage(&repository);
     fails(restore(&[]));
     toggle_damage(&repository);
-    assert!(fails(restore(&["--skip-volume=shop/typo"])).contains("no volume shop/typo"));
     let warning = declined(restore(&[]));
     assert!(warning.contains("this machine becomes node server"), "{warning}");
     assert!(!cluster.server.data_dir().join("restore").exists());

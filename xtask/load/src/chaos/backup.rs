@@ -156,6 +156,7 @@ impl Run {
         let etc = self.cluster.server.folder.join("etc");
         fs::create_dir(&etc)?;
         fs::write(etc.join("config.yaml"), "")?;
+        self.cluster.server.set_flag(&format!("--config={}", etc.join("config.yaml").display()));
         self.provide_image()?;
         self.start_server();
         let manifest = MANIFEST.replace("BIN", &bin.to_string_lossy());
