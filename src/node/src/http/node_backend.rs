@@ -1,5 +1,6 @@
 //! The implementation of [`Host`] for the real node.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 use super::Api;
 use super::backend::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
 use super::cpu_rates::CpuMeter;
+use super::diagnostics::Diagnostics;
 use crate::images::pull_authorization;
 use crate::node_status::machine::{self, meminfo};
 use crate::pods::termination_metrics::TerminationCounts;
@@ -219,8 +221,15 @@ impl Host for Node {
         Node::gpu_uses(self).await
     }
 
-    async fn diagnostics(&self) -> super::diagnostics::Diagnostics {
-        super::diagnostics::collect(self).await
+    async fn diagnostics(&self) -> Diagnostics {
+        let (ingress, ips) = (&self.subsystems.ingress, self.context.ips());
+        let ports = ingress.ingresses.subscribe_redirects().borrow().shared_ports.clone();
+        let addresses: Vec<SocketAddr> =
+            ips.iter().flat_map(|ip| ports.iter().map(move |port| SocketAddr::new(*ip, *port))).collect();
+        Diagnostics {
+            ingress_ports: ingress.net.check_inbound(&addresses).await,
+            volume_waits: self.subsystems.network.workers.volume_waits(),
+        }
     }
 
     async fn held_gpus(&self) -> Vec<GpuUse> {
