@@ -401,6 +401,14 @@ choose_arch() {
     esac
 }
 
+# The file is also installed for `rk upgrade`, which reads fewer formats than openssl.
+check_key_file() {
+    [ -n "${INSTALL_RK_PUBLIC_KEY:-}" ] || return 0
+    [ -f "$INSTALL_RK_PUBLIC_KEY" ] || abort "INSTALL_RK_PUBLIC_KEY must name a local file, and $INSTALL_RK_PUBLIC_KEY is not one"
+    grep -q '^-----BEGIN PUBLIC KEY-----' "$INSTALL_RK_PUBLIC_KEY" ||
+        abort "$INSTALL_RK_PUBLIC_KEY is not an RSA public key in PEM format: it has no line -----BEGIN PUBLIC KEY-----"
+}
+
 # Sets the file with the key that must have signed the release. It is empty if only the checksum is verified.
 choose_key() {
     if is_true "${INSTALL_RK_SKIP_SIGNATURE:-}"; then
@@ -408,7 +416,6 @@ choose_key() {
         return 0
     elif [ -n "${INSTALL_RK_PUBLIC_KEY:-}" ]; then
         key=$INSTALL_RK_PUBLIC_KEY
-        [ -f "$key" ] || abort "INSTALL_RK_PUBLIC_KEY must name a local file, and $key is not one"
     elif [ -n "$PUBLIC_KEY" ]; then
         key=$staging/key.pem
         error=$({ printf '%s\n' "$PUBLIC_KEY" | cat >"$key"; } 2>&1) || abort "cannot write to $BIN_DIR: ${error##*: }"
@@ -418,7 +425,8 @@ choose_key() {
     fi
     command -v openssl >/dev/null 2>&1 ||
         abort "openssl is needed to verify the release's signature: install it, or set INSTALL_RK_SKIP_SIGNATURE=true to verify only the checksum"
-    openssl rsa -pubin -noout -in "$key" >/dev/null 2>&1 ||
+    # Without -inform, OpenSSL 3 guesses the format, and may find a key in the middle of another file.
+    openssl rsa -pubin -inform PEM -noout -in "$key" >/dev/null 2>&1 ||
         abort "${INSTALL_RK_PUBLIC_KEY:-the key in this script} is not an RSA public key in PEM format"
 }
 
@@ -1228,6 +1236,7 @@ main() {
     refuse_k3s
     choose_command "$@"
     refuse_second
+    check_key_file
     choose_init
     deferred=true
     trap clean_up EXIT

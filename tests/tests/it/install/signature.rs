@@ -79,6 +79,14 @@ fn a_bad_key_or_missing_openssl_changes_nothing() {
     let url = format!("{}/rk-release.pub", place.serve("new", ""));
     place.upgrade_fails(&[PUBLISHED[1], ("INSTALL_RK_PUBLIC_KEY", &url)], "", &["must name a local file"]);
     place.upgrade_fails(&[PUBLISHED[1], ("INSTALL_RK_PUBLIC_KEY", "published.sh")], "", &["not an RSA public key"]);
+    // openssl reads these formats, but `rk upgrade` does not.
+    for format in ["-pubout -outform DER", "-RSAPublicKey_out"] {
+        let convert = format!("openssl rsa -in release.key {format} -out other.pub");
+        for skip in ["false", "true"] {
+            let variables = [PUBLISHED[1], ("INSTALL_RK_PUBLIC_KEY", "other.pub"), ("INSTALL_RK_SKIP_SIGNATURE", skip)];
+            place.upgrade_fails(&variables, &convert, &["not an RSA public key"]);
+        }
+    }
     let only = place.minimal_path("");
     place.upgrade_fails(&[PUBLISHED[0], PUBLISHED[1], ("ONLY_PATH", &only)], "", &["openssl is needed"]);
 }
