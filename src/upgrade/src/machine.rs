@@ -314,7 +314,7 @@ async fn download(body: impl AsyncRead + Unpin, size: u64, path: &Path) -> anyho
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::release::tests::Signer;
     use super::*;
 
@@ -322,6 +322,12 @@ mod tests {
         directory: tempfile::TempDir,
         signer: Signer,
         machine: Machine,
+    }
+
+    /// A staged executable without a file.
+    pub(crate) fn staged(directory: &Path) -> Staged {
+        let executable = Executable { sha256: String::new(), probe: Probe::own() };
+        Staged { executable, file: StagedFile { path: directory.join("rk"), kept: true } }
     }
 
     /// A script that responds to the probe.

@@ -258,7 +258,7 @@ impl<'a> Rollout<'a> {
     }
 
     fn wait_for_members(&mut self, phase: Phase, offline: &[&Observation]) {
-        let advice = "if a server is permanently gone, run `rk member remove`";
+        let advice = "if a server is permanently gone, run `rk member remove` and delete its Node";
         self.set(phase, format!("waiting for {} to be online and to catch up; {advice}", names(offline)));
     }
 

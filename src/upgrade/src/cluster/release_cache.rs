@@ -82,7 +82,7 @@ impl ReleaseCache {
         let (file, temporary) = temporary.await?.with_context(failed)?.into_parts();
         let mut file = tokio::fs::File::from_std(file);
         file.write_all(&line).await.with_context(failed)?;
-        copy_verified(content, &mut file, &sha256, &executable_name(architecture)).await?;
+        copy_verified(content, &mut file, Some(size), &sha256, &executable_name(architecture)).await?;
         file.sync_all().await.with_context(failed)?;
         let renamed = tokio::task::spawn_blocking(move || {
             temporary.persist(&path)?;

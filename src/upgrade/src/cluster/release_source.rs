@@ -143,10 +143,12 @@ async fn get_once(url: &Url) -> anyhow::Result<Response<Incoming>> {
     Ok(http1::send(stream, request).await?)
 }
 
-/// Copies an executable and checks its SHA-256. Returns its size. `name` describes it in errors.
+/// Copies an executable and checks its SHA-256. Returns its size. `name` describes it in errors. It writes at most
+/// `announced` bytes, because a chunked response can be longer than its Content-Length.
 pub(super) async fn copy_verified(
     from: &mut Reader,
     to: &mut (dyn AsyncWrite + Unpin + Send),
+    announced: Option<u64>,
     sha256: &str,
     name: &str,
 ) -> anyhow::Result<u64> {
@@ -160,6 +162,7 @@ pub(super) async fn copy_verified(
         }
         size += length as u64;
         ensure!(size <= MAX_EXECUTABLE_BYTES, "{name} is larger than the limit of {} MiB", MAX_EXECUTABLE_BYTES >> 20);
+        ensure!(announced.is_none_or(|announced| size <= announced), "{name} is larger than its announced size");
         hash.update(chunk);
         to.write_all(chunk).await.with_context(write_failed)?;
         from.consume(length);
@@ -189,8 +192,9 @@ mod tests {
         let follows = |from: &str, location: &str| redirect(&Url::parse(from).unwrap(), location).is_ok();
         assert!(follows("https://mirror/rk", "https://cdn/rk") && follows("http://127.0.0.1:81/rk", "/other"));
         assert!(!follows("https://mirror/rk", "http://mirror/rk"));
-        for location in ["http://127.0.0.1:1/", "http://localhost:1/", "http://[::1]:1/", "ftp://mirror/"] {
-            assert!(!follows("http://mirror/rk", location), "{location}");
+        assert!(!follows("http://mirror/rk", "ftp://mirror/") && !follows("http://127.0.0.1:81/", "//127.0.0.1:1/"));
+        for host in ["127.0.0.1", "0.0.0.0", "a.localhost.", "169.254.0.1", "[::1]", "[fe80::1]", "[::ffff:7f00:1]"] {
+            assert!(!follows("http://mirror/rk", &format!("http://{host}:1/")), "{host}");
         }
     }
 
@@ -199,9 +203,17 @@ mod tests {
         const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         let copy = |content: &'static [u8]| async move {
             let mut from: Reader = Box::pin(content);
-            copy_verified(&mut from, &mut tokio::io::sink(), ABC, "rk-amd64").await
+            copy_verified(&mut from, &mut tokio::io::sink(), None, ABC, "rk-amd64").await
         };
         assert_eq!(copy(b"abc").await.unwrap(), 3);
         assert!(copy(b"ab").await.unwrap_err().to_string().ends_with("the file is truncated or damaged"));
+    }
+
+    #[tokio::test]
+    async fn writes_no_more_than_the_announced_size() {
+        let (mut from, mut written): (Reader, _) = (Box::pin(&b"abc"[..]), Vec::<u8>::new());
+        let error = copy_verified(&mut from, &mut written, Some(2), "", "rk-amd64").await.unwrap_err();
+        assert_eq!(error.to_string(), "rk-amd64 is larger than its announced size");
+        assert!(written.len() <= 2);
     }
 }

@@ -205,12 +205,12 @@ impl Routes {
     async fn check_admitted(&self, name: &str, role: Role, rollout: &str) -> Result<(), Refusal> {
         let client = self.informers.client();
         let plan = Api::<UpgradePlan>::all(client.clone()).get_opt(PLAN).await.map_err(unavailable)?;
+        let not_admitted = || Refusal::new(StatusCode::CONFLICT, "it is not this machine's turn");
+        let plan =
+            plan.filter(|plan| plan.is_active() && plan.status.admitted.contains(name)).ok_or_else(not_admitted)?;
         let members = inventory::members(client).await.map_err(unavailable)?;
-        let is_admitted = plan.is_some_and(|plan| {
-            plan.is_active() && plan.rollout_id(&members.cluster) == rollout && plan.status.admitted.contains(name)
-        });
-        if !is_admitted {
-            return Err(Refusal::new(StatusCode::CONFLICT, "it is not this machine's turn"));
+        if plan.rollout_id(&members.cluster) != rollout {
+            return Err(not_admitted());
         }
         if role != Role::Agent && inventory::hosts(&members, []).iter().any(|member| !member.online) {
             return Err(Refusal::new(StatusCode::CONFLICT, "another server is offline"));
@@ -225,11 +225,8 @@ impl Routes {
         let node = Api::<Node>::all(client.clone()).get_opt(name).await.map_err(unavailable)?;
         if role != Role::Agent {
             let members = inventory::members(client).await.map_err(unavailable)?;
-            let members = inventory::hosts(&members, []);
-            if !members.iter().any(|member| member.name == name && member.online) {
-                return Ok(Some("its datastore has not caught up with the leader".to_owned()));
-            } else if query.restarts && members.iter().any(|member| !member.online) {
-                return Ok(Some("another server is offline".to_owned()));
+            if let Some(problem) = member_problem(&inventory::hosts(&members, []), name, query.restarts) {
+                return Ok(Some(problem.to_owned()));
             }
         }
         let problem = match (query.node_version, node) {
@@ -284,6 +281,14 @@ impl Routes {
             BTreeMap::new()
         })
     }
+}
+
+/// Why the member `name` is not healthy, or must not restart if it `restarts`.
+fn member_problem(members: &[inventory::Host], name: &str, restarts: bool) -> Option<&'static str> {
+    if !members.iter().any(|member| member.name == name && member.online) {
+        return Some("its datastore has not caught up with the leader");
+    }
+    (restarts && members.iter().any(|member| !member.online)).then_some("another server is offline")
 }
 
 async fn parse<T: DeserializeOwned>(body: &mut Reader) -> Result<T, Refusal> {
@@ -363,5 +368,29 @@ mod tests {
         assert!(slots.reserve("c", 2).is_err());
         drop(first);
         assert!(slots.reserve("c", 2).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_cannot_report_a_restart_without_admission_or_send_reports_in_parallel() {
+        let fake = FakeApi::new();
+        let routes = server(&fake);
+        let report = json!({"rollout": "r", "phase": "Upgrading", "architecture": "amd64", "version": "0.2.0"});
+        let send = |path| status(&routes, "edge", Method::POST, path, &report);
+        assert_eq!(send(RESTART).await, StatusCode::CONFLICT);
+        assert_eq!(tokio::join!(send(REPORT), send(REPORT)), (StatusCode::CONFLICT, StatusCode::TOO_MANY_REQUESTS));
+        assert_eq!(fake.writes(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_healthy_member_must_not_restart_while_another_is_offline() {
+        let members = [("a", true), ("b", false), ("c", true)].map(|(name, online)| inventory::Host {
+            name: name.to_owned(),
+            role: Role::Server,
+            online,
+            leader: false,
+        });
+        assert_eq!(member_problem(&members, "a", false), None);
+        assert_eq!(member_problem(&members, "a", true), Some("another server is offline"));
+        assert_eq!(member_problem(&members, "b", false), Some("its datastore has not caught up with the leader"));
     }
 }

@@ -35,6 +35,8 @@ const DOWNLOAD_ATTEMPTS: u32 = 10;
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 /// A machine usually becomes healthy within this time. It is shorter than the coordinator's timeout for a report.
 const START_TIME: Duration = Duration::from_secs(20);
+/// The part of the health timeout that is reserved for the start and the stop of a trial.
+const CONFIRM_MARGIN: Duration = Duration::from_secs(45);
 /// A newer executable may belong to a plan that is about to be written.
 const UNUSED_RELEASE_AGE: Duration = Duration::from_secs(3600);
 
@@ -204,10 +206,10 @@ impl Worker {
                 }
                 Err(error) => {
                     let is_transient = error.is::<Unavailable>() || error.is::<DownloadFailed>();
-                    // The only server that has the executable may be down. The rollout must wait for it anyway.
-                    let awaits_peer =
-                        self.cache.is_some() && error.is::<Unavailable>() && !has_status(&error, StatusCode::NOT_FOUND);
-                    failures += u32::from(!awaits_peer);
+                    // The only server that has the executable may be down, or the others may still be copying it. Only
+                    // a server can find that it is lost: all other servers then respond with 404.
+                    let is_lost = self.cache.is_some() && has_status(&error, StatusCode::NOT_FOUND);
+                    failures += u32::from(is_lost || !error.is::<Unavailable>());
                     if !is_transient || failures >= DOWNLOAD_ATTEMPTS {
                         break (MachinePhase::Failed, format!("{error:#}"));
                     }
@@ -386,10 +388,8 @@ impl Worker {
         }
         let (began, mut healthy_since) = (Instant::now(), None);
         loop {
-            // The wait for an offline server is limited, because the watchdog restarts rk at the timeout anyway.
-            let timeout = instructions.borrow().as_ref().map(|instruction| instruction.health_timeout_seconds);
-            let can_wait = timeout.is_none_or(|seconds| began.elapsed() < Duration::from_secs(seconds) / 2);
-            if let Some(problem) = self.problem(can_wait).await {
+            let waits = instructions.borrow().as_ref().is_none_or(|instruction| can_wait(instruction, began.elapsed()));
+            if let Some(problem) = self.problem(waits).await {
                 healthy_since = None;
                 self.machine.note_unhealthy(&problem).await;
             } else {
@@ -402,6 +402,13 @@ impl Worker {
             tokio::time::sleep(HEALTH_INTERVAL).await;
         }
     }
+}
+
+/// Whether a trial can still wait for an offline server. The watchdog restarts rk at the timeout anyway, so a healthy
+/// version must be confirmed before that.
+fn can_wait(instruction: &Instruction, elapsed: Duration) -> bool {
+    let seconds = instruction.health_timeout_seconds.saturating_sub(instruction.min_ready_seconds);
+    elapsed + CONFIRM_MARGIN < Duration::from_secs(seconds)
 }
 
 fn new_report(instruction: &Instruction, phase: MachinePhase, message: String) -> Report {
@@ -421,4 +428,107 @@ pub(super) fn missing_previous(version: &str) -> String {
     format!(
         "it has no rk.previous of version {version}: run `rk upgrade --to {version}`, with --from if it is air-gapped"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::connection::full;
+    use std::convert::Infallible;
+    use std::sync::{Arc, Mutex};
+
+    /// An agent, and a server that stores its reports and responds to its health checks.
+    struct Fixture {
+        worker: Worker,
+        reports: Arc<Mutex<Vec<Report>>>,
+        problem: Arc<Mutex<Option<&'static str>>>,
+        data_dir: tempfile::TempDir,
+    }
+
+    impl Fixture {
+        /// The `servers` for downloads are unreachable.
+        async fn new(servers: &'static [&'static str]) -> Self {
+            let (reports, problem) = (Arc::new(Mutex::new(Vec::<Report>::new())), Arc::new(Mutex::new(None)));
+            let state = (reports.clone(), problem.clone());
+            let serve = move |request: http::Request<kube::client::Body>| {
+                let (reports, problem) = state.clone();
+                async move {
+                    if !request.uri().path().ends_with(HEALTH) {
+                        let body = request.into_body().collect_bytes().await.unwrap();
+                        reports.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
+                    }
+                    let problem: Option<&'static str> = *problem.lock().unwrap();
+                    Ok::<_, Infallible>(http::Response::new(full(json_line(&problem))))
+                }
+            };
+            let data_dir = tempfile::tempdir().unwrap();
+            let urls = move || servers.iter().map(ToString::to_string).collect();
+            let worker = Worker {
+                machine: Machine::open(data_dir.path(), &data_dir.path().join("key")).await,
+                client: Some(client::in_process(tower::service_fn(serve))),
+                servers: Servers::new(urls, Arc::new(|_: &str| anyhow::bail!("connection refused"))),
+                cache: None,
+                runs_node: true,
+                local_problem: Box::new(|| None),
+            };
+            Self { worker, reports, problem, data_dir }
+        }
+
+        /// Follows an instruction for at most an hour, and returns the last report.
+        async fn prepare(&self, instruction: &Instruction, staged: &mut StagedFor) -> Report {
+            let preparing = Box::pin(self.worker.prepare(instruction, staged));
+            let has_finished = tokio::time::timeout(Duration::from_secs(3600), preparing).await.is_ok();
+            let report = self.reports.lock().unwrap().pop().unwrap();
+            assert_eq!(has_finished, report.phase != MachinePhase::Staging, "{report:?}");
+            report
+        }
+    }
+
+    fn instruction(version: &str) -> Instruction {
+        let (rollout, version) = ("r".to_owned(), version.to_owned());
+        Instruction { rollout, active: true, version, source: Source::Upload, ..Instruction::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_machine_on_the_requested_version_is_upgraded_only_if_it_is_healthy() {
+        let (fixture, current) = (Fixture::new(&[]).await, instruction(&machine::version()));
+        *fixture.problem.lock().unwrap() = Some("its Node is not Ready");
+        let report = fixture.prepare(&current, &mut None).await;
+        assert!(report.phase == MachinePhase::Staging && report.message.ends_with("not Ready"), "{report:?}");
+        *fixture.problem.lock().unwrap() = None;
+        assert_eq!(fixture.prepare(&current, &mut None).await.phase, MachinePhase::Upgraded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_beyond_the_version_skew_is_unsupported_and_has_nothing_to_start() {
+        let fixture = Fixture::new(&[]).await;
+        let mut staged = Some(("r".to_owned(), machine::tests::staged(fixture.data_dir.path())));
+        let report = fixture.prepare(&instruction("99.0.0"), &mut staged).await;
+        assert_eq!((report.phase, report.message), (MachinePhase::Unsupported, too_far(&machine::version(), "99.0.0")));
+        assert!(staged.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_download_waits_for_the_servers_unless_none_has_the_executable() {
+        let mut other = instruction(&format!("{}-other", machine::version()));
+        other.executables.insert(machine::architecture().to_owned(), "a".repeat(64));
+        let cases: [(bool, &'static [&'static str], MachinePhase); 4] = [
+            (false, &["offline"], MachinePhase::Staging),
+            (false, &[], MachinePhase::Staging),
+            (true, &["offline"], MachinePhase::Staging),
+            (true, &[], MachinePhase::Failed),
+        ];
+        for (is_server, servers, expected) in cases {
+            let mut fixture = Fixture::new(servers).await;
+            let directory = fixture.data_dir.path();
+            fixture.worker.cache = is_server.then(|| ReleaseCache::new(directory, &directory.join("key")));
+            assert_eq!(fixture.prepare(&other, &mut None).await.phase, expected, "{is_server} {servers:?}");
+        }
+    }
+
+    #[test]
+    fn a_trial_waits_for_an_offline_server_until_shortly_before_its_timeout() {
+        let plan = Instruction { health_timeout_seconds: 300, min_ready_seconds: 100, ..Instruction::default() };
+        assert!(can_wait(&plan, Duration::from_secs(150)) && !can_wait(&plan, Duration::from_secs(160)));
+    }
 }

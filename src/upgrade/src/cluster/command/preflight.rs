@@ -140,7 +140,11 @@ fn describe(machines: &[Checked], target: &Target<'_>) -> (String, String) {
     let mut restarts_member = false;
     for machine in ordered {
         let Host { name, role, .. } = &machine.host;
-        let action = match machine.verdict(target) {
+        let verdict = machine.verdict(target);
+        if matches!(verdict, Verdict::Offline | Verdict::Skipped(_)) && is_newer(machine.version(), target.version) {
+            warnings += &format!("Warning: {name} will be newer than the servers, which is not supported.\n");
+        }
+        let action = match verdict {
             Verdict::Restart if machine.host.is_member() => {
                 restarts_member = true;
                 format!("restart with {}", target.version)
@@ -222,5 +226,15 @@ mod tests {
         assert_eq!(full.verdict(&UPGRADE), Verdict::Blocked("no space".to_owned()));
         let new = machine("a", Role::Server, Some(Facts { previous: None, ..facts() }));
         assert_eq!(new.verdict(&ROLLBACK), Verdict::Blocked(missing_previous("0.1.0")));
+    }
+
+    #[test]
+    fn warns_about_the_version_skew_of_an_offline_agent() {
+        let mut offline = [machine("a", Role::Agent, None)];
+        offline[0].host.online = false;
+        let text = |version| describe(&offline, &Target { version, ..UPGRADE }).0;
+        assert!(!text("0.3.0").contains("Warning"));
+        assert!(text("0.4.0").contains(&format!("Warning: a is skipped: {}", too_far("0.2.0", "0.4.0"))));
+        assert!(text("0.1.0").contains("Warning: a will be newer than the servers"));
     }
 }

@@ -42,13 +42,13 @@ impl Release {
             let (_, mut content) = source.executable(architecture).await?;
             let size = if is_own {
                 let mut file = tokio::fs::File::create(&copy).await.with_context(advice)?;
-                let size = copy_verified(&mut content, &mut file, &sha256, &name).await?;
+                let size = copy_verified(&mut content, &mut file, None, &sha256, &name).await?;
                 file.set_permissions(Permissions::from_mode(0o700)).await.with_context(advice)?;
                 // A file cannot be executed while it is open for writing.
                 drop(file.into_std().await);
                 size
             } else {
-                copy_verified(&mut content, &mut tokio::io::sink(), &sha256, &name).await?
+                copy_verified(&mut content, &mut tokio::io::sink(), None, &sha256, &name).await?
             };
             headers.insert(architecture.to_owned(), Header { release, size });
             executables.insert(architecture.to_owned(), sha256);
