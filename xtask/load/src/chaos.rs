@@ -82,7 +82,7 @@ enum Model {
     Traffic,
     /// PostgreSQL under write load is backed up and restored on a wiped machine, while rk is killed.
     Backup,
-    /// Upgrades and rollbacks of three servers and an agent, one of which is killed or loses power at a random step.
+    /// Upgrades and rollbacks of three servers and two agents under steady requests, with kills and power losses.
     Upgrade,
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Model::Traffic => return traffic::run(&args.traffic, args.rk.as_deref(), &args.out),
         Model::Upgrade => {
             let (first, count) = args.seed.map_or((args.from, args.seeds.unwrap_or(20)), |seed| (seed, 1));
-            return upgrades::run(args.rk.as_deref(), first..first.saturating_add(count));
+            return upgrades::run(args.rk.as_deref(), first..first.saturating_add(count), &args.out);
         }
     };
     println!("took {:.1?}", began.elapsed());
