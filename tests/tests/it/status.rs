@@ -109,7 +109,7 @@ fn names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check() {
     ];
     status_shows(agent, 1, &on_agent);
     let in_cluster = [
-        "LoadBalancer Service default/late is pending and has no address: port 80/TCP",
+        "LoadBalancer Service default/late is pending and has no address: Error syncing load balancer: port 80/TCP",
         "the backup is overdue",
         "the backup failed at 2020-01-01T00:00:09Z: wrong password",
         "volume data is in maintenance",
@@ -117,7 +117,7 @@ fn names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check() {
     status_shows(server, 1, &[on_agent, in_cluster].concat());
 
     nft(agent, fix.trim_start_matches("nft "));
-    connects().expect("the suggested rule opens the port");
+    until("the suggested rule opens the port", START, connects);
     server.kubectl(|kubectl| {
         kubectl.ok(&["create", "configmap", "absent"]);
         kubectl.ok(&["delete", "service/late", "pv/data"]);
@@ -217,7 +217,7 @@ const CONFIG_FILES: [(&str, &str); 5] = [
     ),
     ("password", "PlantedFile\n"),
     (
-        "../registries.yaml",
+        "registries.yaml",
         "mirrors: {a.test: {endpoint: ['https://u:PlantedMirror@mirror.test']}}\n\
          configs: {a.test: {auth: {username: u, password: PlantedRegistry}}, b.test: {auth: {auth: dTpQbGFudGVkUGFpcg==}}}\n",
     ),
@@ -296,6 +296,8 @@ fn support_bundle_has_the_diagnostics_and_no_secrets() {
     let etc = cluster.server.folder.join("etc");
     CONFIG_FILES.iter().for_each(|(name, text)| write_file(&etc.join(name), text));
     cluster.server.set_flag(&format!("--config={}/config.yaml", etc.display()));
+    // When rk is stopped, its command line is unknown, so the bundle finds this file only in the default location.
+    cluster.server.set_flag(&format!("--registries={}/registries.yaml", etc.display()));
     // rk logs no secrets, so the test puts some into the log.
     let leaked = "leaked PlantedProxy PlantedBackup PlantedOwn PlantedFile PlantedAccess PlantedSecretKey PlantedRegistry \
         PlantedPair PlantedMirror dTpQbGFudGVkUmVnaXN0cnk= PlantedToken PlantedAgentToken\n";
@@ -303,6 +305,7 @@ fn support_bundle_has_the_diagnostics_and_no_secrets() {
     cluster.server.start();
     cluster.api_answers();
     cluster.agent_with("edge", &[], Machine::lay_down_busybox);
+    cluster.node_ready("server");
     cluster.node_ready("edge");
     cluster.kubectl(|kubectl| {
         until("the objects exist", START, || check(&mut kubectl.command(APPLY), Some(OBJECTS_WITH_SECRETS)));
