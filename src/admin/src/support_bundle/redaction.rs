@@ -19,6 +19,10 @@ const MAX_VALUE_BYTES: usize = 4096;
 const MAX_TOTAL_VALUE_BYTES: usize = 2 << 20;
 /// After a match, only this many of its last bytes are searched for the start of another secret.
 const MAX_OVERLAP_BYTES: usize = 64;
+/// Text that shares this many bytes with the start of a secret is replaced too.
+const MAX_SHARED_BYTES: usize = 64;
+/// The limit for the secrets that are compared with one position of a text.
+const MAX_COMPARISONS: usize = 16;
 
 /// The first group of each pattern is replaced.
 const PATTERNS: [&str; 9] = [
@@ -171,17 +175,22 @@ impl Redactor {
         String::from_utf8_lossy(&redacted).into_owned()
     }
 
-    /// The length of the longest known secret with which the text starts.
+    /// The length of the longest known secret with which the text starts. Many similar values could make the search
+    /// very slow, so it can end early. It then returns a length that covers every secret that could still match.
     fn longest_secret_at(&self, mut text: &[u8]) -> Option<usize> {
         let candidates = self.known.get(text.first_chunk::<MIN_CREDENTIAL_BYTES>()?)?;
-        loop {
+        for _ in 0..MAX_COMPARISONS {
             let before = candidates.range::<[u8], _>((Bound::Unbounded, Bound::Included(text))).next_back()?;
             if text.starts_with(before) {
                 return Some(before.len());
             }
             // A shorter secret must be a prefix of both.
             text = &text[..before.iter().zip(text).take_while(|(one, other)| one == other).count()];
+            if text.len() >= MAX_SHARED_BYTES {
+                break;
+            }
         }
+        Some(text.len())
     }
 
     /// Redacts the strings in a document.
@@ -248,5 +257,16 @@ mod tests {
         let ordinary =
             "secret \"db\" not found; cannot pull docker.io/a@sha256:1 from https://mirror/v2; the token: wrong";
         assert_eq!(redactor.text(ordinary), ordinary);
+    }
+
+    #[test]
+    fn the_search_among_values_that_almost_match_ends_early() {
+        let mut secrets = Secrets::default();
+        (8..2000).for_each(|length| secrets.add_value(&format!("{}A", "a".repeat(length))));
+        secrets.add_credential("aaaaaa");
+        let redactor = Redactor::new(secrets).unwrap();
+        assert_eq!(redactor.longest_secret_at(&[b'a'; 3000]), Some(1999));
+        assert_eq!(redactor.longest_secret_at(&[b'a'; 50]), Some(50 - MAX_COMPARISONS));
+        assert_eq!(redactor.longest_secret_at(&[b'a'; 12]), Some(6));
     }
 }
