@@ -83,7 +83,14 @@ impl Bundle {
     }
 
     /// Returns the compressed archive, whose files are in `directory`, and the redacted gaps.
-    fn archive(self, directory: &str, now: Timestamp) -> anyhow::Result<(Vec<u8>, Vec<String>)> {
+    fn archive(mut self, directory: &str, now: Timestamp) -> anyhow::Result<(Vec<u8>, Vec<String>)> {
+        for (name, content) in &mut self.files {
+            let Content::Text(text) = content else { continue };
+            let omitted = omit_audit_bodies(text);
+            if omitted > 0 {
+                self.gaps.push(format!("{name}: lines that may be part of audit entries with objects ({omitted})"));
+            }
+        }
         let redactor = Redactor::new(self.secrets)?;
         let gaps: Vec<String> = self.gaps.iter().map(|gap| sanitize_line(&redactor.text(gap))).collect();
         let list = |lines: Vec<&str>| lines.iter().flat_map(|&line| ["  ", line, "\n"]).collect::<String>();
@@ -103,7 +110,7 @@ impl Bundle {
         append("contents.txt", contents)?;
         for (name, content) in self.files {
             let text = match content {
-                Content::Text(text) => redactor.text(&without_audit_bodies(&text)),
+                Content::Text(text) => redactor.text(&text),
                 Content::Json(value) => format!("{:#}\n", redactor.json(value)),
                 Content::JsonLines(lines) => {
                     let redact =
@@ -117,19 +124,24 @@ impl Bundle {
     }
 }
 
-/// The audit log can go to rk's standard output, and its entries can contain whole objects, including Secrets.
-fn without_audit_bodies(text: &str) -> String {
-    let has_body = |line: &str| line.contains("\"requestObject\"") || line.contains("\"responseObject\"");
-    // The journal splits a long entry into lines of 48 KiB, of which only the first has those keys.
-    let mut is_continued = false;
-    let mut is_omitted = |line: &str| {
-        let is_omitted = is_continued || has_body(line);
-        is_continued = is_omitted && line.len() >= 48 << 10 && !line.trim_end().ends_with('}');
-        is_omitted || line.len() >= 48 << 10
-    };
-    text.split_inclusive('\n')
-        .map(|line| if is_omitted(line) { "(an audit entry or a very long line is omitted)\n" } else { line })
-        .collect()
+/// The audit log can go to rk's standard output, and its entries can contain whole objects, including Secrets. Returns
+/// the number of omitted lines.
+fn omit_audit_bodies(text: &mut String) -> usize {
+    let (mut kept, mut omitted, mut may_be_continuation) = (String::new(), 0, false);
+    for line in text.split_inclusive('\n') {
+        let has_body = line.contains("\"requestObject\"") || line.contains("\"responseObject\"");
+        // The journal splits a long entry into lines of 48 KiB, of which only the first has those keys.
+        let is_long = line.len() >= 48 << 10;
+        if has_body || is_long || may_be_continuation {
+            omitted += 1;
+            kept.push_str("(a line that may be part of an audit entry is omitted)\n");
+        } else {
+            kept.push_str(line);
+        }
+        may_be_continuation = is_long || line == host_files::TRUNCATED;
+    }
+    *text = kept;
+    omitted
 }
 
 pub async fn run(options: BundleOptions) -> anyhow::Result<()> {
@@ -210,12 +222,17 @@ mod tests {
     #[test]
     fn omits_audit_entries_with_objects() {
         let long = "x".repeat(48 << 10);
-        let log =
-            format!("first\n{{\"requestObject\":1}}\nsecond\n{{\"responseObject\":\"{long}\n{long}\nx\"}}\nthird\n");
-        let text = without_audit_bodies(&log);
+        let start = format!("{}end of an entry\n", host_files::TRUNCATED);
+        let mut text = format!(
+            "{start}first\n{{\"requestObject\":1}}\nsecond\n{{\"responseObject\":\"{long}\n{long}}}\nx\"}}\nthird\n"
+        );
+        let bundle = Bundle { files: vec![("log".to_owned(), Content::Text(text.clone()))], ..Bundle::default() };
+        assert_eq!(omit_audit_bodies(&mut text), 5);
         assert_eq!(
             text.lines().filter(|line| !line.ends_with("omitted)")).collect::<Vec<_>>(),
             ["first", "second", "third"]
         );
+        let (_, gaps) = bundle.archive("bundle", Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(gaps, ["log: lines that may be part of audit entries with objects (5)"]);
     }
 }

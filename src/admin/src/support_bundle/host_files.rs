@@ -16,6 +16,8 @@ use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
+/// The first line of a log whose start is missing.
+pub(super) const TRUNCATED: &str = "(earlier lines are omitted)\n";
 /// Files of the kernel and the distribution that hold no secrets.
 const HOST_FILES: [&str; 11] = [
     "/etc/os-release",
@@ -108,7 +110,7 @@ fn tail(path: &Path, limit: u64) -> io::Result<String> {
     if start == 0 {
         return Ok(text.into_owned());
     }
-    Ok(format!("(earlier lines are omitted)\n{}", text.split_once('\n').map_or("", |(_, rest)| rest)))
+    Ok(format!("{TRUNCATED}{}", text.split_once('\n').map_or("", |(_, rest)| rest)))
 }
 
 /// The newest entries of rk's services, oldest first.
@@ -123,7 +125,7 @@ async fn journal() -> anyhow::Result<String> {
     ensure!(!bytes.is_empty(), "the journal has no entries of rk");
     let text = String::from_utf8_lossy(&bytes);
     let lines = text.split_inclusive('\n').rev().filter(|line| line.ends_with('\n'));
-    let note = (bytes.len() == MAX_FILE_BYTES).then_some("(earlier lines are omitted)\n");
+    let note = (bytes.len() == MAX_FILE_BYTES).then_some(TRUNCATED);
     Ok(note.into_iter().chain(lines).collect())
 }
 
