@@ -27,8 +27,8 @@ use crate::local_machine::{self, LocalMachine, Role};
 use crate::requests::{Deadline, Failure, Requests};
 use anyhow::{Context, anyhow};
 use client::{Api, Kubeconfig};
+use futures::FutureExt;
 use futures::future::{join, join_all, join3};
-use futures::{FutureExt, StreamExt};
 use host::ExitAction;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::List;
@@ -43,8 +43,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many nodes are queried at the same time.
-const CONCURRENT_NODES: usize = 32;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The options of `rk status`. Each field holds the flag with the same name.
@@ -141,9 +139,7 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
     let all = ListParams::default();
     let list_nodes = async {
         let list = api.deadline.limit(Api::<Node>::all(api.client.clone()).list(&all)).await?;
-        let queries = futures::stream::iter(&list).map(|node| nodes::query(api, node));
-        let mut reports: Vec<nodes::NodeReport> = queries.buffer_unordered(CONCURRENT_NODES).collect().await;
-        reports.sort_by(|one, other| one.name.cmp(&other.name));
+        let reports = nodes::collect(list.iter().map(|node| nodes::query(api, node))).await;
         Ok::<_, Failure>((list, reports))
     };
     let list_pods = async {

@@ -104,4 +104,16 @@ mod tests {
             assert!(finding(&disk).unwrap().what.contains(words), "{words}");
         }
     }
+
+    #[test]
+    fn an_unreadable_directory_is_not_checked() {
+        let directory = tempfile::tempdir().unwrap();
+        let errors = || file_systems(directory.path()).into_iter().filter(Result::is_err).count();
+        assert_eq!(errors(), 0);
+        // Root cannot read a loop of links either.
+        std::os::unix::fs::symlink("server", directory.path().join("server")).unwrap();
+        assert_eq!(errors(), 1);
+        let machine = LocalMachine::find(Some(directory.path().to_owned()), None);
+        assert!(super::super::process(&machine).unwrap().gaps[0].starts_with("cannot read all of"));
+    }
 }

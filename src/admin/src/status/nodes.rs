@@ -4,6 +4,7 @@ use super::memory::{self, Summary};
 use super::report::{Check, Finding, count};
 use super::{pods, volumes};
 use crate::requests::{Failure, Fetched, Requests};
+use futures::StreamExt;
 use futures::future::join;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -13,12 +14,22 @@ use objects::nodes::is_ready;
 use std::collections::HashMap;
 
 pub(super) const SUMMARY_PATH: &str = "/stats/summary";
+/// How many nodes are queried at the same time.
+const CONCURRENT_NODES: usize = 32;
 
 /// The responses of one node's kubelet API.
 pub(super) struct NodeReport {
     pub(super) name: String,
     pub(super) summary: Fetched<Summary>,
     pub(super) diagnostics: Fetched<Diagnostics>,
+}
+
+/// Runs the queries, and sorts the reports by name. A node that hangs does not delay the others.
+pub(super) async fn collect(queries: impl Iterator<Item = impl Future<Output = NodeReport>>) -> Vec<NodeReport> {
+    let mut reports: Vec<NodeReport> =
+        futures::stream::iter(queries).buffer_unordered(CONCURRENT_NODES).collect().await;
+    reports.sort_by(|one, other| one.name.cmp(&other.name));
+    reports
 }
 
 /// Only a Ready node is queried, because others would just time out.
@@ -181,5 +192,21 @@ mod tests {
         assert_eq!(firewall.gaps, ["node d: late", "node c: odd rule"]);
         assert_eq!(firewall.summary.unwrap(), "the Ingress ports are open on 1 node");
         assert_eq!((pods.gaps.len(), volumes.gaps.len()), (1, 0));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_hangs_does_not_delay_the_others() {
+        let (last, last_is_queried) = (CONCURRENT_NODES * 2, &tokio::sync::Notify::new());
+        let queries = (0..=last).map(|index| async move {
+            if index == 0 {
+                last_is_queried.notified().await;
+            } else if index == last {
+                last_is_queried.notify_one();
+            }
+            let (summary, diagnostics) = (Ok(Summary::default()), Ok(Diagnostics::default()));
+            NodeReport { name: format!("{index:03}"), summary, diagnostics }
+        });
+        let reports = tokio::time::timeout(std::time::Duration::from_secs(60), collect(queries)).await.unwrap();
+        assert!(reports.len() == last + 1 && reports.is_sorted_by(|one, other| one.name < other.name));
     }
 }

@@ -89,7 +89,8 @@ pub(super) async fn collect(kubeconfig: &Path, machine: &LocalMachine, node: &st
     for (name, path) in documents {
         bundle.add(&format!("cluster/{name}.json"), api.get(path).await.map(Content::Json));
     }
-    let lists = kinds.iter().map(|(name, path, fields)| list(&api, name, path, fields));
+    let get = async |path: String| -> Fetched<Option<Value>> { api.optional(&path).await };
+    let lists = kinds.iter().map(|(name, path, fields)| list(&get, name, path, fields));
     join_all(lists).await.into_iter().for_each(|part| bundle.merge(part));
     bundle
 }
@@ -116,14 +117,14 @@ async fn connect(kubeconfig: &Path, machine: &LocalMachine, deadline: Deadline) 
 }
 
 /// `path` ends with `?` or `&`.
-async fn list(api: &Requests, name: &str, path: &str, fields: &str) -> Bundle {
+async fn list(get: &impl AsyncFn(String) -> Fetched<Option<Value>>, name: &str, path: &str, fields: &str) -> Bundle {
     let (mut bundle, file) = (Bundle::default(), format!("cluster/{name}.jsonl"));
     let fields: Vec<Vec<&str>> =
         METADATA.split(' ').chain(fields.split(' ')).map(|path| path.split('.').collect()).collect();
     let fields: Vec<&[&str]> = fields.iter().map(Vec::as_slice).collect();
     let (mut lines, mut bytes, mut next) = (Vec::new(), 0, String::new());
     let end = loop {
-        let page = match api.optional::<Value>(&format!("{path}limit={PAGE_SIZE}{next}")).await {
+        let page = match get(format!("{path}limit={PAGE_SIZE}{next}")).await {
             Ok(page) => page.unwrap_or_default(),
             Err(failure) => break Err(failure),
         };
@@ -249,5 +250,23 @@ mod tests {
             copied(&json!({"reason": reason, "message": "Probe failed: text"}), EVENT)["message"].clone()
         };
         assert_eq!([message("Unhealthy"), message("Failed")], ["Probe failed: [redacted]", "Probe failed: text"]);
+    }
+
+    #[tokio::test]
+    async fn records_values_after_the_size_limit_and_reports_a_failed_list() {
+        let get = async |path: String| -> Fetched<Option<Value>> {
+            let page = if path.contains("continue=") {
+                json!({"items": [{"spec": {"containers": [{"args": ["HIDDEN-1"]}]}}]})
+            } else {
+                json!({"metadata": {"continue": "next"}, "items": [{"spec": {"nodeName": "n".repeat(MAX_FILE_BYTES)}}]})
+            };
+            Ok(Some(page))
+        };
+        let large = list(&get, "pods", "/pods?", POD).await;
+        assert_eq!(large.gaps, ["cluster/pods.jsonl: the limit is 8 MiB"]);
+        assert_eq!(Redactor::new(large.secrets).unwrap().text("HIDDEN-1"), REDACTED);
+
+        let fail = async |_: String| -> Fetched<Option<Value>> { Err(Failure::new("late")) };
+        assert_eq!(list(&fail, "pods", "/pods?", POD).await.gaps[0], format!("the values of pods: {NOT_REMOVED}"));
     }
 }
