@@ -69,6 +69,9 @@ fn upgrade(plan: Fetched<Option<Value>>) -> Check {
         ),
     });
     let problem = match phase {
+        "Failed" if upgraded == 0 => {
+            Some(("has failed", "rk upgrade status; then repeat rk upgrade, or run rk upgrade cancel"))
+        }
         "Failed" => Some(("has failed", "rk upgrade status; then repeat rk upgrade, or run rk upgrade rollback")),
         "Succeeded" if upgraded < total => Some(("is incomplete", "rk upgrade status shows the remaining machines")),
         _ => None,
@@ -133,6 +136,7 @@ mod tests {
         assert_eq!(running.summary.unwrap(), "to 0.3.0 is running (UpgradingAgents, 1 of 3 machines): why");
         assert_eq!(problems(&check("Failed", 1, 1)), ["the upgrade to 0.3.0 has failed: why"]);
         assert_eq!(problems(&check("Succeeded", 2, 1)), ["the upgrade to 0.3.0 is incomplete: why"]);
+        assert!(check("Failed", 0, 1).findings[0].next.ends_with("rk upgrade cancel"));
         assert!(check("Failed", 1, 2).findings.is_empty(), "the status belongs to the previous plan");
     }
 }

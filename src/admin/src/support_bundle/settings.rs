@@ -169,7 +169,8 @@ impl Collector {
     fn setting(&mut self, label: &str, name: &str, value: &str) {
         let name = name.trim_end_matches('+').to_lowercase().replace('_', "-");
         let name = name.strip_prefix("rk-").or(name.strip_prefix("k3s-")).unwrap_or(&name);
-        let is_path = (name.ends_with("-file") || name.ends_with("-dir")) && value.starts_with('/');
+        let is_path = (name.ends_with("-file") || name.ends_with("-dir") || name == "backup-repository")
+            && value.starts_with('/');
         // After a stray quotation mark, a value includes the following lines.
         let is_one_line = !value.trim_end().contains('\n');
         let shown = if is_one_line && (value.is_empty() || is_path || is_listed(SHOWN, name)) {
@@ -402,5 +403,12 @@ mod tests {
         ] {
             assert_eq!(shown(Collector::service_definition, definition, &["-HIDDEN 1", "HIDDEN-2"]), expected);
         }
+    }
+
+    #[test]
+    fn shows_a_backup_repository_that_is_a_directory() {
+        let mut all = Collector::default();
+        all.variable("RK_BACKUP_REPOSITORY=/mnt/backup");
+        assert_eq!(all.text, "RK_BACKUP_REPOSITORY=/mnt/backup\n");
     }
 }
