@@ -29,7 +29,9 @@ fn deploy(cluster: &Cluster, script: &str, annotations: &Value) -> PathBuf {
         cluster.kubectl(|kubectl| kubectl.ok_with(&["apply", "-f", "-"], &object.to_string()));
     }
     ready_pod(cluster, "server");
-    cluster.kubectl(|kubectl| kubectl.ok(&["get", "pv", "-o=jsonpath={.items[0].spec.hostPath.path}"])).into()
+    let path = cluster.kubectl(|kubectl| kubectl.ok(&["get", "pv", "-o=jsonpath={.items[0].spec.local.path}"]));
+    assert!(Path::new(&path).is_dir(), "the volume has no directory {path:?}");
+    path.into()
 }
 
 /// Waits until the only pod is ready on `node`, and returns its name.
@@ -174,6 +176,8 @@ fn move_survives_a_kill_and_can_be_cancelled() {
         cluster.agent_with("edge", &[], rk_tests::cluster::Machine::lay_down_busybox).data_dir().join("storage");
     only_administrators_can_transfer(&cluster);
     cluster.node_ready("edge");
+    // A node can be Ready before its tunnel is open.
+    cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &["get", "--raw=/api/v1/nodes/edge/proxy/healthz"], |_| true));
     let files = exec(&cluster, &ready_pod(&cluster, "server"), DESCRIBE);
     let storage_flag = format!("--storage-path={}", storage.display());
     let start_move = || rk(&cluster, &["volume", "move", "data", "--to=edge", &storage_flag]);
@@ -207,7 +211,7 @@ fn move_survives_a_kill_and_can_be_cancelled() {
 
     // Outside maintenance, the location is immutable.
     let volume = cluster.kubectl(|kubectl| kubectl.ok(&["get", "pv", "-o=name"]));
-    let patch = json!({"spec": {"hostPath": {"path": source}}}).to_string();
+    let patch = json!({"spec": {"local": {"path": source}}}).to_string();
     let error = cluster.kubectl(|kubectl| kubectl.fails(&["patch", volume.trim(), "--type=merge", "-p", &patch], None));
     assert!(error.contains("immutable"), "{error}");
 }
