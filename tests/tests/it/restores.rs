@@ -15,6 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const FILL: &str = "cd /data; mkdir sub; echo one >sub/file; ln sub/file hard; ln -s /etc/passwd link; mkfifo pipe; \
      busybox chown 70:71 sub/file; chmod 2750 sub";
 const DESCRIBE: &str = "cd /data; ls; cat hard; stat -c '%N %F %a %u:%g %h' sub/file link pipe; stat -c %a sub";
+const APPLY: [&str; 5] = ["apply", "--server-side", "-n=shop", "-f", "-"];
 const SERVICE: &str = "
 apiVersion: v1
 kind: Service
@@ -129,7 +130,7 @@ fn backed_up_cluster() -> (Cluster, String) {
         kubectl.ok(&["create", "namespace", "shop"]);
         kubectl.ok(&["create", "-n=shop", "secret", "generic", "login", "--from-literal=password=abc"]);
         let manifests = [stateful_set("db", "server"), stateful_set("cache", "edge"), SERVICE.to_owned()];
-        kubectl.ok_with(&["apply", "-n=shop", "-f", "-"], &manifests.join("---"));
+        kubectl.ok_with(&APPLY, &manifests.join("---"));
     });
     exec(&cluster, "cache-0", FILL);
     let files = exec(&cluster, "db-0", &format!("{FILL}; {DESCRIBE}"));
@@ -157,6 +158,9 @@ fn restore_a_volume_and_a_deleted_namespace(cluster: &Cluster, files: &str) {
     assert_eq!(get(cluster, "secret/login", ".data.password"), "YWJj");
     assert_restored(cluster, "db-0", files);
     assert_restored(cluster, "cache-0", files);
+    // The original field manager can still change its fields, as `helm upgrade` does.
+    let changed = stateful_set("db", "edge");
+    cluster.kubectl(|kubectl| kubectl.ok_with(&[&APPLY[..], &["--dry-run=server"]].concat(), &changed));
 }
 
 fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {

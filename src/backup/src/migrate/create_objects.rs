@@ -14,6 +14,8 @@ use std::time::Duration;
 /// Rounds without progress before giving up.
 const MAX_IDLE_ROUNDS: u32 = 3;
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// The field manager of a restored object, until the object gets its saved `managedFields`.
+const RESTORE_MANAGER: &str = "rk-backup-restore";
 
 /// The result of an import.
 #[derive(Default)]
@@ -160,10 +162,13 @@ impl Importer {
     async fn create(&mut self, parcel: &ImportItem) -> Result<bool, Error> {
         let mut object = self.with_new_owners(parcel.object.clone());
         let path = self.path(&object).await?;
+        let managers = object["metadata"].as_object_mut().and_then(|metadata| metadata.remove("managedFields"));
+        let field_manager = self.restores_namespaces.then(|| RESTORE_MANAGER.to_owned());
+        let params = PostParams { field_manager, ..PostParams::default() };
         let mut conflicts = Vec::new();
         let response = loop {
             let body = serde_json::to_vec(&object).map_err(Error::SerdeError)?;
-            let request = Request::new(path.clone()).create(&PostParams::default(), body);
+            let request = Request::new(path.clone()).create(&params, body);
             match self.client.request_text(request.map_err(Error::BuildRequest)?).await {
                 Err(Error::Api(status))
                     if self.restores_namespaces && status.code == 422 && release(&mut object, &status.message) =>
@@ -184,9 +189,14 @@ impl Importer {
         if made {
             self.reallocated.append(&mut conflicts);
         } else {
-            self.copy_pull_secrets(path, &object, &answer).await?;
+            self.copy_pull_secrets(path.clone(), &object, &answer).await?;
         }
         self.uids.insert(parcel.uid.clone(), text(&answer, "/metadata/uid").to_owned());
+        if let Some(patch) = managers.and_then(|managers| field_managers_patch(&answer, &managers)) {
+            let name = text(&answer, "/metadata/name");
+            let request = Request::new(path).patch(name, &PatchParams::default(), &Patch::Merge(patch));
+            self.client.request_text(request.map_err(Error::BuildRequest)?).await?;
+        }
         Ok(made)
     }
 
@@ -236,6 +246,14 @@ impl Importer {
     }
 }
 
+/// The merge patch that gives an object its saved `managedFields`, which the API server ignores on creation. Without them,
+/// the next server-side apply has conflicts. `None` unless this or an interrupted restore has created the object.
+fn field_managers_patch(current: &Value, saved: &Value) -> Option<Value> {
+    let metadata = &current["metadata"];
+    let is_restored = metadata["managedFields"].as_array()?.iter().any(|entry| entry["manager"] == RESTORE_MANAGER);
+    is_restored.then(|| json!({"metadata": {"uid": metadata["uid"], "managedFields": saved}}))
+}
+
 /// Removes the cluster IPs and node ports that a validation error names from a Service, so that the API server
 /// allocates others. Returns whether anything was removed.
 fn release(object: &mut Value, message: &str) -> bool {
@@ -282,6 +300,14 @@ fn error_message(error: &Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_restored_objects_get_the_saved_field_managers() {
+        let object = |manager: &str| json!({"metadata": {"uid": "1", "managedFields": [{"manager": manager}]}});
+        let saved = json!([{"manager": "helm"}]);
+        assert_eq!(field_managers_patch(&object(RESTORE_MANAGER), &saved), Some(object("helm")));
+        assert_eq!(field_managers_patch(&object("kubectl"), &saved), None);
+    }
 
     #[test]
     fn releases_only_the_allocations_that_the_error_names() {

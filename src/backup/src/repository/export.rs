@@ -160,17 +160,12 @@ async fn list(
     }
 }
 
-/// Adds the API version and the kind, which list items lack, and removes `managedFields`.
+/// Adds the API version and the kind, which list items lack.
 fn encode(resource: &Resource, item: Members<'_>) -> anyhow::Result<Object> {
-    let mut metadata: Members<'_> = serde_json::from_str(item.get("metadata").context("no metadata")?.get())?;
-    metadata.remove("managedFields");
+    let metadata: Members<'_> = serde_json::from_str(item.get("metadata").context("no metadata")?.get())?;
     let text = |key: &str| metadata.get(key).map_or(Ok(String::new()), |value| serde_json::from_str(value.get()));
     let (name, namespace) = (text("name")?, text("namespace")?);
-    let added = [
-        ("apiVersion", to_raw_value(&resource.api_version())?),
-        ("kind", to_raw_value(&resource.kind)?),
-        ("metadata", to_raw_value(&metadata)?),
-    ];
+    let added = [("apiVersion", to_raw_value(&resource.api_version())?), ("kind", to_raw_value(&resource.kind)?)];
     let mut members: Members<'_> = item;
     members.extend(added.iter().map(|(key, value)| ((*key).to_owned(), &**value)));
     let mut line = serde_json::to_vec(&members)?;
@@ -187,7 +182,7 @@ mod tests {
     #[test]
     fn an_object_becomes_one_line_with_its_kind() {
         let item = r#"{"data": {"a":
-"b\n"}, "metadata": {"name": "n", "namespace": "shop", "managedFields": []}}"#;
+"b\n"}, "metadata": {"name":"n","namespace":"shop"}}"#;
         let object = encode(&Resource::core("Secret", "secrets"), serde_json::from_str(item).unwrap()).unwrap();
         assert_eq!((object.name.as_str(), object.namespace.as_str()), ("n", "shop"));
         let expected =

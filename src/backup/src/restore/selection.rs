@@ -151,8 +151,8 @@ fn is_claim(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim"
 }
 
-/// Drops the objects that controllers create again, and removes the fields that the API server sets. Also returns notes
-/// about objects that cannot be restored.
+/// Drops the objects that controllers create again, and removes the fields that the API server sets, except
+/// `managedFields`. Also returns notes about objects that cannot be restored.
 fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
     objects.iter_mut().filter(|object| is_claim(object) || object["kind"] == "Namespace").for_each(undelete);
     let filter = ImportFilter::new(&objects);
@@ -176,7 +176,13 @@ fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
         if let Some(why) = unrestorable {
             notes.push(format!("skipping {} {}: {why}", text(&object, "/kind"), qualified_name(&object)));
         } else if !belongs_to_pod && filter.skip_reason(&object).is_none() {
-            items.push(ImportItem { uid: text(&object, "/metadata/uid").to_owned(), object: cleaned(object) });
+            let uid = text(&object, "/metadata/uid").to_owned();
+            let managers = object.pointer_mut("/metadata/managedFields").map(Value::take);
+            let mut object = cleaned(object);
+            if let Some(managers) = managers {
+                object["metadata"]["managedFields"] = managers;
+            }
+            items.push(ImportItem { uid, object });
         }
     }
     items.sort_by_key(|item| rank(&item.object));
@@ -204,6 +210,15 @@ mod tests {
         let claims = saved_claims(&items, &[volume], &|_| true).unwrap();
         assert_eq!(claims.iter().map(ToString::to_string).collect::<Vec<_>>(), ["shop/data"]);
         assert_eq!(claims[0].volume.metadata.deletion_timestamp, None);
+    }
+
+    #[test]
+    fn keeps_the_field_managers() {
+        let mut saved = claim("shop", "1");
+        saved["metadata"]["managedFields"] = json!([{"manager": "helm"}]);
+        let (items, _) = restorable(vec![saved]);
+        let expected = json!({"namespace": "shop", "name": "data", "managedFields": [{"manager": "helm"}]});
+        assert_eq!(items[0].object["metadata"], expected);
     }
 
     #[test]
