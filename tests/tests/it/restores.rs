@@ -141,6 +141,8 @@ fn backed_up_cluster() -> (Cluster, String) {
 
 fn restore_a_volume_and_a_deleted_namespace(cluster: &Cluster, files: &str) {
     let restore = |flags: &[&str]| backup(&cluster.server, &[&["restore", "latest"], flags].concat());
+    let error = fails(restore(&["--volume=shop/data"]));
+    assert!(error.contains("Its volumes: shop/data-cache-0, shop/data-db-0"), "{error}");
     exec(cluster, "db-0", "echo changed >/data/hard; touch /data/new");
     let warning = declined(restore(&["--volume=shop/data-db-0"]));
     assert!(warning.contains("shop/data-db-0 on node server, used by shop/db-0"), "{warning}");

@@ -11,6 +11,9 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+/// How many names an error message lists.
+const MAX_CHOICES: usize = 50;
+
 /// A PVC that was bound when the backup was taken.
 pub(super) struct SavedClaim {
     pub(super) namespace: String,
@@ -54,7 +57,13 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
     let is_of_node = |record: &&VolumeRecord| options.volumes_of.as_ref() == Some(&record.node);
     let of_node: Vec<&VolumeRecord> = source.manifest.volumes.iter().filter(is_of_node).collect();
     if let Some(node) = &options.volumes_of {
-        ensure!(!of_node.is_empty(), "backup {} has no volumes of node {node}", source.short_id);
+        let nodes = source.manifest.volumes.iter().map(|record| record.node.clone());
+        ensure!(
+            !of_node.is_empty(),
+            "backup {} has no volumes of node {node}. Nodes with volumes: {}",
+            source.short_id,
+            choices(nodes.collect())
+        );
     }
     let is_saved = |namespace: &String| source.manifest.namespaces.contains(namespace);
     namespaces.extend(of_node.iter().filter_map(|record| record.namespace.clone()).filter(is_saved));
@@ -70,7 +79,12 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
     let is_candidate = |volume: &Value| namespaces.contains(text(volume, "/spec/claimRef/namespace"));
     source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_candidate)?;
     for namespace in &namespaces {
-        ensure!(is_saved(namespace), "backup {} has no namespace {namespace}", source.short_id);
+        ensure!(
+            is_saved(namespace),
+            "backup {} has no namespace {namespace}. Its namespaces: {}",
+            source.short_id,
+            choices(source.manifest.namespaces.iter().cloned().collect())
+        );
         let is_whole = options.namespaces.contains(namespace);
         let is_own = |record: &&VolumeRecord| record.namespace.as_ref() == Some(namespace);
         let is_named = |object: &Value| {
@@ -101,13 +115,28 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
     }
     for volume in &options.volumes {
         let mut claims = selections.iter().flat_map(|selection| &selection.claims);
+        let saved = source.manifest.volumes.iter().filter(|record| record.snapshot.is_some());
+        let saved =
+            saved.filter_map(|record| Some(format!("{}/{}", record.namespace.as_ref()?, record.claim.as_ref()?)));
         ensure!(
             claims.any(|claim| claim.has_data && claim.to_string() == *volume),
-            "backup {} has no data for a local volume {volume}",
-            source.short_id
+            "backup {} has no data for a local volume {volume}. Its volumes: {}",
+            source.short_id,
+            choices(saved.collect())
         );
     }
     Ok(selections)
+}
+
+/// Lists names from a backup for an error message.
+fn choices(names: BTreeSet<String>) -> String {
+    let more = names.len().saturating_sub(MAX_CHOICES);
+    let list = host::terminal::sanitize_line(&names.into_iter().take(MAX_CHOICES).collect::<Vec<_>>().join(", "));
+    match more {
+        0 if list.is_empty() => "none".to_owned(),
+        0 => list,
+        _ => format!("{list} and {more} more"),
+    }
 }
 
 /// Pairs PVCs with their volumes. The owner of a PVC can name any volume in it, so the volume must name the PVC too.
@@ -210,6 +239,13 @@ mod tests {
         let claims = saved_claims(&items, &[volume], &|_| true).unwrap();
         assert_eq!(claims.iter().map(ToString::to_string).collect::<Vec<_>>(), ["shop/data"]);
         assert_eq!(claims[0].volume.metadata.deletion_timestamp, None);
+    }
+
+    #[test]
+    fn lists_a_limited_number_of_choices() {
+        let list = |count: usize| choices((0..count).map(|number| format!("{number:02}")).collect());
+        assert_eq!([list(0), list(2)], ["none", "00, 01"]);
+        assert!(list(MAX_CHOICES + 3).ends_with("48, 49 and 3 more"));
     }
 
     #[test]
