@@ -36,7 +36,7 @@ struct Restore {
 
 pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
     let needs_cluster = "--namespace, --volume and --volumes-of need a running cluster";
-    let cluster = Cluster::connect(&options.kubeconfig).context(needs_cluster)?;
+    let cluster = Cluster::connect(&options.kubeconfig)?;
     let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
     let source = Arc::new(Source::open(repository, options.backup.clone(), Some(id)).await?);
     let (from, wanted) = (source.clone(), options.clone());
