@@ -125,7 +125,12 @@ pub(crate) async fn serve(context: Arc<VolumeContext>, connection: UnixStream) {
             let handled = Handler { context: &context, request: &request }.run(&mut session);
             handled.inspect_err(|error| {
                 let (volume, operation) = (&request.volume, request.operation);
-                tracing::warn!(volume, ?operation, %error, "volume transfer failed");
+                // Every move first opens and closes an import, to check that this node accepts it.
+                if error.kind() == io::ErrorKind::ConnectionAborted {
+                    tracing::info!(volume, ?operation, "the client closed the volume transfer");
+                } else {
+                    tracing::warn!(volume, ?operation, %error, "volume transfer failed");
+                }
             })
         });
         if let Err(error) = handled {
