@@ -90,8 +90,8 @@ fn locked_volume(volume: &Value) -> Option<Finding> {
     Some(Finding::new(
         format!("volume {name}{owner} is in maintenance, so no pod can start with it: {why}"),
         format!(
-            "wait for the restore or move, or run it again if it was interrupted; to cancel it: rk kubectl annotate pv \
-             {name} {MAINTENANCE}-"
+            "wait for the restore or move, or run it again if it was interrupted; cancel a move with rk volume move \
+             --cancel, and a restore with: rk kubectl annotate pv {name} {MAINTENANCE}-"
         ),
     ))
 }

@@ -156,7 +156,8 @@ impl Cluster {
         let begin = |object: &PersistentVolume, now: &Volume| -> anyhow::Result<Value> {
             let is_same = MovePlan::read(object)? == earlier && now.maintenance == volume.maintenance;
             ensure!(is_same && now.node == volume.node, "another command has changed volume {volume}: try again");
-            let reason = format!("moving to node {node}; `rk volume move {volume}` continues or cancels this");
+            let reason =
+                format!("moving to node {node}; run `rk volume move {volume}` with `--to {node}` or `--cancel`");
             Ok(annotations(json!({MAINTENANCE: reason, MOVE: serde_json::to_string(&plan)?})))
         };
         self.update(&volume.name, &begin).await?;

@@ -82,7 +82,8 @@ struct Cluster {
 
 impl Cluster {
     fn connect(path: &Path) -> anyhow::Result<Self> {
-        let config = kubeconfig::read(path)?;
+        let config = kubeconfig::read(path)
+            .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
         let (url, tls) = (config.server.clone(), tls::trusting(&config.ca_pem, Some(config.identity()))?);
         let uploads = Servers::new(Vec::new, Arc::new(move |server: &str| Ok(HttpsClient::new(server, tls.clone()))));
         let client = client::https(config.into_https())?;

@@ -80,6 +80,11 @@ impl Checked {
             }
             (_, Some(problem)) => Verdict::Blocked(problem.clone()),
             _ if is_current => Verdict::Current,
+            // With --to, the machine has not seen the release yet, so it reports no problem.
+            _ if is_too_far(&facts.version, target.version) => Verdict::Blocked(format!(
+                "it runs {}, which is more than one minor version from {}: install the versions in between first",
+                facts.version, target.version
+            )),
             _ => Verdict::Restart,
         }
     }
@@ -226,6 +231,13 @@ mod tests {
         assert_eq!(full.verdict(&UPGRADE), Verdict::Blocked("no space".to_owned()));
         let new = machine("a", Role::Server, Some(Facts { previous: None, ..facts() }));
         assert_eq!(new.verdict(&ROLLBACK), Verdict::Blocked(missing_previous("0.1.0")));
+    }
+
+    #[test]
+    fn a_distant_version_blocks_the_rollout_before_the_download() {
+        let server = machine("a", Role::Server, Some(facts()));
+        assert_eq!(server.verdict(&UPGRADE), Verdict::Restart);
+        assert!(matches!(server.verdict(&Target { version: "0.30.0", ..UPGRADE }), Verdict::Blocked(_)));
     }
 
     #[test]
