@@ -239,7 +239,7 @@ impl Collector {
         }
     }
 
-    /// The process also has unrelated variables of whoever started it.
+    /// The process also inherits unrelated environment variables from its parent process.
     fn process_environment(&mut self, text: &str) {
         for (name, value) in text.split('\0').filter_map(|variable| variable.split_once('=')) {
             if ["RK_", "K3S_", "AWS_", "SSL_"].iter().any(|prefix| name.starts_with(prefix))
