@@ -49,6 +49,15 @@ pub fn sanitize_lines(text: &str) -> String {
     text.split('\n').map(sanitize_line).collect::<Vec<_>>().join("\n")
 }
 
+/// Formats a size in binary units, such as `1.5 MiB`.
+pub fn format_size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
 /// Aligns the columns, three spaces apart.
 pub fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| sanitize_line(cell))).collect();
@@ -64,6 +73,11 @@ pub fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_use_the_largest_binary_unit() {
+        assert_eq!([1023, 300_000, 3 << 19, 20 << 30].map(format_size), ["1023 B", "293.0 KiB", "1.5 MiB", "20.0 GiB"]);
+    }
 
     #[test]
     fn continues_only_after_yes_or_without_a_terminal() {

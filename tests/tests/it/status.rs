@@ -90,7 +90,7 @@ fn names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check() {
     let (server, agent) = (&cluster.server, &cluster.agents[0]);
     server.kubectl(|kubectl| kubectl.ok_with(APPLY, INGRESS));
     let healthy = status_shows(server, 0, &["2 of 2 ready", "10.99.0.100, responds", "open on 2 nodes"]);
-    assert!(!healthy.contains(" 0 MiB"), "{healthy}");
+    assert!(!healthy.contains(" 0 B"), "{healthy}");
     status_shows(agent, 0, &["No problems found on this agent.", "1 of 1 servers ready", "open on 1 node"]);
     let preflight = output(&mut local(agent, &["check", "agent"]), None).expect("run rk check");
     let preflight = String::from_utf8_lossy(&preflight.stdout);

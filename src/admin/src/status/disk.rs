@@ -1,8 +1,9 @@
 //! Checks the file systems of this machine's data directory. It needs no API server, which a full disk may stop.
 
-use super::report::{Check, Finding, size};
+use super::report::{Check, Finding};
 use crate::local_machine::{LocalMachine, read_error};
 use crate::requests::Deadline;
+use host::terminal::format_size;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ pub(super) async fn check(machine: &LocalMachine, deadline: Deadline) -> Option<
     let found = deadline.blocking(move || file_systems(&data_dir)).await;
     let found: Vec<_> = check.read(found).into_iter().flatten().filter_map(|one| check.read(one)).collect();
     check.findings = found.iter().filter_map(finding).collect();
-    let free = found.iter().map(|one| format!("{} free in {}", size(one.bytes.0), one.directory.display()));
+    let free = found.iter().map(|one| format!("{} free in {}", format_size(one.bytes.0), one.directory.display()));
     check.summary = Some(free.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty());
     Some(check)
 }
@@ -73,7 +74,11 @@ fn finding(disk: &FileSystem) -> Option<Finding> {
     } else if is_low(disk.bytes) {
         let state = if disk.bytes.0 < 1 << 20 { "full" } else { "almost full" };
         (
-            format!("the disk of {directory} is {state}: {} of {} are free", size(disk.bytes.0), size(disk.bytes.1)),
+            format!(
+                "the disk of {directory} is {state}: {} of {} are free",
+                format_size(disk.bytes.0),
+                format_size(disk.bytes.1)
+            ),
             "free some space; rk images ls, rk volume ls and rk snapshot ls show what rk uses".to_owned(),
         )
     } else if is_low(disk.inodes) {
@@ -97,7 +102,7 @@ mod tests {
         assert_eq!(finding(&fine), None);
         for (disk, words) in [
             (FileSystem { is_read_only: true, ..fine.clone() }, "read-only"),
-            (FileSystem { bytes: (0, 100 << 20), ..fine.clone() }, "is full: 0 KiB of 100 MiB"),
+            (FileSystem { bytes: (0, 100 << 20), ..fine.clone() }, "is full: 0 B of 100.0 MiB"),
             (FileSystem { bytes: (4 << 20, 100 << 20), ..fine.clone() }, "almost full"),
             (FileSystem { inodes: (3, 1000), ..fine.clone() }, "3 of 1000 inodes"),
         ] {

@@ -103,14 +103,6 @@ enum CheckResult {
 
 const CLUSTER: &str = "cluster";
 
-pub(super) fn size(bytes: u64) -> String {
-    match bytes {
-        _ if bytes >= 10 << 30 => format!("{} GiB", bytes >> 30),
-        _ if bytes >= 1 << 20 => format!("{} MiB", bytes >> 20),
-        _ => format!("{} KiB", bytes.div_ceil(1 << 10)),
-    }
-}
-
 /// Such as `1 restart` or `2 restarts`.
 pub(super) fn count(number: impl Display, noun: &str) -> String {
     let number = number.to_string();
@@ -230,8 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn small_sizes_are_not_zero() {
-        assert_eq!([size(300_000), size(13 << 20), size(20 << 30)], ["293 KiB", "13 MiB", "20 GiB"]);
+    fn counts_use_the_plural() {
         assert_eq!([count(1, "restart"), count(2, "restart")], ["1 restart", "2 restarts"]);
     }
 }

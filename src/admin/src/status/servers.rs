@@ -1,9 +1,10 @@
 //! Checks the control plane: the Raft members, each server's datastore, the virtual IP and the certificates.
 
-use super::report::{Check, Finding, count, size};
+use super::report::{Check, Finding, count};
 use crate::requests::{Failure, Fetched, Requests};
 use client::{HttpsConfig, Kubeconfig};
 use futures::future::{join, join_all, join3};
+use host::terminal::format_size;
 use jiff::{SignedDuration, Timestamp};
 use membership::members::MEMBERS_PATH;
 use membership::members::certificates::CertificateList;
@@ -105,9 +106,9 @@ fn store(responses: &[(String, Fetched<String>)], metrics: Fetched<String>) -> C
     let Some(metrics) = check.read(metrics) else { return check };
     let [used, quota] = ["apiserver_storage_size_bytes", "rk_storage_quota_bytes"]
         .map(|name| check.read(gauge(&metrics, name).ok_or(format!("the server has no metric {name}"))));
-    check.summary = used.map(size);
+    check.summary = used.map(format_size);
     if let Some((used, quota)) = used.zip(quota).filter(|(used, quota)| *used >= quota / 100 * QUOTA_WARNING_PERCENT) {
-        let (used, quota) = (size(used), size(quota));
+        let (used, quota) = (format_size(used), format_size(quota));
         check.findings.push(Finding::new(
             format!(
                 "the datastore uses {used} of its quota of {quota}: writes can fail with `database space exceeded`"
@@ -251,14 +252,14 @@ mod tests {
         assert!(check.findings.len() == 2 && check.findings[1].what.contains("server c accepts no writes"));
         assert_eq!(
             (check.summary.unwrap().as_str(), check.gaps),
-            ("1 MiB", vec!["server d: connection refused".to_owned()])
+            ("1.0 MiB", vec!["server d: connection refused".to_owned()])
         );
     }
 
     #[test]
     fn reports_a_nearly_exhausted_quota() {
         let check = |metrics: &str| store(&[], Ok(format!("apiserver_storage_size_bytes {}\n{metrics}", 7 << 20)));
-        assert!(check("rk_storage_quota_bytes 8388608").findings[0].what.contains("7 MiB of its quota of 8 MiB"));
+        assert!(check("rk_storage_quota_bytes 8388608").findings[0].what.contains("7.0 MiB of its quota of 8.0 MiB"));
         assert_eq!(check("").gaps, ["the server has no metric rk_storage_quota_bytes"]);
     }
 

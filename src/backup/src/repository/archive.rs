@@ -242,7 +242,7 @@ impl OpenDirectories {
                 "the directory {:?} has too many or too large files: saving it would take more than {}, a quarter of \
                  this server's memory. Spread the files over subdirectories, or use a server with more memory",
                 Path::new("/").join(parent),
-                super::format_size(self.memory_limit)
+                host::terminal::format_size(self.memory_limit)
             );
         }
         if entry.kind == Kind::Directory {
