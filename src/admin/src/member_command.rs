@@ -48,8 +48,7 @@ pub(crate) async fn admin_request<T: DeserializeOwned>(
     method: Method,
     path: &str,
 ) -> anyhow::Result<T> {
-    let config = kubeconfig::read(kubeconfig)
-        .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
+    let config = kubeconfig::read_for_command(kubeconfig)?;
     let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
     let request = Request::builder().method(method).uri(path);
     let answer = https.send(request.body(Bytes::new()).context("invalid name in the request path")?).await?;

@@ -94,8 +94,7 @@ pub struct Cluster {
 impl Cluster {
     /// Must be called inside a tokio runtime, which must keep running while readers and writers are used.
     pub fn connect(kubeconfig: &Path) -> anyhow::Result<Cluster> {
-        let config = membership::kubeconfig::read(kubeconfig)
-            .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
+        let config = membership::kubeconfig::read_for_command(kubeconfig)?;
         let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
         let host = config.server.trim_start_matches("https://").to_owned();
         Ok(Cluster { client: client::https(config.into_https())?, https: Arc::new(https), host })

@@ -34,6 +34,11 @@ pub fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
     Ok(config)
 }
 
+/// [`read`] for a command that has the flag `--kubeconfig`.
+pub fn read_for_command(path: &Path) -> anyhow::Result<Kubeconfig> {
+    read(path).context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")
+}
+
 /// Records that [`read`] must replace the URL `server` with `local`. The record is a separate file, so that it does not
 /// apply to a copy of the kubeconfig on another machine. If the URLs are equal, the file is removed.
 pub fn write_local_server(kubeconfig: &Path, server: &str, local: &str) -> anyhow::Result<()> {
