@@ -148,6 +148,12 @@ impl Machine {
         .await?
     }
 
+    /// Checks that this machine can verify a release.
+    pub async fn check_release_key(&self) -> anyhow::Result<()> {
+        let inner = self.inner.clone();
+        spawn_blocking(move || release::load_key(&inner.release_key).map(drop)).await?
+    }
+
     /// Checks that this machine can change to `target` without losing access to its data.
     pub fn check_target(&self, target: &Probe) -> anyhow::Result<()> {
         check_skew(&Probe::own(), target)?;

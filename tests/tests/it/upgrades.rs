@@ -200,6 +200,12 @@ fn a_bad_release_stops_the_rollout_and_an_offline_agent_catches_up() {
     for (kind, reason) in [(Kind::Corrupt, "damaged"), (Kind::Unsigned, "signature"), (Kind::TooNew, "minor version")] {
         assert_contains(&fleet.upgrade(&["--from", directory(&fleet.releases.release(kind))], false), reason);
     }
+    let text = fleet.upgrade(&["--from", fleet.cluster.server.folder.to_str().expect("UTF-8")], false);
+    assert_contains(&text, "is not a release: it must contain rk-");
+    let (key, hidden) = (fleet.releases.key(), fleet.releases.key().with_extension("hidden"));
+    std::fs::rename(&key, &hidden).expect("hide the release key");
+    assert_contains(&fleet.upgrade(&["--to", &good.version, "--url", &url], false), "edge: no release key");
+    std::fs::rename(&hidden, &key).expect("restore the release key");
     assert_contains(&fleet.upgrade(&["rollback"], false), "no server has an older rk.previous");
     assert_contains(&fleet.upgrade(&["status"], true), "There is no upgrade plan");
 

@@ -11,6 +11,7 @@ use super::inventory::is_newer;
 use super::protocol::Survey;
 use super::release_source::ReleaseSource;
 use super::resources::{MachineUpgrade, PLAN, Phase, PlanSpec, PlanStatus, Role, Source, UpgradePlan};
+use crate::machine::{architecture, checksums_name, executable_name, signature_name};
 use anyhow::{Context, bail, ensure};
 use client::{Api, tls};
 use host::ExitAction;
@@ -82,8 +83,7 @@ struct Cluster {
 
 impl Cluster {
     fn connect(path: &Path) -> anyhow::Result<Self> {
-        let config = kubeconfig::read(path)
-            .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
+        let config = kubeconfig::read_for_command(path)?;
         let (url, tls) = (config.server.clone(), tls::trusting(&config.ca_pem, Some(config.identity()))?);
         let uploads = Servers::new(Vec::new, Arc::new(move |server: &str| Ok(HttpsClient::new(server, tls.clone()))));
         let client = client::https(config.into_https())?;
@@ -161,6 +161,13 @@ pub async fn upgrade(options: RolloutOptions, from: ReleaseOptions) -> anyhow::R
             ensure!(
                 directory.is_dir(),
                 "--from must be a directory with a release, and {} is not",
+                directory.display()
+            );
+            let [executable, checksums, signature] =
+                [executable_name, checksums_name, signature_name].map(|name| name(architecture()));
+            ensure!(
+                directory.join(&checksums).exists(),
+                "{} is not a release: it must contain {executable}, {checksums} and {signature}",
                 directory.display()
             );
             ReleaseSource::Directory(directory.clone())

@@ -123,9 +123,9 @@ impl Worker {
 
     /// Makes the checks of staging without the executable.
     async fn check(&self, survey: &Survey, previous_version: &mut Option<String>) -> anyhow::Result<()> {
-        if survey.rollback
-            && let Some(previous) = self.machine.previous().await?
-        {
+        if !survey.rollback {
+            self.machine.check_release_key().await?;
+        } else if let Some(previous) = self.machine.previous().await? {
             *previous_version = Some(previous.probe.version.clone());
             self.machine.check_target(&previous.probe)?;
         }

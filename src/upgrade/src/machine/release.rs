@@ -104,10 +104,12 @@ fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
 
 /// Reads a PEM public key, and returns it as a PKCS#1 `RSAPublicKey`.
 pub(super) fn load_key(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let pem = read_small(path).context(
-        "the release key is missing: copy rk-release.pub from a release that you trust to this file, or set \
-         --release-key",
-    )?;
+    let pem = read_small(path).with_context(|| {
+        format!(
+            "no release key: copy rk-release.pub from a release that you trust to {}, or set --release-key",
+            path.display()
+        )
+    })?;
     let parse = || {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(&pem).ok()?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&der).ok()?;
