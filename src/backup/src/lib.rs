@@ -7,5 +7,6 @@
 pub mod migrate;
 pub mod repository;
 pub mod restore;
+mod signals;
 pub mod snapshot;
 pub mod volumes;

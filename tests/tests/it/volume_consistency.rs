@@ -186,7 +186,7 @@ fn move_survives_a_kill_and_can_be_cancelled() {
     // Both nodes see the same file system here, so the default target is the source itself.
     fails_with(rk(&cluster, &["volume", "move", "data", "--to=edge"]), "already exists");
 
-    let interrupt_move = || {
+    let interrupt_move = |signal| {
         let pod = ready_pod(&cluster, "server");
         fs::write(source.join("busy"), "").expect("keep the pod from stopping");
         let mut moving = Background::start(start_move(), &cluster.server.folder.join("move.log"));
@@ -194,14 +194,16 @@ fn move_survives_a_kill_and_can_be_cancelled() {
         let format = r#"-o=jsonpath={range .items[*]}{.involvedObject.name} {.message}{"\n"}{end}"#;
         let waits = |line: &str| line.contains("is under maintenance") && !line.starts_with(&pod);
         cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &["get", "events", format], |text| text.lines().any(waits)));
-        moving.end(Signal::SIGKILL);
+        moving.end(signal);
         fs::remove_file(source.join("busy")).expect("let the pod stop");
     };
-    interrupt_move();
+    interrupt_move(Signal::SIGINT);
+    let log = fs::read_to_string(cluster.server.folder.join("move.log")).expect("read the command's output");
+    assert!(log.contains("run this command again, or cancel it with --cancel"), "{log}");
     check(&mut rk(&cluster, &["volume", "move", "default/data", "--cancel"]), None).expect("cancel");
     assert_eq!(exec(&cluster, &ready_pod(&cluster, "server"), DESCRIBE), files);
 
-    interrupt_move();
+    interrupt_move(Signal::SIGKILL);
     check(&mut start_move(), None).expect("continue the move");
     assert_eq!(exec(&cluster, &ready_pod(&cluster, "edge"), DESCRIBE), files);
     wait_for_entries(source.parent().expect("the storage directory"), 0);

@@ -202,7 +202,9 @@ impl PodName {
 
     /// Advice for a pod that waits for a volume, based on the node's message.
     fn mount_advice(&self, message: &str) -> String {
-        let fix = if message.contains("not found") {
+        let fix = if message.contains("is under maintenance") {
+            "wait until the move or restore ends; if its command was interrupted, run it again"
+        } else if message.contains("not found") {
             "create the missing object, or correct the pod's volumes"
         } else if message.contains("hostPath") {
             "create the path on the node, or correct the volume's path or type"
@@ -287,6 +289,8 @@ mod tests {
             failed.starts_with("pod n/a is stuck on a volume mount: secret \"s\" not found > create the"),
             "{failed}"
         );
+        let moving = with_volume_wait(pending(new), Some("volume v is under maintenance: moving")).unwrap();
+        assert!(moving.contains("> wait until the move or restore ends"), "{moving}");
         assert_eq!(with_volume_wait(pending(new), Some("")), None);
         assert!(with_volume_wait(pending(old), Some("")).unwrap().contains("still waiting for its volumes"));
     }

@@ -5,6 +5,7 @@ use super::catalog::Catalog;
 use super::lock::{self, Lock, Unwritable};
 use super::store::{self, Address, Store};
 use super::{RepositoryOptions, password};
+use crate::signals::until_signal;
 use crate::snapshot::s3::S3Bucket;
 use crate::snapshot::s3_config;
 use anyhow::{Context, anyhow, bail, ensure};
@@ -15,7 +16,6 @@ use rustic_core::{
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) type Opened = rustic_core::Repository<OpenStatus>;
 pub(super) type Indexed = rustic_core::Repository<IndexedFullStatus>;
@@ -217,16 +217,11 @@ pub(super) struct Interruptible(Arc<Backend>);
 impl Interruptible {
     /// Runs `command` until it ends, or until SIGINT or SIGTERM arrives.
     pub(super) async fn run<T>(self, command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        let result = tokio::select! {
-            result = command => Some(result),
-            _ = interrupt.recv() => None,
-            _ = terminate.recv() => None,
-        };
+        let result = until_signal(command, "the repository is intact").await;
         if let Some(lock) = self.0.lock.get() {
             lock.release();
         }
-        result.context("interrupted by a signal; the repository is intact")?
+        result
     }
 }
 

@@ -1,8 +1,8 @@
 //! Restores namespaces and volumes into a running cluster, through the API.
 //!
 //! Missing objects are created, and existing objects stay unchanged. A volume has the maintenance annotation from before
-//! its PVC is created until all selected volumes of its namespace have their data, so no pod starts with a partial state. Each step can
-//! be repeated, so running the command again completes an interrupted restore.
+//! its PVC is created until all selected volumes of its namespace have their data, so no pod starts with a partial state.
+//! Each step can be repeated, so running the command again completes an interrupted restore.
 
 use super::selection::{self, SavedClaim, Selection};
 use super::source::Source;
@@ -10,6 +10,7 @@ use super::storage_dirs::StorageDirs;
 use super::{Deadline, RestoreOptions, blocking, report};
 use crate::migrate::create_objects::Importer;
 use crate::repository::{self, RepositoryOptions};
+use crate::signals::until_signal;
 use crate::volumes::{Cluster, Volume};
 use anyhow::{Context, bail, ensure};
 use client::Api;
@@ -57,6 +58,11 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
         );
         host::terminal::confirm(&warning, options.yes)?;
     }
+    let state = "pods may wait for their volumes until you run the command again";
+    until_signal(Box::pin(run_all(&restore, selections)), state).await
+}
+
+async fn run_all(restore: &Restore, selections: Vec<Selection>) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     // A failure in one namespace must not keep the applications of the others down.
     for selection in selections {

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use host::terminal::format_size;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use objects::local_volumes::{MAINTENANCE, SOURCE, non_empty_value};
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use transfer::{Operation, Totals};
 
 use super::maintenance::{location_patch, node_of};
 use super::{Cluster, Volume};
+use crate::signals::until_signal;
 
 /// Volume annotation: the [`MovePlan`] as JSON.
 pub(super) const MOVE: &str = "rk.io/local-volume-move";
@@ -114,7 +116,7 @@ fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> any
 }
 
 fn amount(totals: Totals) -> String {
-    format!("{} files and directories, {} MiB", totals.entries, totals.bytes.div_ceil(1 << 20))
+    format!("{} files and directories, {}", totals.entries, format_size(totals.bytes))
 }
 
 impl Cluster {
@@ -161,7 +163,8 @@ impl Cluster {
             Ok(annotations(json!({MAINTENANCE: reason, MOVE: serde_json::to_string(&plan)?})))
         };
         self.update(&volume.name, &begin).await?;
-        Box::pin(self.copy_and_switch(&volume, &plan, &target)).await.with_context(hint)
+        let moving = Box::pin(self.copy_and_switch(&volume, &plan, &target));
+        until_signal(moving, "the volume's pods may not be able to start").await.with_context(hint)
     }
 
     async fn copy_and_switch(&self, volume: &Volume, plan: &MovePlan, target: &Node) -> anyhow::Result<()> {
@@ -172,8 +175,8 @@ impl Cluster {
             let totals = self.copy(volume, plan).await?;
             println!("copied {}", amount(totals));
             if totals.bytes > volume.capacity {
-                let size = volume.capacity.div_ceil(1 << 20);
-                eprintln!("Warning: that exceeds the volume's size of {size} MiB, so its quota may not be enforced");
+                let size = format_size(volume.capacity);
+                eprintln!("Warning: that exceeds the volume's size of {size}, so its quota may not be enforced");
             }
         }
         let switch = |object: &PersistentVolume, now: &Volume| -> anyhow::Result<Value> {
