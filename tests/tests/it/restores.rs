@@ -129,6 +129,9 @@ fn backed_up_cluster() -> (Cluster, String) {
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "shop"]);
         kubectl.ok(&["create", "-n=shop", "secret", "generic", "login", "--from-literal=password=abc"]);
+        kubectl.ok(&["create", "-n=shop", "rolebinding", "tenant", "--clusterrole=edit", "--user=tenant"]);
+        let create = ["create", "-n=shop", "--as=tenant", "service", "loadbalancer", "ssh", "--tcp=22"];
+        kubectl.until(rk_tests::cluster::START, &create, |_| true);
         let manifests = [stateful_set("db", "server"), stateful_set("cache", "edge"), SERVICE.to_owned()];
         kubectl.ok_with(&APPLY, &manifests.join("---"));
     });
@@ -156,6 +159,7 @@ fn restore_a_volume_and_a_deleted_namespace(cluster: &Cluster, files: &str) {
     });
     let report = ok(restore(&["--namespace=shop"]));
     assert!(report.contains("Service shop/db got another address or port"), "{report}");
+    assert_eq!(get(cluster, "service/ssh", ".metadata.annotations"), r#"{"rk.io/allowed-ports":""}"#);
     assert_eq!(get(cluster, "service/db", ".spec.clusterIP"), "10.43.0.77");
     assert_eq!(get(cluster, "secret/login", ".data.password"), "YWJj");
     assert_restored(cluster, "db-0", files);

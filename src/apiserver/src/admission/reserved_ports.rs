@@ -32,7 +32,9 @@ pub(super) async fn mutate(review: &mut AdmissionContext<'_>, object: &mut Value
     let held = || review.old.filter(|old| has_node_addresses(old)).map(used_ports).unwrap_or_default();
     let before = listed_before.clone().unwrap_or_else(held);
     let mut allowed = Ports::new();
-    for port in listed.as_ref().unwrap_or(&before) | &added_ports(review, object) {
+    // A restore creates a tenant's Service as an administrator, and must not allow more than the Service had.
+    let added = if review.old.is_none() && listed.is_some() { Ports::new() } else { added_ports(review, object) };
+    for port in listed.as_ref().unwrap_or(&before) | &added {
         if before.contains(&port) || may_allow(review, port).await {
             allowed.insert(port);
         } else if listed.as_ref().is_some_and(|listed| listed.contains(&port)) {

@@ -6,7 +6,8 @@ use crate::migrate::create_objects::ImportItem;
 use crate::migrate::filter::{ImportFilter, cleaned, qualified_name, rank, text};
 use crate::repository::manifest::{NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
 use anyhow::{Context, ensure};
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, Service};
+use objects::load_balancers::{self, ALLOWED_PORTS_ANNOTATION, REASON_NODE_ADDRESSES, RESERVED_PORTS};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -180,6 +181,24 @@ fn is_claim(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim"
 }
 
+/// Gives a Service whose reserved ports were never allowed an empty list of allowed ports. Otherwise the API server would
+/// allow them, because an administrator creates the Service.
+fn keep_ports_refused(object: &mut Value) {
+    if object["apiVersion"] != "v1" || object["kind"] != "Service" || object["spec"]["type"] != "LoadBalancer" {
+        return;
+    }
+    let mut ports = object["spec"]["ports"].as_array().into_iter().flatten();
+    let is_reserved = ports.any(|port| RESERVED_PORTS.iter().any(|reserved| port["port"] == *reserved));
+    // An earlier release published Services without the annotation.
+    let was_published = serde_json::from_value::<Service>(object.clone()).is_ok_and(|service| {
+        load_balancers::served_by(&service) == Some(REASON_NODE_ADDRESSES)
+            && !load_balancers::all_published(&service).is_empty()
+    });
+    if is_reserved && !was_published && object["metadata"]["annotations"][ALLOWED_PORTS_ANNOTATION].is_null() {
+        object["metadata"]["annotations"][ALLOWED_PORTS_ANNOTATION] = "".into();
+    }
+}
+
 /// Drops the objects that controllers create again, and removes the fields that the API server sets, except
 /// `managedFields`. Also returns notes about objects that cannot be restored.
 fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
@@ -207,6 +226,7 @@ fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
         } else if !belongs_to_pod && filter.skip_reason(&object).is_none() {
             let uid = text(&object, "/metadata/uid").to_owned();
             let managers = object.pointer_mut("/metadata/managedFields").map(Value::take);
+            keep_ports_refused(&mut object);
             let mut object = cleaned(object);
             if let Some(managers) = managers {
                 object["metadata"]["managedFields"] = managers;
