@@ -62,6 +62,8 @@ pub(crate) struct ImportFilter {
     terminating_namespaces: BTreeSet<String>,
     /// The group and kind of each CRD that is imported.
     custom_kinds: BTreeSet<(String, String)>,
+    /// False if the objects come from a backup of rk.
+    is_from_k3s: bool,
 }
 
 fn is_deleted(object: &Value) -> bool {
@@ -104,7 +106,12 @@ impl ImportFilter {
             services_with_selector: chosen.map(qualified_name).collect(),
             terminating_namespaces: terminating.map(qualified_name).collect(),
             custom_kinds: kept.filter_map(defined_kind).collect(),
+            is_from_k3s: true,
         }
+    }
+
+    pub(crate) fn for_restore(objects: &[Value]) -> Self {
+        Self { is_from_k3s: false, ..Self::new(objects) }
     }
 
     /// Whether the object's CRD is part of k3s's Traefik, and rk has no replacement for it.
@@ -123,10 +130,10 @@ impl ImportFilter {
         if is_deleted(object) || self.terminating_namespaces.contains(text(object, "/metadata/namespace")) {
             return Some(SKIP_DELETED);
         }
-        if is_k3s(object) {
+        if self.is_from_k3s && is_k3s(object) {
             return Some(SKIP_K3S_COMPONENT);
         }
-        if self.is_unsupported(object) {
+        if self.is_from_k3s && self.is_unsupported(object) {
             return Some(SKIP_UNSUPPORTED);
         }
         // In k3s, a HelmChart's ServiceAccount is cluster-admin in any namespace.
@@ -134,7 +141,9 @@ impl ImportFilter {
             return Some(SKIP_RECREATED);
         }
         let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
-        if owners.any(|owner| owner["controller"] == true && CONTROLLER_KINDS.contains(&text(owner, "/kind"))) {
+        let is_owned =
+            owners.any(|owner| owner["controller"] == true && CONTROLLER_KINDS.contains(&text(owner, "/kind")));
+        if is_owned && (self.is_from_k3s || matches!(text(object, "/kind"), "Pod" | "ReplicaSet" | "Job")) {
             return Some(SKIP_RECREATED);
         }
         self.by_kind(object)

@@ -8,7 +8,7 @@ use crate::repository::manifest::{NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::{PersistentVolume, Service};
 use objects::load_balancers::{self, ALLOWED_PORTS_ANNOTATION, REASON_NODE_ADDRESSES, RESERVED_PORTS};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -203,7 +203,7 @@ fn keep_ports_refused(object: &mut Value) {
 /// `managedFields`. Also returns notes about objects that cannot be restored.
 fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
     objects.iter_mut().filter(|object| is_claim(object) || object["kind"] == "Namespace").for_each(undelete);
-    let filter = ImportFilter::new(&objects);
+    let filter = ImportFilter::for_restore(&objects);
     let (mut items, mut notes) = (Vec::new(), Vec::new());
     for mut object in objects {
         let is_claim = is_claim(&object);
@@ -234,14 +234,23 @@ fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
             items.push(ImportItem { uid, object });
         }
     }
-    items.sort_by_key(|item| rank(&item.object));
+    items.sort_by_key(|item| order(&item.object));
     (items, notes)
+}
+
+/// Quotas come after the saved pods, which they could reject, and before the workloads, whose pods they must limit.
+fn order(object: &Value) -> (usize, u8) {
+    let workloads = rank(&json!({"kind": "Pod"}));
+    match text(object, "/kind") {
+        "Pod" => (workloads, 0),
+        "ResourceQuota" => (workloads, 1),
+        _ => (rank(object), 2),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn claim(namespace: &str, uid: &str) -> Value {
         let metadata =
@@ -291,8 +300,12 @@ mod tests {
             object("PersistentVolumeClaim", "scratch", "Pod"),
             object("VolumeSnapshot", "monday", ""),
             object("Secret", "generated", "Database"),
+            object("ResourceQuota", "quota", ""),
+            object("Pod", "bare", ""),
+            object("Service", "owned", "StatefulSet"),
         ]);
-        assert_eq!(items.iter().map(|item| item.uid.as_str()).collect::<Vec<_>>(), ["generated", "data-db-0", "db"]);
+        let names: Vec<_> = items.iter().map(|item| item.uid.as_str()).collect();
+        assert_eq!(names, ["generated", "data-db-0", "owned", "bare", "quota", "db"]);
         assert_eq!(
             items[1].object["metadata"],
             json!({"name": "data-db-0", "namespace": "shop", "ownerReferences": []})
