@@ -203,6 +203,10 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     assert!(error.contains("node edge is missing") && error.contains("--node"), "{error}");
     ok(restore(&["--volumes-of=edge", "--node=server"]));
     assert_restored(cluster, "cache-0", files);
+    exec(cluster, "cache-0", "echo newer >/data/newer");
+    let report = ok(restore(&["--volumes-of=edge", "--node=server"]));
+    assert!(report.contains("skipping volume shop/data-cache-0: it is now on node server"), "{report}");
+    assert_eq!(exec(cluster, "cache-0", "cat /data/newer"), "newer\n");
 }
 
 #[test]

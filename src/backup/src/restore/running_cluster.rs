@@ -31,8 +31,6 @@ struct Restore {
     storage: StorageDirs,
     /// The node that receives the volumes.
     node: Option<String>,
-    /// The value of the maintenance annotation.
-    reason: String,
 }
 
 pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
@@ -42,12 +40,20 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     let source = Arc::new(Source::open(repository, options.backup.clone(), Some(id)).await?);
     let (from, wanted) = (source.clone(), options.clone());
     let selections = blocking(move || selection::select(&from, &wanted)).await?;
-    let reason = format!("`rk backup restore {}` has not finished", source.short_id);
-    let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node, reason };
+    let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node.clone() };
 
-    let (mut losses, volumes) = (Vec::new(), restore.cluster.list().await?);
-    for selection in &selections {
-        losses.extend(Box::pin(restore.check(selection, &volumes)).await?);
+    // A failure in one namespace must not keep the applications of the others down.
+    let (mut losses, mut problems, mut checked) = (Vec::new(), Vec::new(), Vec::new());
+    let volumes = restore.cluster.list().await?;
+    for mut selection in selections {
+        skip_moved_volumes(&mut selection, &options, &volumes);
+        match Box::pin(restore.check(&selection, &volumes)).await {
+            Ok(found) => {
+                losses.extend(found);
+                checked.push(selection);
+            }
+            Err(error) => problems.push(format!("namespace {}: {error:#}", selection.namespace)),
+        }
     }
     if !losses.is_empty() {
         let warning = format!(
@@ -58,28 +64,46 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
         );
         host::terminal::confirm(&warning, options.yes)?;
     }
-    let state = "pods may wait for their volumes until you run the command again";
-    until_signal(Box::pin(run_all(&restore, selections)), state).await
+    let run = async {
+        for selection in checked {
+            let (namespace, command) = (selection.namespace.clone(), restore.command(&selection));
+            match Box::pin(restore.run(selection)).await {
+                Ok(found) => problems.extend(found),
+                Err(error) => problems.push(format!(
+                    "namespace {namespace}: {error:#}\n    Its pods may wait for their volumes: run `{command}`, or \
+                     release a volume with `kubectl annotate pv NAME {MAINTENANCE}-`"
+                )),
+            }
+        }
+        ensure!(problems.is_empty(), "the restore is incomplete:\n  {}", problems.join("\n  "));
+        Ok(())
+    };
+    until_signal(Box::pin(run), "pods may wait for their volumes: `rk status` shows how to finish the restore").await
 }
 
-async fn run_all(restore: &Restore, selections: Vec<Selection>) -> anyhow::Result<()> {
-    let mut problems = Vec::new();
-    // A failure in one namespace must not keep the applications of the others down.
-    for selection in selections {
-        let namespace = selection.namespace.clone();
-        match Box::pin(restore.run(selection)).await {
-            Ok(found) => problems.extend(found),
-            Err(error) => problems.push(format!(
-                "namespace {namespace}: {error:#}\n    Its pods may wait for their volumes: run the command again, or \
-                 release a volume with `kubectl annotate pv NAME {MAINTENANCE}-`"
-            )),
-        }
-    }
-    ensure!(problems.is_empty(), "the restore is incomplete:\n  {}", problems.join("\n  "));
-    Ok(())
+/// A volume that has left the node of `--volumes-of`, by a move or an earlier restore, has newer data than the backup.
+fn skip_moved_volumes(selection: &mut Selection, options: &RestoreOptions, volumes: &[Volume]) {
+    let Some(node) = options.volumes_of.as_ref().filter(|_| !selection.is_whole) else { return };
+    selection.claims.retain(|saved| {
+        let current = volumes.iter().find(|volume| volume.name == saved.volume_name());
+        let moved = current.filter(|volume| volume.node != *node && volume.maintenance.is_none());
+        let Some(moved) = moved.filter(|_| !options.volumes.contains(&saved.to_string())) else { return true };
+        report(&format!(
+            "skipping volume {saved}: it is now on node {}; to replace its data, use --volume",
+            moved.node
+        ));
+        false
+    });
 }
 
 impl Restore {
+    /// The command that restores only `selection`. Repeating the whole command would replace the data of finished
+    /// namespaces again.
+    fn command(&self, selection: &Selection) -> String {
+        let node = self.node.as_ref().map(|node| format!(" --node {node}")).unwrap_or_default();
+        format!("rk backup restore {} {}{node}", self.source.short_id, selection.flags())
+    }
+
     fn volumes(&self) -> Api<PersistentVolume> {
         Api::all(self.cluster.client().clone())
     }
@@ -165,14 +189,15 @@ impl Restore {
 
     /// Returns what could not be restored.
     async fn run(&self, selection: Selection) -> anyhow::Result<Vec<String>> {
-        let Selection { namespace, objects, claims, mut problems } = selection;
+        let reason = format!("`{}` has not finished", self.command(&selection));
+        let Selection { namespace, objects, claims, mut problems, .. } = selection;
         let mut in_use = Vec::new();
         for saved in &claims {
             let claim = self.current_claim(saved).await?;
             match claim.as_ref().and_then(bound_volume) {
                 Some(name) if saved.has_data => in_use.push(self.cluster.get(name).await?),
                 None if saved.has_data || claim.is_none() => {
-                    problems.extend(Box::pin(self.provide_volume(saved, uid(claim.as_ref()))).await?);
+                    problems.extend(Box::pin(self.provide_volume(saved, uid(claim.as_ref()), &reason)).await?);
                 }
                 _ => {}
             }
@@ -181,7 +206,7 @@ impl Restore {
             }
         }
         // Before the objects are created, so that a pod without a controller comes back from the backup.
-        Box::pin(self.take_offline(&in_use)).await?;
+        Box::pin(self.take_offline(&in_use, &reason)).await?;
 
         let created = Box::pin(Importer::for_namespaces(self.cluster.client().clone()).send(objects)).await;
         let (new, existing) = (created.created, created.existing);
@@ -198,7 +223,7 @@ impl Restore {
         for saved in &with_data {
             volumes.push(Box::pin(self.wait_until_bound(saved, &problems)).await?);
         }
-        Box::pin(self.take_offline(&volumes)).await?;
+        Box::pin(self.take_offline(&volumes, &reason)).await?;
         for (saved, volume) in with_data.iter().zip(&mut volumes) {
             Box::pin(self.write(saved, volume)).await.with_context(|| format!("restore volume {saved}"))?;
             report(&format!("restored volume {saved} on node {}", volume.node));
@@ -210,9 +235,14 @@ impl Restore {
     }
 
     /// Makes the saved PersistentVolume available to its PVC, and only to it. Returns a problem for the final report.
-    async fn provide_volume(&self, saved: &SavedClaim, uid: Option<&str>) -> anyhow::Result<Option<String>> {
+    async fn provide_volume(
+        &self,
+        saved: &SavedClaim,
+        uid: Option<&str>,
+        reason: &str,
+    ) -> anyhow::Result<Option<String>> {
         let (name, context) = (saved.volume_name(), || format!("restore the PersistentVolume of {saved}"));
-        let annotations = if saved.has_data { json!({MAINTENANCE: self.reason}) } else { json!({}) };
+        let annotations = if saved.has_data { json!({MAINTENANCE: reason}) } else { json!({}) };
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": saved.namespace,
             "name": saved.name, "uid": uid, "resourceVersion": null});
         if let Some(current) = self.current_volume(saved, uid).await? {
@@ -229,15 +259,15 @@ impl Restore {
         let mut volume = saved.volume.clone();
         volume.spec.get_or_insert_default().claim_ref = Some(serde_json::from_value(claim)?);
         if saved.has_data {
-            volume.metadata.annotations.get_or_insert_default().insert(MAINTENANCE.to_owned(), self.reason.clone());
+            volume.metadata.annotations.get_or_insert_default().insert(MAINTENANCE.to_owned(), reason.to_owned());
         }
         self.volumes().create(&PostParams::default(), &volume).await.with_context(context)?;
         Ok(None)
     }
 
-    async fn take_offline(&self, volumes: &[Volume]) -> anyhow::Result<()> {
+    async fn take_offline(&self, volumes: &[Volume], reason: &str) -> anyhow::Result<()> {
         for volume in volumes {
-            self.cluster.begin_maintenance(volume, &self.reason).await?;
+            self.cluster.begin_maintenance(volume, reason).await?;
         }
         for volume in volumes {
             self.cluster.stop_pods(volume).await?;

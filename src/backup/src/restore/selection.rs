@@ -40,11 +40,23 @@ impl fmt::Display for SavedClaim {
 /// The selected part of one namespace.
 pub(super) struct Selection {
     pub(super) namespace: String,
+    /// Whether `--namespace` names it.
+    pub(super) is_whole: bool,
     /// The objects to create if they are missing, in that order.
     pub(super) objects: Vec<ImportItem>,
     pub(super) claims: Vec<SavedClaim>,
     /// The selected volumes that cannot be restored.
     pub(super) problems: Vec<String>,
+}
+
+impl Selection {
+    /// The flags that select only this part.
+    pub(super) fn flags(&self) -> String {
+        if self.is_whole {
+            return format!("--namespace {}", self.namespace);
+        }
+        self.claims.iter().map(|claim| format!("--volume {claim}")).collect::<Vec<_>>().join(" ")
+    }
 }
 
 /// Also prints which objects are skipped. Blocking.
@@ -112,7 +124,7 @@ pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Resul
         let unclaimed = records.filter(|record| !claims.iter().any(|claim| claim.volume_name() == record.name));
         let why = "it had no PVC, or belonged to a pod";
         let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
-        selections.push(Selection { namespace: namespace.clone(), objects: items, claims, problems });
+        selections.push(Selection { namespace: namespace.clone(), is_whole, objects: items, claims, problems });
     }
     for volume in &options.volumes {
         let mut claims = selections.iter().flat_map(|selection| &selection.claims);
