@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use transfer::{Operation, Totals};
 
-use super::maintenance::{location_patch, node_of};
+use super::maintenance::{is_ready, location_patch, node_of};
 use super::{Cluster, Volume};
 use crate::signals::until_signal;
 
@@ -241,13 +241,21 @@ impl Cluster {
         let (object, volume) = self.object(&volume.name).await?;
         let plan = MovePlan::read(&object)?.with_context(|| format!("volume {volume} is not being moved"))?;
         let source = self.node(&plan.from.node).await?;
+        let was_switched = volume.node != plan.from.node;
         let cancel = |object: &PersistentVolume, now: &Volume| -> anyhow::Result<Value> {
             plan.check_current(object)?;
+            ensure!(now.node == volume.node, "another command has changed volume {volume}: try again");
             let mut patch = json!({});
             if now.node != plan.from.node {
                 let Some(source) = source.as_ref().filter(|_| now.maintenance.is_some()) else {
                     bail!("volume {now} is already on node {0}: finish the move with --to {0}", now.node);
                 };
+                ensure!(
+                    is_ready(source),
+                    "node {} is not Ready, and node {1} has a complete copy: finish the move with --to {1}",
+                    plan.from.node,
+                    now.node
+                );
                 patch = location_patch(object, source, &plan.from.path);
             }
             patch["metadata"]["annotations"][MAINTENANCE] = Value::Null;
@@ -257,7 +265,10 @@ impl Cluster {
         let volume = self.update(&volume.name, &cancel).await?;
         self.delete_stranded_pods(&volume).await?;
         println!("the move is cancelled; volume {volume} is on node {}", volume.node);
-        if let Err(error) = self.call::<()>(&plan.to.of(&volume), Operation::DiscardImport).await {
+        if was_switched {
+            // The old directory was listed as a Leftover meanwhile, so someone may have deleted it.
+            println!("the copy stays on node {}; check the data, then look for it with `rk volume ls`", plan.to.node);
+        } else if let Err(error) = self.call::<()>(&plan.to.of(&volume), Operation::DiscardImport).await {
             eprintln!("rk: cannot delete the copy ({error:#}); look for a Leftover with `rk volume ls` later");
         }
         Ok(())
