@@ -25,7 +25,7 @@ const MAX_SHARED_BYTES: usize = 64;
 const MAX_COMPARISONS: usize = 16;
 
 /// The first group of each pattern is replaced.
-const PATTERNS: [&str; 9] = [
+const PATTERNS: [&str; 10] = [
     // The user and password of a URL, and its query.
     r#"://([^\s"']+)@"#,
     r#"://[^\s"'?]*\?([^\s"']+)"#,
@@ -35,6 +35,8 @@ const PATTERNS: [&str; 9] = [
     r"\b(?:Bearer|Basic) ([\w.~+/=-]{16,})",
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----((?:(?:\s|\\[rn])*[A-Za-z0-9+/=]{16,})+(?:(?:\s|\\[rn])*[A-Za-z0-9+/=]+)?)",
     r#"(?i)(?:password|passwd|token|secret|(?:api|access|secret)[_-]?key)(?:=|":\s*)("(?:[^"\\\n]|\\.)*"|[^\s,;]+)"#,
+    // The output of a backup hook.
+    r#"-hook of pod \S+ failed: ([^"\n]*)"#,
     // Validation and parser errors quote the value.
     r#"(?i)invalid (?:value|type):? (?:string )?(\\?"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"#,
 ];
@@ -246,6 +248,7 @@ mod tests {
             "via http://ann:p/a@HIDDEN@proxy:3128 failed",
             "GET https://bucket/key?X-Amz-Signature=HIDDEN failed",
             &format!("K10{}::server:HIDDEN", "a".repeat(64)),
+            "backup.rk.io/pre-hook of pod shop/db failed: mysql -u root -pHIDDEN",
             "Authorization: Bearer HIDDEN0123456789",
             "eyJhbGciOiJ.HIDDEN.signature",
             "-----BEGIN EC PRIVATE KEY-----\n0123456789HIDDEN0123\nHIDDEN=\n",

@@ -46,7 +46,13 @@ impl Hook {
         if outcome.success {
             return Ok(());
         }
-        let output: String = outcome.output.trim().chars().take(MAX_OUTPUT_CHARS).collect();
+        // The message of a timeout quotes the command, which may contain a password.
+        if outcome.output.starts_with("command timed out") {
+            return Err(io::Error::other(format!("{} timed out after {}s", self.description, self.timeout.as_secs())));
+        }
+        // The support bundle redacts the output up to the next double quote or the end of the line.
+        let output = outcome.output.trim().replace('"', "'").replace(char::is_control, " ");
+        let output: String = output.chars().take(MAX_OUTPUT_CHARS).collect();
         Err(io::Error::other(format!("{} failed: {output}", self.description)))
     }
 }
