@@ -51,7 +51,7 @@ pub(super) fn run(rk: &Path, dir: &Path, report: &mut Report) -> anyhow::Result<
     }
     let medians: Vec<_> = commands.iter().map(|(_, latencies)| latencies.percentile(50)).collect();
     let what = format!("backup of {} unchanged files, median of {TIMES}", DIRECTORIES * FILES_PER_DIRECTORY);
-    report.add(&what, medians[0], "ms", medians.get(1).copied());
+    report.add(&what, medians[0], "ms", medians.get(1).map(|peer| peer.round()));
     if let Some(peer) = medians.get(1) {
         report.add("… restic", *peer, "ms", None);
     }

@@ -23,6 +23,8 @@ use url::Url;
 const ATTEMPTS: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// The time without a response after which a read logs a warning. Uploads can take longer on a slow link.
+const SLOW_RESPONSE: Duration = Duration::from_secs(15);
 /// The limit for responses other than objects.
 const MAX_TEXT_BYTES: u64 = 4 << 20;
 const CHUNK: usize = 256 << 10;
@@ -227,6 +229,7 @@ impl S3Transport {
             egress::Proxies::default().route(false, url.host_str().unwrap_or_default(), port)?.adapt(&mut request);
         }
         let server = format!("{}://{host}", url.scheme());
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let answer = async {
             let place = || format!("connect to {server}");
             if url.scheme() == "https" {
@@ -236,8 +239,17 @@ impl S3Transport {
                 exchange(self.dialer.dial_plain(&server).await.with_context(place)?, request).await
             }
         };
-        let answer =
-            tokio::time::timeout(self.timeout, answer).await.context("the S3 endpoint did not respond in time")??;
+        let mut answer = Box::pin(tokio::time::timeout(self.timeout, answer));
+        let answer = match tokio::time::timeout(SLOW_RESPONSE, &mut answer).await {
+            Ok(answer) => answer,
+            Err(_) => {
+                if is_read {
+                    tracing::warn!(endpoint = %server, timeout = ?self.timeout, "still waiting for a response from S3");
+                }
+                answer.await
+            }
+        };
+        let answer = answer.context("the S3 endpoint did not respond in time")??;
         if answer.status().is_success() {
             return Ok(answer);
         }
