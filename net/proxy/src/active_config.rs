@@ -19,6 +19,7 @@ use super::endpoint::Endpoint;
 use super::host_ownership::HostOwners;
 use super::l4_routes::Tunnels;
 use super::listener_match::ListenerIndex;
+use super::path::configured::decode_routes;
 use super::router::Router;
 use super::table::{BackendTlsConfig, ClientAuthConfig, Proxies, Table};
 
@@ -76,7 +77,7 @@ impl ActiveConfig {
         Self {
             tunnels: Tunnels::new(table.tunnels, &table.routes, &client_cert_policies),
             listeners: ListenerIndex::new(&table.routes),
-            router: before.router.rebuild(table.routes).with_host_owners(HostOwners::new(table.hosts)),
+            router: before.router.rebuild(decode_routes(table.routes)).with_host_owners(HostOwners::new(table.hosts)),
             backends: before.backends(table.backends, table.secured, &endpoints, tools.system),
             endpoints,
             certificates: Certificates::new(&table.certificates),

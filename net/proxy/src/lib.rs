@@ -80,6 +80,8 @@ pub use certificates::CertificateError;
 pub use htpasswd::is_supported_password_hash;
 pub use listener::ProxyListener;
 pub use match_conditions::{CLIENT, HOST};
+#[doc(hidden)]
+pub use path::configured::decode_path_rule;
 pub use path_rewrite::RewriteStep;
 pub use patterns::{check_pattern, literal, patterns_of, size_of_pattern, weigh_pattern};
 pub use router::{ELEMENT_END, WITHIN_ELEMENT};

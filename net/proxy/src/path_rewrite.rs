@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::expansion::Expansion;
 use super::match_budget::{MatchBudget, TooLong};
+use super::path::{self, DecodedPath};
 use super::patterns;
 
 /// The headers that give the backend the stripped prefix and the original path.
@@ -59,8 +60,9 @@ impl RewrittenPath {
         for (step, own) in steps.iter().zip(compiled) {
             match step {
                 RewriteStep::Strip(prefixes) => {
-                    let found = prefixes.iter().find(|prefix| self.path.starts_with(prefix.as_str()));
-                    self.strip(found.cloned());
+                    let path = DecodedPath::new(&self.path);
+                    let found = prefixes.iter().find(|prefix| path.as_str().starts_with(prefix.as_str()));
+                    self.strip(found.map(|prefix| path.original(0..prefix.len()).to_owned()));
                 }
                 RewriteStep::StripPattern(_) => {
                     let found = self.beginning(own, &mut work)?;
@@ -72,8 +74,11 @@ impl RewrittenPath {
                 RewriteStep::Replace(path) => self.replace(Expansion::path().finish([path.as_str()])?),
                 RewriteStep::ReplacePattern { to, .. } => {
                     for pattern in own {
-                        let path = patterns::replace_all(pattern, to, &self.path, &mut work)?;
-                        self.replace(path);
+                        let old = path::with_encoded_delimiters(&self.path);
+                        let new = patterns::replace_all(pattern, to, &old, &mut work)?;
+                        if new != old {
+                            self.replace(Expansion::path().finish([path::encode_invalid(&new).as_str()])?);
+                        }
                     }
                 }
             }
@@ -86,11 +91,12 @@ impl RewrittenPath {
 
     /// The first match of these patterns that is a prefix of the path.
     fn beginning(&self, patterns: &[(Regex, usize)], work: &mut MatchBudget) -> Result<Option<String>, TooLong> {
+        let path = DecodedPath::new(&self.path);
         for (pattern, weight) in patterns {
             work.charge(self.path.len(), *weight)?;
-            let found = pattern.find(&self.path).map(|found| found.as_str());
-            if let Some(found) = found.filter(|found| !found.is_empty() && self.path.starts_with(found)) {
-                return Ok(Some(found.to_owned()));
+            let found = pattern.find(path.as_str()).map(|found| found.as_str());
+            if let Some(found) = found.filter(|found| !found.is_empty() && path.as_str().starts_with(found)) {
+                return Ok(Some(path.original(0..found.len()).to_owned()));
             }
         }
         Ok(None)

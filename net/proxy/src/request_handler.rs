@@ -4,6 +4,7 @@
 //! pooled connection, or a connection to a removed endpoint, was closed under it.
 
 mod access_checks;
+mod encoded_delimiters;
 mod error_pages;
 mod external_auth;
 mod session_affinity;
@@ -166,7 +167,7 @@ fn find_within<B>(
     let headers = request.headers();
     let question = MatchRequest {
         host: &target.name,
-        path: &path::for_matching(&target.path),
+        path: &path::canonical(&target.path),
         port: visitor.port,
         listen_address: visitor.listen_address,
         client: early_response::client_address(visitor, headers).ip().to_canonical(),
@@ -190,6 +191,9 @@ fn find_within<B>(
             return Err(ProxyFailure::Malformed);
         }
     }
+    let mut own = MatchBudget::default();
+    let work = work.unwrap_or(&mut own);
+    let entry = encoded_delimiters::stricter_route(&live.router, entry, &target.path, question, work)?.unwrap_or(entry);
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let (chance, weighted_cookie) = session_affinity::weighted_choice(entry, headers);
     let target_entry = entry.choose(header, |name| headers::cookie(headers, name), chance);

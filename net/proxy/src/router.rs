@@ -175,13 +175,14 @@ impl CompiledRoute {
     /// The rewritten path, if any. The template may add a query.
     pub(crate) fn rewritten(&self, path: &str) -> Result<Option<String>, TooLong> {
         let Some(template) = self.route.options.rewrite.as_deref() else { return Ok(None) };
-        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path));
+        let path = path::DecodedPath::new(path);
+        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path.as_str()));
         let below = match &self.route.path {
             PathRule::Prefix(prefix) => path.strip_prefix(prefix.trim_end_matches('/')),
             _ => None,
         };
         let group = |at| match &groups {
-            Some(groups) => groups.get(at).map(|found| found.as_str()),
+            Some(groups) => groups.get(at).map(|found| path.original(found.range())),
             None => below.filter(|_| at == 1),
         };
         let mut text = Expansion::path();

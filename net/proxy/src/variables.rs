@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use http::HeaderValue;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::early_response::{RequestInfo, client_address};
 use super::expansion::{Expansion, split_name};
@@ -38,7 +39,12 @@ const KNOWN: [&str; 23] = [
 const FAMILIES: [&str; 3] = ["http_", "arg_", "cookie_"];
 /// Per string. Each variable may expand to the size of the request headers.
 const MAX_VARIABLES: usize = 16;
-const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+/// The characters that would end a query, a query parameter, a path and a path segment.
+const ENDS_QUERY: &AsciiSet = &path::INVALID_IN_URL.add(b'#');
+const ENDS_PARAMETER: &AsciiSet = &ENDS_QUERY.add(b'&').add(b';');
+const ENDS_PATH: &AsciiSet = &ENDS_QUERY.add(b'?');
+const ENDS_SEGMENT: &AsciiSet = &ENDS_PATH.add(b'/').add(b';');
+const NOT_UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Whether all variables in `text` are supported.
 pub fn has_known_variables(text: &str) -> bool {
@@ -60,13 +66,49 @@ pub(crate) fn split_group_number(after: &str) -> Option<(&str, &str)> {
     after.split_at_checked(1).filter(|(digit, _)| digit.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
+/// Whether the template is only the variable for the current path.
+pub(crate) fn is_path(template: &str) -> bool {
+    matches!(template.strip_prefix('$').and_then(split_name), Some(("uri" | "document_uri", "")))
+}
+
 /// Expands `$name` and `${name}`. Returns an empty string if a variable is unknown or there are too many.
 pub(crate) fn fill(text: &str, request: &RequestInfo<'_>) -> Result<String, TooLong> {
+    fill_with(text, request, |_, value, _| value)
+}
+
+/// Like [`fill`], for the path and query of a request that the proxy sends. A value cannot end the path segment or the
+/// query parameter that it is in, so the client cannot remove or override the rest of the template.
+pub(crate) fn fill_target(text: &str, request: &RequestInfo<'_>) -> Result<String, TooLong> {
+    fill_with(text, request, |name, value, (before, rest)| {
+        let in_query = before.contains('?') || before.contains("$is_args") || before.contains("${is_args}");
+        let in_value = before.rsplit_once(['?', '&']).is_some_and(|(_, parameter)| parameter.contains('='));
+        let delimiters = match (name, in_query) {
+            ("is_args", _) => ENDS_QUERY,
+            ("args" | "query_string", true) if !in_value => ENDS_QUERY,
+            (_, true) => ENDS_PARAMETER,
+            ("request_uri", false) if rest.is_empty() => ENDS_QUERY,
+            ("request_uri" | "uri" | "document_uri", false) => ENDS_PATH,
+            (_, false) => ENDS_SEGMENT,
+        };
+        // Unlike the parts of the client's URL, these are not percent-encoded yet.
+        let is_plain_text = name.starts_with("http_") || name.starts_with("cookie_") || name == "content_type";
+        let value = if is_plain_text { Cow::Owned(value.replace('%', "%25")) } else { value };
+        Cow::Owned(utf8_percent_encode(&value, delimiters).to_string())
+    })
+}
+
+/// `encode` gets a variable's name, its value, and the template before and after it.
+fn fill_with<'a>(
+    text: &str,
+    request: &RequestInfo<'a>,
+    encode: impl Fn(&str, Cow<'a, str>, (&str, &str)) -> Cow<'a, str>,
+) -> Result<String, TooLong> {
     let mut filled = Expansion::value();
     if has_known_variables(text) {
         let current = (request.path, request.target.split_once('?').map(|(_, query)| query));
         filled.push_template(text, |after| {
-            split_name(after).and_then(|(name, rest)| Some((value(name, request, current)?, rest)))
+            let (name, rest) = split_name(after)?;
+            Some((encode(name, value(name, request, current)?, (&text[..text.len() - after.len()], rest)), rest))
         })?;
     }
     filled.finish([])
@@ -121,17 +163,8 @@ fn header(request: &RequestInfo<'_>, name: &str) -> String {
 }
 
 /// Percent-encodes a query value.
-fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            let digits = [byte >> 4, byte & 15].map(|digit| char::from(DIGITS[usize::from(digit)]));
-            escaped.extend(['%', digits[0], digits[1]]);
-        }
-    }
-    escaped
+pub(crate) fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, NOT_UNRESERVED).to_string()
 }
 
 #[cfg(test)]

@@ -177,9 +177,9 @@ impl<'t> Groups<'_, 't> {
         self.captures.get(self.pattern.lookaheads.iter().fold(number, skip))
     }
 
-    /// The names and values of the named groups.
-    pub(crate) fn named(&self) -> Vec<(String, String)> {
-        let value = |name: &str| self.captures.name(name).map_or("", |found| found.as_str()).to_owned();
+    /// The names and positions of the named groups.
+    pub(crate) fn named(&self) -> Vec<(String, std::ops::Range<usize>)> {
+        let value = |name: &str| self.captures.name(name).map_or(0..0, |found| found.range());
         self.pattern.main.capture_names().flatten().map(|name| (name.to_owned(), value(name))).collect()
     }
 }

@@ -136,7 +136,7 @@ fn check_blocked_paths(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Opti
         return None;
     }
     let readings =
-        std::iter::once(path::for_matching(request.path).into_owned()).chain(path::other_readings(request.path));
+        std::iter::once(path::canonical(request.path).into_owned()).chain(path::other_readings(request.path));
     match readings
         .map(|path| entry.is_closed(&path, &mut MatchBudget::default()))
         .find(|closed| *closed != Ok(false))

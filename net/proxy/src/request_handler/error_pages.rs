@@ -19,6 +19,7 @@ use crate::pool::BackendRequest;
 use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
 use crate::table::{ErrorPagesConfig, Options, Protocol};
+use crate::variables;
 
 /// The check that denied a request.
 #[derive(Clone, Copy)]
@@ -72,7 +73,7 @@ impl<'o> ErrorPageRequest<'o> {
     /// Replaces the placeholders in the page's path.
     fn expand(&self, target: &str, status: StatusCode, original: StatusCode) -> Result<String, TooLong> {
         let target = target.replace("{status}", status.as_str()).replace("{originalStatus}", original.as_str());
-        let url = query_escape(&self.url);
+        let url = variables::escaped(&self.url);
         Expansion::path().finish(target.split("{url}").flat_map(|part| [url.as_str(), part]).skip(1))
     }
 }
@@ -80,18 +81,6 @@ impl<'o> ErrorPageRequest<'o> {
 /// The memory that the request for a page and the original response's headers take.
 fn waiting_cost(original: &HeaderMap) -> usize {
     cost::REQUEST + headers::size(original) + cost::header_slots(original.len())
-}
-
-fn query_escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    escaped
 }
 
 impl ProxyState {

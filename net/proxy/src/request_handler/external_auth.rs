@@ -202,12 +202,10 @@ fn build_auth_request(
     extra_headers: &[(String, String)],
     original: &RequestInfo<'_>,
 ) -> Result<AuthRequest, ProxyFailure> {
-    let place =
-        format!("http://{}{}", variables::fill(&auth.host, original)?, variables::fill(&auth.target, original)?);
+    let mut target = auth_target(auth, original)?;
     let method = if auth.method == ORIGINAL_METHOD { original.method.as_str() } else { auth.method.as_str() };
-    let request = Request::builder().method(method).uri(place).body(body::empty());
+    let request = Request::builder().method(method).uri(target.with_query(&target.path)).body(body::empty());
     let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
-    let mut target = RequestTarget::from_request(&request)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
     super::snippets::set_auth_headers(request.headers_mut(), extra_headers, original)?;
     let (backend, protocol, beyond) = match &auth.backend {
@@ -233,6 +231,19 @@ fn build_auth_request(
     let (mut head, body) = request.into_parts();
     target.apply_to(&mut head, beyond, protocol).ok_or(ProxyFailure::Malformed)?;
     Ok(AuthRequest { backend, protocol, request: Request::from_parts(head, body) })
+}
+
+/// Expands the host and the target of the auth URL separately, so that the client's text stays in the part that has its
+/// variable.
+fn auth_target(auth: &ExternalAuthConfig, original: &RequestInfo<'_>) -> Result<RequestTarget, ProxyFailure> {
+    // In `http://auth$request_uri`, the variable starts the path.
+    let start = ["$request_uri", "${request_uri}"].iter().filter_map(|name| auth.host.find(name)).min();
+    let (host, start) = auth.host.split_at(start.unwrap_or(auth.host.len()));
+    let rest = if !start.is_empty() && auth.target == "/" { "" } else { &auth.target };
+    let host = Some(variables::fill(host, original)?).filter(|host| !host.is_empty());
+    let target = variables::fill_target(&[start, rest].concat(), original)?;
+    let (path, query) = target.split_once('?').map_or((target.as_str(), None), |(path, query)| (path, Some(query)));
+    RequestTarget::new(&host.ok_or(ProxyFailure::Malformed)?, path, query)
 }
 
 /// The auth request's headers: the client's, plus the description of the original request.
@@ -418,6 +429,40 @@ mod tests {
         let gone = ExternalAuthConfig { backend: Some("gone".to_owned()), ..asked };
         proxy.set(table_with_auth(gone).await);
         assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 500"));
+    }
+
+    #[test]
+    fn the_client_cannot_change_the_structure_of_the_auth_url() {
+        let mut headers = http::HeaderMap::new();
+        headers.insert("x-team", HeaderValue::from_static("a/b?c#d&e=%2F"));
+        let original = super::RequestInfo {
+            method: &http::Method::GET,
+            headers: &headers,
+            host: "shop.example:80",
+            path: "/a%20b",
+            target: "/a%20b?c=/?&role=x",
+            rewritten: "/",
+            visitor: &super::ClientConnection::at([192, 0, 2, 7]),
+        };
+        for (host, target, wanted) in [
+            ("$http_host", "/auth", "shop.example:80 /auth"),
+            ("auth", "/check$request_uri", "auth /check/a%20b?c=/?&role=x"),
+            ("auth$request_uri", "/", "auth /a%20b?c=/?&role=x"),
+            ("auth", "/check$uri$is_args$args", "auth /check/a%20b?c=/?&role=x"),
+            ("auth", "$request_uri/check", "auth /a%20b%3Fc=/%3F&role=x/check"),
+            ("auth", "/$http_x_team/$arg_c/check", "auth /a%2Fb%3Fc%23d&e=%252F/%2F%3F/check"),
+            (
+                "auth",
+                "/?role=a&rd=$scheme://$host$request_uri",
+                "auth /?role=a&rd=https://shop.example/a%20b?c=/?%26role=x",
+            ),
+            ("auth", "/?team=$http_x_team&role=a", "auth /?team=a/b?c%23d%26e=%252F&role=a"),
+            ("auth", "/?rd=$escaped_request_uri", "auth /?rd=%2Fa%2520b%3Fc%3D%2F%3F%26role%3Dx"),
+        ] {
+            let auth = ExternalAuthConfig { target: target.to_owned(), ..inquiry(None, host) };
+            let built = super::auth_target(&auth, &original).unwrap();
+            assert_eq!(format!("{} {}", built.host.to_str().unwrap(), built.with_query(&built.path)), wanted);
+        }
     }
 
     #[tokio::test]

@@ -12,7 +12,6 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
-use percent_encoding::percent_decode_str;
 
 use self::interpreter::{HeaderChanges, Interpreter, PathSource, Reply, RequestState, Step};
 use super::access_checks::check_client_certificate;
@@ -135,11 +134,14 @@ impl<'a, B> Evaluation<'a, B> {
 
     /// A request is forwarded only if every interpretation of its path would be forwarded too.
     fn all_readings(&mut self, entry: &Arc<CompiledRoute>) -> Result<Outcome, ProxyFailure> {
-        let usual = path::for_matching(&self.target.path).into_owned();
-        let decoded = Some(percent_decode_str(&usual).decode_utf8_lossy().into_owned()).filter(|path| *path != usual);
+        let usual = path::with_plain_slashes(&self.target.path);
+        // A snippet may copy the path to a variable and test that, so the decoded spelling is evaluated too.
+        let decoded = Some(path::canonical(&usual).into_owned()).filter(|path| *path != usual);
         let outcome = self.evaluate(entry, usual)?;
         if matches!(outcome, Outcome::Forward(..)) {
             for reading in path::other_readings(&self.target.path).into_iter().chain(decoded) {
+                // The interpreter decodes its path, and may copy it to a URL.
+                let reading = reading.replace('%', "%25").replace('?', "%3F").replace('#', "%23");
                 if let reply @ Outcome::Respond(_) = self.evaluate(entry, reading)? {
                     return Ok(reply);
                 }
@@ -206,7 +208,7 @@ impl<'a, B> Evaluation<'a, B> {
     }
 
     fn is_closed(&mut self, entry: &CompiledRoute, path: &str) -> Result<bool, ProxyFailure> {
-        for reading in std::iter::once(path::for_matching(path).into_owned()).chain(path::other_readings(path)) {
+        for reading in std::iter::once(path::canonical(path).into_owned()).chain(path::other_readings(path)) {
             if entry.is_closed(&reading, &mut self.work)? {
                 return Ok(true);
             }
@@ -315,7 +317,8 @@ pub(super) fn apply_to_request(
     }
     if let Some((path, query)) = &forward.target {
         target.path = path::normalize(&encode_like_nginx(path)).ok_or(ProxyFailure::Malformed)?.into_owned();
-        target.query.clone_from(query);
+        // A variable must not end the query.
+        target.query = query.as_ref().map(|query| query.replace('#', "%23").replace(' ', "%20"));
     }
     if forward.source == PathSource::Route {
         return Ok(None);
@@ -384,6 +387,15 @@ mod tests {
                 assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{flag:?} {path}: {answer}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_rewrite_matches_the_decoded_path_and_copies_the_encoded_one() {
+        let options = rewriting("^/@café/(?<rest>.*)", "/find?a=$1&b=$rest&c=$http_c&d=1", RewriteFlag::Break);
+        let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+        let request = get("/%40caf%C3%A9/%26%0A").replace("close", "close\r\nC: #");
+        let response = exchange(&listener, &request).await;
+        assert!(response.contains("GET /find?a=%26%0A&b=%26%0A&c=%23&d=1 "), "{response}");
     }
 
     #[tokio::test]

@@ -28,28 +28,29 @@ pub(super) struct RequestTarget {
 
 impl RequestTarget {
     pub(super) fn from_request<B>(request: &Request<B>) -> Result<Self, ProxyFailure> {
-        if request.uri().path().len() > MAX_PATH_BYTES {
-            return Err(ProxyFailure::TooLong);
-        }
-        Self::parse(request).ok_or(ProxyFailure::Malformed)
+        let host = Self::host(request).filter(|_| request.method() != Method::CONNECT);
+        Self::new(host.ok_or(ProxyFailure::Malformed)?, request.uri().path(), request.uri().query())
     }
 
-    /// `None` if the request is ambiguous, so that other servers might interpret it differently.
-    fn parse<B>(request: &Request<B>) -> Option<Self> {
-        let headers = request.headers();
-        let mut hosts = headers.get_all(header::HOST).iter();
-        let (given, another) = (hosts.next(), hosts.next());
-        let authority = request.uri().authority().map(|authority| authority.as_str());
-        let host = match authority.or_else(|| given?.to_str().ok()) {
-            Some(host) => host,
-            None if given.is_none() && request.version() == Version::HTTP_10 => "",
-            None => return None,
-        };
-        let is_host = host.len() <= MAX_HOST_BYTES && !host.bytes().any(|byte| matches!(byte, b'@' | b'/'));
-        let fits = another.is_none() && is_host && request.method() != Method::CONNECT;
-        let path = path::normalize(request.uri().path()).filter(|_| fits)?.into_owned();
-        let query = request.uri().query().map(str::to_owned);
-        Some(Self { host: value(host), name: path::host(host), path, query })
+    /// Validates each part by its own grammar. The host is empty if the request has none.
+    pub(super) fn new(host: &str, path: &str, query: Option<&str>) -> Result<Self, ProxyFailure> {
+        if path.len() > MAX_PATH_BYTES {
+            return Err(ProxyFailure::TooLong);
+        }
+        let is_host = host.is_empty() || (host.len() <= MAX_HOST_BYTES && path::is_valid_authority(host));
+        let path = path::normalize(path).filter(|_| is_host).ok_or(ProxyFailure::Malformed)?.into_owned();
+        Ok(Self { host: value(host), name: path::host(host), path, query: query.map(str::to_owned) })
+    }
+
+    /// `None` if the host is missing or ambiguous. The URL's authority replaces the `Host` header.
+    fn host<B>(request: &Request<B>) -> Option<&str> {
+        let mut hosts = request.headers().get_all(header::HOST).iter();
+        match (request.uri().authority(), hosts.next(), hosts.next()) {
+            (_, _, Some(_)) => None,
+            (Some(authority), ..) => Some(authority.as_str()),
+            (None, Some(host), _) => host.to_str().ok(),
+            (None, None, _) => (request.version() == Version::HTTP_10).then_some(""),
+        }
     }
 
     pub(super) fn with_query(&self, path: &str) -> String {
@@ -103,5 +104,24 @@ impl RequestTarget {
         };
         let authority = if self.name.is_empty() { "localhost".as_bytes() } else { self.host.as_bytes() };
         Uri::builder().scheme(scheme).authority(authority).path_and_query(path_and_query).build().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    #[tokio::test]
+    async fn an_invalid_host_gets_400() {
+        let mut table = table(&[reflecting().await], Protocol::Http, Options::default());
+        table.routes[0].host = None;
+        let (_proxy, listener) = proxy(table).await;
+        for (host, status) in [("a.b:80", "200"), ("a.b:80?", "400"), ("a.b:80#", "400"), ("a#.b", "400")] {
+            let response = exchange(&listener, &get("/").replace("shop.example", host)).await;
+            assert_eq!(&response[9..12], status, "{host}");
+        }
+        for (url, status) in [("http://a.b/", "200"), ("http://a&b/", "400"), ("http://a@b/", "400")] {
+            assert_eq!(&exchange(&listener, &get(url)).await[9..12], status, "{url}");
+        }
     }
 }

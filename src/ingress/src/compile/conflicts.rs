@@ -17,10 +17,10 @@ pub(super) type PathOwners = BTreeMap<(Option<String>, String), Vec<String>>;
 /// A key that is equal for rules that match the same requests. A path's form in the proxy's table depends on its
 /// Ingress's annotations, which must not let it take requests from another Ingress.
 fn path_key(path: &PathRule) -> String {
-    match path {
+    match proxy::decode_path_rule(path) {
         PathRule::Exact(text) => format!("exactly {text}"),
         PathRule::Prefix(text) => text.trim_end_matches('/').to_owned(),
-        PathRule::Pattern(text) => text.strip_suffix(ELEMENT_END).unwrap_or(text).to_owned(),
+        PathRule::Pattern(text) => text.strip_suffix(ELEMENT_END).unwrap_or(&text).to_owned(),
         PathRule::Rest => "the rest".to_owned(),
     }
 }

@@ -12,6 +12,7 @@ use crate::extension::{
     SnippetStatement, SnippetTest,
 };
 use crate::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
+use crate::path::DecodedPath;
 use crate::router::CompiledRoute;
 use crate::table::{HeaderEdits, PathRule};
 use crate::{headers, path, variables};
@@ -172,7 +173,9 @@ impl<'a> Interpreter<'a> {
     ) -> Result<Option<&'a SnippetLocation>, TooLong> {
         let entry = self.entry;
         let settings = &entry.extension.nginx;
-        let path = path::for_matching(&self.state.path).into_owned();
+        let spelling = path::with_plain_slashes(&self.state.path);
+        let decoded = DecodedPath::new(&spelling);
+        let path = decoded.as_str();
         let all = || {
             settings.location.locations.iter().chain(&settings.server.locations).filter(move |one| is_candidate(one))
         };
@@ -200,7 +203,7 @@ impl<'a> Interpreter<'a> {
         }
         for one in all().filter(|one| one.restricts_access || !is_own_exact) {
             if let LocationPath::Pattern(pattern) = &one.path
-                && self.matches(pattern, &path)?
+                && self.matches(pattern, &decoded)?
             {
                 return Ok(Some(one));
             }
@@ -252,31 +255,36 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    fn test(&mut self, value: &str, test: &SnippetTest) -> Result<bool, TooLong> {
-        let value = self.expand(value)?;
+    fn test(&mut self, template: &str, test: &SnippetTest) -> Result<bool, TooLong> {
+        let is_path = variables::is_path(template);
+        let value = self.expand(template)?;
+        let value = if is_path { DecodedPath::new(&value) } else { DecodedPath::verbatim(&value) };
         match test {
             SnippetTest::IsSet => Ok(!matches!(value.as_str(), "" | "0")),
-            SnippetTest::Equals(other) => Ok(value == self.expand(other)?),
+            SnippetTest::Equals(other) if is_path => {
+                Ok(value.as_str() == DecodedPath::new(&self.expand(other)?).as_str())
+            }
+            SnippetTest::Equals(other) => Ok(value.as_str() == self.expand(other)?),
             SnippetTest::Matches(pattern) => self.matches(pattern, &value),
         }
     }
 
-    /// Matches a regular expression, and keeps its groups for later templates.
-    fn matches(&mut self, pattern: &str, text: &str) -> Result<bool, TooLong> {
+    /// Matches a regular expression, and keeps its groups for later templates, in the client's spelling.
+    fn matches(&mut self, pattern: &str, text: &DecodedPath<'_>) -> Result<bool, TooLong> {
         let entry = self.entry;
         let pattern = entry.snippet_patterns.get(pattern).ok_or(TooLong)?;
-        let Some(groups) = pattern.search(text, self.work)? else { return Ok(false) };
-        let named = groups.named();
+        let Some(groups) = pattern.search(text.as_str(), self.work)? else { return Ok(false) };
+        let named: Vec<_> = groups.named().into_iter().map(|(name, at)| (name, text.original(at))).collect();
         self.work.charge(named.iter().map(|(_, value)| value.len()).sum(), EXPANSION_WEIGHT)?;
-        self.state.variables.extend(named);
-        let group = |number: usize| groups.get(number).map_or("", |group| group.as_str()).to_owned();
+        self.state.variables.extend(named.into_iter().map(|(name, value)| (name, value.to_owned())));
+        let group = |number: usize| groups.get(number).map_or("", |group| text.original(group.range())).to_owned();
         self.state.groups = (0..10).map(group).collect();
         Ok(true)
     }
 
     fn rewrite(&mut self, SnippetRewrite { pattern, to, flag }: &SnippetRewrite) -> Result<Flow, TooLong> {
         let old_path = self.state.path.clone();
-        if !self.matches(pattern, &old_path)? {
+        if !self.matches(pattern, &DecodedPath::new(&old_path))? {
             return Ok(Flow::End);
         }
         // The client's query is appended, unless the replacement ends with `?`.
