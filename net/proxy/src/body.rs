@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::budget::cost;
 use super::concurrency_limit::ConcurrencyPermit;
 use super::data_frames::CountedBody;
+use super::headers;
 use super::in_flight::InFlight;
 use super::mirror::MirrorSinks;
 use super::pool::{Pool, PooledConnection};
@@ -35,6 +36,7 @@ pub(crate) fn text(text: impl Into<Bytes>) -> Body {
 pub(crate) struct UploadProgress {
     frames: AtomicU64,
     too_large: AtomicBool,
+    invalid: AtomicBool,
     waits_for_client: AtomicBool,
 }
 
@@ -50,6 +52,11 @@ impl UploadProgress {
 
     pub(crate) fn was_too_large(&self) -> bool {
         self.too_large.load(Ordering::Relaxed)
+    }
+
+    /// Whether the client sent a malformed or incomplete body.
+    pub(crate) fn was_invalid(&self) -> bool {
+        self.invalid.load(Ordering::Relaxed)
     }
 }
 
@@ -91,7 +98,12 @@ impl http_body::Body for Upload {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         self.in_flight.set_body_unread(polled.is_ready());
         self.sent.waits_for_client.store(polled.is_pending(), Ordering::Relaxed);
-        let frame = std::task::ready!(polled);
+        let mut frame = std::task::ready!(polled);
+        match &mut frame {
+            Some(Ok(frame)) => frame.trailers_mut().into_iter().for_each(headers::strip_trailers),
+            Some(Err(_)) => self.sent.invalid.store(true, Ordering::Relaxed),
+            None => {}
+        }
         self.sent.frames.fetch_add(1, Ordering::Relaxed);
         let size = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
         let buffered = size.min(self.uncharged);
@@ -174,5 +186,47 @@ impl Drop for Download {
         if let Some(link) = self.link.take() {
             self.pool.checkin(link);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    fn chunked(body: &str) -> String {
+        get("/").replace("close", "close\r\nTransfer-Encoding: chunked\r\nTrailer: X-Real-Ip") + body
+    }
+
+    #[tokio::test]
+    async fn request_trailers_do_not_reach_an_http1_backend() {
+        let (_proxy, listener, mut arrivals) = handed_over().await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(chunked("1\r\na\r\n0\r\nX-Real-Ip: 192.0.2.1\r\n\r\n").as_bytes()).await.unwrap();
+        let mut backend = arrivals.recv().await.unwrap();
+        assert!(!read_head(&mut backend).await.contains("trailer"));
+        assert_eq!(read_head(&mut backend).await, "1\r\na\r\n0\r\n\r\n");
+    }
+
+    #[tokio::test]
+    async fn an_http2_backend_gets_no_forwarding_headers_as_trailers() {
+        let (_proxy, listener) = proxy(table(&[backend(true).await], Protocol::H2c, Options::default())).await;
+        let stream = TokioIo::new(TcpStream::connect(listener.address()).await.unwrap());
+        let (mut sender, connection) = client2::handshake(TokioExecutor::new(), stream).await.unwrap();
+        tokio::spawn(connection);
+        let names = ["checksum", "x-real-ip", "x_forwarded.for", "forwarded", "proxy"];
+        let trailers = names.map(|name| (header::HeaderName::from_static(name), HeaderValue::from(1)));
+        let frames = [Frame::data(Bytes::from("a")), Frame::trailers(trailers.into_iter().collect())];
+        let body = StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>)));
+        let response = sender.send_request(Request::post("http://shop.example/").body(body).unwrap()).await.unwrap();
+        let echoed = response.into_body().collect().await.unwrap();
+        assert_eq!(echoed.trailers().unwrap().keys().collect::<Vec<_>>(), ["checksum"]);
+    }
+
+    #[tokio::test]
+    async fn a_malformed_chunk_gets_400() {
+        let (_proxy, listener, _arrivals) = handed_over().await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(chunked("1\r\na\r\nx\r\n").as_bytes()).await.unwrap();
+        assert!(read_head(&mut client).await.starts_with("HTTP/1.1 400"));
     }
 }

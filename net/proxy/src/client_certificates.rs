@@ -189,7 +189,7 @@ impl ClientIdentity {
 /// Sets the `ssl-client-*` headers for the backend, and removes any that the client sent, in any spelling.
 pub(crate) fn set_backend_headers(headers: &mut HeaderMap, client: Option<&ClientIdentity>) {
     let is_ours = |name: &&HeaderName| {
-        let mut letters = name.as_str().bytes().map(|byte| if matches!(byte, b'_' | b'.') { b'-' } else { byte });
+        let mut letters = crate::headers::plain_name(name.as_str());
         HEADER_PREFIX.bytes().all(|wanted| letters.next() == Some(wanted))
     };
     let said: Vec<HeaderName> = headers.keys().filter(is_ours).cloned().collect();

@@ -66,6 +66,32 @@ pub(crate) fn has_unsupported_coding(headers: &HeaderMap) -> bool {
     codings.next().is_some_and(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked")) || codings.next().is_some()
 }
 
+/// The elements of a comma-separated header.
+pub(crate) fn elements(headers: &HeaderMap, name: HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+    let values = headers.get_all(name).into_iter();
+    values.flat_map(|list| list.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+}
+
+/// `None` unless all `Content-Length` values are the same decimal number. hyper reserves those above `i64::MAX`.
+pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    let mut lengths = elements(headers, header::CONTENT_LENGTH).map(|digits| {
+        let digits = str::from_utf8(digits).ok().filter(|_| digits.iter().all(u8::is_ascii_digit))?;
+        digits.parse().ok().map(i64::unsigned_abs)
+    });
+    let first = lengths.next()??;
+    lengths.all(|length| length == Some(first)).then_some(first)
+}
+
+/// Merges a repeated `Content-Length`. Returns whether the header is valid or absent.
+pub(crate) fn normalize_content_length(headers: &mut HeaderMap) -> bool {
+    let count = elements(headers, header::CONTENT_LENGTH).count();
+    let Some(length) = content_length(headers) else { return count == 0 };
+    if count > 1 {
+        headers.insert(header::CONTENT_LENGTH, length.into());
+    }
+    true
+}
+
 /// Removes hop-by-hop headers.
 pub(crate) fn strip(headers: &mut HeaderMap) {
     if !headers.keys().any(is_hop_by_hop) {
@@ -108,11 +134,24 @@ fn join(headers: &mut HeaderMap, name: &HeaderName, between: &[u8]) {
     }
 }
 
-/// Whether a backend could mistake this client header for a forwarding header: many treat `_` as `-`.
+/// The name as a backend may read it. CGI and its successors turn `-`, `_`, `.` and other punctuation into the same
+/// character.
+pub(crate) fn plain_name(name: &str) -> impl Iterator<Item = u8> {
+    name.bytes().map(|byte| if byte.is_ascii_alphanumeric() { byte } else { b'-' })
+}
+
+/// Whether a backend could mistake this client header for a forwarding header.
 fn spoofs_proxy_header(name: &HeaderName) -> bool {
-    name.as_str().starts_with('x')
-        && name.as_str().contains('_')
-        && is_forwarding_header(&name.as_str().replace('_', "-"))
+    let name = name.as_str();
+    name.starts_with('x')
+        && !is_forwarding_header(name)
+        && FORWARDING_HEADERS.iter().any(|header| plain_name(name).eq(header.as_str().bytes()))
+}
+
+/// Removes the request trailers that only a proxy may set. Only HTTP/2 backends get the others.
+pub(crate) fn strip_trailers(trailers: &mut HeaderMap) {
+    let is_proxy_header = |name: &str| matches!(name, "forwarded" | "proxy") || is_forwarding_header(name);
+    remove_if(trailers, |name| is_proxy_header(name.as_str()) || spoofs_proxy_header(name));
 }
 
 /// Turns a client's request headers into the backend's. Incoming forwarding headers are only kept from trusted proxies.
@@ -121,7 +160,9 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host:
     // HTTP/2 clients send each cookie in its own header, which HTTP/1.1 does not allow (RFC 9113 section 8.2.3).
     join(headers, &header::COOKIE, b"; ");
     let is_untrusted = |name: &HeaderName| name == header::FORWARDED && !visitor.trusted;
-    remove_if(headers, |name| name == header::EXPECT || is_untrusted(name) || spoofs_proxy_header(name));
+    // CGI backends would get `Proxy` as the variable `HTTP_PROXY` (CVE-2016-5385).
+    let is_dropped = |name: &HeaderName| matches!(name.as_str(), "expect" | "proxy" | "trailer");
+    remove_if(headers, |name| is_dropped(name) || is_untrusted(name) || spoofs_proxy_header(name));
     headers.insert(header::HOST, host.clone());
     let address = visitor.address_text.clone();
     if visitor.trusted {
@@ -194,6 +235,8 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
 
     fn map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -213,6 +256,9 @@ mod tests {
             ("forwarded", "for=1.1.1.1"),
             ("x-forwarded-for", "1.1.1.1"),
             ("x_forwarded_for", "1.1.1.1"),
+            ("x.forwarded.for", "1.1.1.1"),
+            ("x~real.ip", "1.1.1.1"),
+            ("proxy", "http://192.0.2.1"),
             ("x_other", "1"),
             ("cookie", "a=1"),
         ]);
@@ -256,6 +302,38 @@ mod tests {
         )
         .unwrap();
         assert_eq!(headers, wanted, "where a request ends is not for its route to say");
+    }
+
+    #[tokio::test]
+    async fn an_upgrade_to_h2c_is_not_forwarded() {
+        use crate::tests::{TcpStream, get, handed_over, read_head};
+
+        let (_proxy, listener, mut arrivals) = handed_over().await;
+        for (protocols, is_forwarded) in [("websocket", true), ("H2C", false), ("h2c, \u{ff}", false)] {
+            let request = get("/").replace("close", &format!("close, upgrade\r\nUpgrade: {protocols}"));
+            let mut client = TcpStream::connect(listener.address()).await.unwrap();
+            client.write_all(request.as_bytes()).await.unwrap();
+            let head = read_head(&mut arrivals.recv().await.unwrap()).await;
+            assert_eq!(head.contains("upgrade: "), is_forwarded, "{protocols}");
+        }
+    }
+
+    #[tokio::test]
+    async fn content_length_is_validated_in_a_response_without_a_body() {
+        use crate::tests::{exchange, get, handed_over, read_head};
+
+        for (length, wanted) in [("5, 5", "content-length: 5\r\n"), ("5, 6", "HTTP/1.1 502"), ("x", "HTTP/1.1 502")] {
+            let (_proxy, listener, mut arrivals) = handed_over().await;
+            let backend = async {
+                let mut stream = arrivals.recv().await.unwrap();
+                read_head(&mut stream).await;
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            };
+            let request = get("/").replace("GET", "HEAD");
+            let (response, ()) = tokio::join!(exchange(&listener, &request), backend);
+            assert!(response.contains(wanted), "{length}: {response}");
+        }
     }
 
     #[test]

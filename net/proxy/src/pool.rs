@@ -169,7 +169,7 @@ impl Http2Connection {
 
 impl PooledConnection {
     pub(crate) async fn send(&mut self, request: &mut BackendRequest<'_>) -> Result<response::Parts, SendError> {
-        let head = match &mut self.sender {
+        let mut head = match &mut self.sender {
             Sender::Single(connection) => connection.http1.send(request).await?,
             Sender::Shared(stream) => {
                 // Boxed to keep the future of each request small.
@@ -183,6 +183,11 @@ impl PooledConnection {
                 error: "the response has an unsupported transfer coding".into(),
                 is_unsent: false,
             });
+        }
+        // A response without a body has passed its parser with any value. `Transfer-Encoding` overrides the header.
+        let has_coding = head.headers.contains_key(header::TRANSFER_ENCODING);
+        if !has_coding && !headers::normalize_content_length(&mut head.headers) {
+            return Err(SendError { error: "the response has an invalid Content-Length".into(), is_unsent: false });
         }
         Ok(head)
     }

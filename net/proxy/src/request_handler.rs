@@ -572,6 +572,9 @@ impl ProxyState {
                 if attempt.upload.as_ref().is_some_and(|upload| upload.was_too_large()) {
                     return Err(ProxyFailure::TooLarge);
                 }
+                if attempt.upload.as_ref().is_some_and(|upload| upload.was_invalid()) {
+                    return Err(ProxyFailure::Malformed);
+                }
                 let (address, error) = (endpoint.address, unanswered.error);
                 tracing::debug!(%address, %error, "backend connection failed before a response");
                 return Err(ProxyFailure::Broken);
@@ -636,7 +639,7 @@ fn should_retry(answer: &Result<(response::Parts, PooledConnection), ProxyFailur
 
 /// Upgrades to h2c are refused, because later requests on the connection would bypass routing.
 fn may_upgrade<B>(request: &Request<B>, wanted: &HeaderValue, protocol: Protocol) -> bool {
-    let is_http2 = wanted.to_str().is_ok_and(|wanted| wanted.to_ascii_lowercase().contains("h2c"));
+    let is_http2 = wanted.as_bytes().windows(3).any(|name| name.eq_ignore_ascii_case(b"h2c"));
     request.version() == Version::HTTP_11 && matches!(protocol, Protocol::Http | Protocol::Https) && !is_http2
 }
 

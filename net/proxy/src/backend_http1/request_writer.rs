@@ -1,6 +1,7 @@
 //! Serializes a request to an HTTP/1.1 backend.
 //!
 //! The writer itself generates `Content-Length` and `Transfer-Encoding`, so they always describe the bytes that follow.
+//! As in nginx, trailers are not sent: they bypass the checks of headers, and some backends merge the two.
 
 use std::io::Write as _;
 use std::pin::Pin;
@@ -8,41 +9,25 @@ use std::sync::Mutex;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http_body::{Body as _, Frame};
 
 use super::Http1Error;
-use super::response_head::content_length;
 use super::socket::Socket;
 use crate::body::{Body, BoxError};
 use crate::connection_usage::lock;
+use crate::headers::content_length;
 
 /// Small frames are collected up to this size. A larger buffer is not kept for the next request.
 const WRITE_SIZE: usize = 16 << 10;
 /// Room for the lines around a chunk.
 const CHUNK_OVERHEAD: usize = 32;
-/// The fields that must not be trailers (RFC 9110 section 6.5.1).
-static FORBIDDEN_TRAILERS: [HeaderName; 12] = [
-    header::AUTHORIZATION,
-    header::CACHE_CONTROL,
-    header::CONTENT_ENCODING,
-    header::CONTENT_LENGTH,
-    header::CONTENT_RANGE,
-    header::CONTENT_TYPE,
-    header::HOST,
-    header::MAX_FORWARDS,
-    header::SET_COOKIE,
-    header::TE,
-    header::TRAILER,
-    header::TRANSFER_ENCODING,
-];
 
 enum Framing {
     /// With the number of bytes that remain.
     Length(u64),
-    /// With the trailers that the request declares.
-    Chunked(Vec<HeaderName>),
+    Chunked,
 }
 
 #[derive(Default)]
@@ -83,8 +68,8 @@ impl RequestWriter {
             None => output.extend_from_slice(b"transfer-encoding: chunked\r\n"),
         }
         output.extend_from_slice(b"\r\n");
-        let framing = || length.map_or_else(|| Framing::Chunked(declared_trailers(&head.headers)), Framing::Length);
-        self.body = body.filter(|_| length != Some(0)).map(|body| (body, framing()));
+        let framing = length.map_or(Framing::Chunked, Framing::Length);
+        self.body = body.filter(|_| length != Some(0)).map(|body| (body, framing));
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -142,7 +127,7 @@ impl Framing {
                 Ok(*left == 0)
             }
             (Self::Length(_), None) => Err(Http1Error::RequestLength.into()),
-            (Self::Chunked(_), Some(data)) => {
+            (Self::Chunked, Some(data)) => {
                 if !data.is_empty() {
                     write!(output, "{:X}\r\n", data.len())?;
                     output.extend_from_slice(data);
@@ -150,13 +135,8 @@ impl Framing {
                 }
                 Ok(false)
             }
-            (Self::Chunked(declared), None) => {
-                output.extend_from_slice(b"0\r\n");
-                let trailers = frame.as_ref().and_then(Frame::trailers_ref).into_iter().flatten();
-                for (name, value) in trailers.filter(|(name, _)| declared.contains(name)) {
-                    write_field(output, name, value);
-                }
-                output.extend_from_slice(b"\r\n");
+            (Self::Chunked, None) => {
+                output.extend_from_slice(b"0\r\n\r\n");
                 Ok(true)
             }
         }
@@ -170,12 +150,6 @@ fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
     output.extend_from_slice(b"\r\n");
 }
 
-fn declared_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
-    let lists = headers.get_all(header::TRAILER).iter().filter_map(|list| list.to_str().ok());
-    let names = lists.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
-    names.filter(|name| !FORBIDDEN_TRAILERS.contains(name)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
@@ -184,12 +158,10 @@ mod tests {
 
     use super::*;
 
-    /// The bytes after the request line. The body has two data frames with an empty one between them, and trailers.
+    /// The bytes after the request line. The body has two data frames with an empty one between them.
     fn serialized(fields: &[(&str, &str)], has_body: bool) -> Option<String> {
         let request = fields.iter().fold(http::Request::put("/a?b"), |request, field| request.header(field.0, field.1));
-        let trailers = ["a", "b", "host"].map(|name| (HeaderName::from_static(name), HeaderValue::from(1)));
-        let data = ["0123456789", "", "x"].map(|data| Frame::data(Bytes::from(data)));
-        let frames = data.into_iter().chain([Frame::trailers(HeaderMap::from_iter(trailers))]);
+        let frames = ["0123456789", "", "x"].map(|data| Frame::data(Bytes::from(data)));
         let body = StreamBody::new(futures::stream::iter(frames.map(Ok))).boxed_unsync();
         let mut writer = RequestWriter::default();
         writer.start(&request.body(()).unwrap().into_parts().0, has_body.then_some(body));
@@ -210,10 +182,5 @@ mod tests {
         for wrong in ["9", "12"] {
             assert_eq!(serialized(&[("content-length", wrong)], true), None);
         }
-    }
-
-    #[test]
-    fn only_declared_and_allowed_trailers_are_sent() {
-        assert!(serialized(&[("trailer", "A, Host")], true).unwrap().ends_with("x\r\n0\r\na: 1\r\n\r\n"));
     }
 }

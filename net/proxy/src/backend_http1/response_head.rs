@@ -6,12 +6,13 @@
 use std::io::BufRead as _;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, Version, response};
 
 use super::Http1Error;
 use super::response_body::BodyDecoder;
 use crate::budget::cost;
+use crate::headers::content_length;
 
 pub(super) const MAX_HEADER_COUNT: usize = 1000;
 /// hyper reuses a response's header map for the client's next request, which also gets the forwarding headers.
@@ -149,13 +150,6 @@ fn body_decoder(head: &response::Parts, is_chunked: Option<bool>, method: &Metho
             None => (!head.headers.contains_key(header::CONTENT_LENGTH)).then_some(BodyDecoder::UntilClose),
         },
     }
-}
-
-/// `None` unless all `Content-Length` values are the same decimal number.
-pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
-    let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter().flat_map(elements).map(|text| number(text, 10));
-    let first = lengths.next()??;
-    lengths.all(|length| length == Some(first)).then_some(first)
 }
 
 /// Unlike `from_str_radix`, this rejects a sign. It also rejects the values that hyper reserves, above `i64::MAX`.

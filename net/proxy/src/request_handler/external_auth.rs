@@ -99,24 +99,20 @@ impl AuthGrant {
     }
 }
 
-/// A header name as Go writes it, such as `X-Auth-User`, with `_` and `.` read as `-`.
+/// A header name as Go writes it, such as `X-Auth-User`, with all punctuation read as `-`.
 fn canonical(name: &HeaderName) -> String {
     let mut text = String::with_capacity(name.as_str().len());
-    for char in name.as_str().chars() {
+    for char in headers::plain_name(name.as_str()).map(char::from) {
         let starts_word = text.is_empty() || text.ends_with('-');
-        text.push(match char {
-            '_' | '.' => '-',
-            _ if starts_word => char.to_ascii_uppercase(),
-            _ => char,
-        });
+        text.push(if starts_word { char.to_ascii_uppercase() } else { char });
     }
     text
 }
 
 /// Removes these headers in any spelling: many servers treat `_` and `.` as `-`.
 pub(super) fn remove_headers<'n>(headers: &mut HeaderMap, names: impl Iterator<Item = &'n str>) {
-    let plain = |name: &str| name.replace(['_', '.'], "-");
-    let names: Vec<String> = names.map(plain).collect();
+    let plain = |name: &str| headers::plain_name(name).collect::<Vec<u8>>();
+    let names: Vec<_> = names.map(plain).collect();
     let claimed = headers.keys().filter(|name| names.contains(&plain(name.as_str())));
     for name in claimed.cloned().collect::<Vec<_>>() {
         headers.remove(name);

@@ -240,7 +240,9 @@ fn encode_like_nginx(path: &str) -> String {
 fn replace_headers(fields: &mut HeaderMap, edits: &HeaderEdits) -> Result<(), ProxyFailure> {
     let names = edits.set.iter().map(|(name, _)| name).chain(&edits.remove);
     // Setting `X_Forwarded_For` must not remove the proxy's `X-Forwarded-For`.
-    let names = names.filter(|name| !name.contains(['_', '.'])).filter_map(|name| name.parse::<HeaderName>().ok());
+    let names = names
+        .filter(|name| headers::plain_name(name).eq(name.bytes()))
+        .filter_map(|name| name.parse::<HeaderName>().ok());
     let names: Vec<HeaderName> = names.filter(|name| !headers::is_framing(name)).collect();
     remove_headers(fields, names.iter().map(HeaderName::as_str));
     headers::edit(fields, edits, MAX_REQUEST_HEADERS).map_err(|_| ProxyFailure::RequestHeadersTooLarge)
