@@ -1,11 +1,14 @@
 //! Decodes the body of a backend's response. Does no I/O. Unlike in a head, every line must end with CRLF.
 
+use std::io::BufRead as _;
+
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Frame;
+use httparse::Status;
 
 use super::Http1Error;
-use super::response_head::{MAX_HEADER_COUNT, line_length, number, trim};
+use super::response_head::MAX_HEADER_COUNT;
 
 /// The limit of a chunk's size line, and of all chunk extensions and trailers of a body together.
 const MAX_METADATA_BYTES: usize = 16 << 10;
@@ -89,6 +92,12 @@ fn take(input: &mut BytesMut, left: &mut u64) -> Decoded {
     if count == 0 { Decoded::Incomplete } else { Decoded::Frame(Frame::data(input.split_to(count).freeze())) }
 }
 
+/// The length up to and including the first LF, or of all input.
+fn line_length(mut input: &[u8]) -> usize {
+    // The standard library's only access to `memchr`. It cannot fail on a slice.
+    input.skip_until(b'\n').unwrap_or_default()
+}
+
 impl Chunks {
     fn decode(&mut self, input: &mut BytesMut) -> Result<Decoded, Http1Error> {
         loop {
@@ -107,8 +116,7 @@ impl Chunks {
                 self.scanned = length;
                 return Ok(Decoded::Incomplete);
             }
-            let line = input[..length].strip_suffix(b"\r\n").filter(|line| !line.contains(&b'\r'));
-            let is_last = self.line(line.ok_or(Http1Error::Chunk)?).ok_or(Http1Error::Chunk)?;
+            let is_last = self.line(&input[..length]).ok_or(Http1Error::Chunk)?;
             if self.metadata_bytes > MAX_METADATA_BYTES || self.trailers.len() > MAX_HEADER_COUNT {
                 return Err(Http1Error::HeadersTooLarge);
             }
@@ -122,21 +130,25 @@ impl Chunks {
 
     /// Returns whether the line ends the body, or `None` if it is invalid.
     fn line(&mut self, line: &[u8]) -> Option<bool> {
+        let text = line.strip_suffix(b"\r\n")?;
         match self.position {
             Position::Size => {
-                let (digits, rest) = line.split_at(line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count());
-                let size = number(digits, 16).filter(|_| matches!(trim(rest), [] | [b';', ..]))?;
-                self.metadata_bytes += trim(rest).len();
+                // `httparse` reads a line without digits as the last chunk.
+                text.first().filter(|byte| byte.is_ascii_hexdigit())?;
+                let Ok(Status::Complete((_, size))) = httparse::parse_chunk_size(line) else { return None };
+                self.metadata_bytes += text.iter().skip_while(|byte| **byte != b';').count();
                 self.position = if size == 0 { Position::Trailers } else { Position::Data(size) };
             }
             Position::Data(_) => self.position = Position::Size,
-            Position::Trailers if line.is_empty() => return Some(true),
+            Position::Trailers if text.is_empty() => return Some(true),
             Position::Trailers => {
-                let (name, value) = line.split_at(line.iter().position(|byte| *byte == b':')?);
-                let (name, value) =
-                    (HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(trim(&value[1..])).ok()?);
-                self.metadata_bytes += line.len();
-                self.trailers.try_append(name, value).ok()?;
+                let (section, mut fields) = ([line, b"\r\n"].concat(), [httparse::EMPTY_HEADER]);
+                let Ok(Status::Complete((_, [field]))) = httparse::parse_headers(&section, &mut fields) else {
+                    return None;
+                };
+                let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+                self.metadata_bytes += text.len();
+                self.trailers.try_append(name, HeaderValue::from_bytes(field.value).ok()?).ok()?;
             }
         }
         Some(false)

@@ -1,23 +1,24 @@
-//! Parses the head of a backend's response, and determines the framing of its body (RFC 9112). Does no I/O.
+//! Reads the head of a backend's response with `httparse`, and determines the framing of its body (RFC 9112). Does no I/O.
 //!
 //! Three obsolete forms are accepted: lines that end without CR, spaces before a header's colon, and folded lines. The
 //! client never sees them, because it gets the parsed headers.
 
-use std::io::BufRead as _;
+use std::mem::MaybeUninit;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::header::{self, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode, Version, response};
+use httparse::{ParserConfig, Status};
 
 use super::Http1Error;
 use super::response_body::BodyDecoder;
 use crate::budget::cost;
-use crate::headers::content_length;
+use crate::headers::{content_length, elements};
 
 pub(super) const MAX_HEADER_COUNT: usize = 1000;
 /// hyper reuses a response's header map for the client's next request, which also gets the forwarding headers.
 const MIN_MAP_CAPACITY: usize = 12;
-const PROTOCOL: &[u8] = b"HTTP/1.";
+const VERSION_BYTES: usize = "HTTP/1.1".len();
 
 pub(super) struct ResponseHead {
     pub(super) parts: response::Parts,
@@ -25,11 +26,11 @@ pub(super) struct ResponseHead {
     pub(super) keeps_alive: bool,
 }
 
-/// Finds the end of a head. It scans each byte once, however slowly the input arrives.
+/// `httparse` starts again on each call. So that slow input does not take quadratic time, it is called again only when an
+/// empty line has arrived.
 #[derive(Default)]
 pub(super) struct HeadParser {
     scanned: usize,
-    lines: usize,
 }
 
 impl HeadParser {
@@ -38,110 +39,73 @@ impl HeadParser {
         if self.scanned == 0 {
             input.advance(input.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count());
         }
+        let mut new = input[self.scanned.saturating_sub(2)..].windows(3);
         // A server of another protocol may never send an empty line.
-        if input.iter().zip(PROTOCOL).any(|(byte, wanted)| byte != wanted) {
-            return Err(Http1Error::StatusLine);
+        if (self.scanned < VERSION_BYTES || new.any(|end| matches!(end, [_, b'\n', b'\n'] | b"\n\r\n")))
+            && let Some((parts, length)) = parse_head(input)?
+        {
+            input.advance(length);
+            self.scanned = 0;
+            let body = body_decoder(&parts, method).ok_or(Http1Error::Framing)?;
+            let keeps_alive = keeps_alive(&parts) && !matches!(body, BodyDecoder::UntilClose);
+            return Ok(Some(ResponseHead { parts, body, keeps_alive }));
         }
-        while self.scanned < input.len() {
-            self.scanned += line_length(&input[self.scanned..]);
-            self.lines += 1;
-            if matches!(input[..self.scanned], [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n']) {
-                let Self { scanned, lines } = std::mem::take(self);
-                return parse_head(&input.split_to(scanned).freeze(), lines, method).map(Some);
-            }
-        }
+        self.scanned = input.len();
         if input.len() >= cost::BACKEND_BUFFER { Err(Http1Error::HeadersTooLarge) } else { Ok(None) }
     }
 }
 
-/// The length up to and including the first LF, or of all input.
-pub(super) fn line_length(mut input: &[u8]) -> usize {
-    // The standard library's only access to `memchr`. It cannot fail on a slice.
-    input.skip_until(b'\n').unwrap_or_default()
-}
-
-fn without_line_end(line: &[u8]) -> &[u8] {
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
-    line.strip_suffix(b"\r").unwrap_or(line)
-}
-
-pub(super) fn trim(mut text: &[u8]) -> &[u8] {
-    while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = text {
-        text = rest;
-    }
-    text
-}
-
-/// `lines` is at least the number of headers.
-fn parse_head(head: &Bytes, lines: usize, method: &Method) -> Result<ResponseHead, Http1Error> {
-    let (line, mut rest) = head.split_at(line_length(head));
+/// Returns the head and its length, or `None` if it is incomplete.
+fn parse_head(input: &[u8]) -> Result<Option<(response::Parts, usize)>, Http1Error> {
+    let mut fields = [const { MaybeUninit::uninit() }; MAX_HEADER_COUNT];
+    let mut response = httparse::Response::new(&mut []);
+    let parsed = ParserConfig::default()
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .parse_response_with_uninit_headers(&mut response, input, &mut fields);
+    let length = match parsed {
+        Ok(Status::Complete(length)) => length,
+        Ok(Status::Partial) => return Ok(None),
+        Err(httparse::Error::TooManyHeaders) => return Err(Http1Error::HeadersTooLarge),
+        Err(httparse::Error::Version | httparse::Error::Status) => return Err(Http1Error::StatusLine),
+        Err(_) => return Err(Http1Error::Header),
+    };
     let (mut parts, ()) = Response::new(()).into_parts();
-    (parts.version, parts.status) = parse_status_line(without_line_end(line)).ok_or(Http1Error::StatusLine)?;
-    parts.headers.reserve(lines.clamp(MIN_MAP_CAPACITY, cost::USUAL_HEADER_COUNT));
-    let (mut is_close, mut is_keep_alive, mut is_chunked) = (false, false, None);
-    while !without_line_end(rest).is_empty() {
-        let (name, value) = parse_field(head, &mut rest).ok_or(Http1Error::Header)?;
-        let has = |wanted: &[u8]| elements(&value).any(|element| element.eq_ignore_ascii_case(wanted));
-        match name {
-            header::CONNECTION => {
-                (is_close, is_keep_alive) = (is_close || has(b"close"), is_keep_alive || has(b"keep-alive"))
-            }
-            header::TRANSFER_ENCODING => {
-                is_chunked = elements(&value).next_back().map(|last| last.eq_ignore_ascii_case(b"chunked"));
-            }
-            _ => {}
-        }
-        if parts.headers.len() == MAX_HEADER_COUNT {
-            return Err(Http1Error::HeadersTooLarge);
-        }
+    parts.version = if response.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
+    parts.status = response.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Http1Error::StatusLine)?;
+    parts.headers.reserve(response.headers.len().clamp(MIN_MAP_CAPACITY, cost::USUAL_HEADER_COUNT));
+    // All values share one copy of the head.
+    let head = Bytes::copy_from_slice(&input[..length]);
+    for field in &*response.headers {
+        let start = field.value.as_ptr().addr() - input.as_ptr().addr();
+        let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Http1Error::Header)?;
+        let value = HeaderValue::from_maybe_shared(unfold(head.slice(start..start + field.value.len())));
+        let value = value.map_err(|_| Http1Error::Header)?;
         parts.headers.try_append(name, value).map_err(|_| Http1Error::HeadersTooLarge)?;
     }
-    let body = body_decoder(&parts, is_chunked, method).ok_or(Http1Error::Framing)?;
-    let is_last =
-        is_close || parts.status == StatusCode::SWITCHING_PROTOCOLS || matches!(body, BodyDecoder::UntilClose);
-    let keeps_alive = !is_last && (is_keep_alive || parts.version == Version::HTTP_11);
-    Ok(ResponseHead { parts, body, keeps_alive })
+    Ok(Some((parts, length)))
 }
 
-fn parse_status_line(line: &[u8]) -> Option<(Version, StatusCode)> {
-    let (version, rest) = match line.strip_prefix(PROTOCOL)? {
-        [b'1', b' ', rest @ ..] => (Version::HTTP_11, rest),
-        [b'0', b' ', rest @ ..] => (Version::HTTP_10, rest),
-        _ => return None,
-    };
-    let (code, reason) = rest.split_at_checked(3)?;
-    let is_text = reason.iter().all(|byte| *byte == b'\t' || !byte.is_ascii_control());
-    let status = StatusCode::from_bytes(code).ok()?;
-    (is_text && matches!(reason, [] | [b' ', ..])).then_some((version, status))
-}
-
-/// Removes a header from `rest`, which is a part of `head`. The `http` library rejects invalid bytes.
-fn parse_field(head: &Bytes, rest: &mut &[u8]) -> Option<(HeaderName, HeaderValue)> {
-    let is_indented = |text: &[u8]| matches!(text, [b' ' | b'\t', ..]);
-    let line = without_line_end(rest.split_off(..line_length(rest))?);
-    let colon = line.iter().position(|byte| *byte == b':').filter(|_| !is_indented(line))?;
-    let (name, value) = (HeaderName::from_bytes(trim(&line[..colon])).ok()?, trim(&line[colon + 1..]));
-    if !is_indented(rest) {
-        return Some((name, HeaderValue::from_maybe_shared(head.slice_ref(value)).ok()?));
+fn unfold(value: Bytes) -> Bytes {
+    if !value.contains(&b'\n') {
+        return value;
     }
-    let mut unfolded = value.to_vec();
-    while is_indented(rest) {
-        unfolded.push(b' ');
-        unfolded.extend_from_slice(trim(without_line_end(rest.split_off(..line_length(rest))?)));
-    }
-    Some((name, HeaderValue::from_bytes(trim(&unfolded)).ok()?))
+    value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect::<Vec<_>>().join(&b' ').into()
 }
 
-fn elements(list: &HeaderValue) -> impl DoubleEndedIterator<Item = &[u8]> {
-    list.as_bytes().split(|byte| *byte == b',').map(trim)
+fn keeps_alive(head: &response::Parts) -> bool {
+    let has = |wanted: &[u8]| elements(&head.headers, header::CONNECTION).any(|one| one.eq_ignore_ascii_case(wanted));
+    let is_last = has(b"close") || head.status == StatusCode::SWITCHING_PROTOCOLS;
+    !is_last && (head.version == Version::HTTP_11 || has(b"keep-alive"))
 }
 
-/// `is_chunked` is `None` without `Transfer-Encoding`. The result is `None` if the framing is invalid.
-fn body_decoder(head: &response::Parts, is_chunked: Option<bool>, method: &Method) -> Option<BodyDecoder> {
+/// `None` if the framing is invalid.
+fn body_decoder(head: &response::Parts, method: &Method) -> Option<BodyDecoder> {
     if matches!(head.status.as_u16(), ..200 | 204 | 304) || method == Method::HEAD {
         return Some(BodyDecoder::Ended);
     }
-    match is_chunked {
+    let last_coding = elements(&head.headers, header::TRANSFER_ENCODING).next_back();
+    match last_coding.map(|coding| coding.eq_ignore_ascii_case(b"chunked")) {
         Some(_) if head.version == Version::HTTP_10 => None,
         Some(true) => Some(BodyDecoder::chunked()),
         Some(false) => Some(BodyDecoder::UntilClose),
@@ -150,14 +114,6 @@ fn body_decoder(head: &response::Parts, is_chunked: Option<bool>, method: &Metho
             None => (!head.headers.contains_key(header::CONTENT_LENGTH)).then_some(BodyDecoder::UntilClose),
         },
     }
-}
-
-/// Unlike `from_str_radix`, this rejects a sign. It also rejects the values that hyper reserves, above `i64::MAX`.
-pub(super) fn number(digits: &[u8], radix: u32) -> Option<u64> {
-    let append = |number: i64, digit: &u8| {
-        number.checked_mul(radix.into())?.checked_add(char::from(*digit).to_digit(radix)?.into())
-    };
-    digits.iter().try_fold(0, append).filter(|_| !digits.is_empty()).map(i64::unsigned_abs)
 }
 
 #[cfg(test)]
