@@ -9,6 +9,7 @@ mod http;
 mod migration;
 mod nginx;
 mod replacements;
+mod spellings;
 mod traefik;
 
 /// A linear congruential generator, so that a seed always gives the same inputs.

@@ -13,7 +13,7 @@ use rk_tests::process::{Background, output};
 use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
 use serde_json::{Map, Value, json};
 
-use super::Random;
+use super::{Random, spellings};
 
 const BACKEND_PORT: u16 = 8080;
 /// Each user's password is `sesame`.
@@ -233,12 +233,11 @@ fn header<'a>(lines: impl Iterator<Item = &'a str>, name: &str) -> String {
 }
 
 /// The status and `Location`, and for a success also `X-Response` and the body.
-fn get(client: &Host, address: &str, (site, target, extra): (&str, &str, &str)) -> io::Result<String> {
+fn get(client: &Host, address: &str, (host, target, extra): (&str, &str, &str)) -> io::Result<String> {
     let mut stream = in_namespace(&client.network_namespace(), || TcpStream::connect(format!("{address}:80")))?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-    stream.write_all(
-        format!("GET {target} HTTP/1.1\r\nHost: {site}.test\r\n{extra}Connection: close\r\n\r\n").as_bytes(),
-    )?;
+    stream
+        .write_all(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n{extra}Connection: close\r\n\r\n").as_bytes())?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
@@ -253,6 +252,7 @@ fn start_nginx(host: &Host, directory: &Path) -> Background {
     let temporary =
         ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
     let (temporary, servers) = (temporary.concat(), SITES.iter().map(Site::server_block).collect::<String>());
+    let servers = servers + &spellings::nginx_sites(BACKEND_PORT).1;
     let configuration = format!(
         "daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {{}}
          http {{ access_log off; {temporary} {servers} }}"
@@ -286,6 +286,7 @@ fn objects(backend: &str) -> Vec<Value> {
         json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "users"}, "stringData": {"auth": USERS}}),
     ];
     objects.extend(SITES.iter().map(Site::ingress));
+    objects.extend(spellings::nginx_sites(BACKEND_PORT).0);
     objects
 }
 
@@ -329,9 +330,10 @@ fn rewrites_snippets_and_passwords_match_nginx() {
     assert!(!warnings.contains("nginx.ingress"), "{warnings}");
 
     let addresses = [cluster.server.host.address.as_str(), host.address.as_str()];
-    let both = |request: (&str, &str, &str)| {
+    let send = |request: (&str, &str, &str)| {
         addresses.map(|address| get(&host, address, request).unwrap_or_else(|error| format!("{address}: {error}")))
     };
+    let both = |(site, target, extra): (&str, &str, &str)| send((&format!("{site}.test"), target, extra));
     for (site, target, extra) in requests() {
         // The first requests also wait until nginx listens and rk has the routes.
         until(&format!("{site}.test{target} {extra}"), START, || match both((site, &target, &extra)) {
@@ -341,6 +343,10 @@ fn rewrites_snippets_and_passwords_match_nginx() {
     }
     let signed_in = format!("Authorization: Basic {}\r\n", CREDENTIALS[0]);
     assert_eq!(both(("password", "/", &signed_in)), ["200 [] backend / "; 2]);
+
+    spellings::compare(&spellings::nginx_paths(), |host, target| {
+        send((host, target, "")).map(|response| response.chars().take(3).collect())
+    });
 
     // The differences that the manual lists, as rk's status and nginx's.
     for (site, target, statuses) in [("cloud", "/robots.txt", ["200", "404"]), ("home", "/files/lan", ["403", "200"])] {

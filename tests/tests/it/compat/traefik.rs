@@ -11,7 +11,7 @@ use rk_tests::process::Background;
 use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
 use serde_json::json;
 
-use super::Random;
+use super::{Random, spellings};
 
 const OBJECTS: &str = include_str!("traefik/objects.yaml");
 const RK_PORT: u16 = 80;
@@ -215,7 +215,8 @@ fn responds_as_traefik_does() {
         json!({"apiVersion": "traefik.io/v1alpha1", "kind": "Middleware", "metadata": {"name": format!("rule{index}")},
             "spec": {"addPrefix": {"prefix": format!("/rule{index}")}}})
     });
-    let generated: String = middlewares.chain(routes.iter().cloned()).map(|one| format!("---\n{one}\n")).collect();
+    let generated = middlewares.chain(routes.iter().cloned()).chain([spellings::traefik_route()]);
+    let generated: String = generated.map(|one| format!("---\n{one}\n")).collect();
     cluster.kubectl(|kubectl| {
         let kinds = "ingressroutes,middlewares,serverstransports,serverstransporttcps,traefikservices";
         kubectl.until(START, &["get", kinds], |_| true);
@@ -225,6 +226,10 @@ fn responds_as_traefik_does() {
     for (url, headers, expected) in CASES {
         compare(host, ("GET", url, headers), expected, "");
     }
+    spellings::compare(&spellings::traefik_paths(), |name, target| {
+        let status = |port| exchange(host, port, ("GET", &format!("{name}{target}"), "")).unwrap_or_else(|error| error);
+        [RK_PORT, TRAEFIK_PORT].map(|port| status(port).lines().take(1).collect())
+    });
     for (site, route) in routes.iter().enumerate() {
         for _ in 0..if is_long_form() { 40 } else { 12 } {
             let url = format!("site{site}.test{}", random.pick(&PATHS));
