@@ -7,6 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 /// The namespace whose routes may serve any host's unmatched requests.
 pub(crate) const ADMIN_NAMESPACE: &str = "kube-system";
 
+/// An entry in a host's list of owners. With it, a route's own namespace must be in the list. Without it, as in the
+/// tables of earlier releases, the namespace of the route's Gateway is enough.
+#[doc(hidden)]
+pub const ROUTE_NAMESPACES_ONLY: &str = "(routes)";
+
 #[derive(Default)]
 pub(crate) struct HostOwners {
     by_host: HashMap<String, Vec<String>>,
@@ -34,14 +39,24 @@ impl HostOwners {
     }
 }
 
-/// Whether a host with these owners may be used by one of the namespaces.
+/// Whether a route may use a host with these owners. `namespaces` are those of the route and of its Gateway.
 pub(crate) fn allow<'n>(owners: &[String], mut namespaces: impl Iterator<Item = &'n str>) -> bool {
-    owners.is_empty() || namespaces.any(|namespace| owners.iter().any(|holder| holder == namespace))
+    let is_owner = |namespace: &str| owners.iter().any(|owner| owner == namespace);
+    owners.is_empty()
+        || namespaces.next().is_some_and(is_owner)
+        || (!is_owner(ROUTE_NAMESPACES_ONLY) && namespaces.any(is_owner))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gateway_does_not_pass_a_listed_host_to_its_other_routes() {
+        let owners = ["shop", "infra", ROUTE_NAMESPACES_ONLY].map(str::to_owned);
+        assert!(allow(&owners, ["shop", "infra"].into_iter()) && allow(&owners, ["infra", "infra"].into_iter()));
+        assert!(!allow(&owners, ["other", "infra"].into_iter()));
+    }
 
     #[test]
     fn most_specific_owner_wins() {

@@ -77,6 +77,8 @@ pub use acme_tls_alpn::is_acme_challenge_path;
 pub use budget::MEMORY_BUDGET;
 pub use ca_bundle::has_ca_certificate;
 pub use certificates::CertificateError;
+#[doc(hidden)]
+pub use host_ownership::ROUTE_NAMESPACES_ONLY;
 pub use htpasswd::is_supported_password_hash;
 pub use listener::ProxyListener;
 pub use match_conditions::{CLIENT, HOST};

@@ -3,6 +3,7 @@
 mod conflicts;
 mod credentials;
 mod custom_responses;
+mod external_auth;
 mod ingress_routes;
 mod ingress_rules;
 mod l4_routes;

@@ -43,6 +43,7 @@ use self::gateway_spec::Refusal;
 use self::listener_ports::ListenerPorts;
 pub use self::listener_ports::ReservedPorts;
 pub(super) use self::listener_sets::ListenerSetView;
+pub(super) use self::route_view::RouteView;
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
 use super::compile::{CompileInputs, age};
@@ -805,7 +806,8 @@ mod tests {
             ("other", 2025, "HostTaken"),
             ("other", 2027, "Accepted"),
             ("shop", 2025, "Accepted"),
-            ("infra", 2025, "Accepted"),
+            ("infra", 2025, "HostTaken"),
+            ("infra", 2027, "Accepted"),
         ] {
             let ingress = object(json!({"metadata": made(namespace, year), "spec": spec}));
             let (routes, findings) = compiled_beside(&world, &[ingress]);

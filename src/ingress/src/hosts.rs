@@ -3,23 +3,28 @@
 //! is read from [`records`], because an object's age says nothing about when a host was added to it. Administrators can
 //! share and assign hosts with IngressClass annotations.
 
+mod auth_providers;
+mod gateway_routes;
 pub(crate) mod precedence;
 pub(crate) mod records;
+#[cfg(test)]
+pub(crate) mod test_cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::gateway::{Listener, Reference};
+use objects::gateway::Listener;
 use objects::traefik::IngressRouteSpec;
-use proxy::Certificate;
+use proxy::{Certificate, ROUTE_NAMESPACES_ONLY};
 
+use self::gateway_routes::RouteClaim;
 use self::records::{HostRecords, HostUse};
 use super::annotations::additional_hosts;
 use super::classes::is_own;
 use super::compile::age;
-use super::gateways::{Gateways, ListenerSetView};
+use super::gateways::Gateways;
 use super::namespace_budgets::Budgets;
 use super::table_delta::{TableEntries, host_owner_entry};
 use super::traefik::{SECURE_ENTRY_POINT, Traefik, hosts, matches_any_host};
@@ -52,6 +57,12 @@ pub struct Hosts {
     uses: BTreeMap<(String, String), UseOrder>,
     /// The lowest position of each name in `uses`.
     earliest: BTreeMap<String, u64>,
+    /// The namespaces that have a Gateway or ListenerSet.
+    gateway_namespaces: BTreeSet<String>,
+    /// The namespaces that route each host through a Gateway.
+    route_claims: BTreeMap<String, BTreeMap<RouteClaim, UseOrder>>,
+    /// What the hosts of authentication URLs stand for, by namespace and host. The compilation adds them.
+    auth_providers: Mutex<BTreeMap<(String, String), String>>,
 }
 
 /// Orders the objects that use a host, earliest first. Every server computes the same order.
@@ -68,8 +79,22 @@ struct UseOrder {
 struct HostOwner {
     order: UseOrder,
     namespace: String,
-    /// The namespaces of the route's Gateways. Routes that those Gateways accept may use the host too.
+    usage: Usage,
+    /// The namespaces of the route's Gateways. They may use the host too.
     gateways: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    Serves,
+    /// The owner leaves the host's requests to the routes that its Gateways allow.
+    Listens,
+}
+
+impl HostOwner {
+    fn includes(&self, namespace: &str) -> bool {
+        self.namespace == namespace || self.gateways.contains(namespace)
+    }
 }
 
 /// The hosts of an Ingress's rules and certificates.
@@ -85,14 +110,6 @@ fn any_host(ingress: &Ingress) -> Option<String> {
     let spec = ingress.spec.as_ref()?;
     let has_no_host = spec.rules.iter().flatten().any(|rule| rule.host.as_ref().is_none_or(String::is_empty));
     (has_no_host || spec.default_backend.is_some()).then(|| ANY_HOST.to_owned())
-}
-
-/// Whether a route without host names gets the requests for any host through this listener.
-fn serves_any_host(listener: &Listener, parent: &Reference) -> bool {
-    listener.hostname.as_ref().is_none_or(String::is_empty)
-        && !matches!(listener.protocol.as_str(), "TCP" | "UDP")
-        && parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
-        && parent.port.is_none_or(|port| port == listener.port)
 }
 
 /// The name under which a listener's port is recorded, unless all Gateways share the port.
@@ -132,15 +149,16 @@ impl Hosts {
             let Some((host, namespace)) = item.split_once('=') else { continue };
             // This entry reserves the host until an object of the namespace replaces it.
             let order = UseOrder { position: UNRECORDED, revision: u64::MAX, age: String::new() };
-            let owner = HostOwner { order, namespace: namespace.to_owned(), gateways: BTreeSet::new() };
+            let owner =
+                HostOwner { order, namespace: namespace.to_owned(), usage: Usage::Listens, gateways: BTreeSet::new() };
             all.owners.insert(host.to_owned(), owner);
             all.assigned.insert(host.to_owned(), namespace.to_owned());
         }
+        all.claim_gateway_hosts(gateways);
         for ingress in ingresses {
-            all.claim(ingress_hosts(ingress), &ingress.metadata, BTreeSet::new());
+            all.claim(ingress_hosts(ingress), &ingress.metadata);
             all.use_ports(any_host(ingress), &ingress.metadata);
         }
-        all.claim_gateway_hosts(gateways);
         all.claim_aliases(ingresses);
         all
     }
@@ -162,7 +180,7 @@ impl Hosts {
                 Some(other) => self.position(home, host) < other.order.position,
                 None => !named.contains(host),
             });
-            self.claim(hosts.iter(), &ingress.metadata, BTreeSet::new());
+            self.claim(hosts.iter(), &ingress.metadata);
             self.aliases.extend(hosts);
         }
     }
@@ -175,13 +193,13 @@ impl Hosts {
     /// Adds the hosts of Traefik routes.
     pub fn with_traefik(mut self, traefik: &Traefik) -> Self {
         for route in &traefik.routes {
-            self.claim(hosts(&route.spec).iter(), &route.metadata, BTreeSet::new());
+            self.claim(hosts(&route.spec).iter(), &route.metadata);
             if matches_any_host(&route.spec) {
                 self.add_use(ANY_HOST, &route.metadata);
             }
         }
         for route in &traefik.tcp_routes {
-            self.claim(hosts(&route.spec).iter(), &route.metadata, BTreeSet::new());
+            self.claim(hosts(&route.spec).iter(), &route.metadata);
             self.use_ports(entry_points(&route.spec), &route.metadata);
             let names = &route.spec.entry_points;
             let uses_443 = names.is_empty() || names.iter().any(|name| name == SECURE_ENTRY_POINT);
@@ -195,54 +213,38 @@ impl Hosts {
         self
     }
 
-    fn claim_gateway_hosts(&mut self, gateways: &Gateways) {
-        let all = gateways.own();
-        let sets = gateways.sets(&all);
-        let mut own: BTreeMap<_, Vec<&Listener>> = BTreeMap::new();
-        for gateway in &all {
-            self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &gateway.metadata);
-            let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
-            self.claim(hosts, &gateway.metadata, BTreeSet::new());
-            let key = (gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref());
-            own.entry(key).or_default().extend(&gateway.spec.listeners);
-        }
-        for ListenerSetView { gateway, root, .. } in sets.iter().filter(|set| set.is_allowed) {
-            self.use_ports(gateway.spec.listeners.iter().filter_map(listener_port), &root.metadata);
-            let hosts = gateway.spec.listeners.iter().filter_map(|listener| listener.hostname.as_ref());
-            self.claim(hosts, &gateway.metadata, BTreeSet::new());
-            let key = (gateway.metadata.namespace.as_deref(), gateway.metadata.name.as_deref());
-            own.entry(key).or_default().extend(&gateway.spec.listeners);
-        }
-        for guest in gateways.route_views() {
-            let home = guest.meta.namespace.as_deref();
-            let mut through = BTreeSet::new();
-            for parent in guest.parents {
-                let namespace = parent.namespace.as_deref().or(home);
-                let Some(listeners) = own.get(&(namespace, Some(parent.name.as_str()))) else { continue };
-                through.extend(namespace.map(str::to_owned));
-                if guest.hosts.is_empty() && listeners.iter().any(|listener| serves_any_host(listener, parent)) {
-                    // The Gateway's namespace counts. See `RouteView::precedence`.
-                    let meta = ObjectMeta { namespace: namespace.map(str::to_owned), ..guest.meta.clone() };
-                    self.add_use(ANY_HOST, &meta);
-                }
+    fn claim<'h>(&mut self, hosts: impl Iterator<Item = &'h String>, meta: &ObjectMeta) {
+        self.claim_as(Usage::Serves, hosts, meta, &BTreeSet::new());
+    }
+
+    fn claim_as<'h>(
+        &mut self,
+        usage: Usage,
+        hosts: impl Iterator<Item = &'h String>,
+        meta: &ObjectMeta,
+        gateways: &BTreeSet<String>,
+    ) {
+        let namespace = meta.namespace.as_deref().unwrap_or_default();
+        for host in hosts.filter(|host| !host.is_empty()).map(|host| host.to_ascii_lowercase()) {
+            let order = self.add_use(&host, meta);
+            if usage == Usage::Serves {
+                self.claim_from_own_listeners(&host, meta);
             }
-            if !through.is_empty() {
-                self.claim(guest.hosts.iter(), guest.meta, through);
+            let is_first = self.owners.get(&host).is_none_or(|other| order < other.order);
+            if is_first && self.assigned_namespace(&host).is_none_or(|assigned| assigned == namespace) {
+                let owner = HostOwner { order, namespace: namespace.to_owned(), usage, gateways: gateways.clone() };
+                self.owners.insert(host, owner);
             }
         }
     }
 
-    fn claim<'h>(&mut self, hosts: impl Iterator<Item = &'h String>, meta: &ObjectMeta, gateways: BTreeSet<String>) {
-        let namespace = meta.namespace.as_deref().unwrap_or_default();
-        for host in hosts.filter(|host| !host.is_empty()).map(|host| host.to_ascii_lowercase()) {
-            let order = self.add_use(&host, meta);
-            let assigned = self.deciding_names(&host).last().and_then(|name| self.assigned.get(name));
-            let is_first = self.owners.get(&host).is_none_or(|other| order < other.order);
-            if is_first && assigned.is_none_or(|assigned| assigned == namespace) {
-                let owner = HostOwner { order, namespace: namespace.to_owned(), gateways: gateways.clone() };
-                self.owners.insert(host, owner);
-            }
-        }
+    /// The namespace that an administrator has assigned the host, or a domain above it, to.
+    pub(crate) fn assigned_namespace(&self, host: &str) -> Option<&str> {
+        self.deciding_names(host).last().and_then(|name| self.assigned.get(name)).map(String::as_str)
+    }
+
+    pub(crate) fn is_shared(&self, host: &str) -> bool {
+        self.shared.contains("*") || self.shared.contains(host)
     }
 
     /// Ports have no owner, but the records decide conflicts over them.
@@ -253,8 +255,11 @@ impl Hosts {
     }
 
     fn add_use(&mut self, name: &str, meta: &ObjectMeta) -> UseOrder {
+        self.add_use_at(self.position(meta.namespace.as_deref().unwrap_or_default(), name), name, meta)
+    }
+
+    fn add_use_at(&mut self, position: u64, name: &str, meta: &ObjectMeta) -> UseOrder {
         let namespace = meta.namespace.clone().unwrap_or_default();
-        let position = self.position(&namespace, name);
         let revision = meta.resource_version.as_ref().filter(|_| position == UNRECORDED && self.records.exist());
         let revision = revision.and_then(|text| text.parse().ok()).unwrap_or_default();
         let order = UseOrder { position, revision, age: age(meta) };
@@ -280,8 +285,7 @@ impl Hosts {
     fn deciding_names(&self, host: &str) -> Vec<String> {
         let domains = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
         let names = std::iter::once(host.to_owned()).chain(domains);
-        let mut names: Vec<String> =
-            names.take_while(|name| !self.shared.contains("*") && !self.shared.contains(name)).collect();
+        let mut names: Vec<String> = names.take_while(|name| !self.is_shared(name)).collect();
         if let Some(at) = names.iter().position(|name| self.assigned.contains_key(name)) {
             names.truncate(at + 1);
         }
@@ -294,7 +298,7 @@ impl Hosts {
         names.iter().filter_map(|name| self.owners.get(name)).min_by(|one, other| one.order.cmp(&other.order))
     }
 
-    /// What to record, earliest first.
+    /// What to record, earliest first. Call this after the compilation.
     pub(crate) fn uses(&self) -> Vec<HostUse> {
         let mut uses: Vec<_> = self.uses.iter().collect();
         uses.sort_by_key(|(_, order)| *order);
@@ -303,7 +307,8 @@ impl Hosts {
             name: name.clone(),
             position: Some(order.position).filter(|position| *position != UNRECORDED),
         });
-        uses.collect()
+        // These come first, so that a full record does not drop them.
+        self.auth_provider_uses().into_iter().chain(uses).collect()
     }
 
     /// The table entries that tell nodes which namespace gets a host's unmatched requests. Call this before anything
@@ -311,29 +316,34 @@ impl Hosts {
     /// space for their paths either.
     pub(super) fn table_entries(&self, budgets: &Budgets) -> TableEntries {
         let mut pieces = TableEntries::new();
-        for host in self.owners.keys().chain(&self.shared).filter(|_| !self.shared.contains("*")) {
-            let holder = self.owner(host);
-            let namespaces = holder.into_iter().flat_map(|holder| holder.gateways.iter().chain([&holder.namespace]));
-            let namespaces: Vec<String> = namespaces.cloned().collect();
-            if holder.is_none_or(|holder| budgets.try_reserve(&holder.namespace, &(host, &namespaces), 0)) {
+        let hosts: BTreeSet<&String> = self.owners.keys().chain(self.route_claims.keys()).chain(&self.shared).collect();
+        for host in hosts.into_iter().filter(|_| !self.shared.contains("*")) {
+            let namespaces = self.namespaces_of(host);
+            if namespaces.first().is_none_or(|first| budgets.try_reserve(first, &(host, &namespaces), 0)) {
                 pieces.extend([host_owner_entry(host, &namespaces)]);
             }
         }
         pieces
     }
 
-    /// The namespace that owns the host, unless one of `namespaces` may use it.
-    pub(super) fn conflicting_owner(&self, host: &str, namespaces: &[&str]) -> Option<&str> {
-        // Gateway routes write wildcards as `**` in the proxy's table.
-        let holder = self.owner(&host.replacen("**", "*", 1))?;
-        let is_for = |namespace: &&str| holder.namespace == **namespace || holder.gateways.contains(*namespace);
-        (!namespaces.iter().any(is_for)).then_some(holder.namespace.as_str())
+    /// All namespaces that may serve the host, starting with the one that routes it. Empty if any namespace may.
+    fn namespaces_of(&self, host: &str) -> Vec<String> {
+        let Some(owner) = self.owner(host) else { return Vec::new() };
+        let own = std::iter::once(&owner.namespace).chain(&owner.gateways).map(String::as_str);
+        let (mut all, mut seen) = (self.route_namespaces(host, owner), BTreeSet::new());
+        all.extend(own);
+        all.retain(|namespace| seen.insert(*namespace));
+        if all.iter().any(|namespace| self.gateway_namespaces.contains(*namespace)) {
+            all.push(ROUTE_NAMESPACES_ONLY);
+        }
+        all.into_iter().map(str::to_owned).collect()
     }
 
-    /// Whether any object that rk serves names the host or a wildcard domain that contains it.
-    pub(super) fn has(&self, host: &str) -> bool {
-        let mut domains = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
-        self.owners.contains_key(host) || domains.any(|domain| self.owners.contains_key(&domain))
+    /// The namespace that owns the host, unless one of `namespaces` may use it.
+    pub(super) fn conflicting_owner(&self, host: &str, namespaces: &[&str]) -> Option<&str> {
+        // Routes write a wildcard for any number of labels as `**` in the proxy's table.
+        let owner = self.owner(&host.replacen("**", "*", 1))?;
+        (!namespaces.iter().any(|namespace| owner.includes(namespace))).then_some(owner.namespace.as_str())
     }
 
     /// Restricts a certificate that is listed without hosts to the Ingress's hosts. An Ingress that serves any host

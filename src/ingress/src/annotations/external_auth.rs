@@ -47,9 +47,10 @@ pub(crate) struct ExternalAuthService {
     /// The namespace and name, if the URL names a Service.
     pub(crate) service: Option<(String, String)>,
     pub(crate) port: u16,
-    /// The namespace that the reference comes from: that of the Middleware, or the Service's own for global
-    /// authentication.
+    /// The namespace of the Middleware, if the reference comes from one.
     pub(crate) referrer_namespace: Option<String>,
+    /// Whether an administrator configured it for all Ingresses.
+    pub(crate) is_global: bool,
 }
 
 impl Default for AuthAnnotations {
@@ -143,7 +144,7 @@ impl ExternalAuthService {
             sign_in: None,
             speaks: false,
         };
-        Some(Self { external_auth, service, port, referrer_namespace: None })
+        Some(Self { external_auth, service, port, referrer_namespace: None, is_global: false })
     }
 }
 

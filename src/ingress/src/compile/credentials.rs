@@ -1,5 +1,5 @@
-//! Resolves TLS and authentication settings: certificates, passwords and client CAs from Secrets, and external
-//! authentication services.
+//! Resolves TLS and authentication settings: certificates, passwords and client CAs from Secrets, and referenced
+//! Services.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use proxy::{Certificate, ClientAuthConfig, SubjectFilter, has_ca_certificate, is
 use serde::Serialize;
 
 use super::{ACME_DIRECTORY, AcmeCertificate, Compiler, ISSUED, SourceObject, TLS_ACME, endpoints, find, text};
-use crate::annotations::{ExternalAuthService, PREFIX, short_service_name};
+use crate::annotations::PREFIX;
 use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
-use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
+use crate::reference_grants::{Referrer, permit};
 use crate::table_delta::TableEntry;
 
 /// The annotations that name Secrets.
@@ -223,70 +223,6 @@ impl Compiler<'_> {
         None
     }
 
-    /// Resolves the external authentication service: a Service that the object may reference, or a host that rk serves.
-    /// Denies all requests if it is not found.
-    pub(super) fn read_external_auth(&mut self, subject: &mut SourceObject<'_>) {
-        let Some(ExternalAuthService { mut external_auth, service, port, referrer_namespace }) =
-            subject.parsed.external_auth.take()
-        else {
-            return;
-        };
-        let from = match &referrer_namespace {
-            Some(referrer_namespace) => (TRAEFIK, "Middleware", referrer_namespace.as_str()),
-            None => (INGRESSES, "Ingress", subject.namespace),
-        };
-        let by_short_name = service.is_none().then(|| self.service_by_short_name(&external_auth.host, from)).flatten();
-        // Any tenant can create a host, or a Service and a ReferenceGrant, to receive the credentials.
-        let is_ambiguous = by_short_name.as_ref().is_some_and(|(namespace, _)| namespace != subject.namespace)
-            && self.inputs.hosts.has(&external_auth.host.to_ascii_lowercase());
-        let found = match service.or(by_short_name) {
-            Some(_) if is_ambiguous => {
-                let message = format!(
-                    "{:?} is both a host that rk serves and a Service in another namespace: use a Service URL, such as \
-                     http://NAME.NAMESPACE.svc.cluster.local:PORT/PATH",
-                    external_auth.host
-                );
-                Err(("ServiceNotFound", message))
-            }
-            Some(service) => self.referenced_backend(from, service, port).map(|key| external_auth.backend = Some(key)),
-            None if external_auth.host.contains('$')
-                || self.inputs.hosts.has(&external_auth.host.to_ascii_lowercase()) =>
-            {
-                Ok(())
-            }
-            None => {
-                let message = format!(
-                    "rk does not serve host {:?}: use a Service URL, such as \
-                     http://NAME.NAMESPACE.svc.cluster.local:PORT/PATH",
-                    external_auth.host
-                );
-                Err(("ServiceNotFound", message))
-            }
-        };
-        match found {
-            Ok(()) => subject.parsed.options.inquiry = Some(external_auth),
-            Err((reason, message)) => {
-                self.report(
-                    subject,
-                    reason,
-                    format!(
-                        "cannot resolve the external authentication service, so all requests are denied: {message}"
-                    ),
-                );
-                subject.parsed.deny_all();
-            }
-        }
-    }
-
-    /// The Service that a short name in a URL stands for. `None` if the reference to it is not permitted and rk
-    /// serves a host of that name.
-    fn service_by_short_name(&self, host: &str, from: Referrer<'_>) -> Option<(String, String)> {
-        let (namespace, name) = short_service_name(host, from.2)?;
-        (self.inputs.service)(&namespace, &name)?;
-        let is_permitted = permit(self.inputs.grants, from, ("", "Service", &namespace, &name));
-        (is_permitted || !self.inputs.hosts.has(&host.to_ascii_lowercase())).then_some((namespace, name))
-    }
-
     /// Adds a referenced Service as a backend and returns its table key.
     pub(super) fn referenced_backend(
         &mut self,
@@ -343,9 +279,6 @@ impl Compiler<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compile::tests::{
-        Budgets, CompileInputs, Gateways, Hosts, Service, SlicesByService, Traefik, compile, ingress, json, reasons,
-    };
     use k8s_openapi::ByteString;
 
     #[test]
@@ -357,32 +290,5 @@ mod tests {
         let wanted = [("kim".to_owned(), "$1$a$b".to_owned())];
         assert_eq!(read("auth", "# users: one\r\nkim:$1$a$b:a comment\r\n", false), wanted);
         assert_eq!(read("kim", "$1$a$b\n", true), wanted);
-    }
-
-    #[test]
-    fn service_of_another_namespace_cannot_replace_the_authentication_host() {
-        let grant = json!({"metadata": {"namespace": "lan"}, "spec": {
-            "from": [{"group": INGRESSES, "kind": "Ingress", "namespace": "shop"}],
-            "to": [{"group": "", "kind": "Service"}],
-        }});
-        let grants = [std::sync::Arc::new(serde_json::from_value(grant).unwrap())];
-        let service = json!({"metadata": {"namespace": "lan", "name": "auth"}, "spec": {"ports": [{"port": 80}]}});
-        let service: Service = serde_json::from_value(service).unwrap();
-        for (host, is_denied) in [("other.lan", false), ("auth.lan", true)] {
-            let annotations = json!({format!("{PREFIX}auth-url"): "http://auth.lan/check"});
-            let all = [ingress("web", 1, annotations, json!({"rules": [{"host": host}]}))];
-            let inputs = CompileInputs {
-                classes: &[],
-                service: &|_, _| Some(service.clone().into()),
-                slices: SlicesByService::default(),
-                secret: &|_, _| None,
-                config_map: &|_, _| None,
-                grants: &grants,
-                traefik: &Traefik::default(),
-                hosts: &Hosts::new(&all, &[], &Gateways::default()),
-                budgets: Budgets::default(),
-            };
-            assert_eq!(reasons(&compile(&all, &inputs)).contains(&("web", "ServiceNotFound")), is_denied, "{host}");
-        }
     }
 }

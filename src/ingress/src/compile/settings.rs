@@ -11,7 +11,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use proxy::{Options, Proxies};
 
 use super::{CompileInputs, Problem};
-use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges, short_service_name};
+use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges};
 use crate::classes;
 
 /// The upstream proxies whose `X-Forwarded-…` headers are trusted, and those that send the PROXY protocol.
@@ -120,8 +120,7 @@ pub(super) fn adjust_global_auth(parsed: &mut ParsedAnnotations, ingress: &Ingre
         parsed.external_auth = None;
     }
     if let Some(asked) = &mut parsed.external_auth {
-        let service = asked.service.clone().or_else(|| short_service_name(&asked.external_auth.host, ""));
-        asked.referrer_namespace = service.map(|(namespace, _)| namespace);
+        asked.is_global = true;
     }
 }
 
@@ -243,16 +242,16 @@ mod tests {
             let own = map(&[(key(name).as_str(), value)]);
             assert_eq!(*settings.with_defaults(Some(&own)), own);
         }
-        let home = |path: &str| {
+        let is_global = |path: &str| {
             let rules = serde_json::json!([{"http": {"paths": [{"path": path, "pathType": "Exact", "backend": {}}]}}]);
             let ingress: Ingress =
                 serde_json::from_value(serde_json::json!({"metadata": {}, "spec": {"rules": rules}})).unwrap();
             let mut parsed = ParsedAnnotations::read(Some(&usual), Budgets::default().for_namespace("shop"));
             adjust_global_auth(&mut parsed, &ingress);
-            parsed.external_auth.map(|asked| asked.referrer_namespace)
+            parsed.external_auth.map(|asked| asked.is_global)
         };
-        assert_eq!(home("/"), Some(Some("b".to_owned())), "no grant is needed");
-        assert_eq!(home("/.well-known/acme-challenge/x"), None);
+        assert_eq!(is_global("/"), Some(true));
+        assert_eq!(is_global("/.well-known/acme-challenge/x"), None);
     }
 
     #[test]

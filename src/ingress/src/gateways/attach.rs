@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
-use objects::gateway::{GROUP, Reference, RouteNamespaces};
+use objects::gateway::{GROUP, Listener, Reference, RouteNamespaces};
 use objects::selector::Selector;
 use serde_json::{Value, json};
 
@@ -248,9 +248,9 @@ impl Gateways {
                 refusal = refusal.map(|_| "NoMatchingListenerHostname");
                 continue;
             }
-            let near =
+            let [gateway, home] =
                 [&door.gateway.metadata, route_view.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
-            if hosts.iter().flatten().any(|host| taken.conflicting_owner(host, &near).is_some()) {
+            if hosts.iter().flatten().any(|host| !taken.may_route(host, home, gateway)) {
                 refusal = refusal.map(|_| HOST_TAKEN);
                 continue;
             }
@@ -270,7 +270,7 @@ impl Gateways {
                     terminates_tls: door.terminates_tls,
                     host: host.clone(),
                     except,
-                    gateway: near[0].to_owned(),
+                    gateway: gateway.to_owned(),
                     clients: door.clients.clone(),
                     identity: door.binding.identity.as_ref().map(|(name, _)| name.clone()),
                 }
@@ -283,9 +283,20 @@ impl Gateways {
     }
 
     fn allows_route(&self, door: &ResolvedListener<'_>, route_view: &RouteView<'_>) -> bool {
-        let allowed = door.listener.allowed_routes.as_ref().and_then(|allowed| allowed.namespaces.as_ref());
-        let (near, home) = (door.gateway.metadata.namespace.as_deref(), route_view.meta.namespace.as_deref());
-        self.allows_namespace(allowed, "Same", near, home) && door.kinds.contains(&route_view.kind())
+        self.allows_route_namespace(route_view, door.listener, door.gateway.metadata.namespace.as_deref())
+            && door.kinds.contains(&route_view.kind())
+    }
+
+    fn allows_route_namespace(&self, route: &RouteView<'_>, listener: &Listener, gateway: Option<&str>) -> bool {
+        let allowed = listener.allowed_routes.as_ref().and_then(|allowed| allowed.namespaces.as_ref());
+        self.allows_namespace(allowed, "Same", gateway, route.meta.namespace.as_deref())
+    }
+
+    /// The host names that a route gets from a listener in namespace `gateway`, if the listener allows its namespace.
+    pub(crate) fn hosts_through(&self, route: &RouteView<'_>, listener: &Listener, gateway: &str) -> Vec<String> {
+        let hosts = shared_hosts(listener.hostname.as_deref(), route.hosts).into_iter().flatten();
+        let hosts: Vec<String> = hosts.map(|host| host.replacen("**", "*", 1)).collect();
+        if hosts.is_empty() || self.allows_route_namespace(route, listener, Some(gateway)) { hosts } else { Vec::new() }
     }
 
     /// Whether an object in namespace `near` allows attachments from namespace `home`. `usual` is the default for

@@ -49,6 +49,12 @@ impl RouteView<'_> {
         }
     }
 
+    /// False for an HTTPRoute that only redirects.
+    pub(crate) fn has_backends(&self) -> bool {
+        let RouteRules::Http(rules) = self.rules else { return true };
+        rules.iter().any(|rule| !rule.backend_refs.is_empty())
+    }
+
     /// Whether `hostnames` has exactly this host, which is in the proxy's notation.
     pub(super) fn names_host(&self, host: Option<&str>) -> bool {
         host.is_some_and(|host| self.hosts.iter().any(|own| proxy_host(own).eq_ignore_ascii_case(host)))

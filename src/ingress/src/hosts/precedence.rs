@@ -56,113 +56,11 @@ mod tests {
 
     use k8s_openapi::ByteString;
     use k8s_openapi::api::core::v1::Secret;
-    use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-    use objects::endpoints::SlicesByService;
     use proxy::Table;
-    use serde::de::DeserializeOwned;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
-    use crate::compile::{CompileInputs, compile};
-    use crate::gateways::{CONTROLLER, Gateways};
-    use crate::hosts::SHARED;
-    use crate::hosts::records::HostRecords;
-    use crate::namespace_budgets::Budgets;
-    use crate::table_delta::table;
-    use crate::traefik::Traefik;
-
-    /// A cluster in which all hosts are shared. Each write is one day after the previous one.
-    #[derive(Default)]
-    struct Cluster {
-        /// By kind and namespace.
-        objects: BTreeMap<(&'static str, &'static str), Value>,
-        /// The TLS Secret of each namespace.
-        secrets: BTreeMap<String, Arc<Secret>>,
-        records: HostRecords,
-        day: u8,
-        /// Replaces `*` as the list of shared hosts.
-        shared: Option<&'static str>,
-    }
-
-    fn object<T: DeserializeOwned>(value: Value) -> Arc<T> {
-        Arc::new(serde_json::from_value(value).unwrap())
-    }
-
-    impl Cluster {
-        fn list<T: DeserializeOwned>(&self, kind: &str) -> Vec<Arc<T>> {
-            self.objects.iter().filter(|(key, _)| key.0 == kind).map(|(_, one)| object(one.clone())).collect()
-        }
-
-        /// Creates or edits an object, records its hosts, and returns the proxy's table.
-        fn write(&mut self, kind: &'static str, namespace: &'static str, spec: Value) -> Table {
-            self.day += 1;
-            let now = format!("2026-01-{:02}T00:00:00Z", self.day);
-            let metadata = json!({"namespace": namespace, "name": "web", "creationTimestamp": now});
-            self.objects.entry((kind, namespace)).or_insert(json!({"metadata": metadata}))["spec"] = spec;
-
-            let shared = self.shared.unwrap_or("*");
-            let class = json!({"metadata": {"annotations": {SHARED: shared}}, "spec": {"controller": "rk.io/ingress"}});
-            let classes: [Arc<IngressClass>; 1] = [object(class)];
-            let ingresses: Vec<Arc<Ingress>> = self.list("Ingress");
-            let mut traefik = Traefik::default();
-            (traefik.routes, traefik.tcp_routes) = (self.list("IngressRoute"), self.list("IngressRouteTCP"));
-            let gateways = Gateways {
-                classes: vec![object(json!({"metadata": {"name": "rk"}, "spec": {"controllerName": CONTROLLER}}))],
-                gateways: self.list("Gateway"),
-                routes: self.list("HTTPRoute"),
-                grpc_routes: self.list("GRPCRoute"),
-                ..Gateways::default()
-            };
-            let hosts = |records| Hosts::from_records(records, &ingresses, &classes, &gateways).with_traefik(&traefik);
-            self.records = self.records.updated(&hosts(self.records.clone()).uses(), now.parse().unwrap());
-            let inputs = CompileInputs {
-                classes: &classes,
-                service: &|_, _| None,
-                slices: SlicesByService::new(&[]),
-                secret: &|namespace, _| self.secrets.get(namespace).cloned(),
-                config_map: &|_, _| None,
-                grants: &[],
-                hosts: &hosts(self.records.clone()),
-                traefik: &traefik,
-                budgets: Budgets::default(),
-            };
-            let mut entries = compile(&ingresses, &inputs).pieces;
-            entries.extend(gateways.compile(&inputs).0);
-            table(&entries)
-        }
-
-        /// A cluster with a Gateway in each namespace.
-        fn with_gateways(namespaces: &[&'static str]) -> Self {
-            let mut cluster = Self::default();
-            let allowed = json!({"namespaces": {"from": "All"}});
-            let listener = json!({"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": allowed});
-            for namespace in namespaces.iter().copied() {
-                cluster.write("Gateway", namespace, json!({"gatewayClassName": "rk", "listeners": [listener]}));
-            }
-            cluster
-        }
-
-        /// Writes a route for `hosts`, or for any host if there are none. It uses the Gateway in namespace `gateway`.
-        fn route(&mut self, kind: &'static str, namespace: &'static str, gateway: &str, hosts: &[&str]) -> Table {
-            let names = if hosts.is_empty() { &["*"][..] } else { hosts };
-            let rules = |matcher: &str| -> Value {
-                let rule = names.iter().map(|host| format!("{matcher}(`{host}`)")).collect::<Vec<_>>().join(" || ");
-                json!([{"match": rule, "services": [{"name": "web", "port": 80}]}])
-            };
-            let spec = match kind {
-                "Ingress" => {
-                    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-                    let http = json!({"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]});
-                    let rules = names.iter().map(|host| json!({"host": host.trim_matches('*'), "http": http}));
-                    json!({"rules": rules.collect::<Value>(), "tls": [{"hosts": hosts, "secretName": "tls"}]})
-                }
-                "IngressRoute" => json!({"routes": rules("Host")}),
-                "IngressRouteTCP" => json!({"routes": rules("HostSNI"), "tls": {"passthrough": true}}),
-                _ => json!({"parentRefs": [{"name": "web", "namespace": gateway}], "hostnames": hosts, "rules": [{}]}),
-            };
-            self.write(kind, namespace, spec)
-        }
-    }
+    use crate::hosts::test_cluster::Cluster;
 
     const KINDS: [&str; 4] = ["Ingress", "IngressRoute", "IngressRouteTCP", "HTTPRoute"];
 
@@ -250,7 +148,8 @@ mod tests {
 
     #[test]
     fn route_with_a_host_of_another_namespace_reserves_no_host() {
-        let mut cluster = Cluster { shared: Some("two.x"), ..Cluster::with_gateways(&["infra"]) };
+        let mut cluster = Cluster::with_gateways(&["infra"]);
+        cluster.shared = Some("two.x");
         cluster.route("Ingress", "a", "", &["one.x"]);
         cluster.route("GRPCRoute", "b", "infra", &["one.x", "two.x"]);
         let table = cluster.route("HTTPRoute", "c", "infra", &["two.x"]);

@@ -64,6 +64,12 @@ impl HostRecords {
         self.by_namespace.get(namespace)?.get(name).copied().filter(|position| *position <= self.committed)
     }
 
+    /// The rest of the namespace's first committed name that starts with `prefix`.
+    pub(super) fn suffix(&self, namespace: &str, prefix: &str) -> Option<&str> {
+        let (name, position) = self.by_namespace.get(namespace)?.range(prefix.to_owned()..).next()?;
+        name.strip_prefix(prefix).filter(|_| *position <= self.committed)
+    }
+
     /// The records of exactly `uses`, which must be ordered earliest first. A new position is the time in milliseconds,
     /// but always follows all earlier positions. The first records of a cluster count from 1, because their time is
     /// unknown.
