@@ -1,20 +1,21 @@
 //! HTTP basic authentication. Password hashes are slow by design, so they are verified on blocking threads, one at a
 //! time per client and per namespace so that neither can starve others. Successful results are cached.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex as Lock, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex as Lock, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::StatusCode;
 use http::header::{self, HeaderMap};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::early_response::LocalResponse;
 use super::headers::value;
 use super::htpasswd;
+use super::keyed_locks::KeyedLocks;
 use super::rate_limit::client_network;
 use super::table::BasicAuthConfig;
 
@@ -28,8 +29,8 @@ type CacheKey = [u64; 2];
 pub(crate) struct BasicAuthenticator {
     keys: [RandomState; 2],
     verified: Lock<HashSet<CacheKey>>,
-    /// A lock for each waiting client and namespace, by hash.
-    locks: Lock<HashMap<u64, Weak<Mutex<()>>>>,
+    /// A lock for each waiting client and namespace.
+    locks: KeyedLocks,
     slots: Arc<Semaphore>,
 }
 
@@ -39,7 +40,7 @@ impl Default for BasicAuthenticator {
         Self {
             keys,
             verified: Lock::default(),
-            locks: Lock::default(),
+            locks: KeyedLocks::default(),
             slots: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
         }
     }
@@ -83,12 +84,12 @@ impl BasicAuthenticator {
             return true;
         }
         // A client that waits in one namespace does not block others.
-        let _client = self.lock_for((namespace, client_network(client))).lock_owned().await;
+        let _client = self.locks.lock_for((namespace, client_network(client))).lock_owned().await;
         // A page's requests arrive together, with the same password.
         if self.verified().contains(&mark) {
             return true;
         }
-        let _namespace = self.lock_for(namespace).lock_owned().await;
+        let _namespace = self.locks.lock_for(namespace).lock_owned().await;
         let Ok(place) = Arc::clone(&self.slots).acquire_owned().await else { return false };
         let hash = hash.to_owned();
         let compared = tokio::task::spawn_blocking(move || {
@@ -106,19 +107,6 @@ impl BasicAuthenticator {
         }
         fits
     }
-
-    fn lock_for(&self, who: impl Hash) -> Arc<Mutex<()>> {
-        let mut turns = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        if turns.len() == turns.capacity() {
-            turns.retain(|_, turn| turn.strong_count() > 0);
-        }
-        let place = turns.entry(self.keys[0].hash_one(who)).or_default();
-        place.upgrade().unwrap_or_else(|| {
-            let turn = Arc::default();
-            *place = Arc::downgrade(&turn);
-            turn
-        })
-    }
 }
 
 fn unauthorized(realm: &str) -> LocalResponse {
@@ -135,20 +123,6 @@ mod tests {
 
     fn from(text: &'static str) -> HeaderMap {
         HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_static(text))])
-    }
-
-    #[tokio::test]
-    async fn busy_namespace_does_not_block_others() {
-        let all = BasicAuthenticator::default();
-        let of = |namespace| all.lock_for((namespace, IpAddr::from([192, 0, 2, 1])));
-        let turn = of("shop").lock_owned().await;
-        assert!(of("shop").try_lock().is_err());
-        for number in 0..4096 {
-            assert!(all.lock_for(number).try_lock().is_ok());
-        }
-        drop(turn);
-        assert!(of("shop").try_lock().is_ok());
-        assert!(all.locks.lock().unwrap().capacity() < 64, "who does not wait is forgotten");
     }
 
     #[tokio::test]

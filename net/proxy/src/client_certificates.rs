@@ -9,7 +9,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::StatusCode;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use regex_lite::Regex;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
@@ -27,7 +26,7 @@ use super::certificates::Resolver;
 use super::early_response::{ClientConnection, LocalResponse};
 use super::headers::value;
 use super::match_budget::MatchBudget;
-use super::patterns::anywhere;
+use super::patterns::{Regex, anywhere};
 use super::table::{ClientAuthConfig, ClientAuthMode};
 
 /// The headers sent to backends, as in ingress-nginx.

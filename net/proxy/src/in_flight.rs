@@ -24,6 +24,7 @@ use super::body::{Body, BoxError};
 use super::budget::{Charge, cost};
 use super::connection_usage::{ConnectionUsage, lock};
 use super::headers;
+use super::match_budget::RequestBudget;
 use super::refusals::Refusal;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(5 * 60);
@@ -38,6 +39,7 @@ const MAX_UNTRACKED_HEAD: usize = 1 << 10;
 pub(crate) struct InFlight {
     pub(crate) connection: Arc<ConnectionUsage>,
     pub(crate) version: Version,
+    pub(crate) match_budget: RequestBudget,
     /// Unset for a request that was not admitted. Its response is charged to the connection.
     charge: OnceLock<Charge>,
     is_body_unread: AtomicBool,
@@ -67,6 +69,7 @@ impl InFlight {
         let this = Arc::new(Self {
             connection: Arc::clone(connection),
             version: request.version(),
+            match_budget: RequestBudget::default(),
             charge: OnceLock::new(),
             is_body_unread: AtomicBool::new(has_body),
             source: Mutex::default(),

@@ -6,7 +6,8 @@
 //! `early_response`, and reaches backends through `failover`, `pool`, `backend_http1` and `backend_tls`.
 //!
 //! Invariants: bodies are streamed, never buffered; hop-by-hop headers are not forwarded; the memory that traffic holds
-//! is charged to `budget`; templates are expanded only by `expansion`.
+//! is charged to `budget`; templates are expanded only by `expansion`; every search with a user's pattern is charged to
+//! `match_budget`.
 #![forbid(unsafe_code)]
 
 mod acme_tls_alpn;
@@ -35,11 +36,13 @@ mod host_ownership;
 mod htpasswd;
 mod in_flight;
 mod interim_responses;
+mod keyed_locks;
 mod l4_routes;
 mod listener;
 mod listener_match;
 mod match_budget;
 mod match_conditions;
+mod match_queue;
 mod metrics;
 mod mirror;
 mod path;
@@ -86,6 +89,8 @@ pub use match_conditions::{CLIENT, HOST};
 pub use path::configured::decode_path_rule;
 pub use path_rewrite::RewriteStep;
 pub use patterns::{check_pattern, literal, patterns_of, size_of_pattern, weigh_pattern};
+#[doc(hidden)]
+pub use router::blocking::{blocking_pattern, blocking_route, is_blocking_path};
 pub use router::{ELEMENT_END, WITHIN_ELEMENT};
 pub use table::{
     Affinity, AltName, BackendTlsConfig, BasicAuthConfig, Canary, Certificate, ClientAuthConfig, ClientAuthMode,
@@ -101,6 +106,7 @@ use self::budget::Budget;
 use self::certificates::Resolver;
 use self::listener::ListenerConfig;
 use self::match_conditions::ListenAddress;
+use self::match_queue::MatchQueue;
 use self::metrics::Metrics;
 use self::pool::Pool;
 use self::rate_limit::RateLimiter;
@@ -139,6 +145,7 @@ impl Proxy {
             unread_deadline: in_flight::DEADLINE,
             concurrency: Arc::default(),
             basic_auth: BasicAuthenticator::default(),
+            match_queue: MatchQueue::default(),
             stopped_listeners: TaskTracker::new(),
             began: Instant::now(),
         };

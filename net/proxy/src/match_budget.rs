@@ -1,34 +1,138 @@
-//! Limits the CPU cost of route matching. Users choose the patterns and which parts of a request they apply to, so a
-//! request that would block a thread for long is rejected instead.
+//! Limits the CPU cost of matching a request. Users choose the patterns and which parts of a request they apply to.
+//!
+//! A cost is the length of an input times the weight of a pattern, and is charged before the search. A request may spend
+//! [`INLINE_COST`] on the threads that serve all connections. A step that needs more is abandoned, and is repeated in
+//! the [queue](crate::match_queue) of its namespace. There the request may spend [`MAX_COST`], or is rejected.
 
-/// In input bytes times compiled pattern bytes.
-const MAX_COST: usize = 1 << 30;
+use std::cell::{Cell, RefCell};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// At worst, this takes about as long as a TLS handshake, which any client can cause.
+const INLINE_COST: usize = 1 << 19;
+/// At worst, this takes about 0.1 seconds.
+const MAX_COST: usize = 1 << 28;
+/// The limit on all text that snippets produce.
+const MAX_EXPANDED_BYTES: usize = 256 << 10;
 /// The weight of a plain scan or comparison.
 pub(crate) const SCAN_WEIGHT: usize = 4;
+
+#[derive(Clone, Copy)]
+enum Meter {
+    Off,
+    Remaining(usize),
+    /// With the budget that was left.
+    Exceeded(usize),
+}
+
+thread_local! {
+    /// The budget of the request whose step runs on this thread. Every [`MatchBudget`] of the step draws on it.
+    static METER: Cell<Meter> = const { Cell::new(Meter::Off) };
+    /// The namespace of the route at which the step exceeded the budget.
+    static NAMESPACE: RefCell<Option<String>> = const { RefCell::new(None) };
+}
 
 /// The request exceeds the match budget.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TooLong;
 
-/// The remaining budget.
-pub(crate) struct MatchBudget(usize);
+/// The remaining budget of one operation.
+pub(crate) struct MatchBudget {
+    cost: usize,
+    expanded_bytes: usize,
+}
 
 impl Default for MatchBudget {
     fn default() -> Self {
-        Self(MAX_COST)
+        Self { cost: MAX_COST, expanded_bytes: MAX_EXPANDED_BYTES }
     }
 }
 
 impl MatchBudget {
-    /// A smaller budget for the rewrites of the matched route, since other requests wait meanwhile.
-    pub(crate) fn for_rewrite() -> Self {
-        Self(MAX_COST / 8)
-    }
-
     /// Call before matching `length` bytes against a pattern of `weight`, or with [`SCAN_WEIGHT`].
     pub(crate) fn charge(&mut self, length: usize, weight: usize) -> Result<(), TooLong> {
         let cost = length.saturating_add(1).saturating_mul(weight);
-        self.0 = self.0.checked_sub(cost).ok_or(TooLong)?;
+        match METER.get() {
+            Meter::Off => {}
+            Meter::Remaining(left) if cost <= left => METER.set(Meter::Remaining(left - cost)),
+            Meter::Remaining(left) | Meter::Exceeded(left) => {
+                METER.set(Meter::Exceeded(left));
+                return Err(TooLong);
+            }
+        }
+        self.cost = self.cost.checked_sub(cost).ok_or(TooLong)?;
         Ok(())
+    }
+
+    /// Counts text that a snippet has produced.
+    pub(crate) fn charge_expansion(&mut self, length: usize) -> Result<(), TooLong> {
+        self.expanded_bytes = self.expanded_bytes.checked_sub(length).ok_or(TooLong)?;
+        Ok(())
+    }
+}
+
+/// Records whose route has exceeded the budget, because a request has no namespace until it is routed.
+pub(crate) fn attribute_to(namespace: &str) {
+    if matches!(METER.get(), Meter::Exceeded(_)) {
+        NAMESPACE.set(Some(namespace.to_owned()));
+    }
+}
+
+/// A step was abandoned, and its result means nothing.
+pub(crate) struct Exceeded {
+    /// Set if the step was searching for a route.
+    pub(crate) namespace: Option<String>,
+}
+
+/// The remaining budget of a request.
+pub(crate) struct RequestBudget {
+    inline: AtomicUsize,
+    queued: AtomicUsize,
+    has_turn: AtomicBool,
+}
+
+impl Default for RequestBudget {
+    fn default() -> Self {
+        Self { inline: INLINE_COST.into(), queued: MAX_COST.into(), has_turn: false.into() }
+    }
+}
+
+impl RequestBudget {
+    /// Runs a step that matches patterns. It must change nothing if a charge fails, because it may be repeated.
+    pub(crate) fn run<T>(&self, step: impl FnOnce() -> T) -> Result<T, Exceeded> {
+        let budget = if self.has_turn() { &self.queued } else { &self.inline };
+        METER.set(Meter::Remaining(budget.load(Ordering::Relaxed)));
+        let result = step();
+        let meter = METER.replace(Meter::Off);
+        if let Meter::Remaining(left) | Meter::Exceeded(left) = meter {
+            budget.store(left, Ordering::Relaxed);
+        }
+        if matches!(meter, Meter::Exceeded(_)) { Err(Exceeded { namespace: NAMESPACE.take() }) } else { Ok(result) }
+    }
+
+    /// Whether the request is running in its namespace's queue.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.has_turn.load(Ordering::Relaxed)
+    }
+
+    /// Gives the larger budget to the steps in `work`.
+    pub(crate) fn with_turn<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.has_turn.store(true, Ordering::Relaxed);
+        let result = work();
+        self.has_turn.store(false, Ordering::Relaxed);
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_steps_of_a_request_share_its_budget() {
+        let request = RequestBudget::default();
+        // The step ignores the error, as a check does that only returns a Boolean.
+        let fits = |cost: usize| request.run(|| MatchBudget::default().charge(0, cost).is_ok()).is_ok();
+        assert_eq!([INLINE_COST - 1, 2, 1, 1].map(fits), [true, false, true, false]);
+        assert_eq!(request.with_turn(|| [MAX_COST / 2, MAX_COST / 2, 1].map(fits)), [true, true, false]);
     }
 }

@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use http::HeaderMap;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
-use regex_lite::Regex;
 
 use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path;
-use super::patterns::RegexCompiler;
+use super::patterns::{Regex, RegexCompiler};
 use super::table::{Conditions, Value};
 
 /// A header condition with this name matches the normalized request host, without its port, however the client sent it.

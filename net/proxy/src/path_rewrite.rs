@@ -1,13 +1,13 @@
 //! Rewrites the request path in a sequence of steps. Routing happens first, on the original path, so stripping `/api`
 //! cannot capture another route's requests.
 
-use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::expansion::Expansion;
 use super::match_budget::{MatchBudget, TooLong};
 use super::path::{self, DecodedPath};
 use super::patterns;
+use super::patterns::Regex;
 
 /// The headers that give the backend the stripped prefix and the original path.
 const PREFIX: &str = "x-forwarded-prefix";
@@ -56,7 +56,7 @@ impl From<String> for RewrittenPath {
 
 impl RewrittenPath {
     pub(crate) fn apply_steps(mut self, steps: &[RewriteStep], compiled: &[CompiledStep]) -> Result<Self, TooLong> {
-        let mut work = MatchBudget::for_rewrite();
+        let mut work = MatchBudget::default();
         for (step, own) in steps.iter().zip(compiled) {
             match step {
                 RewriteStep::Strip(prefixes) => {

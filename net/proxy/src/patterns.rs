@@ -1,42 +1,30 @@
-//! Compiles user-supplied regular expressions within size limits. Every node stores them, and matching time grows with
-//! their compiled size, called their weight.
+//! Compiles user-supplied regular expressions for a table. Each comes with its weight, which is the cost of matching one
+//! byte against it.
 
 pub(crate) mod lookahead;
+pub(crate) mod regex;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use regex_lite::{Error, Regex, RegexBuilder};
-
 use self::lookahead::{Lookahead, Pattern};
+pub(crate) use self::regex::Regex;
+use self::regex::{MAX_REGEX_BYTES, PatternError};
 use super::expansion::Expansion;
 use super::extension::NginxSettings;
 use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path_rewrite::RewriteStep;
 use super::table::{Conditions, PathRule, Route, Value};
 
-/// Maximum compiled size.
-const MAX_REGEX_BYTES: usize = 64 << 10;
-/// The compiled size of a typical pattern.
-const MIN_REGEX_BYTES: usize = 1 << 10;
-
-fn build(pattern: &str, ignore_case: bool, max_bytes: usize) -> Result<Regex, Error> {
-    RegexBuilder::new(pattern).case_insensitive(ignore_case).size_limit(max_bytes).build()
-}
-
-/// Compiles a pattern and returns an upper bound on its size.
-fn compile_with_weight(pattern: &str, ignore_case: bool) -> Result<(Regex, usize), Error> {
-    let built = |size| build(pattern, ignore_case, size).map(|regex| (regex, size));
-    sizes().find_map(|size| built(size).ok()).map_or_else(|| built(MAX_REGEX_BYTES), Ok)
-}
-
-/// Compiles a case-insensitive pattern anchored at the start of a path, and returns its weight.
-fn beginning(pattern: &str) -> Result<(Regex, usize), Error> {
-    compile_with_weight(&format!("^(?:{pattern})"), true)
+/// Compiles a pattern and returns its weight.
+fn compile_with_weight(pattern: &str, ignore_case: bool) -> Result<(Regex, usize), PatternError> {
+    let regex = Regex::new(pattern, ignore_case)?;
+    let weight = regex.weight();
+    Ok((regex, weight))
 }
 
 /// Compiles an unanchored pattern and returns its weight.
-pub(super) fn anywhere(pattern: &str) -> Result<(Regex, usize), Error> {
+pub(super) fn anywhere(pattern: &str) -> Result<(Regex, usize), PatternError> {
     compile_with_weight(pattern, false)
 }
 
@@ -122,7 +110,8 @@ pub(super) fn replace_all(
 ) -> Result<String, TooLong> {
     work.charge(text.len(), *weight)?;
     let (mut made, mut end, mut is_changed) = (Expansion::path(), 0, false);
-    for found in pattern.captures_iter(text) {
+    let searcher = pattern.searcher();
+    for found in searcher.captures_iter(text) {
         // Each search may scan the whole remaining text.
         work.charge(text.len() - end, *weight)?;
         let range = found.get(0).map(|whole| whole.range()).unwrap_or_default();
@@ -140,9 +129,9 @@ pub fn check_pattern(pattern: &str) -> Result<(), String> {
     weigh_pattern(pattern).map(drop)
 }
 
-/// Validates a pattern and returns an upper bound on its compiled size.
+/// Validates a pattern and returns an upper bound on its compiled size. The error continues a sentence about the pattern.
 pub fn weigh_pattern(pattern: &str) -> Result<usize, String> {
-    beginning(pattern).map(|(_, weight)| weight).map_err(|error| error.to_string())
+    Regex::new(&format!("^(?:{pattern})"), true).map(|regex| regex.size()).map_err(|error| error.to_string())
 }
 
 /// Escapes `text` so that it matches literally.
@@ -166,19 +155,15 @@ pub fn patterns_of(route: &Route) -> impl Iterator<Item = &String> {
     path.into_iter().chain(values).chain(moves).chain(&route.options.closed).chain(steps)
 }
 
-/// The size limits to try, below the maximum.
-fn sizes() -> impl Iterator<Item = usize> {
-    std::iter::successors(Some(MIN_REGEX_BYTES), |size| Some(size * 2)).take_while(|size| *size < MAX_REGEX_BYTES)
-}
-
 /// The compiled size in bytes, within a factor of two. A short pattern can compile to a large program.
 pub fn size_of_pattern(pattern: &str) -> usize {
-    let size = |part: &String| sizes().find(|size| build(part, true, *size).is_ok()).unwrap_or(MAX_REGEX_BYTES);
+    let size = |part: &String| Regex::new(part, true).map_or(MAX_REGEX_BYTES, |regex| regex.size());
     lookahead::patterns_without_lookahead(pattern).map_or(MAX_REGEX_BYTES, |parts| parts.iter().map(size).sum())
 }
 
 #[cfg(test)]
 mod tests {
+    use super::regex::MIN_REGEX_BYTES;
     use super::*;
 
     #[test]

@@ -21,6 +21,8 @@ pub(crate) enum Refusal {
     HeadersTooLarge,
     #[error("refused a request: its URL is too long")]
     UrlTooLong,
+    #[error("refused a request: the regular expressions of the namespace take too much CPU time")]
+    MatchQueue,
     #[error("closed an idle connection to free memory")]
     IdleConnection,
     #[error("closed a busy connection to free memory")]
@@ -38,6 +40,7 @@ impl Refusal {
             Self::NamespaceShare => "namespace_share",
             Self::HeadersTooLarge => "headers_too_large",
             Self::UrlTooLong => "url_too_long",
+            Self::MatchQueue => "regex_queue",
             Self::IdleConnection => "idle_connection",
             Self::BusyConnection => "busy_connection",
             Self::UnreadResponse => "unread_response",

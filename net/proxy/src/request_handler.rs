@@ -6,6 +6,7 @@
 mod access_checks;
 mod encoded_delimiters;
 mod error_pages;
+mod expensive_matches;
 mod external_auth;
 mod session_affinity;
 mod snippets;
@@ -67,6 +68,7 @@ const MAX_RESPONSE_HEADERS: usize = 96 << 10;
 const MAX_CLOSED_CONNECTIONS: usize = 3;
 /// How long a client may pause a request body, and so hold a backend connection, on a route without a read timeout.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+const MATCH_QUEUE_BUSY: &str = "the regular expressions of this site take too much CPU time: try again later\n";
 
 /// The future of a request is allocated and copied as a whole. So nested futures borrow the request, and the last one
 /// takes it, which needs a body with a default.
@@ -85,6 +87,8 @@ enum ProxyFailure {
     TooLarge,
     Malformed,
     TooLong,
+    /// The request waited too long for other expensive requests of its namespace.
+    MatchQueueBusy,
     RequestHeadersTooLarge,
     ResponseHeadersTooLarge,
     /// The route's backend does not exist.
@@ -119,6 +123,7 @@ impl From<ProxyFailure> for LocalResponse {
             ProxyFailure::Missing => (StatusCode::INTERNAL_SERVER_ERROR, "the backend of this route does not exist\n"),
             ProxyFailure::Malformed => (StatusCode::BAD_REQUEST, "malformed request\n"),
             ProxyFailure::TooLong => (StatusCode::URI_TOO_LONG, "the URL is too long for this route\n"),
+            ProxyFailure::MatchQueueBusy => (StatusCode::SERVICE_UNAVAILABLE, MATCH_QUEUE_BUSY),
             ProxyFailure::RequestHeadersTooLarge => {
                 (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers are too large\n")
             }
@@ -246,7 +251,10 @@ impl ProxyState {
         if let Some(text) = live.http_challenges.get(&target.path).filter(|_| !visitor.secure) {
             return std::future::ready(Response::new(body::text(text.clone()))).boxed();
         }
-        let found = find(&live, &target, &request, visitor);
+        let found = match in_flight.match_budget.run(|| find(&live, &target, &request, visitor)) {
+            Ok(found) => found,
+            Err(over) => return self.answer_in_turn(over.namespace.unwrap_or_default(), request, visitor, in_flight),
+        };
         let is_gateways = |route_match: &RouteMatch| route_match.entry.route.conditions.gateway.is_some();
         let may_be_mistaken = found.as_ref().is_ok_and(|route_match| route_match.as_ref().is_none_or(is_gateways));
         if may_be_mistaken && live.listeners.is_misdirected(visitor, &target.name) {
@@ -257,15 +265,20 @@ impl ProxyState {
             Ok(None) => {
                 return refuse("", LocalResponse::new(StatusCode::NOT_FOUND, "no route matches this host and path\n"));
             }
-            Err(ProxyFailure::TooLong) => {
-                let text = "the request is too long to match against this host's regular expressions\n";
-                return refuse("", LocalResponse::new(StatusCode::URI_TOO_LONG, text));
-            }
             Err(failure) => return refuse("", failure.into()),
         };
-        let changes = match snippets::run(&live, &mut route_match, &mut target, &mut request, visitor) {
-            Ok(changes) => changes,
-            Err(response) => {
+        let snippets = || snippets::run(&live, &mut route_match, &mut target, &mut request, visitor);
+        let changes = match in_flight.match_budget.run(snippets) {
+            Ok(Ok(changes)) => changes,
+            Err(_) => {
+                return self.answer_in_turn(
+                    route_match.entry.route.namespace().to_owned(),
+                    request,
+                    visitor,
+                    in_flight,
+                );
+            }
+            Ok(Err(response)) => {
                 let route = &route_match.entry.route;
                 let extra = cost::HEADER_FACTOR * size + snippets::response_size(&response);
                 if let Err(refusal) = in_flight.admit(route.namespace(), client, extra) {
@@ -321,10 +334,13 @@ impl ProxyState {
             Some(_) => Cow::Owned(target.with_query(&target.path)),
             None => Cow::Borrowed(target.path.as_str()),
         };
-        let moved =
-            options.elsewhere.as_ref().map_or(Ok(None), |_| entry.rewritten(&path::merge_slashes(&target.path)));
-        let Ok(moved) = moved else { return text_response(ProxyFailure::TooLong.into()) };
-        let moved = moved.map(|path| target.with_query(&path));
+        let rewrite = || {
+            options.elsewhere.as_ref().map_or(Ok(None), |_| Ok(entry.rewritten(&path::merge_slashes(&target.path))?))
+        };
+        let moved = match self.matching(in_flight, entry.route.namespace(), rewrite).await.flatten() {
+            Ok(moved) => moved.map(|path| target.with_query(&path)),
+            Err(failure) => return text_response(failure.into()),
+        };
         let request_info = RequestInfo {
             method: request.method(),
             headers: request.headers(),
@@ -334,7 +350,8 @@ impl ProxyState {
             rewritten: moved.as_deref().unwrap_or(&whole),
             visitor,
         };
-        let admitted = traefik_checks::after(self.admit(live, entry, &request_info), entry, &request_info);
+        let admitted =
+            traefik_checks::after(self.admit(live, entry, &request_info, in_flight).await, entry, &request_info);
         let ticket = match admitted {
             Ok(ticket) => ticket,
             Err(refusal) => {
@@ -352,10 +369,13 @@ impl ProxyState {
         if options.sign_in.is_some() || options.inquiry.is_some() {
             match Box::pin(self.authenticate(live, entry, &request_info, in_flight)).await {
                 Ok(None) => {}
-                Ok(Some(consent)) => {
-                    let Ok(consent) = consent.with_matching_headers(entry, request.headers()) else {
-                        return text_response(ProxyFailure::RequestHeadersTooLarge.into());
-                    };
+                Ok(Some(mut consent)) => {
+                    let add = || consent.add_matching_headers(entry, request_info.headers);
+                    match self.matching(in_flight, entry.route.namespace(), add).await {
+                        Ok(Ok(())) => {}
+                        Err(busy @ ProxyFailure::MatchQueueBusy) => return text_response(busy.into()),
+                        _ => return text_response(ProxyFailure::RequestHeadersTooLarge.into()),
+                    }
                     told.extend(consent.cookies(&entry.extension.traefik.auth_cookies));
                     request.extensions_mut().insert(consent);
                 }
@@ -416,7 +436,7 @@ impl ProxyState {
         let upgrade = headers::upgrade(request.headers()).filter(|wanted| may_upgrade(request, wanted, route.protocol));
         let client = upgrade.is_some().then(|| hyper::upgrade::on(&mut *request));
         let (mut request, upload) =
-            self.backend_request(live, route_match, target, std::mem::take(request), upgrade, visitor, &held.0)?;
+            self.backend_request(live, route_match, target, std::mem::take(request), upgrade, visitor, &held.0).await?;
         let attempt = AttemptContext { options, protocol: route.protocol, trust: backend.trust.as_ref(), upload };
         let (response, link) = self.send_with_retries(backend, session, &mut request, &attempt).await?;
         if response.status == StatusCode::SWITCHING_PROTOCOLS {
@@ -427,7 +447,7 @@ impl ProxyState {
 
     /// Converts the client's request into the backend's, and starts the route's mirror requests.
     #[expect(clippy::too_many_arguments, reason = "needs the request and all of its routing context")]
-    fn backend_request<'a>(
+    async fn backend_request<'a>(
         &self,
         live: &ActiveConfig,
         RouteMatch { entry, target_entry, .. }: &RouteMatch,
@@ -472,7 +492,11 @@ impl ProxyState {
             // Otherwise a GET would lose its body.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        let beyond = rewritten.map_or_else(|| target.backend_path(entry, &mut head.headers), Ok)?;
+        let rewrite = || target.backend_path(entry, &mut head.headers);
+        let beyond = match rewritten {
+            Some(beyond) => beyond,
+            None => self.matching(in_flight, entry.route.namespace(), rewrite).await??,
+        };
         // Before mirrors copy the headers.
         let added = check_request_size(&head.headers)?.saturating_sub(client_size);
         // The backend connection has a second copy.
@@ -714,6 +738,7 @@ fn text_response(refusal: LocalResponse) -> Response<Body> {
     match refusal.status {
         StatusCode::URI_TOO_LONG => response.extensions_mut().insert(Refusal::UrlTooLong),
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => response.extensions_mut().insert(Refusal::HeadersTooLarge),
+        _ if refusal.text == MATCH_QUEUE_BUSY => response.extensions_mut().insert(Refusal::MatchQueue),
         _ => None,
     };
     response

@@ -7,22 +7,21 @@
 //! If that route has a Traefik rule, the matching rule of the same namespace with the highest priority wins instead.
 //! But a rule's length alone never disables a route that restricts access.
 
+pub(crate) mod blocking;
 mod exclusions;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use regex_lite::Regex;
-
 use self::exclusions::Exclusions;
 use super::expansion::Expansion;
 use super::extension::Extension;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
-use super::match_budget::{MatchBudget, TooLong};
+use super::match_budget::{self, MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
 use super::path_rewrite::{CompiledStep, RewrittenPath};
-use super::patterns::{RegexCache, RegexCompiler, SnippetPatterns, lookahead::Pattern};
+use super::patterns::{Regex, RegexCache, RegexCompiler, SnippetPatterns, lookahead::Pattern};
 use super::table::{Canary, Conditions, PathRule, Route};
 use super::{path, patterns};
 
@@ -34,13 +33,15 @@ pub const ELEMENT_END: &str = "(?:/|$)";
 pub const WITHIN_ELEMENT: &str = "([^/].*)";
 /// Further canaries of a route get no traffic.
 const MAX_CANARIES: usize = 256;
+/// The cost of comparing a request with one route, without its patterns.
+const ROUTE_WEIGHT: usize = 64;
 
 pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
     pub(crate) extension: Extension,
     pub(crate) snippet_patterns: SnippetPatterns,
     pattern: Option<Pattern>,
-    /// The pattern's compiled size.
+    /// The pattern's weight.
     weight: usize,
     checks: Checks,
     exclusions: Exclusions,
@@ -69,7 +70,14 @@ pub(crate) struct Router {
 }
 
 impl CompiledRoute {
+    /// A route with a refused pattern is left out, unless it restricts access.
     fn new(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
+        let protected = route.options.is_guarding().then(|| route.clone());
+        Self::compile(route, canaries, compiler)
+            .or_else(|| Self::compile(blocking::blocking_route(&protected?), Vec::new(), compiler))
+    }
+
+    fn compile(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
         let (pattern, weight) = match &route.path {
             PathRule::Pattern(pattern) => compiler.route_path(pattern).map(|(regex, size)| (Some(regex), size))?,
             _ => (None, 0),
@@ -139,18 +147,21 @@ impl CompiledRoute {
 
     /// Whether a negation in the route's rule matches the request.
     pub(crate) fn excludes(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
-        self.exclusions.match_any(request, work)
+        self.exclusions.match_any(request, work).inspect_err(|_| match_budget::attribute_to(self.route.namespace()))
     }
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
         let path = request.path;
-        work.charge(path.len(), self.weight)?;
+        work.charge(0, ROUTE_WEIGHT)?;
         let prefix = self.extension.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_deref());
         let fits = match (prefix, &self.route.path) {
             (Some(prefix), _) => path.starts_with(prefix),
             (None, PathRule::Exact(exact)) => exact == path,
             (None, PathRule::Prefix(prefix)) => path::is_below(path, prefix),
-            (None, PathRule::Pattern(_)) => self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(path)),
+            (None, PathRule::Pattern(_)) => match self.pattern.as_ref().filter(|pattern| pattern.may_match(path)) {
+                Some(pattern) => work.charge(path.len(), self.weight).map(|()| pattern.is_match(path))?,
+                None => false,
+            },
             (None, PathRule::Rest) => true,
         };
         Ok(fits && self.checks.match_all(request, work)? && !self.exclusions.match_any(request, work)?)
@@ -174,6 +185,9 @@ impl CompiledRoute {
 
     /// The rewritten path, if any. The template may add a query.
     pub(crate) fn rewritten(&self, path: &str) -> Result<Option<String>, TooLong> {
+        if self.route.options.rewrite.is_some() {
+            MatchBudget::default().charge(path.len(), self.weight)?;
+        }
         let Some(template) = self.route.options.rewrite.as_deref() else { return Ok(None) };
         let path = path::DecodedPath::new(path);
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path.as_str()));
@@ -210,7 +224,7 @@ impl CompiledRoute {
 
     /// Whether access to the path is blocked.
     pub(crate) fn is_closed(&self, path: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
-        for (pattern, weight) in &self.closed {
+        for (pattern, weight) in self.closed.iter().filter(|(pattern, _)| pattern.may_match(path)) {
             work.charge(path.len(), *weight)?;
             if pattern.is_match(path) {
                 return Ok(true);
@@ -354,7 +368,8 @@ impl Router {
         let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
         let mut best: Option<&Arc<CompiledRoute>> = None;
         for entry in own.chain(last) {
-            if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, work)? {
+            let attribute = |_: &TooLong| match_budget::attribute_to(entry.route.namespace());
+            if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, work).inspect_err(attribute)? {
                 best = Some(entry);
                 if entry.priority().is_none() {
                     break;
@@ -630,7 +645,7 @@ mod tests {
     #[test]
     fn path_over_match_budget_is_rejected_without_fallthrough() {
         let patterns =
-            (0..32).map(|number| route("a", PathRule::Pattern(format!("/{number}(?:a{{30}}){{20}}")), "large"));
+            (0..32).map(|number| route("a", PathRule::Pattern(format!("/.?{number}(?:a{{30}}){{20}}")), "large"));
         let router =
             Router::new(patterns.chain([route("a", prefix("/"), "rest"), route("b", prefix("/"), "b")]).collect());
         let long = "/x".repeat(4000);

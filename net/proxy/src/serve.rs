@@ -41,6 +41,7 @@ use super::interim_responses::InterimStream;
 use super::l4_routes::{self, TlsDestination};
 use super::listener::{ListenerConfig, StopSignals};
 use super::match_conditions::ListenAddress;
+use super::match_queue::MatchQueue;
 use super::metrics::Metrics;
 use super::pool::Pool;
 use super::rate_limit::RateLimiter;
@@ -78,6 +79,7 @@ pub(crate) struct ProxyState {
     pub(crate) unread_deadline: Duration,
     pub(crate) concurrency: Arc<ConcurrencyLimiter>,
     pub(crate) basic_auth: BasicAuthenticator,
+    pub(crate) match_queue: MatchQueue,
     /// A task for each listener that accepts no more connections, but still has some.
     pub(crate) stopped_listeners: TaskTracker,
     pub(crate) began: Instant,

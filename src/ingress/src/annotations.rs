@@ -226,6 +226,9 @@ impl ParsedAnnotations {
                 Outcome::Invalid | Outcome::Unknown if ACCESS_CONTROL.contains(&name) => {
                     is_shut = true;
                     parsed.invalid.push(denial(key, value));
+                    let error = (name == "auth-tls-match-cn").then(|| budget.check(value.trim()).err()).flatten();
+                    let error = error.filter(|error| snippet::is_over_limit(error));
+                    parsed.invalid.extend(error.map(|error| format!("{key}: {error}")));
                 }
                 Outcome::WithoutEffect => parsed.without_effect.push(key.clone()),
                 Outcome::Invalid => parsed.invalid.push(format!("{key}: invalid value {value:?}")),
@@ -253,7 +256,9 @@ impl ParsedAnnotations {
             if kind == SnippetKind::Configuration && self.external_auth.is_some() {
                 parser.enable_external_auth();
             }
-            let Some(snippet) = parser.parse(text) else {
+            let snippet = parser.parse(text);
+            self.invalid.extend(parser.take_pattern_errors().iter().map(|error| format!("{key}: {error}")));
+            let Some(snippet) = snippet else {
                 self.invalid.push(denial(&key, text));
                 is_valid = false;
                 continue;

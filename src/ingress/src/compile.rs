@@ -10,6 +10,7 @@ mod l4_routes;
 mod nginx;
 mod passthrough;
 mod priorities;
+mod refused_routes;
 mod settings;
 mod tls_options;
 mod traefik_backends;
@@ -33,6 +34,7 @@ use serde::Serialize;
 use self::conflicts::PathOwners;
 use self::nginx::SharedHostSettings;
 use self::priorities::Priorities;
+use self::refused_routes::WithdrawnHosts;
 use self::settings::Settings;
 use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor, foreign_annotations};
 use super::classes::{self, Flavor};
@@ -130,8 +132,18 @@ pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compil
     let (path_owners, passthrough_owners, client_auth, priorities) =
         (PathOwners::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
     let nginx_hosts = SharedHostSettings::new(ingresses, &inputs.budgets);
-    let mut compiler =
-        Compiler { inputs, settings, nginx_hosts, output, path_owners, passthrough_owners, client_auth, priorities };
+    let mut compiler = Compiler {
+        inputs,
+        settings,
+        nginx_hosts,
+        output,
+        path_owners,
+        passthrough_owners,
+        client_auth,
+        priorities,
+        is_over_limit: false,
+        withdrawn_hosts: WithdrawnHosts::new(),
+    };
     compiler.add_ingresses(ingresses);
     for route in &inputs.traefik.routes {
         compiler.add_route(route);
@@ -140,6 +152,7 @@ pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compil
     for route in &inputs.traefik.routes {
         compiler.apply_host_precedence(&route.metadata);
     }
+    compiler.drop_withdrawn_routes();
     compiler.add_streams();
     compiler.drop_unsafe_passthrough();
     compiler.read_stores();
@@ -165,6 +178,9 @@ struct Compiler<'a> {
     /// The table key of the client certificate settings for each namespace and host.
     client_auth: BTreeMap<(String, Option<String>), String>,
     priorities: Priorities,
+    /// Whether a limit of the namespace has refused a part of the current rule.
+    is_over_limit: bool,
+    withdrawn_hosts: WithdrawnHosts,
 }
 
 /// The Ingress or IngressRoute being compiled.
@@ -182,6 +198,7 @@ struct SourceObject<'a> {
 impl Compiler<'_> {
     fn report(&mut self, subject: &SourceObject<'_>, reason: &'static str, message: String) {
         let (namespace, name) = (subject.namespace.to_owned(), subject.name.to_owned());
+        self.is_over_limit |= reason == TOO_LARGE;
         self.output.problems.insert(Problem { kind: subject.kind, namespace, name, reason, message });
     }
 
@@ -279,7 +296,9 @@ impl Compiler<'_> {
             let budget = self.inputs.budgets.for_namespace(subject.namespace);
             match self.nginx_hosts.path_rule(subject, rule.host.as_deref(), path, budget) {
                 Ok(place) => found.push((path, place)),
-                Err(message) => self.report(subject, "PathInvalid", message),
+                Err(error) => {
+                    found.extend(self.refuse_path(subject, nginx::path_text(path), &error).map(|place| (path, place)));
+                }
             }
         }
         found
@@ -390,6 +409,9 @@ impl Compiler<'_> {
             part: None,
         });
         self.nginx_hosts.share_server_snippet(subject, &mut route);
+        if proxy::is_blocking_path(&route.path) {
+            route = proxy::blocking_route(&route);
+        }
         self.reserve_route(subject, &route).then_some(route)
     }
 

@@ -49,6 +49,7 @@ pub struct Patterns {
 pub(super) struct Budget<'a> {
     all: &'a Budgets,
     namespace: &'a str,
+    checks_patterns: bool,
 }
 
 fn cached<T: Clone>(
@@ -84,14 +85,22 @@ impl Budget<'_> {
         *done = done.saturating_add(work);
     }
 
+    /// Accepts every pattern, to read a rule for [`proxy::blocking_route`], which replaces its patterns.
+    pub(super) fn without_pattern_checks(self) -> Self {
+        Self { checks_patterns: false, ..self }
+    }
+
     /// Validates a pattern and charges for compiling it.
     pub(super) fn check(self, pattern: &str) -> Result<(), String> {
+        if !self.checks_patterns {
+            return Ok(());
+        }
         self.check_remaining()?;
         let found = cached(&mut self.all.now.borrow_mut().weights, &self.all.before.weights, pattern, weigh_pattern);
         let size = found.as_ref().map_or(INVALID_PATTERN_BYTES, |size| *size).max(pattern.len());
         self.spend(size.saturating_mul(PATTERN_WEIGHT));
         let start = || pattern.chars().take(99).collect::<String>();
-        found.map(drop).map_err(|error| format!("{:?} is not a valid regular expression: {error}", start()))
+        found.map(drop).map_err(|error| format!("{:?} {error}", start()))
     }
 
     /// Charges for reading a value that may be large. Call this before every read.
@@ -116,7 +125,7 @@ impl Budgets {
     }
 
     pub(super) fn for_namespace<'a>(&'a self, namespace: &'a str) -> Budget<'a> {
-        Budget { all: self, namespace }
+        Budget { all: self, namespace, checks_patterns: true }
     }
 
     /// The compiled size of a route's patterns. Each is compiled once, even if all routes of an object share it, but is

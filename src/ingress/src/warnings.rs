@@ -1,19 +1,23 @@
-//! The warnings that clients get when they write an object with annotations that rk ignores or finds invalid.
+//! The warnings that clients get when they write an object with annotations or regular expressions that rk
+//! ignores or finds invalid.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::IngressRouteSpec;
 use serde::Deserialize as _;
 use serde_json::Value;
 
+use crate::annotations::snippet::check_pattern;
 use crate::annotations::{ParsedAnnotations, TRAEFIK, for_flavor, foreign_annotations};
 use crate::classes::{self, Flavor};
-use crate::namespace_budgets::Budgets;
-use crate::traefik::{Annotations, PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT, ignored_annotations};
+use crate::namespace_budgets::{Budget, Budgets};
+use crate::traefik::{Annotations, PLAIN_ENTRY_POINT, SECURE_ENTRY_POINT, ignored_annotations, path_matcher};
+
+const MAX_PATH_WARNINGS: usize = 8;
 
 /// The warnings for an object of the resource `ingresses` or `services`, given all IngressClasses. An Ingress that rk
 /// does not serve has none.
@@ -58,13 +62,37 @@ fn invalid_traefik_values(annotations: &BTreeMap<String, String>) -> Vec<String>
     Annotations::new(Some(annotations)).0.into_iter().filter_map(message).collect()
 }
 
+/// A message for each path whose regular expression is refused.
+fn refused_paths(
+    ingress: &Ingress,
+    parsed: &ParsedAnnotations,
+    matcher: Option<&str>,
+    budget: Budget<'_>,
+) -> Vec<String> {
+    let error = |path: &HTTPIngressPath| {
+        let text = path.path.as_deref()?;
+        let is_regex = parsed.use_regex || parsed.options.rewrite.as_deref().is_some_and(|to| to != text);
+        match path.path_type.as_str() {
+            "ImplementationSpecific" if matcher == Some("PathRegexp") => path_matcher("PathRegexp", text, budget).err(),
+            "Exact" if !text.contains('(') => None,
+            _ => is_regex.then(|| check_pattern(text, budget).err()).flatten(),
+        }
+    };
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    let errors = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths).filter_map(error);
+    errors.take(MAX_PATH_WARNINGS).map(|error| format!("a path is not served: {error}")).collect()
+}
+
 fn ingress_warnings(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> Option<Vec<String>> {
     let own = ingress.metadata.annotations.as_ref().filter(|_| classes::is_served(ingress, classes))?;
     let (flavor, budgets) = (Flavor::of(ingress), Budgets::default());
     let annotations = for_flavor(Cow::Borrowed(own), flavor);
-    let parsed = ParsedAnnotations::read(Some(&annotations), budgets.for_namespace(""));
+    let budget = budgets.for_namespace(ingress.metadata.namespace.as_deref().unwrap_or_default());
+    let parsed = ParsedAnnotations::read(Some(&annotations), budget);
     // The most important come first, because long lists are truncated.
-    let mut warnings = parsed.invalid;
+    let mut warnings =
+        refused_paths(ingress, &parsed, Annotations::new(Some(&annotations)).get("router.pathmatcher"), budget);
+    warnings.extend(parsed.invalid);
     warnings.extend(invalid_traefik_values(&annotations));
     warnings.extend(foreign_annotations(own, flavor));
     let unknown = parsed.unknown.into_iter().filter(|name| !name.starts_with(TRAEFIK));
@@ -87,6 +115,19 @@ mod tests {
     use super::*;
     use crate::annotations::PREFIX;
     use serde_json::json;
+
+    #[test]
+    fn warns_about_a_path_above_a_limit() {
+        let warnings = |groups: usize| {
+            let path = json!({"path": format!("/{}", "(.*)".repeat(groups)), "pathType": "ImplementationSpecific",
+                "backend": {}});
+            let spec = json!({"ingressClassName": "nginx", "rules": [{"http": {"paths": [path]}}]});
+            let metadata = json!({"annotations": {format!("{PREFIX}use-regex"): "true"}});
+            annotation_warnings("ingresses", &json!({"metadata": metadata, "spec": spec}), &[]).join("\n")
+        };
+        assert_eq!(warnings(64), "");
+        assert!(warnings(65).contains("exceeds the limit of 64 capture groups"));
+    }
 
     #[test]
     fn warns_only_about_ingresses_that_rk_serves() {

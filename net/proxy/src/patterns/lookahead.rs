@@ -3,9 +3,10 @@
 //! Each lookahead is replaced by an empty marker group, and is then tested at the marker's position. That equals PCRE's
 //! result only if the pattern can reach the lookahead in one way, so other patterns are rejected.
 
-use regex_lite::{Captures, Match, Regex};
+use regex_lite::{Captures, Match};
 
-use crate::match_budget::{MatchBudget, TooLong};
+use super::Regex;
+use crate::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 
 const MAX_LOOKAHEADS: usize = 8;
 const IGNORE_CASE: &str = "(?i)";
@@ -57,7 +58,7 @@ fn token_length(text: &str) -> usize {
     openings.iter().find(|opening| text.starts_with(**opening)).map_or_else(|| after(0), |opening| opening.len())
 }
 
-fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let (token, rest) = text.split_at(token_length(text));
         text = rest;
@@ -73,7 +74,7 @@ fn is_capture(token: &str) -> bool {
     matches!(token, "(" | "(?P<" | "(?<")
 }
 
-fn is_repetition(token: &str) -> bool {
+pub(super) fn is_repetition(token: &str) -> bool {
     matches!(token, "*" | "+" | "?" | "{")
 }
 
@@ -185,6 +186,11 @@ impl<'t> Groups<'_, 't> {
 }
 
 impl Pattern {
+    /// If this is false, the text does not match, and needs no search.
+    pub(crate) fn may_match(&self, text: &str) -> bool {
+        self.main.may_match(text)
+    }
+
     /// For patterns that are anchored at the start.
     pub(crate) fn is_match(&self, text: &str) -> bool {
         if self.lookaheads.is_empty() { self.main.is_match(text) } else { self.captures(text).is_some() }
@@ -192,12 +198,16 @@ impl Pattern {
 
     /// For patterns that are anchored at the start.
     pub(crate) fn captures<'t>(&self, text: &'t str) -> Option<Groups<'_, 't>> {
-        let captures = self.main.captures(text).filter(|captures| self.lookaheads_hold(text, captures))?;
+        let captures = self.main.captures_at(text, 0).filter(|captures| self.lookaheads_hold(text, captures))?;
         Some(Groups { pattern: self, captures })
     }
 
     /// Finds the leftmost match. Each attempt is charged.
     pub(crate) fn search<'t>(&self, text: &'t str, work: &mut MatchBudget) -> Result<Option<Groups<'_, 't>>, TooLong> {
+        if !self.may_match(text) {
+            // The caller has copied and decoded the text.
+            return work.charge(text.len(), 16 * SCAN_WEIGHT).map(|()| None);
+        }
         let mut start = 0;
         loop {
             work.charge(text.len() - start, self.weight)?;
@@ -248,7 +258,7 @@ mod tests {
     fn search_continues_after_a_failed_lookahead() {
         let cache = RegexCache::new();
         let pattern = RegexCompiler::new(&cache).with_lookahead(r"(?i)/\.(?!well-known).*", false).unwrap();
-        let finds = |path: &str| pattern.search(path, &mut MatchBudget::for_rewrite()).map(|found| found.is_some());
+        let finds = |path: &str| pattern.search(path, &mut MatchBudget::default()).map(|found| found.is_some());
         assert_eq!([finds("/.Well-known/a"), finds("/.well-known/.git")], [Ok(false), Ok(true)]);
         assert_eq!(finds(&"/.well-known".repeat(600)), Err(TooLong));
     }

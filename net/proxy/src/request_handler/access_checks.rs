@@ -26,13 +26,14 @@ const TOO_MANY_REQUESTS: &str = "too many requests: try again later\n";
 
 impl ProxyState {
     /// Runs the checks that need no I/O. Returns a permit if the route limits concurrent requests per client.
-    pub(super) fn admit(
+    pub(super) async fn admit(
         &self,
         live: &ActiveConfig,
         entry: &CompiledRoute,
         request: &RequestInfo<'_>,
+        in_flight: &InFlight,
     ) -> Result<Option<ConcurrencyPermit>, LocalResponse> {
-        let refusal = refuse(live, entry, request);
+        let refusal = self.matching(in_flight, entry.route.namespace(), || refuse(live, entry, request)).await?;
         // A redirected client comes back, and is counted then.
         let is_sent = refusal.as_ref().is_some_and(|refusal| refusal.status.is_redirection());
         let busy = if is_sent { None } else { self.check_rate_limits(entry, request) };
@@ -81,8 +82,7 @@ impl ProxyState {
         }
         match &options.inquiry {
             Some(inquiry) => {
-                let headers = &entry.extension.nginx.auth_headers;
-                let grant = self.check_external_auth(live, options, inquiry, headers, request, in_flight).await?;
+                let grant = self.check_external_auth(live, entry, inquiry, request, in_flight).await?;
                 in_flight.release(MAX_BODY_BYTES);
                 Ok(Some(grant))
             }

@@ -64,8 +64,8 @@ impl AuthGrant {
     }
 
     /// Adds the headers whose names match the route's pattern. Clients cannot set those either.
-    pub(super) fn with_matching_headers(mut self, entry: &CompiledRoute, request: &HeaderMap) -> Result<Self, TooLong> {
-        let Some((pattern, weight)) = &entry.auth_headers else { return Ok(self) };
+    pub(super) fn add_matching_headers(&mut self, entry: &CompiledRoute, request: &HeaderMap) -> Result<(), TooLong> {
+        let Some((pattern, weight)) = &entry.auth_headers else { return Ok(()) };
         let mut work = MatchBudget::default();
         // A client must not be able to remove the headers that the proxy sets.
         let from_client = request.keys().filter(|name| !FORWARDING_HEADERS.contains(&canonical(name).as_str()));
@@ -76,7 +76,7 @@ impl AuthGrant {
                 self.names.push(name.clone());
             }
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Sets the backend's headers, and removes the client's headers of the same names, in any spelling.
@@ -135,13 +135,14 @@ impl ProxyState {
     pub(super) async fn check_external_auth(
         &self,
         live: &ActiveConfig,
-        options: &Options,
+        entry: &CompiledRoute,
         auth: &ExternalAuthConfig,
-        extra_headers: &[(String, String)],
         original: &RequestInfo<'_>,
         in_flight: &InFlight,
     ) -> Result<AuthGrant, Box<Response<Body>>> {
-        let auth_response = match build_auth_request(live, auth, extra_headers, original) {
+        let options = &entry.route.options;
+        let build = || build_auth_request(live, auth, &entry.extension.nginx.auth_headers, original);
+        let auth_response = match self.matching(in_flight, entry.route.namespace(), build).await.flatten() {
             Ok(question) => {
                 in_flight.hold(head_size(&question.request));
                 self.send_auth_request(live, options, question).await
@@ -157,9 +158,9 @@ impl ProxyState {
                 relay_response(head, text)
             }
             Ok((head, _)) => text_response(denial(auth, original, &head)),
-            Err(failure @ (ProxyFailure::TooLong | ProxyFailure::RequestHeadersTooLarge)) => {
-                text_response(failure.into())
-            }
+            Err(
+                failure @ (ProxyFailure::TooLong | ProxyFailure::MatchQueueBusy | ProxyFailure::RequestHeadersTooLarge),
+            ) => text_response(failure.into()),
             Err(failure) => {
                 tracing::debug!(?failure, "external authentication request failed");
                 text_response(auth_failed())

@@ -1,11 +1,9 @@
 //! Evaluates the negated parts of Traefik rules.
 
-use regex_lite::Regex;
-
 use crate::extension::Exclusion;
 use crate::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use crate::match_conditions::{Checks, MatchRequest};
-use crate::patterns::RegexCompiler;
+use crate::patterns::{Regex, RegexCompiler};
 use crate::table::PathRule;
 
 enum PathCheck {
@@ -49,6 +47,7 @@ impl Exclusions {
             let path_matches = match &one.path {
                 PathCheck::Exact(path) => request.path == path.as_str(),
                 PathCheck::Prefix(path) => request.path.starts_with(path.as_str()),
+                PathCheck::Pattern((pattern, _)) if !pattern.may_match(request.path) => false,
                 PathCheck::Pattern((pattern, weight)) => {
                     work.charge(request.path.len(), *weight)?;
                     pattern.is_match(request.path)

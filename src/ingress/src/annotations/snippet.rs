@@ -21,6 +21,7 @@ use crate::namespace_budgets::Budget;
 const MAX_LOCATIONS: usize = 64;
 const MAX_DIRECTIVES: usize = 1024;
 const MAX_AUTH_HEADERS: usize = 64;
+const MAX_PATTERN_ERRORS: usize = 8;
 
 /// Directives that restrict access unless they are `off`, as a `return` with an error does. `allow` alone does not.
 const ACCESS_CONTROL: [&str; 15] = [
@@ -69,6 +70,10 @@ pub(crate) struct ParsedSnippet {
 }
 
 impl ParsedSnippet {
+    pub(crate) fn deny_all() -> Self {
+        Self { closed: vec!["^".to_owned()], ..Self::default() }
+    }
+
     pub(crate) fn apply_to(&self, options: &mut Options, kind: SnippetKind) {
         for header in &self.constant_headers {
             headers::apply_constant(options, header.clone());
@@ -133,6 +138,11 @@ pub(crate) fn check_pattern(pattern: &str, budget: Budget<'_>) -> Result<bool, S
     Ok(parts.len() == 1)
 }
 
+/// Whether an error of [`check_pattern`] is due to a limit of rk. nginx accepts such a pattern.
+pub(crate) fn is_over_limit(error: &str) -> bool {
+    error.contains("exceeds the limit")
+}
+
 /// Whether nginx responds to a rewrite to this text with a redirect.
 pub(crate) fn is_url(text: &str) -> bool {
     ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start))
@@ -154,6 +164,7 @@ pub(crate) struct SnippetParser<'a> {
     /// The response headers of the external authentication service, by variable.
     auth_variables: BTreeMap<String, String>,
     parsed: ParsedSnippet,
+    pattern_errors: Vec<String>,
 }
 
 impl<'a> SnippetParser<'a> {
@@ -165,7 +176,13 @@ impl<'a> SnippetParser<'a> {
             unreliable: BTreeSet::new(),
             auth_variables: BTreeMap::new(),
             parsed: ParsedSnippet::default(),
+            pattern_errors: Vec::new(),
         }
+    }
+
+    /// The limits that regular expressions have exceeded since the last call.
+    pub(crate) fn take_pattern_errors(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.pattern_errors)
     }
 
     /// Permits `auth_request_set` in the snippets that follow.
@@ -400,7 +417,11 @@ impl<'a> SnippetParser<'a> {
 
     /// Validates a regular expression, and defines its named groups. Returns whether it has no lookahead.
     fn pattern(&mut self, pattern: &str) -> Option<bool> {
-        let has_no_lookahead = check_pattern(pattern, self.budget).ok()?;
+        let checked = check_pattern(pattern, self.budget);
+        if self.pattern_errors.len() < MAX_PATTERN_ERRORS {
+            self.pattern_errors.extend(checked.as_ref().err().filter(|error| is_over_limit(error)).cloned());
+        }
+        let has_no_lookahead = checked.ok()?;
         let names = pattern.split("(?").skip(1).filter_map(|group| group.trim_start_matches('P').strip_prefix('<'));
         self.defined.extend(names.filter_map(|name| Some(name.split_once('>')?.0.to_owned())));
         Some(has_no_lookahead)

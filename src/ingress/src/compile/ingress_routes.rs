@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::{IngressRoute, IngressRouteSpec, Rule, Target};
 use proxy::extension::RouterRule;
-use proxy::{Conditions, Mirror, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, literal};
+use proxy::{Conditions, Mirror, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, blocking_route, literal};
 use serde_json::Value;
 
 use super::priorities::Priority;
@@ -21,8 +21,8 @@ use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
 use crate::traefik::{
-    Match, PLAIN_ENTRY_POINT, RuleServices, SECURE_ENTRY_POINT, ServiceRef, WeightedService, hosts, parse,
-    with_legacy_rewrite,
+    Match, PLAIN_ENTRY_POINT, RuleServices, SECURE_ENTRY_POINT, ServiceRef, WeightedService, hosts, is_catch_all,
+    named_hosts, parse, with_legacy_rewrite,
 };
 
 /// A weighted backend of a rule.
@@ -63,9 +63,19 @@ impl Compiler<'_> {
                     apply_defaults(&mut parsed.options);
                     let mut subject = subject(parsed);
                     self.resolve_annotations(&mut subject);
+                    self.is_over_limit = false;
                     match self.rule_routes(&subject, (route, rule), (at, secure), guard.as_ref()) {
                         Some(led) => routes.extend(led),
-                        None => is_open |= subject.parsed.restricts_access(),
+                        None if subject.parsed.restricts_access() => {
+                            is_open = true;
+                            if self.is_over_limit || budget.check_remaining().is_err() {
+                                let named = named_hosts(&rule.matches).into_iter().map(Some);
+                                for host in named.chain(is_catch_all(&rule.matches).then_some(None)) {
+                                    self.withdraw_host(&subject, host);
+                                }
+                            }
+                        }
+                        None => {}
                     }
                 }
             }
@@ -122,13 +132,7 @@ impl Compiler<'_> {
         (at, secure): (usize, Option<bool>),
         guard: Option<&String>,
     ) -> Option<Vec<Route>> {
-        let alternatives = match parse(&rule.matches, self.inputs.budgets.for_namespace(subject.namespace)) {
-            Ok(alternatives) => alternatives,
-            Err(message) => {
-                self.report(subject, "RuleInvalid", format!("{}: {message}", rule.matches));
-                return None;
-            }
-        };
+        let (alternatives, is_refused) = self.alternatives(subject, rule)?;
         let options = Options { secure: subject.parsed.force_redirect, ..subject.parsed.options.clone() }.guarded();
         let shares = self.rule_shares(subject, self.inputs.traefik.rule_services(route, at), &options)?;
         let (options, mut routes) = (Arc::new(options), Vec::new());
@@ -161,6 +165,9 @@ impl Compiler<'_> {
                 if !router_rule.unless.is_empty() {
                     options.require_extension();
                 }
+                if is_refused {
+                    one = blocking_route(&one);
+                }
                 let beyond = partial_segment_route(&one).filter(|_| subject.parsed.restricts_access());
                 for one in std::iter::once(one).chain(beyond) {
                     if !self.reserve_route(subject, &one) {
@@ -171,6 +178,20 @@ impl Compiler<'_> {
             }
         }
         Some(routes)
+    }
+
+    /// The alternatives of a rule, and whether they must be blocked because a regular expression is refused.
+    fn alternatives(&mut self, subject: &SourceObject<'_>, rule: &Rule) -> Option<(Vec<Match>, bool)> {
+        let budget = self.inputs.budgets.for_namespace(subject.namespace);
+        let error = match parse(&rule.matches, budget) {
+            Ok(alternatives) => return Some((alternatives, false)),
+            Err(error) => error,
+        };
+        let unchecked = || parse(&rule.matches, budget.without_pattern_checks()).ok();
+        let blocked = subject.parsed.restricts_access().then(unchecked).flatten();
+        let effect = if blocked.is_some() { "; requests that the rule could match are denied" } else { "" };
+        self.report(subject, "RuleInvalid", format!("{:.200}: {error}{effect}", rule.matches));
+        Some((blocked?, true))
     }
 
     /// The backends of a rule, or `None` if the namespace's budget is exhausted.

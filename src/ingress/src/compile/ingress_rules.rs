@@ -117,6 +117,8 @@ impl Compiler<'_> {
         }
         let mut routes = Vec::new();
         for (host, rule) in rules {
+            let protected_host = subject.parsed.restricts_access().then(|| host.clone());
+            self.is_over_limit = false;
             if let HostRule::Paths(paths) = &rule {
                 routes.extend(self.default_location(subject, spec, host.clone(), paths));
             }
@@ -144,7 +146,12 @@ impl Compiler<'_> {
                     let Some(backend) = &spec.default_backend else { continue };
                     let Some(route) = self.route(subject, spec, None, PathRule::Rest, backend) else { continue };
                     routes.extend(self.finish_ingress_route(subject, settings, (None, backend), route));
+                    // No route is less specific.
+                    continue;
                 }
+            }
+            if let Some(host) = protected_host.filter(|_| self.is_over_limit) {
+                self.withdraw_host(subject, host);
             }
         }
         self.output.pieces.insert(format!("route/{precedence}"), TableEntry::Routes(routes));

@@ -12,7 +12,7 @@ use proxy::{
 
 use super::{Compiler, SourceObject, age};
 use crate::annotations::snippet::{
-    ParsedSnippet, SnippetKind, SnippetParser, check_pattern, is_group_number, is_url, status_only,
+    ParsedSnippet, SnippetKind, SnippetParser, check_pattern, is_group_number, is_over_limit, is_url, status_only,
 };
 use crate::annotations::{PREFIX, parse_bool};
 use crate::classes::Flavor;
@@ -55,7 +55,10 @@ impl SharedHostSettings {
                 continue;
             }
             let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-            let parse = |text: &str| SnippetParser::new(budgets.for_namespace(namespace)).parse(text);
+            let parse = |text: &str| {
+                let mut parser = SnippetParser::new(budgets.for_namespace(namespace));
+                parser.parse(text).or_else(|| (!parser.take_pattern_errors().is_empty()).then(ParsedSnippet::deny_all))
+            };
             let snippet = get("server-snippet").and_then(parse).map(Arc::new);
             let (use_regex, target) = (get("use-regex").and_then(parse_bool) == Some(true), get("rewrite-target"));
             for rule in ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten()) {
@@ -109,6 +112,10 @@ impl SharedHostSettings {
         match check_pattern(&pattern, budget) {
             Ok(_) if is_regex || is_plain => Ok(PathRule::Pattern(pattern)),
             Err(message) if is_regex => Err(message),
+            // As a prefix, the path would not protect what it matches in ingress-nginx.
+            Err(message) if parsed.restricts_access() && has_regex_syntax(text) && is_over_limit(&message) => {
+                Err(message)
+            }
             _ => Ok(prefix),
         }
     }
@@ -246,7 +253,11 @@ pub(super) fn has_regex_path(ingress: &Ingress) -> bool {
         || annotation("use-regex").is_some_and(|on| parse_bool(on) == Some(true));
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let mut paths = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
-    is_enabled && paths.any(|path| path_text(path).contains(['(', '[', '*', '+', '?', '$', '|']))
+    is_enabled && paths.any(|path| has_regex_syntax(path_text(path)))
+}
+
+pub(super) fn has_regex_syntax(path: &str) -> bool {
+    path.contains(['(', '[', '*', '+', '?', '$', '|'])
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend};
 use proxy::extension::RouterRule;
-use proxy::{Options, PathRule, Route, is_acme_challenge_path};
+use proxy::{Options, PathRule, Route, is_acme_challenge_path, is_blocking_path};
 
+use super::nginx::has_regex_syntax;
 use super::traefik_backends::{apply_defaults, port_protocol, scheme_protocol};
 use super::{Compiler, SourceObject, find};
 use crate::classes::Flavor;
@@ -134,6 +135,14 @@ impl Compiler<'_> {
                     *rule = found;
                     true
                 }
+                Err(error) if router.matcher(path) == "PathRegexp" => {
+                    let Ok(PathRule::Pattern(pattern)) =
+                        path_matcher("PathRegexp", text, budget.without_pattern_checks())
+                    else {
+                        return false;
+                    };
+                    self.refuse_path(subject, &pattern, &error).map(|blocking| *rule = blocking).is_some()
+                }
                 Err(message) => {
                     self.report(subject, "PathInvalid", message);
                     false
@@ -162,7 +171,9 @@ impl Compiler<'_> {
             let (text, matcher) = (path.path.as_deref().unwrap_or_default(), router.matcher(path));
             // Without Traefik's defaults, the longest path still wins, whatever its type.
             let length = rule_length(host, if is_traefik { matcher } else { "PathPrefix" }, text);
-            let prefix = (is_traefik && matcher == "PathPrefix" && text.len() > 1).then(|| text.to_owned());
+            let is_regex = is_blocking_path(&route.path) || (subject.parsed.use_regex && has_regex_syntax(text));
+            let prefix =
+                (is_traefik && matcher == "PathPrefix" && text.len() > 1 && !is_regex).then(|| text.to_owned());
             let (priority, is_default_priority) = (router.priority.unwrap_or(length), router.priority.is_none());
             RouterRule { priority, is_default_priority, prefix, unless: Vec::new() }
         });

@@ -85,12 +85,14 @@ impl RuleCompiler<'_> {
             let whole = [HTTPRouteMatch::default()];
             let matches: &[HTTPRouteMatch] = if rule.matches.is_empty() { &whole[..] } else { &rule.matches };
             for (one, place) in matches.iter().flat_map(|one| places.iter().map(move |place| (one, place))) {
-                let Some((path, conditions)) = path(one, budget).zip(conditions(one, place, budget)) else {
-                    let message = "a path, header or query parameter pattern is not a valid regular expression, or is \
-                         too large";
-                    self.unsupported_rules.entry(at).or_insert_with(|| (UNSUPPORTED, message.to_owned()));
-                    continue;
-                };
+                let read = |budget| Ok::<_, String>((path(one, budget)?, conditions(one, place, budget)?));
+                let checked = read(budget).map_err(|error| {
+                    self.unsupported_rules.entry(at).or_insert((UNSUPPORTED, error));
+                });
+                // A rule without backends keeps requests from less specific rules, so it must not disappear.
+                let is_blocked = checked.is_err() && shares.is_empty();
+                let unchecked = || is_blocked.then(|| read(budget.without_pattern_checks()).ok()).flatten();
+                let Some((path, conditions)) = checked.ok().or_else(unchecked) else { continue };
                 let made = Route {
                     owner: format!("{}/{}", self.namespace, self.name),
                     host: place.host.clone(),
@@ -102,6 +104,7 @@ impl RuleCompiler<'_> {
                     conditions,
                     part: u32::try_from(at).ok(),
                 };
+                let made = if is_blocked { proxy::blocking_route(&made) } else { made };
                 for mut one in split(&made, &shares) {
                     one.backend = self.with_client_certificate(one.backend, place);
                     if !self.reserve(&one, self.inputs.budgets.patterns(&one)) {
@@ -299,21 +302,21 @@ pub(crate) fn split(route: &Route, shares: &[Share]) -> Vec<Route> {
     routes
 }
 
-fn path(one: &HTTPRouteMatch, budget: Budget<'_>) -> Option<PathRule> {
+fn path(one: &HTTPRouteMatch, budget: Budget<'_>) -> Result<PathRule, String> {
     let given = one.path.clone().unwrap_or_default();
     let text = given.value.unwrap_or_else(|| "/".to_owned());
     match given.type_.as_deref() {
-        Some("Exact") => Some(PathRule::Exact(text)),
+        Some("Exact") => Ok(PathRule::Exact(text)),
         Some("RegularExpression") => {
             let pattern = format!("(?:{text})$");
-            budget.check(&pattern).is_ok().then_some(PathRule::Pattern(pattern))
+            budget.check(&pattern).map(|()| PathRule::Pattern(pattern))
         }
-        _ => Some(PathRule::Prefix(text)),
+        _ => Ok(PathRule::Prefix(text)),
     }
 }
 
-fn conditions(one: &HTTPRouteMatch, place: &AttachmentPoint, budget: Budget<'_>) -> Option<Conditions> {
-    Some(Conditions {
+fn conditions(one: &HTTPRouteMatch, place: &AttachmentPoint, budget: Budget<'_>) -> Result<Conditions, String> {
+    Ok(Conditions {
         port: place.port,
         addresses: place.addresses.clone(),
         secure: Some(place.terminates_tls),
@@ -327,13 +330,12 @@ fn conditions(one: &HTTPRouteMatch, place: &AttachmentPoint, budget: Budget<'_>)
     })
 }
 
-/// Returns `None` if a pattern is invalid.
-fn values(list: &[NamedValue], budget: Budget<'_>) -> Option<Vec<(String, Value)>> {
+fn values(list: &[NamedValue], budget: Budget<'_>) -> Result<Vec<(String, Value)>, String> {
     let value = |one: &NamedValue| match one.type_.as_deref() {
         Some("RegularExpression") => {
-            budget.check(&format!("(?:{})$", one.value)).ok().map(|()| Value::Pattern(one.value.clone()))
+            budget.check(&format!("(?:{})$", one.value)).map(|()| Value::Pattern(one.value.clone()))
         }
-        _ => Some(Value::Exact(one.value.clone())),
+        _ => Ok(Value::Exact(one.value.clone())),
     };
-    list.iter().map(|one| Some((one.name.clone(), value(one)?))).collect()
+    list.iter().map(|one| Ok((one.name.clone(), value(one)?))).collect()
 }

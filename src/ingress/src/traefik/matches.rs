@@ -62,12 +62,12 @@ pub(crate) fn parse(rule: &str, budget: Budget<'_>) -> Result<Vec<Match>, String
 }
 
 /// The hosts that a rule names outside negations, without combining or compiling anything.
-pub(super) fn named_hosts(rule: &str) -> Vec<String> {
+pub(crate) fn named_hosts(rule: &str) -> Vec<String> {
     scan(rule).map(|(hosts, _)| hosts).unwrap_or_default()
 }
 
 /// Whether an alternative of the rule names no host. Like [`named_hosts`], it combines and compiles nothing.
-pub(super) fn is_catch_all(rule: &str) -> bool {
+pub(crate) fn is_catch_all(rule: &str) -> bool {
     scan(rule).is_some_and(|(_, is_catch_all)| is_catch_all)
 }
 

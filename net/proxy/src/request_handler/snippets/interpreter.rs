@@ -17,8 +17,8 @@ use crate::router::CompiledRoute;
 use crate::table::{HeaderEdits, PathRule};
 use crate::{headers, path, variables};
 
-/// The cost of one byte of expanded text. The budget of a request then allows 256 KiB.
-const EXPANSION_WEIGHT: usize = 4096;
+/// The cost of one byte of expanded text.
+const EXPANSION_WEIGHT: usize = 64 * SCAN_WEIGHT;
 /// The limit on all header values that a snippet sets, because they are held until the response.
 const MAX_HEADER_BYTES: usize = 32 << 10;
 
@@ -336,6 +336,7 @@ impl<'a> Interpreter<'a> {
         })?;
         let text = text.finish([])?;
         self.work.charge(text.len(), EXPANSION_WEIGHT)?;
+        self.work.charge_expansion(text.len())?;
         Ok(text)
     }
 
