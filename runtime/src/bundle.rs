@@ -9,7 +9,7 @@ mod hooks;
 mod mounts;
 pub(crate) mod user;
 
-pub(crate) use mounts::{STAGED_DEV, initial_target};
+pub(crate) use mounts::{CGROUP_DIR, STAGED_DEV, has_cgroup_mount, initial_target};
 
 use crate::images::ImageConfig;
 use crate::spec::{ContainerSpec, PodSpec, Rlimit, SeccompProfile};

@@ -6,6 +6,7 @@
 //! thread.
 
 mod attach;
+mod cgroup_v1_mounts;
 mod connection;
 mod container;
 mod create;

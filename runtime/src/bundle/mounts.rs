@@ -9,6 +9,8 @@ use std::path::Path;
 /// Where a host directory destined for `/dev` is staged until the container is set up.
 pub(crate) const STAGED_DEV: &str = "/dev/.machine";
 
+pub(crate) const CGROUP_DIR: &str = "/sys/fs/cgroup";
+
 /// Where a mount is first made: its destination, except for a bind mount at `/dev`.
 pub(crate) fn initial_target(mount: &Mount) -> &Path {
     let waits = mount.destination == Path::new("/dev") && matches!(mount.kind, MountKind::Bind { .. });
@@ -26,6 +28,15 @@ pub(super) fn all(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<Oci
     Ok(mounts)
 }
 
+/// Whether the container's cgroups are mounted at [`CGROUP_DIR`], which is then a directory of sysfs.
+pub(crate) fn has_cgroup_mount(spec: &ContainerSpec, inputs: &BundleInputs) -> bool {
+    // A volume at `/sys` replaces sysfs, so a symbolic link in the image could lead the cgroups to any other path.
+    let is_covered = spec.mounts.iter().any(|mount| Path::new(CGROUP_DIR).starts_with(&mount.destination));
+    // With cgroup v1, libcontainer looks up the init process in the host's `/proc` by its PID in the container. PID 1
+    // always exists, but a PID in a shared namespace may be another process or none.
+    !is_covered && (inputs.unified_cgroups || inputs.shared_pid.is_none())
+}
+
 fn kernel_mounts(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {
     let access = if spec.privileged { "rw" } else { "ro" };
     let pts = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
@@ -36,10 +47,8 @@ fn kernel_mounts(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciM
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
         mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access])?,
     ];
-    // With cgroup v1, libcontainer looks up the init process in the host's `/proc` by its PID in the container. PID 1
-    // always exists, but a PID in a shared namespace may be another process or none.
-    if inputs.unified_cgroups || inputs.shared_pid.is_none() {
-        mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])?);
+    if has_cgroup_mount(spec, inputs) {
+        mounts.push(mount(CGROUP_DIR, "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])?);
     }
     mounts.push(
         MountBuilder::default()
@@ -132,6 +141,15 @@ mod tests {
         };
         assert!(is_seen(None, false) && is_seen(Some("/proc/7/ns/pid"), true));
         assert!(!is_seen(Some("/proc/7/ns/pid"), false));
+    }
+
+    #[test]
+    fn skips_cgroup_mount_below_a_volume() {
+        for (volume, is_mounted) in [("/sys", false), ("/sys/.", false), ("/sys/fs/", false), ("/sys/kernel", true)] {
+            let spec = ContainerSpec { mounts: vec![bind_at(volume)], ..ContainerSpec::default() };
+            let mounts = all(&spec, &inputs()).unwrap();
+            assert_eq!(mounts.iter().any(|m| m.typ().as_deref() == Some("cgroup")), is_mounted, "{volume}");
+        }
     }
 
     #[test]

@@ -12,6 +12,11 @@ const MAGIC: &[u8] = b"glibc-ld.so.cache1.1";
 const OLD_MAGIC: &[u8] = b"ld.so-1.7.0";
 const HEAD: usize = 48;
 const ENTRY: usize = 24;
+/// With [`MAX_NAME_BYTES`], this bounds the time for sorting an image's cache. A large distribution has a few thousand.
+const MAX_ENTRIES: usize = 32_768;
+/// The kernel's limits for a file name and a path.
+const MAX_NAME_BYTES: usize = 255;
+const MAX_PATH_BYTES: usize = 4095;
 const LITTLE_ENDIAN: u8 = 2;
 /// Marks `hwcap` as an index into the `glibc-hwcaps` section.
 const HWCAP_EXTENSION: u64 = 1 << 62;
@@ -69,15 +74,18 @@ fn parse(bytes: &[u8]) -> Option<Vec<Entry>> {
     if !bytes.starts_with(MAGIC) {
         return None;
     }
-    let count = offset_at(bytes, 20)?.min(bytes.len() / ENTRY);
-    let text = |at: usize| bytes.get(at..)?.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
+    let count = offset_at(bytes, 20).filter(|count| *count <= MAX_ENTRIES)?.min(bytes.len() / ENTRY);
+    let text = |field: usize, limit: usize| {
+        let text = bytes.get(offset_at(bytes, field)?..)?.split(|byte| *byte == 0).next()?;
+        (text.len() <= limit).then(|| text.to_vec())
+    };
     // Bound the total size: many entries that point to one long string would exhaust memory.
     let mut room = bytes.len().saturating_mul(4);
     let mut entries = Vec::with_capacity(count);
     for at in (0..count).map(|index| HEAD + index * ENTRY) {
         let hwcap = u64::from(number(bytes, at + 16)?) | u64::from(number(bytes, at + 20)?) << 32;
         if hwcap & HWCAP_EXTENSION == 0 {
-            let (name, path) = (text(offset_at(bytes, at + 4)?)?, text(offset_at(bytes, at + 8)?)?);
+            let (name, path) = (text(at + 4, MAX_NAME_BYTES)?, text(at + 8, MAX_PATH_BYTES)?);
             room = room.checked_sub(name.len() + path.len())?;
             entries.push(Entry { flags: number(bytes, at)?, hwcap, name, path });
         }
@@ -195,8 +203,18 @@ mod tests {
             entry[4..8].copy_from_slice(&end);
             entry[8..12].copy_from_slice(&end);
         }
-        crafted.resize(crafted.len() + 100_000, b'x');
+        crafted.resize(crafted.len() + MAX_NAME_BYTES, b'x');
         assert_eq!(paths(&merge(&crafted, vec![library("libc.so")])), ["/drivers/libc.so"]);
+    }
+
+    #[test]
+    fn ignores_a_cache_that_is_expensive_to_sort() {
+        let count = |name: &str, copies: usize| {
+            let former = merge(&[], vec![Library { path: String::new(), ..library(name) }; copies]);
+            paths(&merge(&former, Vec::new())).len()
+        };
+        assert_eq!([255, 256].map(|length| count(&"1".repeat(length), 1)), [1, 0]);
+        assert_eq!([MAX_ENTRIES, MAX_ENTRIES + 1].map(|copies| count("a", copies)), [MAX_ENTRIES, 0]);
     }
 
     /// Checks the result with glibc's own reader, starting from the host's cache.

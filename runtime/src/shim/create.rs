@@ -1,6 +1,7 @@
 //! Creates a container in a forked child of the shim: mounts its rootfs, resolves its user, writes the bundle, applies
 //! its limits, and has libcontainer set it up to wait for the start.
 
+use super::cgroup_v1_mounts::CgroupV1Mounts;
 use super::diagnostics::Diagnostics;
 use super::fork_job::SpawnedProcess;
 use super::host_dev::HostDevMount;
@@ -87,7 +88,7 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     }
     write_bundle(&plan, &record, &process, &inputs)?;
     limit(&plan, &record, &inputs)?;
-    build(plan, &record, process, proc_files)
+    build(plan, &record, &inputs, process, proc_files)
 }
 
 fn check_sources(spec: &ContainerSpec) -> Result<(), Failure> {
@@ -208,6 +209,7 @@ fn limit(plan: &CreateParams<'_>, record: &ContainerRecord, inputs: &BundleInput
 fn build(
     plan: CreateParams<'_>,
     record: &ContainerRecord,
+    inputs: &BundleInputs,
     process: ProcessPlan,
     proc_files: Vec<PathBuf>,
 ) -> Result<SpawnedProcess, Failure> {
@@ -221,6 +223,7 @@ fn build(
     let propagation = binds.map(|m| (bundle::initial_target(m).to_owned(), m.propagation)).collect();
     let launcher = Launcher::new(process, filters, plan.status)
         .with_propagation(propagation)
+        .with_cgroup_v1(CgroupV1Mounts::to_protect(&record.spec, inputs))
         .with_proc_files(proc_files)
         .with_host_dev(HostDevMount::from_mounts(&record.spec.mounts));
     let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;

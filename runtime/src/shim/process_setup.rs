@@ -4,6 +4,7 @@
 //! filter without no_new_privs needs CAP_SYS_ADMIN, so the process arrives with all capabilities and drops them
 //! afterwards.
 
+use super::cgroup_v1_mounts::CgroupV1Mounts;
 use super::host_dev::HostDevMount;
 use crate::bundle::ProcessPlan;
 use crate::spec::Propagation;
@@ -31,6 +32,7 @@ pub(super) struct Launcher {
     /// The requested propagation of each bind mount. libcontainer leaves each like its source.
     propagation: Arc<Vec<(PathBuf, Propagation)>>,
     host_dev: Option<HostDevMount>,
+    cgroup_v1: Option<CgroupV1Mounts>,
     /// The generated files that cover files in `/proc`.
     proc_files: Vec<PathBuf>,
     /// The close-on-exec status pipe. It closes when the program starts, or carries the error text.
@@ -62,7 +64,7 @@ impl Launcher {
         let propagation = Arc::default();
         let host_dev = None;
         let (plan, filters) = (Arc::new(plan), Arc::new(filters));
-        Self { plan, filters, last_capability, propagation, host_dev, proc_files: Vec::new(), status }
+        Self { plan, filters, last_capability, propagation, host_dev, cgroup_v1: None, proc_files: Vec::new(), status }
     }
 
     pub(super) fn with_propagation(self, mounts: Vec<(PathBuf, Propagation)>) -> Self {
@@ -71,6 +73,10 @@ impl Launcher {
 
     pub(super) fn with_host_dev(self, host_dev: Option<HostDevMount>) -> Self {
         Self { host_dev, ..self }
+    }
+
+    pub(super) fn with_cgroup_v1(self, cgroup_v1: Option<CgroupV1Mounts>) -> Self {
+        Self { cgroup_v1, ..self }
     }
 
     pub(super) fn with_proc_files(self, proc_files: Vec<PathBuf>) -> Self {
@@ -88,6 +94,12 @@ impl Launcher {
     fn mount_host_dev(&self) -> Result<(), ExecutorValidationError> {
         self.host_dev.as_ref().map_or(Ok(()), HostDevMount::apply).map_err(|error| {
             ExecutorValidationError::ArgValidationError(format!("cannot mount the host's /dev: {error}"))
+        })
+    }
+
+    fn protect_cgroups(&self) -> Result<(), ExecutorValidationError> {
+        self.cgroup_v1.as_ref().map_or(Ok(()), CgroupV1Mounts::set_read_only).map_err(|error| {
+            ExecutorValidationError::ArgValidationError(format!("cannot make /sys/fs/cgroup read-only: {error}"))
         })
     }
 
@@ -222,6 +234,7 @@ impl Executor for Launcher {
     /// Runs inside the container during creation, so that a missing program fails the create call.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
         self.apply_propagation()?;
+        self.protect_cgroups()?;
         self.cover_proc_files()?;
         self.mount_host_dev()?;
         self.find_program().map(drop).map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))

@@ -1,7 +1,7 @@
 //! Passing descriptors between the shim and its forked children.
 
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
-use std::io::{self, IoSlice, IoSliceMut};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
 /// Sends one message on a sequenced-packet socket, with a descriptor if there is one.
@@ -13,21 +13,35 @@ pub(crate) fn send_message(socket: impl AsFd, payload: &[u8], fd: Option<&OwnedF
     Ok(())
 }
 
-/// Receives one message into `buffer`. A length of 0 means that the peer has closed.
+/// Receives one message into `buffer`. A length of 0 means that the peer has closed. A message with several descriptors
+/// is an error, and they are closed.
 pub(crate) fn receive_message(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
-    let mut space = nix::cmsg_space!([i32; 1]);
-    let mut slices = [IoSliceMut::new(buffer)];
-    let message = recvmsg::<()>(socket.as_fd().as_raw_fd(), &mut slices, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
-    let mut received = None;
-    for control in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(fds) = control {
-            for fd in fds {
-                // SAFETY: the kernel has just installed this descriptor for us.
-                received = Some(unsafe { OwnedFd::from_raw_fd(fd) });
-            }
+    // nix does not return the descriptors of truncated control data, although the kernel has installed them.
+    let mut control = [0_u64; 4];
+    let mut data = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+    // SAFETY: the structure has only numbers and pointers, for which zero is valid.
+    let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+    (message.msg_iov, message.msg_iovlen) = (&raw mut data, 1);
+    (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), size_of_val(&control) as _);
+    // SAFETY: both buffers live through the call, and are valid for their stated lengths.
+    let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) };
+    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
+    let mut fds = Vec::new();
+    // SAFETY: the kernel has written a valid header and `cmsg_len` bytes, or no control data. The descriptors are the
+    // only control message, because no socket option requests another.
+    unsafe {
+        if let Some(header) = libc::CMSG_FIRSTHDR(&raw const message).as_ref()
+            && (header.cmsg_level, header.cmsg_type) == (libc::SOL_SOCKET, libc::SCM_RIGHTS)
+        {
+            let first = control.as_ptr().cast::<libc::cmsghdr>().add(1).cast::<i32>();
+            let count = (header.cmsg_len - size_of::<libc::cmsghdr>()) / size_of::<i32>();
+            fds.extend((0..count).map(|index| adopt(first.add(index).read())));
         }
     }
-    Ok((message.bytes, received))
+    if fds.len() > 1 || message.msg_flags & libc::MSG_CTRUNC != 0 {
+        return Err(io::Error::other("the message has too many file descriptors"));
+    }
+    Ok((length, fds.pop()))
 }
 
 /// Takes ownership of a descriptor that nix returned as a raw number.
@@ -52,4 +66,26 @@ pub(crate) fn bind_in(dir: &std::path::Path, name: &str) -> io::Result<std::os::
 pub(crate) fn connect_in(dir: &std::path::Path, name: &str) -> io::Result<std::os::unix::net::UnixStream> {
     let dir = std::fs::File::open(dir)?;
     std::os::unix::net::UnixStream::connect(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
+    #[test]
+    fn closes_the_descriptors_of_a_rejected_message() {
+        for count in [2, 3, 5, 200] {
+            let ((sender, receiver), (sent, mut peer)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
+            let fds = vec![sent.as_raw_fd(); count];
+            let control = [ControlMessage::ScmRights(&fds)];
+            sendmsg::<()>(sender.as_raw_fd(), &[IoSlice::new(b"x")], &control, MsgFlags::empty(), None).unwrap();
+            drop(sent);
+            assert!(receive_message(&receiver, &mut [0]).is_err());
+            peer.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            assert_eq!(peer.read(&mut [0]).unwrap(), 0, "{count} descriptors");
+        }
+    }
 }

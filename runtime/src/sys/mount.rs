@@ -31,7 +31,7 @@ pub(crate) fn clone_tree(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
     i32::try_from(tree).map(fd::adopt).map_err(|_| io::Error::from_raw_os_error(libc::EMFILE))
 }
 
-/// Makes a detached mount read-only, but not its submounts.
+/// Makes a mount read-only, but not its submounts.
 pub(crate) fn set_read_only(tree: impl AsFd) -> io::Result<()> {
     change(tree, &Attributes { set: MOUNT_ATTR_RDONLY, ..Attributes::default() })
 }

@@ -119,7 +119,7 @@ async fn read_reports(kind: Kind, mut reader: OwnedReadHalf, reports: mpsc::Send
 /// Logs a worker's event under the target of the crate that serves its traffic, so that log filters apply as usual.
 #[expect(clippy::cognitive_complexity, reason = "an event's target and level must be constants")]
 fn log(kind: Kind, level: &str, module: &str, message: &str) {
-    let (process, module, message) = (kind.name(), printable(module), printable(message));
+    let (process, module, message) = (kind.name(), truncated(module), truncated(message));
     macro_rules! log_as {
         ($target:literal) => {
             match level.parse() {
@@ -138,9 +138,9 @@ fn log(kind: Kind, level: &str, module: &str, message: &str) {
     }
 }
 
-/// Keeps a worker from forging further log lines or controlling the terminal.
-fn printable(text: &str) -> String {
-    text.trim().chars().take(MAX_LOG_CHARACTERS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+/// The log formatter escapes control characters, but does not limit the length.
+fn truncated(text: &str) -> String {
+    text.trim().chars().take(MAX_LOG_CHARACTERS).collect()
 }
 
 #[cfg(test)]
@@ -148,9 +148,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_message_is_one_bounded_line() {
-        assert_eq!(printable("a\nb\x1b[2J\n"), "a b [2J");
-        assert_eq!(printable(&"é".repeat(5000)).chars().count(), MAX_LOG_CHARACTERS);
+    fn a_log_message_is_bounded() {
+        assert_eq!(truncated("a\n"), "a");
+        assert_eq!(truncated(&"é".repeat(5000)).chars().count(), MAX_LOG_CHARACTERS);
     }
 
     #[tokio::test]

@@ -17,6 +17,7 @@ mod config;
 mod connection;
 mod kind;
 mod launcher;
+mod metrics;
 mod protocol;
 mod socket;
 mod supervisor;

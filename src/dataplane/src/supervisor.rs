@@ -120,11 +120,16 @@ impl Supervisor {
         self.commands.send(Command::SetResolvers(resolvers)).await.ok();
     }
 
-    /// The worker's metrics in the Prometheus text format. Empty if there is no worker or it does not respond.
+    /// The worker's metrics in the Prometheus text format. Empty if no worker responds with valid metrics.
     pub async fn metrics(&self) -> String {
         let (done, metrics) = oneshot::channel();
         self.commands.try_send(Command::Metrics(done)).ok();
-        tokio::time::timeout(METRICS_TIMEOUT, metrics).await.ok().and_then(Result::ok).unwrap_or_default()
+        let text = tokio::time::timeout(METRICS_TIMEOUT, metrics).await.ok().and_then(Result::ok).unwrap_or_default();
+        if crate::metrics::are_valid(self.kind, &text) {
+            return text;
+        }
+        tracing::warn!(process = self.kind.name(), "ignoring invalid metrics of a data plane process");
+        String::new()
     }
 
     /// Changes to the reason each time that a worker fails.

@@ -13,6 +13,7 @@ pub mod pod;
 pub mod quantities;
 pub mod resources;
 pub mod security;
+pub(crate) mod unexpand;
 
 pub use crate::compat::in_spec::*;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};

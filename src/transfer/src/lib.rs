@@ -17,6 +17,7 @@ mod consistency;
 mod entry;
 mod files;
 pub mod freezer;
+mod privileged_files;
 mod protocol;
 mod reader;
 mod session;

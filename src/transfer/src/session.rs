@@ -13,7 +13,8 @@ use crate::builder::TreeBuilder;
 use crate::consistency::{ConsistentView, RECENT_SECONDS, Workload, changed, read_unchanged};
 use crate::entry::{Entry, Kind, Totals, take_number};
 use crate::files::{Piece, WorkDir, failed, open_file, open_root};
-use crate::protocol::{self, Request, Tag, unexpected};
+use crate::privileged_files;
+use crate::protocol::{self, Operation, Request, Tag, unexpected};
 use crate::walk::Walk;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -129,7 +130,7 @@ impl Session {
         // Assign the quota project while the directory is empty, so that all files count. The limit comes last, because
         // a full volume may need a few more blocks here. The first pod sets the exact limit and reports any failure.
         drop(project_quota::limit(&work.path, &request.volume, 0));
-        let totals = self.build(work)?;
+        let totals = self.build(work, request.operation)?;
         let bytes = request.capacity.saturating_add(request.capacity / 16).saturating_add(1 << 20);
         if request.capacity > 0 {
             drop(project_quota::limit(&work.path, &request.volume, bytes));
@@ -137,13 +138,21 @@ impl Session {
         Ok(totals)
     }
 
-    fn build(&mut self, work: &WorkDir) -> io::Result<Totals> {
+    fn build(&mut self, work: &WorkDir, operation: Operation) -> io::Result<Totals> {
+        let parent = work.path.parent().unwrap_or(&work.path);
+        let is_exposed = operation == Operation::Import && !privileged_files::is_private(parent)?;
         let mut builder = TreeBuilder::new(work)?;
         self.reply(&())?;
         loop {
             let (tag, payload) = protocol::receive(&mut self.input)?;
             match tag {
-                Tag::Entry => builder.add(Entry::decode(&mut payload.as_slice())?)?,
+                Tag::Entry => {
+                    let entry = Entry::decode(&mut payload.as_slice())?;
+                    if is_exposed {
+                        privileged_files::reject(&entry, parent)?;
+                    }
+                    builder.add(entry)?;
+                }
                 Tag::Data => builder.write(&payload)?,
                 Tag::Hole => builder.skip(take_number(&mut payload.as_slice())?).map(drop)?,
                 Tag::End => return builder.finish(),

@@ -86,6 +86,52 @@ fn etcdctl_reads_watches_and_backs_up_only_with_its_certificate() {
     let mut refused = etcdctl(&cluster, &admin, &["--command-timeout=2s", "get", "/registry", "--prefix"]);
     let refused = output(&mut refused, None).expect("run etcdctl");
     assert!(!refused.status.success() && refused.stdout.is_empty(), "an administrator read the store");
+
+    a_removed_ca_loses_access(&cluster, &folder);
+}
+
+fn a_removed_ca_loses_access(cluster: &Cluster, current: &Path) {
+    let old = cluster.server.folder.join("old");
+    check(Command::new("cp").arg("-r").arg(current).arg(&old), None).expect("copy the credentials");
+    let mut watch = Background::start(etcdctl(cluster, &old, &["watch", "rotated"]), &old.join("watch.log"));
+    let rotate = |flags: &[&str]| {
+        let mut command = cluster.server.rk(&["certificate", "rotate-ca"]);
+        check(command.args(flags).env("KUBECONFIG", cluster.server.kubeconfig()), None).expect("rotate the CA");
+    };
+    let put = |folder: &Path, value: &str| {
+        let mut command = etcdctl(cluster, folder, &["--command-timeout=5s", "put", "rotated", value]);
+        check(&mut command, None).map_err(|error| format!("{error:#}"))
+    };
+    // The client ports of the established connections.
+    let clients = || {
+        let mut ss = cluster.server.host.command("ss");
+        let listed = check(ss.args(["-Htn", "state", "established", "sport = :2379"]), None).expect("run ss");
+        listed.lines().filter_map(|line| line.split_whitespace().nth(3)).map(str::to_owned).collect::<Vec<_>>()
+    };
+    let read = |folder: &Path| std::fs::read_to_string(folder.join("client.crt")).expect("read the certificate");
+    rotate(&[]);
+    until("the certificate is renewed", TIMEOUT, || {
+        (read(current) != read(&old)).then_some(()).ok_or("it is the old one")
+    });
+    until("both CAs work", TIMEOUT, || {
+        put(&old, "old")?;
+        put(current, "new")?;
+        if watch.log().contains("new") { Ok(()) } else { Err(watch.log()) }
+    });
+    let open = clients();
+    assert!(!open.is_empty(), "the watch is connected");
+
+    rotate(&["--finish", "--force"]);
+    until("the watch is disconnected", TIMEOUT, || {
+        let now = clients();
+        if open.iter().any(|client| now.contains(client)) { Err(now.join(" ")) } else { Ok(()) }
+    });
+    until("the new CA works", TIMEOUT, || put(current, "private"));
+    // The client trusts the server, so only its own certificate can be the cause.
+    std::fs::copy(current.join("ca.crt"), old.join("ca.crt")).expect("copy the CA");
+    assert!(put(&old, "rejected").is_err());
+    assert!(!watch.log().contains("private"), "{}", watch.log());
+    watch.end(Signal::SIGTERM);
 }
 
 #[test]

@@ -43,6 +43,7 @@ mod pod_failures;
 mod pod_lifecycle;
 mod power_cuts;
 mod public_api;
+mod read_only_mounts;
 mod released;
 mod released_flags;
 mod restarts;

@@ -78,6 +78,8 @@ fn restore_brings_back_objects_and_keeps_pods_agents_and_tokens() {
         (kubectl.ok(&["create", "token", "default"]), kubectl.ok(&["get", "pod", "on-edge", id]))
     });
     let path = save(&cluster.server, &[]);
+    cluster.agent("newer", &[]);
+    cluster.node_ready("newer");
     let seen = cluster.kubectl(|kubectl| {
         kubectl.ok(&["delete", "configmap", "kept"]);
         kubectl.ok(&["create", "configmap", "later"]);
@@ -122,6 +124,21 @@ fn restore_brings_back_objects_and_keeps_pods_agents_and_tokens() {
         kubectl.ok_with(&["apply", "-f", "-"], &pod);
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/new", "--timeout=120s"]);
     });
+    an_agent_returns_after_a_restore_but_not_after_a_deletion(&cluster);
+}
+
+fn an_agent_returns_after_a_restore_but_not_after_a_deletion(cluster: &Cluster) {
+    cluster.node_ready("newer");
+    cluster.kubectl(|kubectl| {
+        // Without this Secret, the agent could not renew its certificate.
+        kubectl.ok(&["get", "secret", "-n=kube-system", "newer.node-password.rk"]);
+        kubectl.ok(&["delete", "node", "newer"]);
+    });
+    rk_tests::until("the agent has noticed the deletion", TIMEOUT, || {
+        let log = cluster.agents[1].log();
+        if log.contains("not registering again") { Ok(()) } else { Err(log) }
+    });
+    cluster.kubectl(|kubectl| kubectl.fails(&["get", "node", "newer"], None));
 }
 
 #[test]

@@ -246,6 +246,10 @@ spec:
     env: [{name: A, value: PlantedVariable}, {name: B, valueFrom: {secretKeyRef: {name: db, key: password}}}]
     readinessProbe: {exec: {command: [sh, -c, "echo $A $B; false"]}, periodSeconds: 1, timeoutSeconds: 30}
   - {name: broken, image: "rk.local/busybox:test", command: [PlantedCommand]}
+  - name: expanded
+    image: rk.local/busybox:test
+    command: ["db --pin $(B)"]
+    env: [{name: B, valueFrom: {secretKeyRef: {name: db, key: password}}}]
 ---
 apiVersion: helm.cattle.io/v1
 kind: HelmChart
@@ -311,6 +315,8 @@ fn support_bundle_has_the_diagnostics_and_no_secrets() {
         until("the objects exist", START, || check(&mut kubectl.command(APPLY), Some(OBJECTS_WITH_SECRETS)));
         let quoted = |events: &str| events.contains("PlantedSecret") && events.contains("PlantedCommand");
         kubectl.until(START, &["get", "events"], quoted);
+        let events = kubectl.until(START, &["get", "events"], |events| events.contains("db --pin $(B)"));
+        assert!(!events.contains("--pin PlantedSecret"), "{events}");
     });
     let mut secrets: Vec<String> =
         PLANTED_BASE64.into_iter().chain([PLANTED, "PRIVATE KEY"]).map(str::to_owned).collect();

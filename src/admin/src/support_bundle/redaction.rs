@@ -25,7 +25,7 @@ const MAX_SHARED_BYTES: usize = 64;
 const MAX_COMPARISONS: usize = 16;
 
 /// The first group of each pattern is replaced.
-const PATTERNS: [&str; 10] = [
+const PATTERNS: [&str; 12] = [
     // The user and password of a URL, and its query.
     r#"://([^\s"']+)@"#,
     r#"://[^\s"'?]*\?([^\s"']+)"#,
@@ -37,6 +37,10 @@ const PATTERNS: [&str; 10] = [
     r#"(?i)(?:password|passwd|token|secret|(?:api|access|secret)[_-]?key)(?:=|":\s*)("(?:[^"\\\n]|\\.)*"|[^\s,;]+)"#,
     // The output of a backup hook.
     r#"-hook of pod \S+ failed: ([^"\n]*)"#,
+    // The program in a container's start error, where older nodes quote expanded Secrets: on a line, and in a whole
+    // message of several lines.
+    r#"(?m)\bexec: \\?"(.*?)(?:\\?": executable file not found|: no such file or directory|$)"#,
+    r#"\A.*?\bexec: "((?s:.*?)[^\n])(?:": executable file not found in \$PATH|: no such file or directory)?\z"#,
     // Validation and parser errors quote the value.
     r#"(?i)invalid (?:value|type):? (?:string )?(\\?"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"#,
 ];
@@ -209,6 +213,18 @@ impl Redactor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replaces_the_program_in_start_errors() {
+        let redactor = Redactor::new(Secrets::default()).unwrap();
+        for program in ["db --pin 1234", "db \"1234\"", "db 12\n34"] {
+            let missing = |program| format!("Error: exec: \"{program}\": executable file not found in $PATH");
+            assert_eq!(redactor.text(&missing(program)), missing(REDACTED));
+            let stat = format!("exec: \"/{program}\": stat /{program}: no such file or directory");
+            assert_eq!(redactor.text(&stat), "exec: \"[redacted]: no such file or directory");
+        }
+        assert_eq!(redactor.text("exec: \"db 12\nnext line\n"), "exec: \"[redacted]\nnext line\n");
+    }
 
     #[test]
     fn replaces_known_values_in_all_their_forms() {

@@ -193,6 +193,13 @@ fn is_special(ip: IpAddr) -> bool {
     link_local || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()
 }
 
+/// The API server's virtual IP, if the cluster has one.
+pub(super) fn virtual_ip(review: &AdmissionContext<'_>) -> Result<Option<IpAddr>, Status> {
+    let record = store::range_local(review.api, &RangeRequest::key(API_VIP_RECORD))?.pop();
+    let record = record.and_then(|found| serde_json::from_slice::<Value>(&found.value).ok());
+    Ok(record.and_then(|record| record["address"].as_str()?.parse().ok()))
+}
+
 fn owner(review: &AdmissionContext<'_>, ip: IpAddr) -> Result<Option<AddressOwner>, Status> {
     let watch_cache = &review.api.watch_cache;
     // Treat an IPv4-mapped IPv6 address as the IPv4 address.
@@ -207,9 +214,7 @@ fn owner(review: &AdmissionContext<'_>, ip: IpAddr) -> Result<Option<AddressOwne
     let servers = watch_cache.kind("endpoints")?.get_in("default", "kubernetes");
     let servers: Endpoints = servers.map(|entry| entry.typed()).transpose()?.unwrap_or_default();
     let mut servers = servers.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten());
-    let record = store::range_local(review.api, &RangeRequest::key(API_VIP_RECORD))?.pop();
-    let record = record.and_then(|found| serde_json::from_slice::<Value>(&found.value).ok());
-    let is_virtual_ip = record.is_some_and(|record| record["address"].as_str().is_some_and(is_it));
+    let is_virtual_ip = virtual_ip(review)? == Some(ip);
     if is_virtual_ip || review.api.advertise.borrow().ip() == ip || servers.any(|server| is_it(&server.ip)) {
         return Ok(Some(AddressOwner::ApiServer));
     }

@@ -162,6 +162,25 @@ pub async fn renew(
     }
 }
 
+/// Call it when this node's Node object has disappeared. Returns true if the cluster renews the certificate, as it does
+/// after the restore of an older snapshot, and false if the Node was deleted. Retries until a server responds.
+pub(super) async fn rejoin_after_restore(
+    config: &AgentOptions,
+    servers: &ServerList,
+    membership: &Membership,
+    presented: &Arc<RotatingClientCert>,
+) -> bool {
+    let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
+    loop {
+        match join_any_server(config, servers, JoinCredential::Certificate(membership, presented)).await {
+            Ok(_) => return true,
+            Err(error) if is_final(&error) => return false,
+            Err(error) => tracing::debug!(error = format!("{error:#}"), "cannot check whether this node was deleted"),
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
 /// The back-off between checks that the certificate is still accepted.
 pub fn check_backoff() -> Backoff {
     Backoff::new(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)

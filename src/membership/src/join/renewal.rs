@@ -1,11 +1,11 @@
 //! Renews a running agent's certificates, by age or at the cluster's request. If they are rejected, the agent rejoins
-//! with its token and restarts.
+//! with its token and restarts. It also restarts, and so registers again, if a restore has removed its Node.
 //!
 //! A renewal also returns the cluster's network settings. A node therefore renews and restarts when it sees that the
 //! cluster has become dual-stack or has switched to or from WireGuard.
 
 use super::certificates::RENEW_ANNOTATION;
-use super::client::{Membership, check_backoff, rejoin_when_rejected, renew};
+use super::client::{Membership, check_backoff, rejoin_after_restore, rejoin_when_rejected, renew};
 use super::client_certificate::RotatingClientCert;
 use crate::network_settings::{ClusterNetwork, PodNetwork};
 use crate::options::AgentOptions;
@@ -42,10 +42,14 @@ pub async fn run_renewal(
     let nodes: Informer<Node> = informers.of();
     let name = config.name.clone();
     let mut changes = nodes.subscribe();
+    let has_node = || nodes.get("", &name).is_some();
+    let mut had_node = false;
     loop {
+        let is_lost = std::mem::replace(&mut had_node, has_node()) && !had_node;
         let triggers = RenewalTriggers::from_nodes(&nodes, &name);
         let mut is_behind = triggers.network_differs_from(&membership.network);
-        if (is_behind || is_due(&membership.client.cert_pem, triggers.renewed, Timestamp::now()))
+        if !is_lost
+            && (is_behind || is_due(&membership.client.cert_pem, triggers.renewed, Timestamp::now()))
             && let Some(renewed) = try_renew(&config, &servers, &membership, &presented, &node).await
         {
             if (renewed.network.second, renewed.network.pods) != (membership.network.second, membership.network.pods) {
@@ -56,10 +60,18 @@ pub async fn run_renewal(
         }
         let pause =
             if is_behind { NETWORK_RETRY_DELAY } else { check_interval(&membership.client.cert_pem, Timestamp::now()) };
+        let has_changed = || has_node() != had_node || RenewalTriggers::from_nodes(&nodes, &name) != triggers;
         tokio::select! {
             () = stop.cancelled() => return ExitAction::Success,
-            () = tokio::time::sleep(pause) => {}
-            () = until(&mut changes, || RenewalTriggers::from_nodes(&nodes, &name) != triggers) => {}
+            is_restored = Box::pin(rejoin_after_restore(&config, &servers, &membership, &presented)), if is_lost => {
+                if is_restored {
+                    tracing::info!("the cluster was restored from before this node joined; restarting the agent");
+                    return ExitAction::Restart;
+                }
+                tracing::info!("the Node of this agent was deleted; not registering again until the next start");
+            }
+            () = tokio::time::sleep(pause), if !is_lost => {}
+            () = until(&mut changes, has_changed), if !is_lost => {}
             () = wait_for_rejoin(&config, &servers, &membership, informers.offline_cache()) => return ExitAction::Restart,
         }
     }

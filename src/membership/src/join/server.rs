@@ -1,7 +1,9 @@
 //! The server's side of a join: checks the token, binds the node name to the machine, and issues certificates.
 //!
 //! A node authenticates with a token, or with its certificate, even an expired one, as long as its Node object exists.
-//! After the Node is deleted, it needs a valid token. Nodes on the [`super::exclusion`] list are always rejected.
+//! After the Node is deleted, it needs a valid token. A cluster that was restored from before a node's join has neither
+//! its Node nor its password Secret, and accepts its unexpired certificate. Nodes on the [`super::exclusion`] list are
+//! always rejected.
 
 use super::{JoinRequest, JoinResponse, bootstrap_tokens};
 use crate::members::cluster_ca::ClusterCa;
@@ -122,6 +124,21 @@ impl<'a> JoinAuth<'a> {
 impl JoinService {
     /// With a token, joins under a free name or the machine's own. With a node certificate, renews that node.
     pub async fn join(&self, proof: JoinAuth<'_>, body: &[u8]) -> Result<JoinResponse, JoinError> {
+        self.join_with(proof, false, body).await
+    }
+
+    /// Like [`Self::join`], but also accepts the unexpired certificate of a node that joined after the restored snapshot.
+    #[doc(hidden)]
+    pub async fn join_as(
+        &self,
+        authorization: Option<&str>,
+        user: &User,
+        body: &[u8],
+    ) -> Result<JoinResponse, JoinError> {
+        self.join_with(JoinAuth::new(authorization, user), user.node_name().is_some(), body).await
+    }
+
+    async fn join_with(&self, proof: JoinAuth<'_>, is_unexpired: bool, body: &[u8]) -> Result<JoinResponse, JoinError> {
         let by_certificate = proof.node.filter(|_| proof.authorization.is_none());
         if by_certificate.is_none() {
             let (user, secret) = proof.authorization.and_then(basic).ok_or(JoinError::Token)?;
@@ -140,9 +157,14 @@ impl JoinService {
         }
         self.check_excluded(&request.node, &request.machine_secret).await?;
         if by_certificate.is_some() && !self.node_exists(&request.node).await? {
-            return Err(JoinError::Deleted(request.node));
+            // Deleting a Node leaves its password Secret.
+            let secret =
+                self.secrets().get_opt(&password_secret_name(&request.node)).await.map_err(JoinError::Store)?;
+            if secret.is_some() || !is_unexpired {
+                return Err(JoinError::Deleted(request.node));
+            }
         }
-        self.claim_name(&request.node, &request.machine_secret).await?;
+        self.claim_name(&request.node, &request.machine_secret, by_certificate.is_some()).await?;
         let now = Timestamp::now();
         let client = Leaf::Client(Identity::node(&request.node));
         // No SANs: nothing connects to a node by TLS, and a node that could choose names could impersonate the API
@@ -210,7 +232,7 @@ impl JoinService {
 
     /// Binds the name to the first machine that joins with it, so that a stolen token cannot take over an existing
     /// node.
-    async fn claim_name(&self, node: &str, machine_secret: &str) -> Result<(), JoinError> {
+    async fn claim_name(&self, node: &str, machine_secret: &str, by_certificate: bool) -> Result<(), JoinError> {
         let (name, hash) = (password_secret_name(node), hash(machine_secret));
         let secret = Secret {
             metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
@@ -233,8 +255,9 @@ impl JoinService {
                     Err(error) => return Err(JoinError::Store(error)),
                 }
             }
-            // The Node exists without a Secret. A server's local node has none, because it never joins.
-            None if self.node_exists(node).await? => return Err(taken()),
+            // The Node exists without a Secret. A server's local node has none, because it never joins. An agent
+            // has none if it registered with its certificate after a restore.
+            None if !by_certificate && self.node_exists(node).await? => return Err(taken()),
             None => {}
         }
         match self.secrets().create(&PostParams::default(), &secret).await {

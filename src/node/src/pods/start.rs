@@ -25,6 +25,7 @@ use crate::spec::container::{self as spec, ContainerInput};
 use crate::spec::env::{self, EnvError, EnvInput, EnvSources};
 use crate::spec::pod::has_user_namespace;
 use crate::spec::security::SecurityError;
+use crate::spec::unexpand::unexpand;
 use crate::volumes::{self, VolumeError, bound_files, mounts};
 
 /// The delay before retrying a container that could not be created.
@@ -140,17 +141,18 @@ impl PodWorker {
         }
         let log = wanted.log_path.clone();
         let pod_id = self.pod_id();
+        let describe = |error: &RuntimeError| unexpand(&format_error(error), container, &wanted);
         let created = self.context.runtime.create_container_with(&pod_id, wanted.clone(), &layer);
         let id = match self.context.metrics.runtime_operation("create_container", created).await {
             Ok(id) => id,
             Err(error @ RuntimeError::CannotRun(_)) => {
                 self.sync_state.replaced.remove(&container.name);
                 // This counts as an exit: the restart policy and the back-off decide what follows.
-                self.observer.record_failed_start(&wanted, &image.id, &format_error(&error));
-                let failed = fail("RunContainerError", format_error(&error));
+                self.observer.record_failed_start(&wanted, &image.id, &describe(&error));
+                let failed = fail("RunContainerError", describe(&error));
                 return Err(failed.map(|f| StartFailure { retry_at: Timestamp::now(), ..f }));
             }
-            Err(error) => return Err(fail("CreateContainerError", format_error(&error))),
+            Err(error) => return Err(fail("CreateContainerError", describe(&error))),
         };
         self.sync_state.replaced.remove(&container.name);
         // Create the link before the start, because a container that is already running is never linked afterwards.
@@ -159,7 +161,7 @@ impl PodWorker {
         self.context.container_event(pod, &container.name, EventType::Normal, "Created", "Container created");
         let started =
             self.context.metrics.runtime_operation("start_container", self.context.runtime.start_container(&id)).await;
-        started.map_err(|error| fail("RunContainerError", format_error(&error)))?;
+        started.map_err(|error| fail("RunContainerError", describe(&error)))?;
         self.context.container_event(pod, &container.name, EventType::Normal, "Started", "Container started");
         self.sync_state.waiting.remove(&container.name);
         self.sync_state.resize.mark_applied(&container.name);

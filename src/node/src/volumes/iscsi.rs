@@ -53,8 +53,8 @@ pub(crate) enum IscsiError {
     )]
     CredentialMismatch(String),
     #[error(
-        "this node is already logged in to {0} through a portal that the volume does not list: add that portal to \
-         the volume, or use a PersistentVolume"
+        "this node is already logged in to {0} through a portal that the volume does not list: find the session \
+         with `iscsiadm -m session`, and add its portal to the volume only if it is the same storage server"
     )]
     PortalMismatch(String),
     #[error("{0:?} is not a valid iSCSI target, portal or interface name")]
@@ -150,6 +150,15 @@ async fn allowed_portals(portals: &[String], resolver: &ServerResolver) -> Resul
     first_error.filter(|_| allowed.is_empty()).map_or(Ok(allowed), Err)
 }
 
+/// The portals, and the addresses of those that have a host name. A session can have either form.
+async fn with_addresses(portals: &[String], resolver: &ServerResolver) -> Vec<String> {
+    let mut all = portals.to_vec();
+    for portal in portals {
+        all.extend(resolve_portal(portal, resolver).await.unwrap_or_default());
+    }
+    all
+}
+
 async fn resolve_portal(portal: &str, resolver: &ServerResolver) -> Result<Vec<String>, IscsiError> {
     // A portal group tag can follow the port, as in `3260,1`.
     let is_port = |text: &str| text.split(',').all(|number| number.parse::<u16>().is_ok());
@@ -184,11 +193,10 @@ pub(super) async fn set_up(
         Err(_) if is_mounted => Vec::new(),
         allowed => allowed?,
     };
+    let portals = if is_mounted { Vec::new() } else { Box::pin(with_addresses(&disk.portals, &resolver)).await };
     let enter = move || {
         if !is_mounted {
-            if policy != AddressPolicy::Unrestricted {
-                check_session_portals(Path::new(SESSIONS_DIR), &disk.iqn, &disk.portals)?;
-            }
+            check_session_portals(Path::new(SESSIONS_DIR), &disk.iqn, &portals)?;
             let defaults = fs::read_to_string(ISCSID_CONF).unwrap_or_default();
             check_session_credentials(Path::new(SESSIONS_DIR), &disk.iqn, &settings, &defaults)?;
         }
@@ -215,18 +223,28 @@ async fn settings(context: &Context, disk: &IscsiDisk) -> Result<Vec<(String, St
     Ok(settings)
 }
 
-/// Checks that each open session with the target has the address of one of `portals`, which are resolved. Sessions are
-/// found by IQN, so a volume could otherwise name an allowed portal and get the disk of a forbidden one.
+/// Checks that each open session with the target was opened through one of `portals`. Sessions are found by IQN, so a pod
+/// could otherwise get the disk of a forbidden portal, or put its own server in place of a PersistentVolume's.
 fn check_session_portals(sessions: &Path, iqn: &str, portals: &[String]) -> Result<(), IscsiError> {
-    let parse = |text: &str| text.trim().trim_matches(['[', ']']).parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
-    let allowed: Vec<IpAddr> = portals.iter().filter_map(|portal| parse(portal.rsplit_once(':')?.0)).collect();
+    let ip = |host: &str| host.trim_matches(['[', ']']).parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
+    let normalize = |host: &str| ip(host).map_or_else(|| host.to_ascii_lowercase(), |ip| ip.to_string());
+    let parse = |portal: &String| {
+        let (host, port) = portal.split(',').next()?.rsplit_once(':')?;
+        Some((normalize(host), port.parse::<u16>().ok()?))
+    };
+    let allowed: Vec<(String, u16)> = portals.iter().filter_map(parse).collect();
+    let is_listed = |connection: PathBuf| {
+        let read = |name: &str| fs::read_to_string(connection.join(name)).unwrap_or_default().trim().to_owned();
+        let (portal, port) = (read("persistent_address"), read("persistent_port").parse::<u16>());
+        let is_allowed = |host: &str| port.as_ref().is_ok_and(|port| allowed.contains(&(normalize(host), *port)));
+        // A portal can redirect to any address, so the current address counts only if the portal is a host name.
+        // Restricted pods never log in by name.
+        is_allowed(&portal) || ip(&portal).is_none() && is_allowed(&read("address"))
+    };
     let is_allowed = |session: PathBuf| {
         // <session>/device/connection<N>/iscsi_connection/connection<N>
         let devices = entries(&session.join("device")).into_iter();
-        let connections = devices.flat_map(|device| entries(&device.join("iscsi_connection")));
-        // The first is the portal of the login, which can be a host name. The second differs after a redirect.
-        let files = connections.flat_map(|dir| ["persistent_address", "address"].map(|name| dir.join(name)));
-        files.filter_map(|file| parse(&fs::read_to_string(file).ok()?)).any(|ip| allowed.contains(&ip))
+        devices.flat_map(|device| entries(&device.join("iscsi_connection"))).any(&is_listed)
     };
     if with_target(sessions, iqn).all(is_allowed) { Ok(()) } else { Err(IscsiError::PortalMismatch(iqn.to_owned())) }
 }
@@ -261,15 +279,15 @@ fn check_session_credentials(
 /// Logs in unless a session exists, and waits for the disk.
 fn log_in(disk: &IscsiDisk, settings: &[(String, String)], record: &Path) -> Result<PathBuf, IscsiError> {
     let io = |source| IscsiError::Io { path: record.to_owned(), source };
-    let is_ours = is_ours(Path::new(SESSIONS_DIR), record, &disk.iqn);
-    if is_ours {
+    if is_ours(Path::new(SESSIONS_DIR), record, &disk.iqn) {
         pki::files::write_private(record, disk.iqn.as_bytes()).map_err(|error| io(io::Error::other(error)))?;
     }
     if let Some(device) = find(Path::new(SESSIONS_DIR), &disk.iqn, disk.lun) {
         rescan(Path::new(SESSIONS_DIR), &disk.iqn, disk.lun);
         return Ok(device);
     }
-    if is_ours {
+    // A second session could lead to another portal, whose disks would then be found under the same IQN.
+    if with_target(Path::new(SESSIONS_DIR), &disk.iqn).next().is_none() {
         open_any(disk, settings)?;
     } else {
         iscsiadm(&disk.iqn, &["-m", "node", "-T", &disk.iqn, "--rescan"], &[NO_SUCH_SESSION])?;
@@ -550,6 +568,13 @@ mod tests {
             ["192.0.2.1:3261,1", "[2001:db8::1]:3260"]
         );
         assert_eq!(allowed(&["localhost"], AddressPolicy::Unrestricted).await.unwrap(), ["localhost:3260"]);
+        let known =
+            with_addresses(&["localhost:3260".to_owned()], &ServerResolver::for_test(AddressPolicy::Unrestricted))
+                .await;
+        assert!(
+            ["localhost:3260", "127.0.0.1:3260"].iter().all(|portal| known.iter().any(|one| one == portal)),
+            "{known:?}"
+        );
     }
 
     #[test]
@@ -580,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn restricted_volume_reuses_only_sessions_with_its_portals() {
+    fn volume_reuses_only_sessions_with_its_portals() {
         let sys = tempfile::tempdir().unwrap();
         for (number, iqn, portal, peer) in [
             (1, "iqn.local", "127.0.0.1", "127.0.0.1"),
@@ -589,6 +614,9 @@ mod tests {
             (4, "iqn.both", "192.0.2.1", "192.0.2.1"),
             (5, "iqn.both", "127.0.0.1", "127.0.0.1"),
             (6, "iqn.unknown", "", ""),
+            (7, "iqn.redirected-here", "192.0.2.66", "192.0.2.1"),
+            (8, "iqn.other-port", "192.0.2.1", "192.0.2.1"),
+            (9, "iqn.named-and-redirected", "san.example", "192.0.2.9"),
         ] {
             let session = sys.path().join(format!("session{number}"));
             let connection = session.join(format!("device/connection{number}:0/iscsi_connection/connection{number}:0"));
@@ -596,12 +624,14 @@ mod tests {
             fs::write(session.join("targetname"), format!("{iqn}\n")).unwrap();
             fs::write(connection.join("persistent_address"), format!("{portal}\n")).unwrap();
             fs::write(connection.join("address"), format!("{peer}\n")).unwrap();
+            let port = if iqn == "iqn.other-port" { "30000\n" } else { "3260\n" };
+            fs::write(connection.join("persistent_port"), port).unwrap();
         }
-        let portals = ["192.0.2.1:3260,1".to_owned(), "[2001:db8::1]:3260".to_owned()];
-        for iqn in ["iqn.new", "iqn.redirected", "iqn.named"] {
+        let portals = ["192.0.2.1:3260,1", "[2001:db8::1]:3260", "SAN.example:3260"].map(str::to_owned);
+        for iqn in ["iqn.new", "iqn.redirected", "iqn.named", "iqn.named-and-redirected"] {
             check_session_portals(sys.path(), iqn, &portals).unwrap();
         }
-        for iqn in ["iqn.local", "iqn.both", "iqn.unknown"] {
+        for iqn in ["iqn.local", "iqn.both", "iqn.unknown", "iqn.redirected-here", "iqn.other-port"] {
             let checked = check_session_portals(sys.path(), iqn, &portals);
             assert!(matches!(checked, Err(IscsiError::PortalMismatch(_))), "{iqn}");
         }

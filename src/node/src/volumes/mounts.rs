@@ -66,11 +66,13 @@ pub(crate) async fn container_mounts(
         }
         mounts.push(mount(wanted, volume, source));
     }
+    let is_root_read_only = container.security_context.as_ref().and_then(|own| own.read_only_root_filesystem);
     for (path, file) in bound_files::SHARED_FILES {
         let taken = mounts.iter().any(|m| m.destination.as_os_str() == path);
         let source = root.join(file);
         if !taken && source.exists() {
-            mounts.push(bind(source, path, false));
+            // As with the kubelet and containerd, only `/etc/hosts` stays writable.
+            mounts.push(bind(source, path, is_root_read_only == Some(true) && path != "/etc/hosts"));
         }
     }
     let data_volumes: Vec<&Path> = pod
@@ -109,6 +111,8 @@ async fn bind_sub_path(
     at: PathBuf,
 ) -> Result<PathBuf, VolumeError> {
     let (root, part, target, shared) = (volume.path.clone(), sub.clone(), at.clone(), is_bidirectional(wanted));
+    // Errors quote the expression, because its variables may come from Secrets.
+    let sub = wanted.sub_path_expr.clone().filter(|expression| !expression.is_empty()).unwrap_or(sub);
     let bind = move || -> io::Result<PathBuf> {
         let bound = subpath::bind(&root, &part, &target)?;
         if !shared {

@@ -1,8 +1,14 @@
 //! Log output: one line per event on standard error, quiet by default.
+//!
+//! Messages and fields can contain text from agents, data plane processes and tenants. Both formats escape line breaks
+//! and escape sequences, so such text cannot forge a line.
 
 use anyhow::Context;
+use std::fmt;
 use std::io::IsTerminal;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -24,10 +30,36 @@ pub(crate) fn start(verbose: u8, format: Format) -> anyhow::Result<()> {
     let registry = tracing_subscriber::registry().with(without_response_bodies(filter));
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     match format {
-        Format::Text => registry.with(layer.with_ansi(std::io::stderr().is_terminal())).init(),
+        Format::Text => {
+            registry.with(layer.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields)).init()
+        }
         Format::Json => registry.with(layer.json()).init(),
     }
     Ok(())
+}
+
+/// The default format of a message and its fields, with control characters escaped.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'writer>, fields: R) -> fmt::Result {
+        DefaultFields::new().format_fields(Writer::new(&mut Escaping(writer)), fields)
+    }
+}
+
+struct Escaping<'writer>(Writer<'writer>);
+
+impl fmt::Write for Escaping<'_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        text.chars().try_for_each(|character| {
+            // Some log viewers also break a line at Unicode's line and paragraph separators.
+            if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {
+                write!(self.0, "{}", character.escape_default())
+            } else {
+                self.0.write_char(character)
+            }
+        })
+    }
 }
 
 fn parse(filter: &str) -> anyhow::Result<Targets> {
@@ -84,5 +116,22 @@ mod tests {
             let filter = without_response_bodies(parse(&filter).unwrap());
             assert!(!filter.would_enable("kube_client::client", &Level::WARN));
         }
+    }
+
+    #[test]
+    fn text_in_messages_and_fields_stays_on_its_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let layer = tracing_subscriber::fmt::layer().with_writer(file.reopen().unwrap());
+        let subscriber = tracing_subscriber::registry().with(layer.with_ansi(false).fmt_fields(EscapedFields));
+        let text = "é\nforged\r\u{1b}[0m\u{85}\u{2028}";
+        let error = std::io::Error::other(text);
+        tracing::subscriber::with_default(subscriber, || {
+            let _span = tracing::info_span!("span", %text).entered();
+            tracing::warn!(shown = %text, text, error = &error as &dyn std::error::Error, "{text}");
+        });
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        let line = log.strip_suffix('\n').unwrap();
+        assert!(!line.contains(|c: char| c.is_control() || c == '\u{2028}'), "{line:?}");
+        assert_eq!(line.matches(r"é\nforged\r").count(), 5, "{line}");
     }
 }

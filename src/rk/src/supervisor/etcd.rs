@@ -1,7 +1,8 @@
 //! Serves the datastore's etcd-compatible API on a separate port, with mutual TLS. Enabled by `--etcd-listen`.
 //!
 //! Invariant: a client needs a certificate from the cluster CA with the group [`ETCD_CLIENTS`]. Being a cluster
-//! administrator is not enough, because direct datastore access bypasses the API server's checks.
+//! administrator is not enough, because direct datastore access bypasses the API server's checks. When a CA is
+//! removed, its clients' connections are closed.
 
 use super::certificate_files::ManagedCertificate;
 use crate::config::ServerConfig;
@@ -12,9 +13,10 @@ use jiff::Timestamp;
 use membership::https::set_keepalive;
 use pki::{Ca, Identity, KeyCert, Leaf, files};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::{RootCertStore, SupportedCipherSuite};
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::{CertificateDer, UnixTime};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -24,7 +26,7 @@ use storage::Store;
 use storage::etcd::{Config, Endpoint};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -63,7 +65,7 @@ pub(super) async fn start(
     config: &ServerConfig,
     listener: std::net::TcpListener,
     (store, thread): (&Store, &Handle),
-    ca: &Ca,
+    (ca, ca_changes): (&Ca, watch::Receiver<()>),
     serving: Arc<dyn ResolvesServerCert>,
 ) -> anyhow::Result<()> {
     let folder = cert_dir(config);
@@ -78,7 +80,7 @@ pub(super) async fn start(
     let door = Arc::new(EtcdListener {
         endpoint,
         thread: thread.clone(),
-        acceptor: acceptor(ca, serving, &config.cipher_suites)?,
+        tls: ClientAuth::new(ca, ca_changes, serving, &config.cipher_suites),
         handshakes: Semaphore::new(MAX_HANDSHAKES),
         clients: Semaphore::new(MAX_CLIENTS),
     });
@@ -104,22 +106,63 @@ pub(super) async fn start(
     Ok(())
 }
 
-fn acceptor(
-    ca: &Ca,
+/// Mutual TLS with the CAs that the cluster trusts at this moment.
+struct ClientAuth {
+    ca: Ca,
+    ca_changes: watch::Receiver<()>,
     serving: Arc<dyn ResolvesServerCert>,
-    suites: &[SupportedCipherSuite],
-) -> anyhow::Result<TlsAcceptor> {
-    let provider = Arc::new(CryptoProvider { cipher_suites: suites.to_vec(), ..ring::default_provider() });
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from(ca.cert_der().to_vec()))?;
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
-    let mut tls = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(serving);
-    // HTTP/1.1 is for the health and metrics endpoints.
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(tls)))
+    provider: Arc<CryptoProvider>,
+}
+
+impl ClientAuth {
+    fn new(
+        ca: &Ca,
+        ca_changes: watch::Receiver<()>,
+        serving: Arc<dyn ResolvesServerCert>,
+        suites: &[SupportedCipherSuite],
+    ) -> Self {
+        let provider = Arc::new(CryptoProvider { cipher_suites: suites.to_vec(), ..ring::default_provider() });
+        Self { ca: ca.clone(), ca_changes, serving, provider }
+    }
+
+    fn verifier(&self) -> anyhow::Result<Arc<dyn ClientCertVerifier>> {
+        let mut roots = RootCertStore::empty();
+        self.ca.trusted().into_iter().try_for_each(|certificate| roots.add(certificate))?;
+        Ok(WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.provider.clone()).build()?)
+    }
+
+    /// The acceptor for one connection.
+    fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
+        let mut tls = rustls::ServerConfig::builder_with_provider(self.provider.clone())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(self.verifier()?)
+            .with_cert_resolver(self.serving.clone());
+        // A resumed session would skip the verification of the client certificate.
+        tls.session_storage = Arc::new(NoServerSessionStorage {});
+        tls.send_tls13_tickets = 0;
+        // HTTP/1.1 is for the health and metrics endpoints.
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(TlsAcceptor::from(Arc::new(tls)))
+    }
+
+    fn verify(&self, chain: &[CertificateDer<'_>]) -> anyhow::Result<()> {
+        let (leaf, intermediates) = chain.split_first().context("the client sent no certificate")?;
+        self.verifier()?.verify_client_cert(leaf, intermediates, UnixTime::now())?;
+        Ok(())
+    }
+
+    /// Verifies a client's chain now, because the CAs may have changed during its handshake, and after each change.
+    async fn until_rejected(&self, chain: &[CertificateDer<'_>]) -> anyhow::Error {
+        let mut changes = self.ca_changes.clone();
+        loop {
+            if let Err(error) = self.verify(chain) {
+                return error;
+            }
+            if changes.changed().await.is_err() {
+                return anyhow!("the server is stopping");
+            }
+        }
+    }
 }
 
 /// Authenticates and serves etcd connections.
@@ -127,7 +170,7 @@ struct EtcdListener {
     endpoint: Endpoint,
     /// The datastore's runtime. Only authenticated connections reach it.
     thread: Handle,
-    acceptor: TlsAcceptor,
+    tls: ClientAuth,
     handshakes: Semaphore,
     clients: Semaphore,
 }
@@ -146,7 +189,7 @@ impl EtcdListener {
             .map_err(|_| anyhow!("too many concurrent TLS handshakes (limit {MAX_HANDSHAKES})"))?;
         connection.set_nodelay(true)?;
         set_keepalive(&connection)?;
-        let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(connection));
+        let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.acceptor()?.accept(connection));
         let stream = accepted.await.context("TLS handshake")??;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identity = certificate.and_then(|certificate| Identity::of_certificate(certificate));
@@ -165,7 +208,12 @@ impl EtcdListener {
         })?;
         let (socket, _) = stream.get_mut();
         *socket = reregister(socket).context("move the connection to the datastore's thread")?;
-        self.endpoint.serve(stream).await.context("serve")
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        tokio::select! {
+            biased;
+            error = self.tls.until_rejected(&chain) => Err(error.context("the client certificate is no longer valid")),
+            served = self.endpoint.serve(stream) => served.context("serve"),
+        }
     }
 }
 
@@ -183,7 +231,9 @@ mod tests {
     fn etcd_listener_uses_the_api_cipher_suites() {
         let ca = Ca::from_pem(&Ca::generate("rk-test", Timestamp::now()).unwrap()).unwrap();
         let suites = &ring::DEFAULT_CIPHER_SUITES[..1];
-        let acceptor = acceptor(&ca, Arc::new(ResolvesServerCertUsingSni::new()), suites).unwrap();
+        let tls = ClientAuth::new(&ca, watch::channel(()).1, Arc::new(ResolvesServerCertUsingSni::new()), suites);
+        let acceptor = tls.acceptor().unwrap();
         assert_eq!(acceptor.config().crypto_provider().cipher_suites, suites);
+        assert!(!acceptor.config().session_storage.can_cache() && !acceptor.config().ticketer.enabled());
     }
 }

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
 use ingress::controller::IngressServer;
 use ingress::table_delta::PATH as INGRESS_PATH;
-use membership::join::server::{JoinAuth, JoinService};
+use membership::join::server::JoinService;
 use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
 use membership::members::data_formats;
 use membership::members::join_api::{self, MembershipApi};
@@ -168,7 +168,7 @@ impl Routes {
         let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Ok(_room) = self.joining.try_acquire() else { return busy() };
-        join_response(self.joins.join(JoinAuth::new(authorization, user), &body).await)
+        join_response(self.joins.join_as(authorization, user, &body).await)
     }
 
     /// Lists, excludes and admits nodes.

@@ -254,7 +254,10 @@ impl Server {
         }
         if let Some(listener) = running.etcd_listener.take() {
             let (store, thread) = (&self.store, self.thread.handle());
-            etcd::start(config, listener, (store, thread), &self.ca, self.serving.clone()).await?;
+            // The CA may have been rotated while this server was down.
+            self.authority.catch_up();
+            let ca = (&self.ca, self.authority.changes());
+            etcd::start(config, listener, (store, thread), ca, self.serving.clone()).await?;
         }
         let local = self.local_address(config);
         progress.step(&format!("server ready at https://{local}, kubeconfig {}", config.kubeconfig.display()));

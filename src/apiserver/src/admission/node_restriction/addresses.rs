@@ -1,6 +1,6 @@
 //! Restricts the addresses that a node reports. Every host trusts them, so a new address must not belong to a pod or
-//! Service, whose traffic it would cut off. Another node's address is allowed, because hosts behind NAT often share
-//! one.
+//! Service, whose traffic it would cut off, or be the API server's virtual IP. Another node's address is allowed,
+//! because hosts behind NAT often share one.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use super::{AdmissionContext, AdmissionOperation};
 use crate::{
     admission::{
         compiled_cache::CompiledCache,
-        external_addresses::{external_ips, load_balancer_ips},
+        external_addresses::{external_ips, load_balancer_ips, virtual_ip},
         reserved_ports::address_source,
     },
     state::alloc::service_cidrs,
@@ -71,6 +71,9 @@ pub(super) fn denial_reason(review: &AdmissionContext<'_>, object: Option<&Value
     }
     if object.is_some_and(|node| addresses(node).len() > MAX_ADDRESSES) {
         return Ok(Some(format!("a node cannot report more than {MAX_ADDRESSES} IP addresses")));
+    }
+    if let Some(ip) = virtual_ip(review)?.filter(|ip| fresh.contains(ip)) {
+        return Ok(Some(format!("a node cannot have the address {ip}, which is the API server's virtual IP")));
     }
     let mut taken = service_cidrs::all(review.api)?;
     taken.extend(review.api.reserved_networks.current(review)?);
