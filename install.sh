@@ -545,8 +545,8 @@ is_older() { # VERSION VERSION
 }
 
 # A signature does not show which release was requested, so a mirror could serve an older signed release.
-check_version() {
-    version=$(version_of "$staging/rk")
+check_version() { # VERSION
+    version=$1
     requested=${INSTALL_RK_VERSION:-}
     requested=${requested#v}
     case "$requested" in
@@ -591,8 +591,12 @@ download() {
         abort "$from/rk-$arch is built for another architecture than this machine's ($(uname -m))"
     fi
     chmod 755 "$staging/rk"
+    # The name of the package in the checksum file gives the version, so an unwanted release is refused before it runs.
+    listed=$(sed -n 's/^[0-9a-f]\{64\} [ *]rk_\([^_]*\)_[^_]*\.deb$/\1/p' "$staging/sums")
+    [ -z "$listed" ] || check_version "$listed"
     check_runs "$staging/rk" "rk-$arch"
-    check_version
+    actual=$(version_of "$staging/rk")
+    { [ -n "$listed" ] && [ "$listed" = "$actual" ]; } || check_version "$actual"
     error=$(sync "$staging/rk" 2>&1) || abort "cannot write to $BIN_DIR: ${error##*: }"
     executable=$staging/rk
     if [ -f "$BIN_DIR/rk" ] && [ "$(sha256 "$BIN_DIR/rk")" != "$got" ]; then

@@ -18,6 +18,8 @@ mod pods;
 mod replacements;
 mod report;
 mod servers;
+mod snapshots;
+mod versions;
 mod volumes;
 mod webhooks;
 mod workloads;
@@ -129,6 +131,7 @@ async fn cluster(config: Kubeconfig, machine: &LocalMachine, within: SignedDurat
         nodes_and_pods(api, machine).boxed_local(),
         independent.boxed_local(),
         certificates.boxed_local(),
+        snapshots::check(api).map(|check| vec![check]).boxed_local(),
         operations::checks(api).boxed_local(),
     ];
     join_all(groups).await.into_iter().flatten().collect()
@@ -139,8 +142,9 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
     let all = ListParams::default();
     let list_nodes = async {
         let list = api.deadline.limit(Api::<Node>::all(api.client.clone()).list(&all)).await?;
-        let reports = nodes::collect(list.iter().map(|node| nodes::query(api, node))).await;
-        Ok::<_, Failure>((list, reports))
+        let reports = nodes::collect(list.iter().map(|node| nodes::query(api, node)));
+        let (reports, versions) = join(reports, versions::check(api, &list)).await;
+        Ok::<_, Failure>((list, reports, versions))
     };
     let list_pods = async {
         let pod_api = Api::<Pod>::all(api.client.clone());
@@ -159,9 +163,10 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
         (pods, [balancers, Check::of("replaced components", replaced)])
     };
     let (listed, (pods, others)) = join(Box::pin(list_nodes), Box::pin(list_pods)).await;
-    let reports = listed.as_ref().map(|(_, reports)| reports.as_slice());
-    let mut checks = vec![nodes::conditions(listed.as_ref().map(|(list, _)| list.as_slice()))];
+    let reports = listed.as_ref().map(|(_, reports, _)| reports.as_slice());
+    let mut checks = vec![nodes::conditions(listed.as_ref().map(|(list, ..)| list.as_slice()))];
     checks.extend(nodes::checks(reports, pods.as_deref(), machine.memory()));
     checks.extend(others);
+    checks.extend(listed.ok().and_then(|(.., versions)| versions));
     checks
 }

@@ -15,6 +15,7 @@ pub mod save_api;
 mod schedule;
 pub(crate) mod settings;
 mod snapshotter;
+mod status;
 
 pub use restore::other_servers_warning;
 pub use settings::SnapshotSettings;

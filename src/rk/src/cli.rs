@@ -40,6 +40,7 @@ use crate::process::logging;
 use crate::supervisor;
 use anyhow::Context as _;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use futures::future::LocalBoxFuture;
 use host::ExitAction;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -156,6 +157,14 @@ pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
     Ok(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command)
 }
 
+/// Call it with a valid configuration, so that an error in the flags does not count as a crash of a new version.
+async fn run_service(
+    data_dir: PathBuf,
+    service: LocalBoxFuture<'_, anyhow::Result<ExitAction>>,
+) -> anyhow::Result<ExitAction> {
+    Box::pin(upgrade::machine::with_probation(&data_dir, service)).await
+}
+
 impl Command {
     pub(crate) async fn run(self) -> anyhow::Result<ExitAction> {
         if !matches!(self, Self::Server(_) | Self::Agent(_)) {
@@ -169,14 +178,18 @@ impl Command {
                 }
                 config::k3s::warn_about_k3s_variables();
                 if args.witness {
-                    return Box::pin(supervisor::witness::run(config::witness::WitnessConfig::resolve(*args)?)).await;
+                    let config = config::witness::WitnessConfig::resolve(*args)?;
+                    return run_service(config.options.data_dir.clone(), Box::pin(supervisor::witness::run(config)))
+                        .await;
                 }
-                return Box::pin(supervisor::server::run(ServerConfig::resolve(*args)?)).await;
+                let config = ServerConfig::resolve(*args)?;
+                return run_service(config.data_dir.clone(), Box::pin(supervisor::server::run(config))).await;
             }
             Self::Agent(args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
                 config::k3s::warn_about_k3s_variables();
-                return Box::pin(supervisor::agent::run(AgentConfig::resolve(*args)?)).await;
+                let config = AgentConfig::resolve(*args)?;
+                return run_service(config.node.data_dir.clone(), Box::pin(supervisor::agent::run(config))).await;
             }
             Self::Status(args) => return Box::pin(admin::status::run(args.into())).await,
             Self::Top(args) => Box::pin(admin::top::run(args.into())).await?,

@@ -2,15 +2,18 @@
 //!
 //! A verified executable is staged beside the installed one. The old executable then runs it once, as a trial, and
 //! installs it only if it reports that it is healthy. The installed executable is not touched before that, so a crash
-//! or a power cut at any step leaves a machine that starts.
+//! or a power cut at any step leaves a machine that starts. If it crash-loops soon after that, it is rolled back too.
 
 mod installation;
+mod probation;
 mod probe;
 mod release;
 mod restart;
 mod watchdog;
 
 pub use membership::members::data_formats::in_use as formats_in_use;
+#[doc(hidden)]
+pub use probation::with_probation;
 pub use probe::{PROTOCOL, Probe, check_formats, check_skew, version};
 pub use release::{
     ARCHITECTURES, MAX_CHECKSUM_BYTES, MAX_EXECUTABLE_BYTES, SignedChecksums, architecture, check_free_space,
@@ -178,6 +181,11 @@ impl Machine {
         release::check_size(size)?;
         self.preflight(size).await?;
         let sha256 = release.verify(self.release_key(), architecture())?;
+        if let Some(signed) = release.version() {
+            // The probe runs the executable as root, and an old release may have known vulnerabilities.
+            check_version(signed, version)?;
+            check_skew(&Probe::own(), &Probe { version: signed.to_owned(), ..Probe::own() })?;
+        }
         let file = self.new_staged_file().await?;
         download(body, size, &file.path).await?;
         let (path, expected) = (file.path.clone(), sha256.clone());
@@ -222,12 +230,9 @@ impl Machine {
             .with_context(|| format!("cannot write to {}", self.inner.installation.directory().display()))
     }
 
-    /// A signature does not show which version was requested, so the version is compared too.
     fn accept(&self, staged: Staged, version: Option<&str>) -> anyhow::Result<Staged> {
         let probe = &staged.executable.probe;
-        if let Some(requested) = version.filter(|requested| requested.trim_start_matches('v') != probe.version) {
-            bail!("the executable is version {}, not the requested version {requested}", probe.version);
-        }
+        check_version(&probe.version, version)?;
         self.check_target(probe)?;
         Ok(staged)
     }
@@ -294,6 +299,13 @@ impl Machine {
     pub fn outcome(&self) -> Option<Outcome> {
         self.inner.record.as_ref().filter(|record| record.finished).map(|record| record.outcome.clone())
     }
+}
+
+fn check_version(actual: &str, requested: Option<&str>) -> anyhow::Result<()> {
+    if let Some(requested) = requested.filter(|requested| requested.trim_start_matches('v') != actual) {
+        bail!("the executable is version {actual}, not the requested version {requested}");
+    }
+    Ok(())
 }
 
 async fn identify(path: &Path) -> anyhow::Result<Executable> {
@@ -412,5 +424,22 @@ pub(crate) mod tests {
         machine.stage_previous(Some(&staged.executable.sha256), None).await.unwrap();
         data_formats::record(&machine.inner.installation.data_dir, data_formats::SECRETS_ENCRYPTION, true).unwrap();
         assert!(refusal(None).await.contains("rk secrets-encrypt disable"));
+    }
+
+    #[tokio::test]
+    async fn a_signed_executable_of_another_version_never_runs() {
+        let Some(fixture) = Fixture::new().await else { return };
+        let (marker, own) = (fixture.directory.path().join("ran"), version());
+        let script = [script(&Probe::own()), format!("touch {}\n", marker.display()).into()].concat();
+        let stage = async |signed: &str, requested: &str| {
+            let release = fixture.signer.sign_with(&script, &format!("rk_{signed}_amd64.deb"));
+            fixture.machine.stage(&release, Some(requested), script.len() as u64, &script[..]).await
+        };
+        let error = stage("0.1.0-rc.1", &own).await.unwrap_err().to_string();
+        assert!(error.contains("is version 0.1.0-rc.1, not the requested"), "{error}");
+        assert!(stage("0.0.1", "0.0.1").await.unwrap_err().to_string().contains("one minor version"));
+        assert!(!marker.exists());
+        stage(&own, &own).await.unwrap();
+        assert!(marker.exists());
     }
 }

@@ -161,7 +161,7 @@ async fn serve_connection(
     record: Arc<Mutex<Record>>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let handle = service_fn(move |request: Request<Incoming>| {
-        let (service, wrong) = (service.clone(), injected_fault(&record, &request).or_else(|| absent(&request)));
+        let (service, wrong) = (service.clone(), injected_fault(&record, &request).or_else(|| invalid(&request)));
         async move {
             match wrong {
                 None => hyper::service::Service::call(&service, request).await.map_err(|error| format!("{error:?}")),
@@ -174,6 +174,8 @@ async fn serve_connection(
                     }
                     let (code, message) = match status {
                         StatusCode::NOT_FOUND => ("NoSuchBucket", "The specified bucket does not exist"),
+                        StatusCode::BAD_REQUEST => ("RequestTimeout", "the upload has stalled"),
+                        StatusCode::PRECONDITION_REQUIRED => ("InvalidRequest", "Object Lock needs Content-MD5"),
                         _ => ("Told", "told to fail"),
                     };
                     let text = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
@@ -202,8 +204,11 @@ fn injected_fault(record: &Mutex<Record>, request: &Request<Incoming>) -> Option
 }
 
 /// Rejects a path-style request for an unknown bucket. The underlying server would create the bucket, which real
-/// services do not.
-fn absent(request: &Request<Incoming>) -> Option<How> {
+/// services do not. Like a bucket with Object Lock, it also rejects an upload without a checksum.
+fn invalid(request: &Request<Incoming>) -> Option<How> {
+    if request.method() == Method::PUT && !request.headers().contains_key("content-md5") {
+        return Some(How::Refuse(StatusCode::PRECONDITION_REQUIRED));
+    }
     let by_name =
         request.headers().get(header::HOST).is_some_and(|host| host.as_bytes().starts_with(BUCKET.as_bytes()));
     let bucket = request.uri().path().split('/').nth(1);

@@ -272,7 +272,7 @@ fn scheduled_snapshots_follow_changes_and_keep_the_newest() {
     }
     let _turn = beside_others();
     let flags = ["--disable-agent", "--snapshot-interval=1s", "--snapshot-retention=2", "-v"];
-    let cluster = Cluster::start(&flags);
+    let mut cluster = Cluster::start(&flags);
     let newest = || list(&cluster.server).first().and_then(|entry| entry["name"].as_str().map(str::to_owned));
     let mut last = None;
     for number in 0..4 {
@@ -291,6 +291,30 @@ fn scheduled_snapshots_follow_changes_and_keep_the_newest() {
         let log = cluster.server.log();
         if log.contains("skipping the scheduled snapshot: nothing has changed") { Ok(()) } else { Err(log) }
     });
+
+    // `rk status` reports a failing upload until an attempt succeeds.
+    let wait_for_status = |server: &Server, is_failing: bool| {
+        rk_tests::until("the status has the last result", TIMEOUT, || {
+            let mut status = server.rk(&["status", "-o=json"]);
+            let report = output(status.env("KUBECONFIG", server.kubeconfig()), None).expect("run rk status").stdout;
+            let report: Value = serde_json::from_slice(&report).expect("the status is JSON");
+            let checks = report["checks"].as_array().expect("a list");
+            let result = checks.iter().find(|check| check["check"] == "snapshots").map(|check| &check["result"]);
+            let has_cause = report["findings"].to_string().contains("the upload to S3 failed");
+            let expected = if is_failing { "problem" } else { "ok" };
+            if result.is_some_and(|result| result == expected) && has_cause == is_failing {
+                Ok(())
+            } else {
+                Err(report.to_string())
+            }
+        });
+    };
+    let s3 = "--s3 --s3-bucket=b --s3-endpoint=127.0.0.1:1 --s3-insecure --s3-access-key=a --s3-secret-key=s";
+    restart(&mut cluster, |server| s3.split(' ').for_each(|flag| server.set_flag(flag)));
+    cluster.kubectl(|kubectl| kubectl.ok(&["create", "configmap", "not-uploaded"]));
+    wait_for_status(&cluster.server, true);
+    restart(&mut cluster, |server| server.drop_flags("--s3"));
+    wait_for_status(&cluster.server, false);
 }
 
 #[test]

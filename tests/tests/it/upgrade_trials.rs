@@ -1,4 +1,4 @@
-//! A machine whose new executable fails its trial returns to the old one, and its pods keep running.
+//! A machine whose new executable fails its trial or crash-loops after it returns to the old one, and its pods keep running.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -169,6 +169,17 @@ fn only_a_healthy_executable_is_installed() {
     assert_eq!(probe(&site.executable.with_extension("previous"))["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(site.container(), container);
     assert_eq!(site.run_pod("after"), "1024\n");
+
+    // The installed version crash-loops, and there is no other server to notice that.
+    for _ in 0..3 {
+        site.cluster.api_answers();
+        site.cluster.server.stop(Signal::SIGKILL);
+        site.cluster.server.start_executable(&site.service);
+    }
+    let phase = ["get", "upgradeplan", "cluster", "-o=jsonpath={.status.phase}"];
+    site.cluster.kubectl(|kubectl| kubectl.until(ROLLOUT, &phase, |phase| phase == "Failed"));
+    site.assert_rolled_back("crashed 3 times after it was installed");
+    assert_eq!(site.container(), container);
 
     // The server has recorded that it encrypts, and does not start with a format of a newer version.
     let formats = site.cluster.server.data_dir().join("server/formats");

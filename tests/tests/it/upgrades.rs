@@ -175,7 +175,11 @@ fn upgrade_and_rollback_restart_no_pod_and_fail_no_request() {
 
     // The rollout does not depend on the command.
     fleet.upgrade(&["rollback", "--min-ready=0s", "--no-wait"], true);
-    fleet.wait_for_status(&format!("Succeeded: 4 of 4 machines run rk {}", old[0]));
+    let text = fleet.wait_for_status(&format!("Succeeded: 4 of 4 machines run rk {}", old[0]));
+    assert_contains(
+        &text,
+        &format!("Snapshot from before the upgrade: {snapshot}\nSnapshot from before the rollback: "),
+    );
     assert_eq!(fleet.installed(), old);
     assert_eq!(fleet.kubectl(&["get", "pods", PODS]), pods);
     for client in &clients {

@@ -10,15 +10,22 @@ use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use rustic_core::repofile::KeyFile;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Short reads from S3 fetch a block of this size, because the blobs of one directory are close together.
 const BLOCK_BYTES: u64 = 1 << 20;
 /// The limit for the blocks, index files and snapshot files that were read from S3.
 const CACHE_BYTES: usize = 32 << 20;
-/// The limit for the memory that a key's scrypt parameters demand. rk's own keys need 128 MiB.
-const MAX_SCRYPT_BYTES: u128 = 1 << 30;
+/// Key files are not authenticated, so their cost is limited. This is the memory that rk's own keys need. restic's
+/// need at most half of it.
+const MAX_SCRYPT_BYTES: u64 = 128 << 20;
+/// The limit for all keys that are tried, in bytes of memory times passes: that of 32 keys of rk. restic chooses the
+/// passes of a key so that they take half a second.
+const MAX_SCRYPT_WORK: u64 = 4 << 30;
+/// Each key counts at least this much, which limits their number.
+const MIN_SCRYPT_WORK: u64 = 32 << 20;
+const MAX_KEY_FILE_BYTES: usize = 16 << 10;
 
 pub(super) struct Backend {
     pub(super) store: Arc<Store>,
@@ -28,6 +35,8 @@ pub(super) struct Backend {
     failure: Mutex<Option<anyhow::Error>>,
     /// File IDs, block numbers and contents. The most recently used entry is first.
     cache: Mutex<VecDeque<(Id, Option<u64>, Bytes)>>,
+    /// The [`scrypt_work`] of each key file that was read.
+    tried_keys: Mutex<BTreeMap<Id, u64>>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -36,8 +45,8 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Backend {
     pub(super) fn new(store: Store, location: String) -> Self {
-        let (held, failure, cache) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Self { store: Arc::new(store), location, lock: OnceLock::new(), held, failure, cache }
+        let (held, failure, cache, tried_keys) = Default::default();
+        Self { store: Arc::new(store), location, lock: OnceLock::new(), held, failure, cache, tried_keys }
     }
 
     /// Writes the held file of this type, and drops the other held files of the type. Returns the file's ID. If there
@@ -117,9 +126,14 @@ impl Backend {
         let damaged = || format!("the repository file {} is damaged", store::file_name(tpe.dirname(), id));
         ensure!(tpe == FileType::Config || store::id_of(&content) == *id, damaged());
         if tpe == FileType::Key {
-            let KeyFile { n, r, p, .. } = serde_json::from_slice(&content).with_context(damaged)?;
-            let memory = 128 * u128::from(n) * u128::from(r);
-            ensure!((1..=MAX_SCRYPT_BYTES).contains(&memory) && p <= 256, "{}: invalid scrypt parameters", damaged());
+            let work = scrypt_work(&content).with_context(damaged)?;
+            let mut tried = locked(&self.tried_keys);
+            tried.insert(*id, work);
+            ensure!(
+                tried.values().sum::<u64>() <= MAX_SCRYPT_WORK,
+                "the repository's keys take too long to try: remove the unknown files from its directory {}",
+                store::KEYS
+            );
         }
         Ok(content)
     }
@@ -138,6 +152,18 @@ impl Backend {
         ensure!(is_complete, "the repository file {} is truncated", store::file_name(tpe.dirname(), id));
         Ok(content)
     }
+}
+
+/// The cost of trying a password with a key file.
+fn scrypt_work(content: &[u8]) -> anyhow::Result<u64> {
+    ensure!(content.len() <= MAX_KEY_FILE_BYTES, "it is too large for a key");
+    let KeyFile { n, r, p, .. } = serde_json::from_slice(content)?;
+    let invalid = || format!("its scrypt parameters N={n}, r={r}, p={p} are not valid or cost too much");
+    ensure!(n > 1 && (1..=32).contains(&r) && (1..=256).contains(&p), invalid());
+    let memory = 128 * u64::from(n) * u64::from(r);
+    let work = memory * u64::from(p);
+    ensure!(memory <= MAX_SCRYPT_BYTES && work <= MAX_SCRYPT_WORK / 2, invalid());
+    Ok(work.max(MIN_SCRYPT_WORK))
 }
 
 impl ReadBackend for Backend {
@@ -240,7 +266,34 @@ mod tests {
         let key = Bytes::from_static(br#"{"kdf":"scrypt","N":1073741824,"r":8,"p":1,"data":"","salt":""}"#);
         for (id, expected) in [(Id::random(), "is damaged"), (store::id_of(&key), "scrypt parameters")] {
             backend.store.write(&store::file_name(store::KEYS, &id), key.clone()).unwrap();
-            assert!(backend.read_whole(FileType::Key, &id).unwrap_err().to_string().contains(expected));
+            assert!(format!("{:#}", backend.read_whole(FileType::Key, &id).unwrap_err()).contains(expected));
         }
+    }
+
+    fn key(n: u32, r: u32, p: u32, user: &str) -> Bytes {
+        format!(r#"{{"username":"{user}","kdf":"scrypt","N":{n},"r":{r},"p":{p},"data":"","salt":""}}"#).into()
+    }
+
+    #[test]
+    fn accepts_the_keys_of_rk_and_restic_but_no_costly_key() {
+        for (n, r, p) in [(1 << 17, 8, 1), (1 << 15, 8, 6), (1 << 15, 8, 40), (1 << 16, 8, 1), (1 << 19, 1, 1)] {
+            scrypt_work(&key(n, r, p, "")).unwrap();
+        }
+        for (n, r, p) in [(1 << 20, 8, 1), (1 << 17, 8, 256), (2, 1 << 19, 1), (0, 8, 1), (u32::MAX, 32, 256)] {
+            assert!(scrypt_work(&key(n, r, p, "")).is_err(), "{n} {r} {p}");
+        }
+        assert!(scrypt_work(&key(2, 1, 1, &"x".repeat(MAX_KEY_FILE_BYTES))).is_err());
+    }
+
+    #[test]
+    fn limits_the_cost_of_all_keys_together() {
+        let directory = tempfile::tempdir().unwrap();
+        let backend = backend(&directory);
+        let is_read = |user: &u32| {
+            let key = key(1 << 17, 8, 1, &user.to_string());
+            backend.store.write(&store::file_name(store::KEYS, &store::id_of(&key)), key.clone()).unwrap();
+            (0..2).all(|_| backend.read_whole(FileType::Key, &store::id_of(&key)).is_ok())
+        };
+        assert_eq!((0..40).take_while(is_read).count(), 32);
     }
 }

@@ -4,20 +4,21 @@
 //! no empty, `.` or `..` segments.
 
 mod keys;
+mod retry;
+mod stall;
 mod transport;
+mod xml;
 
 use super::catalog::{self, SnapshotEntry, SnapshotState};
 use super::settings::S3Settings;
 use anyhow::{Context, ensure};
 use http::Method;
 use rusty_s3::S3Action;
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use std::path::Path;
 use std::time::Duration;
 use storage::archive;
 use tokio::fs::File;
-use tokio::io::AsyncWriteExt;
-use transport::{S3Transport, Upload};
+use transport::{CONTENT_MD5, Content, S3ErrorResponse, S3Transport};
 
 /// The validity of a signed URL. Each attempt signs a new one.
 const SIGNED_URL_TTL: Duration = Duration::from_secs(3600);
@@ -68,22 +69,20 @@ impl S3Bucket {
 
     async fn put(&self, key: &str, path: &Path, size: u64) -> anyhow::Result<()> {
         let S3Settings { bucket, credentials, .. } = &self.settings;
-        let upload = Upload { path, from: 0, size };
-        let sign = || bucket.put_object(Some(credentials), key).sign(SIGNED_URL_TTL);
-        self.exchange.send(Method::PUT, sign, Some(upload)).await.map(drop)
+        let content = Content::file(path, 0..size).await?;
+        let sign = || sign_upload(bucket.put_object(Some(credentials), key), &content);
+        self.exchange.send(Method::PUT, sign, &content).await.map(drop)
     }
 
     async fn put_parts(&self, key: &str, path: &Path, size: u64) -> anyhow::Result<()> {
         let S3Settings { bucket, credentials, .. } = &self.settings;
         let sign = || bucket.create_multipart_upload(Some(credentials), key).sign(SIGNED_URL_TTL);
-        let answer = self.exchange.text(Method::POST, sign, None).await?;
-        let begun = CreateMultipartUpload::parse_response(&answer).map_err(anyhow::Error::msg);
-        let begun = begun.context("cannot parse the S3 response to CreateMultipartUpload")?;
-        let outcome = self.finish_parts(key, begun.upload_id(), path, size).await;
+        let id = xml::upload_id(self.exchange.send(Method::POST, sign, &Content::default()).await?.body())?;
+        let outcome = self.finish_parts(key, &id, path, size).await;
         if outcome.is_err() {
             // Abandoned parts are billed, so abort the upload.
-            let sign = || bucket.abort_multipart_upload(Some(credentials), key, begun.upload_id()).sign(SIGNED_URL_TTL);
-            if let Err(error) = self.exchange.send(Method::DELETE, sign, None).await {
+            let sign = || bucket.abort_multipart_upload(Some(credentials), key, &id).sign(SIGNED_URL_TTL);
+            if let Err(error) = self.exchange.send(Method::DELETE, sign, &Content::default()).await {
                 tracing::warn!(
                     place = self.display_url(key),
                     error = format!("{error:#}"),
@@ -99,20 +98,17 @@ impl S3Bucket {
         let part = self.settings.part_size.max(size.div_ceil(MAX_PARTS));
         let mut tags = Vec::new();
         for (number, from) in (1u16..).zip((0..size).step_by(usize::try_from(part)?)) {
-            let upload = Upload { path, from, size: part.min(size - from) };
-            let sign = || bucket.upload_part(Some(credentials), key, number, id).sign(SIGNED_URL_TTL);
-            let answer = self.exchange.send(Method::PUT, sign, Some(upload)).await?;
+            let content = Content::file(path, from..size.min(from + part)).await?;
+            let sign = || sign_upload(bucket.upload_part(Some(credentials), key, number, id), &content);
+            let answer = self.exchange.send(Method::PUT, sign, &content).await?;
             let tag = answer.headers().get(http::header::ETAG).and_then(|tag| tag.to_str().ok());
             tags.push(tag.context("S3 returned no ETag for an uploaded part")?.to_owned());
         }
         let tags = || tags.iter().map(String::as_str);
         let sign = || bucket.complete_multipart_upload(Some(credentials), key, id, tags()).sign(SIGNED_URL_TTL);
         let body = bucket.complete_multipart_upload(Some(credentials), key, id, tags()).body();
-        let answer = self.exchange.text(Method::POST, sign, Some(body)).await?;
-        // S3 may return an error document with status 200.
-        let failed = transport::explanation(&answer);
-        ensure!(failed.is_none(), "S3 could not complete the multipart upload: {}", failed.unwrap_or_default());
-        Ok(())
+        let completed = self.exchange.send(Method::POST, sign, &Content::text(body)).await;
+        completed.map(drop).context("S3 could not complete the multipart upload")
     }
 
     /// Downloads an object to a file. An interrupted attempt restarts from the beginning.
@@ -120,10 +116,9 @@ impl S3Bucket {
         let S3Settings { bucket, credentials, .. } = &self.settings;
         ensure!(is_key(key), "{key:?} is not a valid S3 key for a snapshot");
         let sign = || bucket.get_object(Some(credentials), key).sign(SIGNED_URL_TTL);
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(target).await?;
-        let fetched = self.exchange.fetch(sign, &mut file).await;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(target).await?;
+        let fetched = self.exchange.fetch(sign, &file).await;
         fetched.with_context(|| format!("download {}", self.display_url(key)))?;
-        file.flush().await.context("write the download")?;
         file.sync_all().await.context("write the download")
     }
 
@@ -146,7 +141,7 @@ impl S3Bucket {
                 if name.is_empty() || name.contains('/') {
                     continue;
                 }
-                let state = self.read_state(&object.key, object.size.unwrap_or(0)).await;
+                let state = self.read_state(&object.key, object.size.unwrap_or(0)).await?;
                 let (name, location) = (name.to_owned(), self.display_url(&object.key));
                 entries.push(SnapshotEntry { name, location, size: object.size.unwrap_or(0), state });
             }
@@ -172,28 +167,28 @@ impl S3Bucket {
             }
             list.sign(SIGNED_URL_TTL)
         };
-        let answer = self.exchange.text(Method::GET, sign, None).await?;
-        let page = ListObjectsV2::parse_response(&answer).map_err(anyhow::Error::msg);
-        page.context("cannot parse the S3 object listing")
+        xml::listing(self.exchange.send(Method::GET, sign, &Content::default()).await?.body())
     }
 
-    async fn read_state(&self, key: &str, size: u64) -> SnapshotState {
+    /// Fails if the endpoint is unavailable, which says nothing about the object.
+    async fn read_state(&self, key: &str, size: u64) -> anyhow::Result<SnapshotState> {
         let S3Settings { bucket, credentials, .. } = &self.settings;
         if !is_key(key) || size == 0 {
-            return SnapshotState::Bad { error: "the object is not an rk snapshot".to_owned() };
+            return Ok(SnapshotState::Bad { error: "the object is not an rk snapshot".to_owned() });
         }
         let sign = || bucket.get_object(Some(credentials), key).sign(SIGNED_URL_TTL);
         let head = async {
-            let head = self.exchange.fetch_prefix(sign, HEADER_PREFETCH_BYTES).await?;
+            let head = self.exchange.get(sign, Some(0..HEADER_PREFETCH_BYTES), HEADER_PREFETCH_BYTES).await?;
             match archive::head_bytes(&head) {
-                Some(all) if all > head.len() as u64 => self.exchange.fetch_prefix(sign, all).await,
+                Some(all) if all > head.len() as u64 => self.exchange.get(sign, Some(0..all), all).await,
                 _ => Ok(head),
             }
         };
-        match head.await {
+        Ok(match head.await {
             Ok(head) => SnapshotState::from_result(archive::describe_bytes(Path::new(&self.display_url(key)), &head)),
-            Err(error) => SnapshotState::Bad { error: format!("{error:#}") },
-        }
+            Err(error) if error.is::<S3ErrorResponse>() => SnapshotState::Bad { error: format!("{error:#}") },
+            Err(error) => return Err(error.context(format!("read {}", self.display_url(key)))),
+        })
     }
 
     /// Removes all but the newest `keep` snapshots with this node and base name, and returns the removed names.
@@ -212,9 +207,22 @@ impl S3Bucket {
         let S3Settings { bucket, credentials, .. } = &self.settings;
         let key = self.key(name)?;
         let sign = || bucket.delete_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
-        let deleted = self.exchange.send(Method::DELETE, sign, None).await;
-        deleted.map(drop).with_context(|| format!("delete {}", self.display_url(&key)))
+        match self.exchange.send(Method::DELETE, sign, &Content::default()).await {
+            // Unlike Amazon S3, Google Cloud Storage reports a missing object.
+            Err(error) if error.downcast_ref().is_some_and(|error: &S3ErrorResponse| error.code() == "NoSuchKey") => {
+                Ok(())
+            }
+            deleted => deleted.map(drop).with_context(|| format!("delete {}", self.display_url(&key))),
+        }
     }
+}
+
+/// The signature covers the checksum, and so the content.
+fn sign_upload<'a>(mut action: impl S3Action<'a>, content: &Content<'_>) -> url::Url {
+    if let Some(md5) = &content.md5 {
+        action.headers_mut().insert(CONTENT_MD5, md5.clone());
+    }
+    action.sign(SIGNED_URL_TTL)
 }
 
 /// Whether the key can be represented in a URL path.

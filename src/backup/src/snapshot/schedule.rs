@@ -7,6 +7,7 @@ use super::catalog::{self, SnapshotEntry, SnapshotInfo};
 use super::s3::S3Bucket;
 use super::settings::S3Settings;
 use super::snapshotter::{BASE, SavedSnapshot, Snapshotter};
+use super::status;
 use anyhow::Context;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -23,25 +24,36 @@ const STARTUP_DELAY: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 impl Snapshotter {
-    /// Takes snapshots until `stop`. `client` is used to read the S3 settings Secret.
+    /// Takes snapshots until `stop`. `client` reads the S3 settings Secret and records failures.
     pub async fn run_schedule(self, client: Client, stop: CancellationToken) {
-        let Some(schedule) = self.settings().schedule else { return };
+        let Some(has_failed) = stop.run_until_cancelled(Box::pin(status::has_failed(&client, self.node()))).await
+        else {
+            return;
+        };
+        let Some(schedule) = self.settings().schedule else {
+            if has_failed {
+                stop.run_until_cancelled(Box::pin(status::record(&client, self.node(), None))).await;
+            }
+            return;
+        };
         let next = |age: Duration| wait(&schedule, age, Timestamp::now(), &TimeZone::system());
-        let mut due = Instant::now() + first_wait(next(Duration::ZERO), self.age().await.map(next));
+        // The restart may have fixed the cause of a failure.
+        let left = if has_failed { Some(Duration::ZERO) } else { self.age().await.map(next) };
+        let mut due = Instant::now() + first_wait(next(Duration::ZERO), left);
         let mut pending = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep_until(due) => {}
             }
-            let wait = match self.run_once(&client, &mut pending).await {
-                Ok(()) => next(Duration::ZERO),
-                Err(error) => {
-                    tracing::error!(error = format!("{error:#}"), "the scheduled datastore snapshot failed");
-                    next(Duration::ZERO).min(RETRY_DELAY)
-                }
-            };
+            let failure = self.run_once(&client, &mut pending).await.err().map(|error| format!("{error:#}"));
+            let mut wait = next(Duration::ZERO);
+            if let Some(error) = &failure {
+                tracing::error!(error, "the scheduled datastore snapshot failed");
+                wait = wait.min(RETRY_DELAY);
+            }
             due = Instant::now() + wait;
+            stop.run_until_cancelled(Box::pin(status::record(&client, self.node(), failure.as_deref()))).await;
         }
     }
 

@@ -21,6 +21,7 @@ pub struct SnapshotSettings {
     pub(super) s3: Option<S3Source>,
 }
 
+const AMAZON_ENDPOINT: &str = "s3.amazonaws.com";
 /// The part sizes that S3 accepts. The last part may be smaller.
 const PART_SIZES: std::ops::RangeInclusive<u64> = (5 << 20)..=(5 << 30);
 
@@ -126,22 +127,23 @@ impl S3Settings {
         let bucket = bucket.or(s3_bucket).context("--s3 needs --s3-bucket")?;
         let keys = [s3_access_key, s3_secret_key, s3_session_token];
         let credentials = credentials(keys, |name| std::env::var(name).ok())?;
-        let amazon = format!("s3.{s3_region}.amazonaws.com");
-        let host = s3_endpoint.as_deref().unwrap_or(&amazon);
+        let host = s3_endpoint.as_deref().unwrap_or(AMAZON_ENDPOINT);
         let host = host.trim_start_matches("https://").trim_end_matches('/');
         let scheme = if s3_insecure { "http" } else { "https" };
-        let endpoint = format!("{scheme}://{}", host.trim_start_matches("http://"));
+        let endpoint = format!("{scheme}://{}", regional(host.trim_start_matches("http://"), &s3_region));
         ensure!(
             s3_insecure || !host.starts_with("http://"),
             "--s3-endpoint {host:?} is plain HTTP, which would send the snapshot unencrypted: use HTTPS, or \
              allow it with --s3-insecure"
         );
         let malformed = || format!("--s3-endpoint {host:?} must look like HOST or HOST:PORT");
-        let endpoint = endpoint.parse().ok().with_context(malformed)?;
+        let endpoint: url::Url = endpoint.parse().ok().with_context(malformed)?;
+        let is_amazon =
+            endpoint.host_str().is_some_and(|host| host.trim_end_matches(".cn").ends_with(".amazonaws.com"));
         let style = match s3_bucket_lookup {
             // Self-hosted services rarely have wildcard DNS, and wildcard certificates do not cover bucket names with
             // dots.
-            BucketLookup::Auto if host.ends_with(".amazonaws.com") && !bucket.contains('.') => UrlStyle::VirtualHost,
+            BucketLookup::Auto if is_amazon && !bucket.contains('.') => UrlStyle::VirtualHost,
             BucketLookup::Dns => UrlStyle::VirtualHost,
             BucketLookup::Auto | BucketLookup::Path => UrlStyle::Path,
         };
@@ -166,6 +168,14 @@ impl S3Settings {
             timeout: timeout.with_context(|| format!("--s3-timeout {s3_timeout:?} must look like 5m"))?,
         })
     }
+}
+
+/// Replaces Amazon's global endpoint, which redirects or refuses requests for most regions, with the region's.
+fn regional(endpoint: &str, region: &str) -> String {
+    if !endpoint.trim_end_matches(":443").eq_ignore_ascii_case(AMAZON_ENDPOINT) {
+        return endpoint.to_owned();
+    }
+    format!("s3.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
 }
 
 /// The access key, secret key and session token. Without an access key, all three fall back to the `AWS_*` variables,
@@ -273,6 +283,21 @@ mod tests {
         assert!(matches!(parse_schedule("0 */5 * * *").unwrap(), Some(Schedule::At(_))));
         for bad in ["", "-1h", "often", "1ms", "61 * * * *", "0 0 30 2 *"] {
             assert!(parse_schedule(bad).unwrap_err().to_string().contains("--snapshot-interval"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn uses_the_regional_endpoint_of_amazon() {
+        for (endpoint, region, host) in [
+            (Some("s3.amazonaws.com"), "eu-south-1", "backups.s3.eu-south-1.amazonaws.com"),
+            (Some("https://s3.amazonaws.com:443/"), "eu-south-1", "backups.s3.eu-south-1.amazonaws.com"),
+            (None, "cn-north-1", "backups.s3.cn-north-1.amazonaws.com.cn"),
+            (Some("s3-fips.us-east-2.amazonaws.com"), "us-east-2", "backups.s3-fips.us-east-2.amazonaws.com"),
+            (Some("storage.googleapis.com"), "auto", "storage.googleapis.com"),
+        ] {
+            let settings =
+                resolve(|args| (args.s3_endpoint, args.s3_region) = (endpoint.map(Into::into), region.into()));
+            assert_eq!(settings.unwrap().bucket.base_url().host_str(), Some(host));
         }
     }
 }

@@ -7,7 +7,6 @@ mod release;
 use self::preflight::Target;
 use self::release::Release;
 use super::connection::{Servers, has_status, with_timeout};
-use super::inventory::is_newer;
 use super::protocol::Survey;
 use super::release_source::ReleaseSource;
 use super::resources::{MachineUpgrade, PLAN, Phase, PlanSpec, PlanStatus, Role, Source, UpgradePlan};
@@ -187,17 +186,8 @@ pub async fn upgrade(options: RolloutOptions, from: ReleaseOptions) -> anyhow::R
     // Without --dry-run, only the servers download the release.
     let mut release = None;
     if from.directory.is_some() || options.dry_run {
-        let verified = Box::pin(Release::verify(&source, &from.key, &machines)).await?;
-        let actual = &verified.probe.version;
-        match requested {
-            Some(requested) => ensure!(requested == actual, "--to is {requested}, but the release is version {actual}"),
-            None => ensure!(
-                !machines.iter().any(|machine| machine.host.is_member() && is_newer(machine.version(), actual)),
-                "the release is version {actual}, which is older than the cluster's: to confirm the downgrade, add \
-                 --to {actual}"
-            ),
-        }
-        println!("Verified the signature and the checksums of rk {actual}.");
+        let verified = Box::pin(Release::verify(&source, &from.key, &machines, requested)).await?;
+        println!("Verified the signature and the checksums of rk {}.", verified.probe.version);
         machines = preflight::survey(&cluster, &verified.survey()).await?;
         release = Some(verified);
     }
@@ -237,9 +227,7 @@ pub async fn rollback(options: RolloutOptions) -> anyhow::Result<ExitAction> {
         Source::Previous => Some(plan.spec.version()),
         _ => plan.status.previous_version.as_deref().filter(|previous| *previous != plan.spec.version()),
     });
-    let older =
-        || machines.iter().filter(|machine| machine.host.is_member()).find_map(preflight::Checked::older_version);
-    let version = requested.or(planned).or_else(older).context(
+    let version = requested.or_else(|| preflight::rollback_version(&machines, planned)).context(
         "no server has an older rk.previous to go back to: to install an older release, run `rk upgrade --to VERSION`",
     )?;
     preflight::report(&machines, &Target { version, rollback: true, batch_size: options.batch_size })?;
@@ -266,9 +254,12 @@ pub async fn status(kubeconfig: &Path, wait: bool) -> anyhow::Result<ExitAction>
 /// `rk upgrade cancel`.
 pub async fn cancel(kubeconfig: &Path) -> anyhow::Result<ExitAction> {
     let (cluster, params) = (Cluster::connect(kubeconfig)?, DeleteParams::default());
+    let snapshots = cluster.plan().await?.map(|plan| describe_snapshots(&plan.status)).unwrap_or_default();
     match client::retry::optional(cluster.plans.delete(PLAN, &params).await).context("cannot delete the UpgradePlan")? {
-        Some(()) => println!(
-            "Deleted the upgrade plan. Machines that are restarting finish their upgrade; the others keep their version."
+        Some(()) => print!(
+            "Deleted the upgrade plan. Machines that are restarting finish their upgrade; the others keep their \
+             version.\n{}",
+            sanitize_lines(&snapshots)
         ),
         None => println!("There is no upgrade plan."),
     }
@@ -296,6 +287,15 @@ fn progress_line(plan: &UpgradePlan) -> String {
     }
 }
 
+/// A snapshot's name says what it preceded. A rollback after `rk upgrade cancel` has only its own snapshot.
+fn describe_snapshots(status: &PlanStatus) -> String {
+    let line = |snapshot: &String| {
+        let step = ["rollback", "retry"].into_iter().find(|step| snapshot.contains(&format!("/before-{step}-")));
+        format!("Snapshot from before the {}: {snapshot}\n", step.unwrap_or("upgrade"))
+    };
+    status.first_snapshot().into_iter().chain(&status.latest_snapshot).map(line).collect()
+}
+
 fn describe(plan: &UpgradePlan, mut machines: Vec<MachineUpgrade>) -> String {
     let (status, version) = (&plan.status, plan.spec.version());
     if !plan.is_observed() {
@@ -308,9 +308,7 @@ fn describe(plan: &UpgradePlan, mut machines: Vec<MachineUpgrade>) -> String {
         [name, format!("{role:?}"), report.version, format!("{:?}", report.phase), report.message.replace('\n', " ")]
     }));
     let mut text = format!("{}\n{:?}: {}\n", format_table(&rows), status.phase, status.message);
-    if let Some(snapshot) = &status.snapshot {
-        text += &format!("Snapshot from before the rollout: {snapshot}\n");
-    }
+    text += &describe_snapshots(status);
     if status.phase == Phase::Failed {
         text += "The rollout has stopped. Fix the cause and run the command again";
         text += if status.upgraded > 0 && plan.spec.source != Source::Previous {

@@ -119,8 +119,7 @@ impl Coordinator {
             self.write_status(&mut plan, status).await?;
         }
         self.write_placeholders(&plan, &machines, &stored).await?;
-        let is_awaited = |machine: &Observation| machine.host.online && machine.report.is_none();
-        Ok(plan.status.phase.is_finished() && !(plan.status.active && machines.iter().any(is_awaited)))
+        Ok(plan::is_settled(&plan, &machines))
     }
 
     fn observe(&mut self, plan: &UpgradePlan, rollout: &str, hosts: Vec<Host>, stored: &Stored) -> Vec<Observation> {
@@ -160,18 +159,22 @@ impl Coordinator {
     /// Returns the status with the action's result.
     async fn perform(&self, plan: &UpgradePlan, action: Action) -> PlanStatus {
         let mut status = plan.status.clone();
-        let result = match action {
+        let result = match &action {
             Action::Download(architecture) => {
-                let downloaded = self.download_with_retries(plan, &architecture).await;
-                downloaded.map(|sha256| drop(status.executables.insert(architecture, sha256)))
+                let downloaded = self.download_with_retries(plan, architecture).await;
+                downloaded.map(|sha256| drop(status.executables.insert(architecture.clone(), sha256)))
             }
-            Action::Snapshot => {
-                let saved = self.snapshot().await.context("cannot take the snapshot before the upgrade");
-                saved.map(|snapshot| status.snapshot = Some(snapshot))
+            Action::Snapshot(name) => {
+                let saved = self.snapshot(name).await.context("cannot take the snapshot before the upgrade");
+                saved.map(|snapshot| status.record_snapshot(snapshot))
             }
         };
         if let Err(error) = result {
-            plan::fail(&mut status, format!("{} (on server {})", client::format_error(&*error), self.server));
+            let message = format!("{} (on server {})", client::format_error(&*error), self.server);
+            if status.completed {
+                tracing::warn!(error = %message, "cannot download the release for a late machine");
+            }
+            plan::fail_action(&mut status, action, message);
         }
         status
     }
@@ -191,8 +194,9 @@ impl Coordinator {
     }
 
     /// Returns the snapshot's location.
-    async fn snapshot(&self) -> anyhow::Result<String> {
-        let request = Request::post("/rk/v1/snapshots").body(br#"{"base":"before-upgrade"}"#.to_vec())?;
+    async fn snapshot(&self, name: &str) -> anyhow::Result<String> {
+        let body = serde_json::to_vec(&serde_json::json!({"base": name}))?;
+        let request = Request::post("/rk/v1/snapshots").body(body)?;
         let saved: serde_json::Value = serde_json::from_str(&self.client.request_text(request).await?)?;
         Ok(format!("{} on {}", saved["path"].as_str().context("the response has no path")?, self.server))
     }

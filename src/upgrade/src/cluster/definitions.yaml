@@ -90,7 +90,7 @@ spec:
               upgraded: {type: integer, description: The number of machines that run the release.}
               total: {type: integer, description: The number of machines.}
               previousVersion: {type: string, description: The version that `rk upgrade rollback` returns to.}
-              snapshot: {type: string, description: The snapshot that was taken before the first restart.}
+              snapshot: {type: string, description: The snapshot from before the upgrade. A retry and a rollback keep it.}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -5,18 +5,21 @@
 //! - A member (a server or the witness) is admitted only while no other machine restarts and all members are healthy.
 //!   It stays admitted until it reports a result.
 //! - A failed plan stays failed until its spec changes.
+//! - A plan that has succeeded keeps its phase, its snapshot and its previous version while late machines catch up. Only
+//!   a server can make it fail.
 
 #[cfg(test)]
 mod simulation;
 
 use super::inventory::{Host, is_newer, list_names};
-use super::resources::{Executables, MachinePhase, Phase, PlanSpec, PlanStatus, Report, Source, UpgradePlan};
+use super::resources::{Executables, MachinePhase, Phase, PlanSpec, PlanStatus, Report, Role, Source, UpgradePlan};
 use std::time::Duration;
 
 /// An online machine that has not reported after this time is considered to lack `rk upgrade`.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a machine may take to restart and to report, in addition to the health timeout.
 const RESTART_MARGIN: Duration = Duration::from_secs(180);
+const RETRY_SNAPSHOT: &str = "before-retry";
 pub(super) const NO_RESPONSE: &str = "it does not respond to upgrade requests, so it probably runs a release without \
      `rk upgrade`: upgrade it once with install.sh or the package manager";
 
@@ -58,7 +61,8 @@ impl Observation {
 pub(super) enum Action {
     /// Download this architecture's executable.
     Download(String),
-    Snapshot,
+    /// Take a snapshot with this base name.
+    Snapshot(&'static str),
 }
 
 /// Returns the plan's next status, without its conditions. `cluster` is `ID/GENERATION`.
@@ -74,13 +78,39 @@ pub(super) fn decide(plan: &UpgradePlan, cluster: &str, machines: &[Observation]
             rollout.stop_after_restore();
         } else if !rollout.stops() {
             action = rollout.advance();
+            if rollout.status.completed {
+                rollout.show_success();
+            }
         }
     }
     (rollout.status, action)
 }
 
+/// Whether only a change of an object can change the next decision, and not the time or the members' health.
+pub(super) fn is_settled(plan: &UpgradePlan, machines: &[Observation]) -> bool {
+    let is_awaited = |machine: &Observation| {
+        let is_restarting = machine.phase() == MachinePhase::Upgrading || plan.status.admitted.contains(machine.name());
+        (machine.host.online && machine.report.is_none())
+            || (machine.host.is_member() && machine.phase() == MachinePhase::Staged)
+            || (is_restarting && machine.waited <= restart_limit(&plan.spec))
+    };
+    plan.status.phase.is_finished() && !(plan.status.active && machines.iter().any(is_awaited))
+}
+
+fn restart_limit(spec: &PlanSpec) -> Duration {
+    Duration::from_secs(spec.health_timeout_seconds) + RESTART_MARGIN
+}
+
+/// Records that an action has failed. An agent can request a download, so that must not fail a finished plan.
+pub(super) fn fail_action(status: &mut PlanStatus, action: Action, message: String) {
+    match action {
+        Action::Download(architecture) if status.completed => drop(status.failed_downloads.insert(architecture)),
+        _ => fail(status, message),
+    }
+}
+
 /// Stops the rollout.
-pub(super) fn fail(status: &mut PlanStatus, message: String) {
+fn fail(status: &mut PlanStatus, message: String) {
     status.phase = Phase::Failed;
     status.message = message;
     status.active = false;
@@ -88,7 +118,13 @@ pub(super) fn fail(status: &mut PlanStatus, message: String) {
 }
 
 fn initial_status(plan: &UpgradePlan, rollout: String) -> PlanStatus {
+    let (last, version) = (&plan.status, plan.spec.version());
+    let goes_back =
+        is_newer(&last.version, version) || (last.version.is_empty() && plan.spec.source == Source::Previous);
+    let is_related = last.version == version || (goes_back && last.previous_version.as_deref() == Some(version));
     PlanStatus {
+        version: version.to_owned(),
+        inherited_snapshot: last.first_snapshot().filter(|_| is_related).cloned(),
         observed_generation: plan.metadata.generation.unwrap_or_default(),
         rollout,
         active: true,
@@ -137,7 +173,20 @@ impl<'a> Rollout<'a> {
         let is_ahead = || is_newer(machine.version(), self.spec.version());
         // After a downgrade, a newer agent may just have been offline.
         let was_done = self.status.completed && (!self.status.downgrade || machine.host.is_member());
-        machine.phase() == MachinePhase::Unsupported || (was_done && is_ahead())
+        machine.phase() == MachinePhase::Unsupported || (was_done && is_ahead()) || self.cannot_catch_up(machine)
+    }
+
+    /// Whether an agent or the witness has failed after the plan succeeded.
+    fn cannot_catch_up(&self, machine: &Observation) -> bool {
+        let lacks_executable = machine.report.as_ref().is_some_and(|report| {
+            report.phase == MachinePhase::Pending && self.status.failed_downloads.contains(&report.architecture)
+        });
+        let has_failed = machine.phase() == MachinePhase::Failed || self.is_overdue(machine);
+        self.status.completed && (lacks_executable || (has_failed && machine.host.role != Role::Server))
+    }
+
+    fn is_overdue(&self, machine: &Observation) -> bool {
+        self.is_restarting(machine) && machine.waited > restart_limit(self.spec)
     }
 
     fn is_restarting(&self, machine: &Observation) -> bool {
@@ -159,7 +208,7 @@ impl<'a> Rollout<'a> {
             let has_left = !machine.host.is_member() && !machine.host.online;
             self.status.admitted.contains(machine.name())
                 && match machine.phase() {
-                    MachinePhase::Upgraded | MachinePhase::Unsupported => false,
+                    MachinePhase::Upgraded | MachinePhase::Unsupported | MachinePhase::Failed => false,
                     MachinePhase::Upgrading => true,
                     _ => !has_left,
                 }
@@ -172,9 +221,9 @@ impl<'a> Rollout<'a> {
             self.set(Phase::Succeeded, message);
             return true;
         }
-        let limit = Duration::from_secs(spec.health_timeout_seconds) + RESTART_MARGIN;
+        let limit = restart_limit(spec);
         let failed = self.select(|machine| machine.phase() == MachinePhase::Failed && !self.is_skipped(machine));
-        let overdue = self.select(|machine| self.is_restarting(machine) && machine.waited > limit);
+        let overdue = self.select(|machine| self.is_overdue(machine) && !self.is_skipped(machine));
         let message = if spec.min_ready_seconds >= spec.health_timeout_seconds {
             "minReadySeconds must be less than healthTimeoutSeconds".to_owned()
         } else if let Some(first) = failed.first() {
@@ -198,13 +247,13 @@ impl<'a> Rollout<'a> {
         }
         let left = self.select(|machine| self.is_left(machine));
         if left.is_empty() {
-            self.succeed();
+            self.status.completed = true;
             return None;
         }
-        if self.status.snapshot.is_none() {
+        if self.status.snapshot.is_none() && !self.status.completed {
             return self.prepare(&left);
         }
-        let restarting = self.select(|machine| self.is_restarting(machine));
+        let restarting = self.select(|machine| self.is_restarting(machine) && !self.cannot_catch_up(machine));
         let (members, agents): (Vec<_>, Vec<_>) = left.into_iter().partition(|machine| machine.host.is_member());
         if !restarting.is_empty() {
             self.show_restarting(&restarting);
@@ -232,11 +281,21 @@ impl<'a> Rollout<'a> {
         }
         self.status.downgrade =
             left.iter().any(|machine| machine.host.is_member() && is_newer(machine.version(), version));
-        if let Some(other) = left.iter().find(|machine| machine.version() != version) {
+        let has_begun = self.machines.iter().any(|machine| machine.host.is_member() && machine.version() == version);
+        let name = if self.status.downgrade || self.spec.source == Source::Previous {
+            "before-rollback"
+        } else if has_begun && self.status.inherited_snapshot.is_some() {
+            RETRY_SNAPSHOT
+        } else {
+            // No server has changed since an earlier attempt, so the newer snapshot is the better one.
+            self.status.inherited_snapshot = None;
+            "before-upgrade"
+        };
+        if let Some(other) = left.iter().find(|machine| machine.version() != version && name != RETRY_SNAPSHOT) {
             self.status.previous_version = Some(other.version().to_owned());
         }
         self.set(Phase::Distributing, "taking a snapshot".to_owned());
-        Some(Action::Snapshot)
+        Some(Action::Snapshot(name))
     }
 
     /// Whether one of the machines has not staged the release. If so, the status says which.
@@ -294,19 +353,26 @@ impl<'a> Rollout<'a> {
         self.set(phase, format!("restarting {} with rk {}", names(machines), self.spec.version()));
     }
 
-    fn succeed(&mut self) {
-        self.status.completed = true;
+    /// The message has only the machines' names, and no text from their reports.
+    fn show_success(&mut self) {
         let (upgraded, total) = (self.status.upgraded, self.status.total);
         let mut message = format!("{upgraded} of {total} machines run rk {}", self.spec.version());
         let skipped = self.select(|machine| self.is_skipped(machine));
         let offline = self.select(|machine| {
             !machine.host.online && machine.phase() != MachinePhase::Upgraded && !self.is_skipped(machine)
         });
+        let late = self.select(|machine| machine.host.online && self.is_left(machine));
+        if !late.is_empty() {
+            message += &format!("; catching up: {}", names(&late));
+        }
         if !offline.is_empty() {
             message += &format!("; offline, and upgraded on their return: {}", names(&offline));
         }
         if !skipped.is_empty() {
             message += &format!("; skipped: {} (see `rk upgrade status`)", names(&skipped));
+        }
+        for architecture in &self.status.failed_downloads {
+            message += &format!("; cannot download the release for {architecture}: run `rk upgrade` again");
         }
         self.set(Phase::Succeeded, message);
     }

@@ -140,8 +140,17 @@ pub(super) struct PlanStatus {
     pub(super) conditions: Vec<Condition>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) previous_version: Option<String>,
+    /// The version that this status is for. Empty if an older release wrote the status.
+    pub(super) version: String,
+    /// The snapshot from before the upgrade. No machine restarts before it is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) snapshot: Option<String>,
+    /// The `snapshot` of the rollout that this one retries or rolls back, until it becomes this rollout's `snapshot`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) inherited_snapshot: Option<String>,
+    /// The snapshot that this rollout took, if its `snapshot` is inherited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) latest_snapshot: Option<String>,
     /// See [`UpgradePlan::rollout_id`].
     pub(super) rollout: String,
     /// Whether machines may stage the release.
@@ -153,6 +162,22 @@ pub(super) struct PlanStatus {
     pub(super) downgrade: bool,
     /// Whether the plan has succeeded once. After that, only machines that were offline or are new catch up.
     pub(super) completed: bool,
+    /// The architectures whose download failed after the plan had succeeded.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) failed_downloads: BTreeSet<String>,
+}
+
+impl PlanStatus {
+    pub(super) fn first_snapshot(&self) -> Option<&String> {
+        self.snapshot.as_ref().or(self.inherited_snapshot.as_ref())
+    }
+
+    pub(super) fn record_snapshot(&mut self, taken: String) {
+        match self.inherited_snapshot.take() {
+            Some(inherited) => (self.snapshot, self.latest_snapshot) = (Some(inherited), Some(taken)),
+            None => self.snapshot = Some(taken),
+        }
+    }
 }
 
 impl UpgradePlan {

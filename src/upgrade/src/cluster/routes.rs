@@ -32,8 +32,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How many executables a server sends at the same time. Each machine gets one at a time.
 const MAX_DOWNLOADS: usize = 8;
-/// The minimum interval between the reports of one agent.
-const AGENT_REQUEST_PAUSE: Duration = Duration::from_millis(200);
+/// The minimum interval between the reports of one agent or witness.
+const REQUEST_PAUSE: Duration = Duration::from_millis(200);
 /// The limit of each text in a machine's report, in bytes.
 const MAX_TEXT_BYTES: usize = 1500;
 
@@ -54,9 +54,9 @@ pub struct Routes {
     listeners: Arc<Listeners>,
     /// The machines that download an executable now.
     downloads: Slots,
-    /// The agents whose report is being stored.
+    /// The agents and witnesses whose report is being stored.
     reports: Slots,
-    /// The agents whose health is being checked.
+    /// The agents and witnesses whose health is being checked.
     health_checks: Slots,
     /// Set once the plan is known. Cancelled when the server stops.
     stop: OnceLock<CancellationToken>,
@@ -130,7 +130,10 @@ impl Routes {
                 _ => Err(Refusal::new(StatusCode::NOT_FOUND, "no such path for an administrator")),
             };
         };
-        let _slot = if role == Role::Agent { self.admit_agent(&name, path).await? } else { None };
+        if role == Role::Agent {
+            self.check_registered(&name).await?;
+        }
+        let _slot = if role == Role::Server { None } else { self.throttle(&name, path).await? };
         match (&head.method, path, executable) {
             (&Method::GET, INSTRUCTIONS, _) => {
                 let stop = stop.clone();
@@ -166,20 +169,24 @@ impl Routes {
         }
     }
 
-    /// Checks that the agent has a Node. These routes have no flow control, so it also limits the agent's requests to
-    /// the datastore.
-    async fn admit_agent(&self, name: &str, path: &str) -> Result<Option<Slot>, Refusal> {
+    /// Checks that the agent has a Node.
+    async fn check_registered(&self, name: &str) -> Result<(), Refusal> {
         let nodes = self.informers.of::<Node>();
         nodes.synced().await;
         if nodes.get("", name).is_none_or(|node| node.metadata.deletion_timestamp.is_some()) {
             return Err(Refusal::new(StatusCode::FORBIDDEN, format!("node {name:?} is not registered")));
         }
+        Ok(())
+    }
+
+    /// Limits a machine's requests to the datastore, because these routes have no flow control.
+    async fn throttle(&self, name: &str, path: &str) -> Result<Option<Slot>, Refusal> {
         let slot = match path {
             REPORT | RESTART => self.reports.reserve(name, usize::MAX)?,
             HEALTH => self.health_checks.reserve(name, usize::MAX)?,
             _ => return Ok(None),
         };
-        tokio::time::sleep(AGENT_REQUEST_PAUSE).await;
+        tokio::time::sleep(REQUEST_PAUSE).await;
         Ok(Some(slot))
     }
 
@@ -191,6 +198,7 @@ impl Routes {
         if !ARCHITECTURES.contains(&report.architecture.as_str()) || semver::Version::parse(&report.version).is_err() {
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "the architecture or the version is not valid"));
         }
+        report.message = report.message.replace(char::is_control, " ");
         [&mut report.message, &mut report.version].into_iter().for_each(shorten);
         let object = plan.machine_upgrade(name, role, report);
         let api = Api::<MachineUpgrade>::all(self.informers.client().clone());
@@ -332,10 +340,11 @@ mod tests {
         routes
     }
 
-    async fn status(routes: &Routes, agent: &str, method: Method, path: &str, body: &Value) -> StatusCode {
+    async fn status(routes: &Routes, machine: &str, method: Method, path: &str, body: &Value) -> StatusCode {
+        let role = if machine.starts_with("witness.") { Role::Witness } else { Role::Agent };
         let body = full(json_line(body)).map_err(BoxError::from).boxed_unsync();
         let request = Request::builder().method(method).uri(format!("{PREFIX}{path}")).body(body).unwrap();
-        let response = routes.handle(Caller::Machine { name: agent.to_owned(), role: Role::Agent }, request).await;
+        let response = routes.handle(Caller::Machine { name: machine.to_owned(), role }, request).await;
         response.map_or_else(|refusal| refusal.status, |_| StatusCode::OK)
     }
 
@@ -392,5 +401,14 @@ mod tests {
         assert_eq!(member_problem(&members, "a", false), None);
         assert_eq!(member_problem(&members, "a", true), Some("another server is offline"));
         assert_eq!(member_problem(&members, "b", false), Some("its datastore has not caught up with the leader"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_witness_sends_one_report_at_a_time_with_a_pause() {
+        let fake = FakeApi::new();
+        let (routes, report, began) = (server(&fake), json!({"rollout": "old"}), tokio::time::Instant::now());
+        let send = || status(&routes, "witness.tie", Method::POST, REPORT, &report);
+        assert_eq!(tokio::join!(send(), send()), (StatusCode::CONFLICT, StatusCode::TOO_MANY_REQUESTS));
+        assert!(began.elapsed() >= REQUEST_PAUSE);
     }
 }

@@ -148,6 +148,18 @@ impl Installation {
         self.save(record)
     }
 
+    /// Replaces the installed executable with `rk.previous`. The trial is unfinished meanwhile, so that the next start
+    /// derives the outcome from the installed file if this is interrupted.
+    pub(super) fn roll_back(&self, record: &mut Record, failure: &str) -> io::Result<()> {
+        record.finished = false;
+        self.save(record)?;
+        durable::rename(&self.previous(), &self.executable)?;
+        if let Err(error) = self.finish(record, failure) {
+            tracing::warn!(%error, "cannot save the reason for the rollback");
+        }
+        Ok(())
+    }
+
     fn publish_previous(&self) -> io::Result<()> {
         if self.replaced().exists() { durable::rename(&self.replaced(), &self.previous()) } else { Ok(()) }
     }

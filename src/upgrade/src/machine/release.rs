@@ -91,6 +91,15 @@ impl SignedChecksums {
         let (sum, _) = found.with_context(|| format!("{} has no line for {name}", checksums_name(arch)))?;
         Ok(sum.to_ascii_lowercase())
     }
+
+    /// The version that the signature covers: that in the name of the .deb package, which `cargo xtask dist` lists
+    /// beside the executable. It can be compared before the executable runs.
+    pub(crate) fn version(&self) -> Option<&str> {
+        self.checksums.lines().find_map(|line| {
+            let file = line.split_once(' ')?.1.strip_prefix([' ', '*'])?;
+            Some(file.strip_prefix("rk_")?.strip_suffix(".deb")?.rsplit_once('_')?.0)
+        })
+    }
 }
 
 fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
@@ -218,8 +227,13 @@ pub(super) mod tests {
         }
 
         pub(crate) fn sign(&self, executable: &[u8]) -> SignedChecksums {
+            self.sign_with(executable, &format!("rk-{}.cdx.json", architecture()))
+        }
+
+        /// The checksum file also lists the file `other`.
+        pub(crate) fn sign_with(&self, executable: &[u8], other: &str) -> SignedChecksums {
             let (arch, sum) = (architecture(), hex(digest::digest(&digest::SHA256, executable)));
-            let checksums = format!("{}  rk-{arch}.cdx.json\n{sum}  rk-{arch}\n", "0".repeat(64));
+            let checksums = format!("{}  {other}\n{sum}  rk-{arch}\n", "0".repeat(64));
             std::fs::write(self.0.path().join(checksums_name(arch)), checksums).unwrap();
             self.openssl(&format!("dgst -sha256 -sign private.pem -out {0}.sig {0}", checksums_name(arch)));
             SignedChecksums::read(self.0.path(), arch).unwrap()

@@ -23,6 +23,8 @@ pub(super) enum Request {
     Trial(PathBuf),
     Confirm,
     Fail,
+    /// Execute this file, which has replaced the running executable.
+    Execute(PathBuf),
 }
 
 /// Requests the stop. Only the first request counts; returns whether this is the first.
@@ -52,6 +54,12 @@ pub fn continue_after_stop(stopped_cleanly: bool) -> Option<ExitCode> {
     Some(match REQUEST.get().filter(|_| !CANCELLED.load(Ordering::Relaxed))? {
         Request::Confirm if stopped_cleanly => ExitCode::from(watchdog::EXIT_HEALTHY),
         Request::Confirm | Request::Fail => ExitCode::from(watchdog::EXIT_FAILED),
+        Request::Execute(executable) => {
+            let mut arguments = std::env::args_os();
+            let error = Command::new(executable).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+            eprintln!("rk: cannot start {}: {error}", executable.display());
+            ExitCode::FAILURE
+        }
         Request::Trial(data_dir) => {
             // The exec releases the memory, the locks and the sockets of this process.
             let mut arguments = std::env::args_os();

@@ -50,6 +50,7 @@ fn backups_in_a_bucket_survive_failed_uploads() {
     fail("/config", How::Refuse(StatusCode::FORBIDDEN));
     fails(backup(&["create"]), "cannot create the repository");
     fail("/data/", How::HangUp);
+    fail("/data/", How::Refuse(StatusCode::BAD_REQUEST));
     assert!(ok(backup(&["create"])).contains("is complete"));
     fail("/index/", How::Refuse(StatusCode::FORBIDDEN));
     fails(backup(&["create"]), "403 Forbidden");

@@ -123,3 +123,21 @@ fn a_signed_downgrade_needs_an_explicit_version() {
         place.run(&[key, PUBLISHED[1]], "install_rk");
     }
 }
+
+#[test]
+fn a_signed_release_of_another_version_never_runs() {
+    if !met("a_signed_release_of_another_version_never_runs") {
+        return;
+    }
+    let place = InstallEnv::installed();
+    let marker = place.path("ran");
+    place.release("new", &[executable("0.0.9"), format!("touch {}\n", marker.display()).into()].concat());
+    place.run(&[], &format!("echo '{:064}  rk_0.0.9_{1}.deb' >>new/sha256sum-{1}.txt", 0, arch()));
+    sign(&place, "own");
+    let key = ("INSTALL_RK_PUBLIC_KEY", "own.pub");
+    place.upgrade_fails(&[key, PUBLISHED[1]], "", &["older than the installed"]);
+    place.upgrade_fails(&[key, PUBLISHED[1], ("INSTALL_RK_VERSION", "v0.2.0")], "", &["is version 0.0.9"]);
+    assert!(!marker.exists());
+    let said = place.run(&[key, PUBLISHED[1], ("INSTALL_RK_VERSION", "v0.0.9")], "install_rk");
+    assert!(marker.exists() && said.matches("this is a downgrade").count() == 1, "{said}");
+}

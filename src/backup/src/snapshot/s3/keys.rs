@@ -1,16 +1,13 @@
 //! Reads, writes and lists objects that fit in memory, for backup repositories. Names are relative to the folder.
 
-use super::{S3Bucket, SIGNED_URL_TTL, transport};
+use super::transport::{self, Content};
+use super::{S3Bucket, SIGNED_URL_TTL, sign_upload, xml};
 use crate::snapshot::settings::S3Settings;
 use anyhow::Context;
 use bytes::Bytes;
 use http::Method;
 use rusty_s3::S3Action;
-use rusty_s3::actions::ListObjectsV2;
 use std::ops::Range;
-
-/// The limit for the response to a PUT request.
-const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
 impl S3Bucket {
     /// Reads an object or a part of it. `None` if it does not exist.
@@ -23,7 +20,7 @@ impl S3Bucket {
         let S3Settings { bucket, credentials, folder, .. } = &self.settings;
         let key = format!("{folder}{name}");
         let sign = || bucket.get_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
-        match self.exchange.bytes(Method::GET, sign, range, Bytes::new(), most).await {
+        match self.exchange.get(sign, range, most).await {
             Err(error) if transport::is_not_found(&error) => Ok(None),
             read => read.map(Some).with_context(|| format!("download {}", self.display_url(&key))),
         }
@@ -32,8 +29,9 @@ impl S3Bucket {
     pub(crate) async fn write_key(&self, name: &str, content: Bytes) -> anyhow::Result<()> {
         let S3Settings { bucket, credentials, folder, .. } = &self.settings;
         let key = format!("{folder}{name}");
-        let sign = || bucket.put_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
-        let sent = self.exchange.bytes(Method::PUT, sign, None, content, MAX_RESPONSE_BYTES).await;
+        let content = Content::object(content);
+        let sign = || sign_upload(bucket.put_object(Some(credentials), &key), &content);
+        let sent = self.exchange.send(Method::PUT, sign, &content).await;
         sent.map(drop).with_context(|| format!("upload to {}", self.display_url(&key)))
     }
 
@@ -42,7 +40,7 @@ impl S3Bucket {
         let S3Settings { bucket, credentials, folder, .. } = &self.settings;
         let key = format!("{folder}{name}");
         let sign = || bucket.delete_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
-        match self.exchange.send(Method::DELETE, sign, None).await {
+        match self.exchange.send(Method::DELETE, sign, &Content::default()).await {
             Err(error) if transport::is_not_found(&error) => Ok(()),
             deleted => deleted.map(drop).with_context(|| format!("delete {}", self.display_url(&key))),
         }
@@ -62,10 +60,8 @@ impl S3Bucket {
                 }
                 list.sign(SIGNED_URL_TTL)
             };
-            let text = self.exchange.text(Method::GET, sign, None).await;
-            let text = text.with_context(|| format!("list {}", self.display_url(&prefix)))?;
-            let page = ListObjectsV2::parse_response(&text).map_err(anyhow::Error::msg);
-            let page = page.context("cannot parse the S3 object listing")?;
+            let response = self.exchange.send(Method::GET, sign, &Content::default()).await;
+            let page = xml::listing(response.with_context(|| format!("list {}", self.display_url(&prefix)))?.body())?;
             for object in &page.contents {
                 each(&object.key, object.size.context("the S3 object listing has no sizes")?);
             }

@@ -50,9 +50,9 @@ impl Checked {
         self.facts.as_ref().map_or(&self.node_version, |facts| &facts.version)
     }
 
-    /// The version of `rk.previous`, if that is older than the running version.
-    pub(super) fn older_version(&self) -> Option<&str> {
-        self.facts.as_ref()?.previous.as_deref().filter(|previous| is_newer(self.version(), previous))
+    /// The version of `rk.previous`.
+    fn previous(&self) -> Option<&str> {
+        self.facts.as_ref()?.previous.as_deref()
     }
 
     fn verdict(&self, target: &Target<'_>) -> Verdict {
@@ -88,6 +88,18 @@ impl Checked {
             _ => Verdict::Restart,
         }
     }
+}
+
+/// The version to roll back to. Only the members with the newest version count: after an unfinished upgrade, the
+/// `rk.previous` of the others is from an earlier upgrade. The plan's version counts unless they have changed since.
+pub(super) fn rollback_version<'a>(machines: &'a [Checked], planned: Option<&'a str>) -> Option<&'a str> {
+    let members = || machines.iter().filter(|machine| machine.host.is_member());
+    let newest = || members().filter(move |member| !members().any(|other| is_newer(other.version(), member.version())));
+    let is_available =
+        |version: &str| newest().any(|member| member.version() == version || member.previous() == Some(version));
+    let older = newest().filter_map(|member| member.previous().filter(|previous| is_newer(member.version(), previous)));
+    let older = older.max_by_key(|version| semver::Version::parse(version).ok());
+    planned.filter(|version| is_available(version)).or(older).or(planned)
 }
 
 /// Sends the survey to all machines.
@@ -248,5 +260,30 @@ mod tests {
         assert!(!text("0.3.0").contains("Warning"));
         assert!(text("0.4.0").contains(&format!("Warning: a is skipped: {}", too_far("0.2.0", "0.4.0"))));
         assert!(text("0.1.0").contains("Warning: a will be newer than the servers"));
+    }
+
+    #[test]
+    fn a_rollback_undoes_only_the_last_upgrade() {
+        let cases: [(&[(u8, u8)], _, _); 6] = [
+            // An upgrade was cancelled after one server.
+            (&[(8, 0), (9, 8), (8, 0)], None, Some("0.2.8")),
+            // A rollback was cancelled after one server, or has finished.
+            (&[(8, 9), (9, 8)], None, Some("0.2.8")),
+            (&[(8, 9), (8, 9)], None, None),
+            // The first server failed its trial.
+            (&[(8, 0), (8, 0)], Some("0.2.8"), Some("0.2.8")),
+            // The installer has upgraded the servers since the plan.
+            (&[(10, 9), (10, 9)], Some("0.2.8"), Some("0.2.9")),
+            (&[(9, 0), (9, 8)], None, Some("0.2.8")),
+        ];
+        for (versions, planned, expected) in cases {
+            let server = |(running, previous): &(u8, u8)| {
+                let facts =
+                    Facts { version: format!("0.2.{running}"), previous: Some(format!("0.2.{previous}")), ..facts() };
+                machine("a", Role::Server, Some(facts))
+            };
+            let machines: Vec<_> = versions.iter().map(server).collect();
+            assert_eq!(rollback_version(&machines, planned), expected, "{versions:?}");
+        }
     }
 }

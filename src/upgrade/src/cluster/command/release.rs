@@ -3,11 +3,12 @@
 use super::Cluster;
 use super::preflight::Checked;
 use crate::cluster::connection::{TIMEOUT, streamed, with_header};
+use crate::cluster::inventory::is_newer;
 use crate::cluster::protocol::{EXECUTABLES, Header, Survey};
 use crate::cluster::release_source::{ReleaseSource, copy_verified};
 use crate::cluster::resources::Executables;
 use crate::machine::{self, ARCHITECTURES, Probe, executable_name};
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use http::Method;
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -22,8 +23,13 @@ pub(super) struct Release {
 }
 
 impl Release {
-    /// Verifies the executables of the machines' architectures, and runs this machine's to read its version.
-    pub(super) async fn verify(source: &ReleaseSource, key: &Path, machines: &[Checked]) -> anyhow::Result<Self> {
+    /// Verifies the executables of the machines' architectures, and runs this machine's to describe it.
+    pub(super) async fn verify(
+        source: &ReleaseSource,
+        key: &Path,
+        machines: &[Checked],
+        requested: Option<&str>,
+    ) -> anyhow::Result<Self> {
         // The release may be on a noexec file system, or writable by other users. /tmp is often in memory.
         let directory = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let advice = || format!("cannot use {}; set TMPDIR to another directory", directory.display());
@@ -39,6 +45,9 @@ impl Release {
             let name = source.location(&executable_name(architecture));
             let release = source.checksums(architecture).await?;
             let sha256 = release.verify(key, architecture)?;
+            if let Some(signed) = release.version() {
+                check_version(signed, requested, machines)?;
+            }
             let (_, mut content) = source.executable(architecture).await?;
             let size = if is_own {
                 let mut file = tokio::fs::File::create(&copy).await.with_context(advice)?;
@@ -56,6 +65,7 @@ impl Release {
         let probe = Probe::of(&copy).await.with_context(|| {
             format!("cannot run the release in {} (if that is mounted noexec, set TMPDIR)", directory.display())
         })?;
+        check_version(&probe.version, requested, machines)?;
         Ok(Self { probe, headers, executables })
     }
 
@@ -75,4 +85,17 @@ impl Release {
         }
         Ok(self.executables.clone())
     }
+}
+
+/// A downgrade needs a `requested` version.
+fn check_version(actual: &str, requested: Option<&str>, machines: &[Checked]) -> anyhow::Result<()> {
+    match requested {
+        Some(requested) => ensure!(requested == actual, "--to is {requested}, but the release is version {actual}"),
+        None => ensure!(
+            !machines.iter().any(|machine| machine.host.is_member() && is_newer(machine.version(), actual)),
+            "the release is version {actual}, which is older than the cluster's: to confirm the downgrade, add --to \
+             {actual}"
+        ),
+    }
+    Ok(())
 }

@@ -67,7 +67,9 @@ mod tests {
             let (mut status, action) = decide(&self.plan, CLUSTER, &machines);
             match action.filter(|_| !crashes) {
                 Some(Action::Download(architecture)) => drop(status.executables.insert(architecture, String::new())),
-                Some(Action::Snapshot) => status.snapshot = Some("snapshot".to_owned()),
+                Some(Action::Snapshot(name)) => {
+                    status.record_snapshot(format!("{name}-{}", status.observed_generation))
+                }
                 None => {}
             }
             let before = if self.plan.is_observed() { self.plan.status.admitted.clone() } else { BTreeSet::new() };
@@ -83,8 +85,9 @@ mod tests {
             let admitted = self.machines.iter().find(|machine| machine.host.name == name).unwrap();
             let (members, agents): (Vec<_>, Vec<_>) =
                 self.machines.iter().partition(|machine| machine.host.is_member());
-            assert!(status.snapshot.is_some(), "{name} was admitted before the snapshot");
-            assert!(machines.iter().all(|machine| machine.phase() != MachinePhase::Failed), "admitted after a failure");
+            assert!(status.snapshot.is_some() || status.completed, "{name} was admitted before the snapshot");
+            let has_failure = machines.iter().any(|machine| machine.phase() == MachinePhase::Failed);
+            assert!(!has_failure || status.completed, "admitted after a failure");
             assert!(members.iter().all(|member| !member.restarting), "{name} was admitted while a server restarts");
             let behind = members.iter().filter(|member| member.version != target).count();
             if admitted.host.is_member() {
@@ -166,6 +169,18 @@ mod tests {
             self.machines.iter_mut().for_each(|machine| machine.host.online = true);
         }
 
+        /// Writes a new spec, and follows its rollout.
+        fn roll_out(&mut self, version: &str) {
+            version.clone_into(&mut self.plan.spec.version);
+            self.plan.metadata.generation = self.plan.metadata.generation.map(|n| n + 1);
+            self.machines.iter_mut().for_each(|machine| machine.failed = false);
+            self.settle();
+        }
+
+        fn snapshots(&self) -> [Option<&str>; 2] {
+            [self.plan.status.first_snapshot().map(String::as_str), self.plan.status.latest_snapshot.as_deref()]
+        }
+
         fn phase(&self) -> Phase {
             self.plan.status.phase
         }
@@ -194,6 +209,11 @@ mod tests {
             world.disturb(seed, OLD);
             world.settle();
             let status = &world.plan.status;
+            if status.completed {
+                // The broken agent was offline until the plan had succeeded.
+                assert!(broken >= 3 && status.message.contains(&format!("skipped: m{broken}")), "seed {seed}");
+                continue;
+            }
             assert_eq!(status.phase, Phase::Failed, "seed {seed}");
             assert!(status.message.contains(&format!("m{broken}: unhealthy")), "seed {seed}: {}", status.message);
             assert!(!status.active && status.admitted.is_empty());
@@ -269,5 +289,82 @@ mod tests {
             world.settle();
             assert_eq!((world.phase(), world.restarts.len()), (Phase::Succeeded, 1));
         }
+    }
+
+    #[test]
+    fn no_report_of_an_agent_or_a_witness_changes_the_result_of_a_finished_plan() {
+        use MachinePhase::{Failed, Offline, Pending, Staged, Staging, Unsupported, Upgrading};
+        let result = |status: &PlanStatus| {
+            (status.phase, status.active, status.downgrade, status.snapshot.clone(), status.previous_version.clone())
+        };
+        for (from, role) in [(OLD, Role::Agent), (NEW, Role::Agent), (OLD, Role::Witness)] {
+            for phase in [Failed, Offline, Pending, Staged, Staging, Unsupported, Upgrading] {
+                let mut world = World::new(2, 0, from, NEW);
+                world.join(role, from);
+                world.settle();
+                let expected = result(&world.plan.status);
+                let report = world.machines[2].report.as_mut().unwrap();
+                (report.phase, report.version, report.architecture) = (phase, "0.2.7".into(), "arm64".into());
+                for seconds in [0, 0, 5000, 5000] {
+                    let (mut status, action) =
+                        decide(&world.plan, CLUSTER, &world.observe(Duration::from_secs(seconds)));
+                    if let Some(action) = action {
+                        assert_eq!((&action, status.failed_downloads.len()), (&Action::Download("arm64".into()), 0));
+                        fail_action(&mut status, action, "not found".to_owned());
+                    }
+                    assert_eq!(result(&status), expected, "{role:?} {phase:?}");
+                    assert!(!status.message.contains("unhealthy"), "{}", status.message);
+                    world.plan.status = status;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_agent_that_fails_or_hangs_does_not_keep_others_from_catching_up() {
+        let mut world = World::new(1, 0, OLD, NEW);
+        world.plan.spec.batch_size = 1;
+        world.settle();
+        (0..2).for_each(|_| world.join(Role::Agent, OLD));
+        world.machines[1].broken = true;
+        world.settle();
+        assert_eq!(world.plan.status.message, "2 of 3 machines run rk 0.3.0; skipped: m1 (see `rk upgrade status`)");
+        assert!(is_settled(&world.plan, &world.observe(Duration::ZERO)));
+
+        world.machines[1].report.as_mut().unwrap().phase = MachinePhase::Upgrading;
+        world.machines[2].report.as_mut().unwrap().phase = MachinePhase::Staged;
+        assert!(!is_settled(&world.plan, &world.observe(Duration::ZERO)), "the coordinator must notice the timeout");
+        let admitted = |seconds| decide(&world.plan, CLUSTER, &world.observe(Duration::from_secs(seconds))).0.admitted;
+        assert!(admitted(0).is_empty() && admitted(500).contains("m2"));
+    }
+
+    #[test]
+    fn a_server_that_goes_back_fails_a_finished_plan() {
+        let mut world = World::new(1, 0, OLD, NEW);
+        world.settle();
+        (world.machines[0].version, world.machines[0].failed) = (OLD.to_owned(), true);
+        world.settle();
+        assert_eq!((world.phase(), world.restarts.len()), (Phase::Failed, 1));
+    }
+
+    #[test]
+    fn retries_and_rollbacks_keep_the_snapshot_from_before_the_upgrade() {
+        let mut world = World::new(1, 0, OLD, NEW);
+        world.join(Role::Agent, "0.2.0-rc.1");
+        world.machines.iter_mut().for_each(|machine| machine.broken = true);
+        world.settle();
+        world.machines[0].broken = false;
+        world.roll_out(NEW);
+        assert_eq!(world.snapshots(), [Some("before-upgrade-2"), None], "the first attempt changed no server");
+        world.machines[1].broken = false;
+        world.roll_out(NEW);
+        assert_eq!(world.snapshots(), [Some("before-upgrade-2"), Some("before-retry-3")]);
+        assert_eq!(world.plan.status.previous_version.as_deref(), Some(OLD));
+        world.roll_out(OLD);
+        assert_eq!(world.snapshots(), [Some("before-upgrade-2"), Some("before-rollback-4")]);
+        world.roll_out(OLD);
+        assert_eq!(world.snapshots(), [Some("before-upgrade-2"), None]);
+        world.roll_out(NEW);
+        assert_eq!((world.phase(), world.snapshots()), (Phase::Succeeded, [Some("before-upgrade-6"), None]));
     }
 }
