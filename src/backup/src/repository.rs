@@ -15,6 +15,7 @@ mod cluster_files;
 mod commands;
 mod create;
 mod export;
+mod history;
 mod lock;
 pub(crate) mod manifest;
 mod password;

@@ -268,6 +268,7 @@ impl Run {
             namespaces: exported.namespaces.into_iter().collect(),
             unlisted: exported.unlisted,
             volumes,
+            unsupported: Vec::new(),
         };
         pki::files::write_private(&staged(&self.staging, manifest::MANIFEST), &serde_json::to_vec_pretty(&manifest)?)?;
         // The server writes its kubeconfig at startup.

@@ -45,7 +45,11 @@ pub(crate) struct Manifest {
     pub(crate) namespaces: Vec<String>,
     /// The resources that could not be listed for [`NAMESPACES`].
     pub(crate) unlisted: Vec<String>,
+    /// The volumes that the backup saved, or failed to save.
     pub(crate) volumes: Vec<VolumeRecord>,
+    /// The volumes of a kind that backups do not save, each with the reason as its `error`. They do not make the backup
+    /// partial.
+    pub(crate) unsupported: Vec<VolumeRecord>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
