@@ -15,6 +15,7 @@ mod cluster_files;
 mod commands;
 mod create;
 mod export;
+mod first_use;
 mod history;
 mod lock;
 pub(crate) mod manifest;
@@ -25,6 +26,8 @@ mod schedule;
 mod session;
 mod status;
 mod store;
+mod volume_backup;
+mod volume_status;
 
 pub(crate) use catalog::Backup;
 pub use cluster_files::ServerInputs;

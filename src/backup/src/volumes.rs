@@ -3,6 +3,7 @@
 //! [`Cluster`] lists the volumes and opens [`transfer`] sessions to their nodes. A restore or move first puts the volume
 //! under maintenance. All of their state is in the PersistentVolume, so they can be repeated from any server.
 
+mod deadline;
 pub(crate) mod inventory;
 mod maintenance;
 mod relocation;

@@ -17,6 +17,7 @@ mod consistency;
 mod entry;
 mod files;
 pub mod freezer;
+mod hook_output;
 mod privileged_files;
 mod protocol;
 mod reader;
@@ -30,6 +31,8 @@ mod writer;
 pub use consistency::Workload;
 pub use entry::{Entry, Kind, Time, Totals};
 pub use files::{WorkDir, replace_directory};
+#[doc(hidden)]
+pub use hook_output::without_hook_output;
 pub use protocol::{Operation, PATH, PROTOCOL, PodReference, Request, Settled, call};
 pub use reader::{Content, Entries, Reader};
 pub use session::Session;

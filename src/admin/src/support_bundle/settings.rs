@@ -24,6 +24,7 @@ pub(super) const SERVICES: [&str; 2] = ["rk", "rk-agent"];
 /// paths, and are shown too.
 const SHOWN: &str = "advertise-address agent-certificate-life anonymous-auth api-vip audit-log-maxage audit-log-maxbackup \
     audit-log-maxsize audit-log-path authentication-config authorization-config backup-retention backup-schedule \
+    backup-verify-schedule \
     bind-address cgroup-root cluster-cidr cluster-dns cluster-domain cluster-init config default-local-storage-path \
     default-not-ready-toleration-seconds default-unreachable-toleration-seconds demo disable disable-agent \
     disable-default-registry-endpoint disable-kube-proxy disable-network-policy embedded-registry \

@@ -113,6 +113,23 @@ impl Catalog {
         self.snapshots.iter().filter(matches).max_by_key(|snapshot| snapshot.time.timestamp()).map(|found| found.id)
     }
 
+    /// For each PersistentVolume of `cluster`, the newest backup that has a good copy of it. Needs no index.
+    pub(super) fn newest_copies(&self, cluster: &str) -> HashMap<String, Backup> {
+        let backups = self.backups();
+        let runs: HashMap<_, _> = backups.iter().map(|backup| ((&*backup.cluster, &*backup.run), backup)).collect();
+        let mut newest = HashMap::<String, Backup>::new();
+        for snapshot in &self.snapshots {
+            let backup = owner(snapshot).filter(|owner| owner.0 == cluster).and_then(|owner| runs.get(&owner));
+            let name = snapshot.paths.iter().find_map(|path| path.strip_prefix(manifest::VOLUMES)?.strip_prefix('/'));
+            if let Some((backup, name)) = backup.zip(name)
+                && newest.get(name).is_none_or(|known| known.time < backup.time)
+            {
+                newest.insert(name.to_owned(), (*backup).clone());
+            }
+        }
+        newest
+    }
+
     /// The volume snapshots of `cluster` that belong to no backup once the `deleted` backups are gone. This includes
     /// those of interrupted backups.
     pub(super) fn unused_volumes(&self, cluster: &str, deleted: &[Backup]) -> Vec<SnapshotId> {

@@ -2,14 +2,16 @@
 
 use super::backend::from_rustic;
 use super::catalog::Backup;
-use super::retention::Retention;
+use super::retention::{Plan, Retention};
 use super::session::{Access, Opened, Session, Target};
+use super::status::{self, Status};
 use super::store::Full;
-use super::{Repository, RepositoryOptions, ambiguous_blobs, blocking, cluster_id};
+use super::{Repository, RepositoryOptions, ambiguous_blobs, blocking, cluster_id, volume_status};
 use crate::snapshot::options::Output;
-use crate::volumes::Cluster;
+use crate::volumes::{Cluster, Volume};
 use anyhow::{Context, ensure};
 use host::terminal::{confirm, format_size, format_table, sanitize_line};
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use rustic_core::repofile::SnapshotId;
 use rustic_core::{CheckOptions, LimitOption};
@@ -20,7 +22,7 @@ use std::time::Duration;
 
 /// How many problems `verify` prints.
 const MAX_PROBLEMS: usize = 20;
-/// How long `verify` waits for the cluster ID, which it can do without.
+/// How long `verify` and `delete` wait for the cluster, which they can do without.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists the backups of all clusters in the repository.
@@ -61,11 +63,22 @@ async fn cluster_of_latest(ids: &[String], kubeconfig: &Path) -> Option<String> 
     tokio::time::timeout(CLUSTER_ID_TIMEOUT, Box::pin(local_cluster(kubeconfig))).await.ok()?.ok()
 }
 
+/// Changes the status ConfigMap if a server is running. The command may run on any machine, so a failure is normal.
+async fn update_local_status(kubeconfig: &Path, change: &(dyn Fn(&mut Status) + Sync)) {
+    let update = async { status::update(Cluster::connect(kubeconfig)?.client(), change).await };
+    if let Err(error) =
+        tokio::time::timeout(CLUSTER_ID_TIMEOUT, Box::pin(update)).await.unwrap_or_else(|late| Err(late.into()))
+    {
+        tracing::debug!(error = format!("{error:#}"), "cannot update the backup status");
+    }
+}
+
 /// Checks the named backups, or all of them. With `read_data`, it also reads and authenticates their data.
 pub async fn verify(options: RepositoryOptions, ids: Vec<String>, read_data: bool) -> anyhow::Result<()> {
     let cluster = cluster_of_latest(&ids, &options.kubeconfig).await;
+    let (kubeconfig, is_full) = (options.kubeconfig.clone(), read_data && ids.is_empty());
     let target = Target::resolve(options).await?;
-    let interruptible = target.interruptible();
+    let (interruptible, location) = (target.interruptible(), target.location().to_owned());
     let work = move || {
         let repository = Repository::load(Arc::new(target.open(Access::Read)?))?;
         let named = ids.iter().map(|id| repository.find(id, cluster.as_deref()));
@@ -73,7 +86,11 @@ pub async fn verify(options: RepositoryOptions, ids: Vec<String>, read_data: boo
         ensure!(!backups.is_empty(), "there are no backups in the repository {}", repository.location());
         check(repository, &backups, read_data)
     };
-    interruptible.run(blocking(work)).await
+    interruptible.run(blocking(work)).await?;
+    if is_full {
+        update_local_status(&kubeconfig, &|status| status.verify(&location, None, Timestamp::now())).await;
+    }
+    Ok(())
 }
 
 fn check(repository: Repository, backups: &[Backup], read_data: bool) -> anyhow::Result<()> {
@@ -128,19 +145,21 @@ pub async fn prune(repository: RepositoryOptions, options: PruneOptions) -> anyh
     let PruneOptions { keep, cluster, dry_run, yes } = options;
     let kubeconfig = repository.kubeconfig.clone();
     let target = Target::resolve(repository).await?;
-    let local = match cluster {
-        Some(_) => String::new(),
-        None => Box::pin(local_cluster(&kubeconfig))
+    let (local, existing) = match cluster {
+        Some(_) => Default::default(),
+        None => Box::pin(local_volumes(&kubeconfig))
             .await
             .context("cannot identify the local cluster; without a running server, pass --cluster")?,
     };
     let interruptible = target.interruptible();
     let work = move || {
-        let session = target.open(if dry_run { Access::List } else { Access::Delete })?;
+        let session = Arc::new(target.open(if dry_run { Access::Read } else { Access::Delete })?);
         session.catalog.ensure_readable()?;
-        let backups = session.catalog.backups();
-        let cluster = cluster.map_or(Ok(local), |prefix| cluster_with_prefix(&backups, &prefix))?;
-        let expired = keep.expired(&backups, &cluster, &TimeZone::system());
+        let cluster = cluster.map_or(Ok(local), |prefix| cluster_with_prefix(&session.catalog.backups(), &prefix))?;
+        let Plan { expired, kept_for_volumes } = plan(&session, &keep, &cluster, &existing, &TimeZone::system())?;
+        for (id, volume) in &kept_for_volumes {
+            println!("Keeping backup {} for the volume {}.", id.get(..8).unwrap_or(id), sanitize_line(volume));
+        }
         if dry_run {
             print!("The retention {keep} would delete these backups:\n{}", table(&expired));
             return Ok(());
@@ -148,6 +167,26 @@ pub async fn prune(repository: RepositoryOptions, options: PruneOptions) -> anyh
         remove(&session, &expired, &BTreeSet::from([cluster.as_str()]), yes)
     };
     interruptible.run(blocking(work)).await
+}
+
+/// The ID and the volumes of the local cluster.
+async fn local_volumes(kubeconfig: &Path) -> anyhow::Result<(String, Vec<Volume>)> {
+    let cluster = Cluster::connect(kubeconfig)?;
+    let id = cluster_id(cluster.client()).await?;
+    Ok((id, cluster.inventory().await?.into_iter().map(|listed| listed.volume).collect()))
+}
+
+/// Applies a retention policy to the manifests of a cluster. It frees the index before it returns.
+pub(super) fn plan(
+    session: &Arc<Session>,
+    keep: &Retention,
+    cluster: &str,
+    existing: &[Volume],
+    zone: &TimeZone,
+) -> anyhow::Result<Plan> {
+    let repository = Repository::load(session.clone())?;
+    let plan = keep.plan(&mut repository.history(cluster)?, existing, zone);
+    plan.context("nothing was deleted; if a backup is damaged, remove it with `rk backup delete`")
 }
 
 fn cluster_with_prefix(backups: &[Backup], prefix: &str) -> anyhow::Result<String> {
@@ -160,6 +199,7 @@ fn cluster_with_prefix(backups: &[Backup], prefix: &str) -> anyhow::Result<Strin
 /// Deletes the named backups, and frees unused data.
 pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> anyhow::Result<()> {
     ensure!(ids.iter().all(|id| id != "latest"), "pass the ID of the backup to delete: see `rk backup list`");
+    let kubeconfig = options.kubeconfig.clone();
     let target = Target::resolve(options).await?;
     let interruptible = target.interruptible();
     let work = move || {
@@ -168,13 +208,21 @@ pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> 
         let mut backups = ids.iter().map(|id| session.catalog.find(id, None)).collect::<anyhow::Result<Vec<_>>>()?;
         let mut seen = HashSet::new();
         backups.retain(|backup| seen.insert(backup.id.clone()));
-        remove(&session, &backups, &backups.iter().map(|backup| backup.cluster.as_str()).collect(), yes)
+        remove(&session, &backups, &backups.iter().map(|backup| backup.cluster.as_str()).collect(), yes)?;
+        Ok(backups)
     };
-    interruptible.run(blocking(work)).await
+    let deleted = interruptible.run(blocking(work)).await?;
+    update_local_status(&kubeconfig, &|status| volume_status::forget(status, &deleted)).await;
+    Ok(())
 }
 
 /// Deletes `backups`, then the volume snapshots of `clusters` that no backup uses, and then all unused data.
-fn remove(session: &Session, backups: &[Backup], clusters: &BTreeSet<&str>, yes: bool) -> anyhow::Result<()> {
+pub(super) fn remove(
+    session: &Session,
+    backups: &[Backup],
+    clusters: &BTreeSet<&str>,
+    yes: bool,
+) -> anyhow::Result<()> {
     if !backups.is_empty() {
         let all = session.catalog.backups();
         let remains = |backup: &&Backup| !backup.partial && backups.iter().all(|deleted| deleted.id != backup.id);

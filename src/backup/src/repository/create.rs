@@ -6,26 +6,28 @@ use super::cluster_files::{ClusterFiles, ServerInputs};
 use super::export::{self, Exported, staged};
 use super::manifest::{self, Manifest, VolumeRecord};
 use super::session::{Access, Target};
-use super::{RepositoryOptions, blocking, cluster_id, status};
+use super::status::{self, Status};
+use super::volume_backup::{Nodes, Records, VolumeBackup};
+use super::volume_status::{self, VolumeStatus};
+use super::{RepositoryOptions, blocking, cluster_id, first_use};
 use crate::snapshot::save_api;
-use crate::volumes::{Cluster, Volume};
+use crate::volumes::Cluster;
+use crate::volumes::inventory::{Listed, Support};
 use anyhow::{Context, anyhow, bail, ensure};
-use host::terminal::{format_size, sanitize_line};
+use host::terminal::format_size;
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use membership::members::tokens::{node_token_path, server_token_path};
 use nix::fcntl::{Flock, FlockArg};
 use rustic_core::repofile::SnapshotFile;
 use std::fs::{self, File};
-use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// Holds the cluster state during a backup.
 const STAGING_DIR: &str = "server/backup-staging";
-/// Names the repository of the last backup from this server.
-const LAST_REPOSITORY_FILE: &str = "server/backup-repository";
 /// The part of the error by which the schedule recognizes a partial backup.
 pub(super) const IS_PARTIAL: &str = "is partial:";
 
@@ -35,7 +37,7 @@ pub struct CreateOptions {
     pub data_dir: PathBuf,
     pub config: PathBuf,
     pub node_name: Option<String>,
-    /// The time limit for reading one volume.
+    /// The time limit for the volumes of one namespace, including their hooks.
     pub volume_timeout: Duration,
     /// Whether the server started this backup. It then records failures itself.
     pub scheduled: bool,
@@ -74,15 +76,46 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
     };
     let result = target.interruptible().run(Box::pin(run.run(target))).await;
     drop(staging);
-    let recorded = match &result {
-        Ok(id) => status::record_success(&client, &location, id, started).await,
-        Err(_) if scheduled => Ok(()),
-        Err(error) => status::record_failure(&client, &location, &client::format_error(&**error)).await,
+    let (result, volumes) = match result {
+        Ok(Outcome { id, problem: None, volumes }) => (Ok(id), Some(volumes)),
+        Ok(Outcome { id, problem: Some(problem), volumes }) => {
+            (Err(anyhow!("backup {} {IS_PARTIAL} {problem}", id.get(..8).unwrap_or(&id))), Some(volumes))
+        }
+        Err(error) => (Err(error), None),
     };
-    if let Err(error) = recorded {
+    let outcome = result.as_ref().map_err(|error| client::format_error(&**error));
+    let (now, zone) = (Timestamp::now(), TimeZone::system());
+    let change = |status: &mut Status| {
+        if let Some(volumes) = volumes.as_ref().filter(|_| status.describes(&location)) {
+            volume_status::set(status, volumes);
+        }
+        match &outcome {
+            Ok(id) => status.succeed(&location, id, started, now, &zone),
+            Err(_) if scheduled => {}
+            Err(message) => status.fail(&location, message, now),
+        }
+    };
+    if let Err(error) = status::update(&client, &change).await {
         eprintln!("Warning: cannot record the result in the cluster: {}", client::format_error(&*error));
     }
     result.map(drop)
+}
+
+/// A backup that was written.
+struct Outcome {
+    id: String,
+    /// Why it is partial.
+    problem: Option<String>,
+    volumes: Vec<VolumeStatus>,
+}
+
+/// Says which volumes are missing, if any are.
+fn problem(records: &[VolumeRecord]) -> Option<String> {
+    let missing: Vec<_> = records.iter().filter(|record| record.snapshot.is_none()).collect();
+    let VolumeRecord { name, node, error, .. } = missing.first()?;
+    let place = if node.is_empty() { String::new() } else { format!(" on node {node}") };
+    let error = error.as_deref().unwrap_or_default();
+    Some(format!("{} of {} volumes are missing. {name}{place}: {error}", missing.len(), records.len()))
 }
 
 fn read_token(data_dir: &Path) -> anyhow::Result<String> {
@@ -149,29 +182,37 @@ struct Run {
 }
 
 impl Run {
-    /// Returns the ID of the backup.
-    async fn run(self, target: Target) -> anyhow::Result<String> {
-        let (marker, location) = (self.data_dir.join(LAST_REPOSITORY_FILE), target.location().to_owned());
-        // If a repository has disappeared, its disk is probably not mounted. A new one would fill the root disk.
-        let is_known = fs::read_to_string(&marker).is_ok_and(|last| last == location);
-        let access = if self.scheduled && is_known { Access::Append } else { Access::Create };
+    async fn run(self, target: Target) -> anyhow::Result<Outcome> {
+        let (client, location) = (self.cluster.client(), target.location().to_owned());
         let directory = target.directory().map(Path::to_owned);
+        let is_known = first_use::is_known(client, &self.data_dir, &location).await?;
+        if let Some(directory) = directory.as_deref().filter(|_| self.scheduled && !is_known)
+            && !directory.join(super::store::CONFIG).exists()
+        {
+            first_use::ensure_mounted(directory)?;
+        }
+        let access = if self.scheduled && is_known { Access::Append } else { Access::Create };
         // Both take a while, because they derive a key from a password.
         let (archiver, state) = tokio::join!(blocking(move || Archiver::new(target.open(access)?)), self.stage());
-        let (archiver, (volumes, exported)) = (archiver?, state?);
-        if !is_known {
-            durable::replace(&marker, location.as_bytes()).with_context(|| format!("write {}", marker.display()))?;
-            let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-            if directory.as_deref().is_some_and(|directory| device(directory) == device(&self.data_dir)) {
-                eprintln!("Warning: the repository is on the same disk as the cluster. Copy it to another place.");
+        let archiver = archiver?;
+        first_use::remember(client, &self.data_dir, &location).await?;
+        let (mut volumes, exported) = state?;
+        let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+        if !is_known && directory.as_deref().is_some_and(|directory| device(directory) == device(&self.data_dir)) {
+            eprintln!("Warning: the repository is on the same disk as the cluster. Copy it to another place.");
+        }
+        // Each backup would otherwise contain all earlier ones.
+        for Listed { volume, support } in volumes.iter_mut().filter(|item| item.volume.node == self.server) {
+            if directory.as_ref().is_some_and(|directory| directory.starts_with(&volume.path)) {
+                *support = Support::Unsupported("it contains the backup repository");
             }
         }
         let runtime = Handle::current();
-        blocking(move || self.save(archiver, &volumes, exported, directory, &runtime)).await
+        blocking(move || self.save(archiver, volumes, exported, directory, &runtime)).await
     }
 
     /// Writes the datastore snapshot, the token and the objects to the staging directory, and lists the volumes.
-    async fn stage(&self) -> anyhow::Result<(Vec<Volume>, Exported)> {
+    async fn stage(&self) -> anyhow::Result<(Vec<Listed>, Exported)> {
         let directory = staged(&self.staging, manifest::ROOT);
         let (saved, exported) = tokio::join!(
             Box::pin(save_api::save_in(&self.kubeconfig, &directory)),
@@ -181,8 +222,8 @@ impl Run {
         ensure!(read_token(&self.data_dir)? == self.token, "the server token was rotated during the backup: try again");
         pki::files::write_private(&staged(&self.staging, manifest::TOKEN), self.token.as_bytes())?;
         // The volumes come last, so that none gets its directory unnoticed before the datastore snapshot.
-        let (exported, mut volumes) = (exported?, self.cluster.list().await?);
-        volumes.retain(|volume| exported.volumes.contains(&volume.name));
+        let (exported, mut volumes) = (exported?, self.cluster.inventory().await?);
+        volumes.retain(|item| exported.volumes.contains(&item.volume.name));
         Ok((volumes, exported))
     }
 
@@ -209,51 +250,42 @@ impl Run {
     fn save(
         self,
         mut archiver: Archiver,
-        volumes: &[Volume],
+        volumes: Vec<Listed>,
         exported: Exported,
         repository: Option<PathBuf>,
         runtime: &Handle,
-    ) -> anyhow::Result<String> {
+    ) -> anyhow::Result<Outcome> {
         let mut snapshot = self.template(&archiver);
-        let mut records = Vec::new();
-        for volume in volumes.iter().filter(|volume| volume.created) {
-            records.extend(self.save_volume(&mut archiver, &snapshot, volume, runtime)?);
-        }
-        let others = exported.volumes.iter().filter(|name| volumes.iter().all(|volume| volume.name != **name)).count();
-        if others > 0 {
-            println!("PersistentVolumes whose data is not saved, because they are not local volumes: {others}");
-        }
-        let (saved, missing): (Vec<_>, Vec<_>) = records.iter().partition(|record| record.snapshot.is_some());
-        let problem = missing.first().map(|first| {
-            let (node, error) = (&first.node, first.error.as_deref().unwrap_or_default());
-            format!(
-                "{} of {} volumes are missing. {} on node {node}: {error}",
-                missing.len(),
-                records.len(),
-                first.name
-            )
-        });
-        let (count, bytes) = (saved.len(), saved.iter().map(|record| record.bytes).sum::<u64>());
+        let backup = VolumeBackup {
+            source: &Nodes { cluster: &self.cluster, runtime },
+            cluster: &self.id,
+            template: &snapshot,
+            timeout: self.volume_timeout,
+            // The server logs the output of a scheduled backup.
+            prints_hook_output: !self.scheduled,
+        };
+        let records = backup.run(&mut archiver, volumes)?;
+        let (problem, time) = (problem(&records.volumes), snapshot.time.timestamp());
         if problem.is_some() {
             snapshot.tags.add(PARTIAL_TAG.to_owned());
         }
-        archiver.deadline = None;
-        let files = self.cluster_files(records, exported, repository)?;
+        let files = self.cluster_files(&records, exported, repository)?;
         let saved = archiver.archive(snapshot, Path::new(manifest::ROOT), None, files).map_err(Failure::into_error)?;
         let id = archiver.commit()?;
-        if let Some(problem) = problem {
-            bail!("backup {id} {IS_PARTIAL} {problem}");
+        if problem.is_none() {
+            let bytes: u64 = records.volumes.iter().map(|record| record.bytes).sum();
+            let bytes = bytes + saved.summary.map_or(0, |summary| summary.total_bytes_processed);
+            let (count, size, added) = (records.volumes.len(), format_size(bytes), format_size(archiver.added_bytes));
+            println!("Backup {id} is complete. Volumes: {count}. Size: {size}. Added to the repository: {added}.");
         }
-        let bytes = bytes + saved.summary.map_or(0, |summary| summary.total_bytes_processed);
-        let (size, added) = (format_size(bytes), format_size(archiver.added_bytes));
-        println!("Backup {id} is complete. Volumes: {count}. Size: {size}. Added to the repository: {added}.");
-        Ok(catalog::hex(id))
+        let (id, earlier) = (catalog::hex(id), archiver.session.catalog.newest_copies(&self.id));
+        Ok(Outcome { volumes: volume_status::after_backup(&records, &id, time, &earlier), id, problem })
     }
 
     /// Writes the manifest, and returns the files of the `/cluster` snapshot.
     fn cluster_files(
         &self,
-        volumes: Vec<VolumeRecord>,
+        records: &Records,
         exported: Exported,
         repository: Option<PathBuf>,
     ) -> anyhow::Result<Files> {
@@ -267,87 +299,13 @@ impl Run {
             server_arguments: self.inputs.arguments.clone(),
             namespaces: exported.namespaces.into_iter().collect(),
             unlisted: exported.unlisted,
-            volumes,
-            unsupported: Vec::new(),
+            volumes: records.volumes.clone(),
+            unsupported: records.unsupported.clone(),
         };
         pki::files::write_private(&staged(&self.staging, manifest::MANIFEST), &serde_json::to_vec_pretty(&manifest)?)?;
         // The server writes its kubeconfig at startup.
         let kubeconfig = [self.kubeconfig.clone(), self.kubeconfig.with_added_extension("local-server")];
         let excluded: Vec<_> = kubeconfig.into_iter().chain(repository).chain([self.data_dir.clone()]).collect();
         Ok(ClusterFiles::collect(&self.staging, &self.data_dir, &self.inputs, &excluded)?.into_files())
-    }
-
-    /// Saves one volume. A volume that cannot be read gives a record with an error, and one that was deleted in the
-    /// meantime gives none. Only a repository error is an error.
-    fn save_volume(
-        &self,
-        archiver: &mut Archiver,
-        template: &SnapshotFile,
-        volume: &Volume,
-        runtime: &Handle,
-    ) -> anyhow::Result<Option<VolumeRecord>> {
-        let (namespace, claim) = volume.claim.clone().unzip();
-        let (name, node) = (volume.name.clone(), volume.node.clone());
-        let mut record = VolumeRecord { name, node, namespace, claim, ..VolumeRecord::default() };
-        let label = sanitize_line(&format!("Volume {volume} on {}", volume.node));
-        let before = archiver.added_bytes;
-        match self.read_volume(archiver, template, volume, &record.path(), runtime) {
-            Ok(snapshot) => {
-                let summary = snapshot.summary.unwrap_or_default();
-                (record.files, record.bytes) = (summary.total_files_processed, summary.total_bytes_processed);
-                record.snapshot = Some(catalog::hex(archiver.commit()?));
-                let (size, added) = (format_size(record.bytes), format_size(archiver.added_bytes - before));
-                println!("{label}: {} files, {size}, {added} added", record.files);
-            }
-            Err(Failure::Repository(error)) => return Err(error),
-            Err(Failure::Source(error)) => {
-                archiver.session.backend.discard();
-                let current = runtime.block_on(self.cluster.list());
-                if current.is_ok_and(|current| current.iter().all(|other| other.name != volume.name)) {
-                    println!("{label}: deleted during the backup");
-                    return Ok(None);
-                }
-                let error = sanitize_line(&client::format_error(&*error));
-                eprintln!("{label}: not saved: {error}");
-                record.error = Some(error);
-            }
-        }
-        Ok(Some(record))
-    }
-
-    /// Reads the volume while its pods run, and then reads the files that have changed in their settled state.
-    fn read_volume(
-        &self,
-        archiver: &mut Archiver,
-        template: &SnapshotFile,
-        volume: &Volume,
-        root: &Path,
-        runtime: &Handle,
-    ) -> Result<SnapshotFile, Failure> {
-        if let Some(reason) = &volume.maintenance {
-            return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
-        }
-        archiver.deadline = Instant::now().checked_add(self.volume_timeout);
-        let added_before = archiver.added_bytes;
-        let reader = runtime.block_on(self.cluster.reader(volume)).map_err(Failure::Source)?;
-        let pass = |archiver: &mut Archiver, parent| {
-            let opener = reader.clone();
-            let files = reader.entries().map(move |entry| {
-                entry.map(|entry| {
-                    let content: Box<dyn Read + Send> = Box::new(opener.open(&entry));
-                    (entry, content)
-                })
-            });
-            let snapshot = archiver.archive(template.clone(), root, parent, Box::new(files))?;
-            reader.check().map(|()| snapshot).map_err(|error| Failure::Source(error.into()))
-        };
-        let parent = archiver.session.catalog.parent(&self.id, &root.to_string_lossy());
-        let first = pass(archiver, parent)?;
-        let settled = reader.settle().map_err(|error| Failure::Source(error.into()))?;
-        let snapshot = if settled.changed { pass(archiver, Some(first.id))? } else { first };
-        if archiver.added_bytes > added_before {
-            archiver.check(&snapshot)?;
-        }
-        Ok(snapshot)
     }
 }

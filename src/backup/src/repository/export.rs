@@ -2,6 +2,7 @@
 
 use super::{API_TIMEOUT, manifest};
 use anyhow::{Context, ensure};
+use futures::AsyncReadExt;
 use kube::Client;
 use kube::api::ListParams;
 use serde::Deserialize;
@@ -12,8 +13,12 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The number of objects in one response.
+/// The most objects in one response.
 const PAGE_SIZE: u32 = 100;
+/// The limit for a response with several objects. A larger one is dropped, and requested again with fewer objects.
+const PAGE_BYTES: u64 = 8 << 20;
+/// The limit for a response with one object. An aggregated API server may ignore the requested number of objects.
+const OBJECT_BYTES: u64 = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Exported {
@@ -146,10 +151,19 @@ async fn list(
     let failed = || format!("cannot list {path}");
     let mut params = ListParams::default().limit(PAGE_SIZE);
     loop {
+        let limit = params.limit.unwrap_or(PAGE_SIZE);
         let request = kube::core::Request::new(&path).list(&params).with_context(failed)?;
-        let text = tokio::time::timeout(API_TIMEOUT, client.request_text(request)).await.with_context(failed)?;
-        let text = text.with_context(failed)?;
-        let page: Page<'_> = serde_json::from_str(&text).with_context(failed)?;
+        let read = Box::pin(read_page(client, request, limit));
+        let Some(text) = tokio::time::timeout(API_TIMEOUT, read).await.with_context(failed)?.with_context(failed)?
+        else {
+            ensure!(limit > 1, "{}: the response with one object is larger than {} MiB", failed(), OBJECT_BYTES >> 20);
+            params.limit = Some(limit.div_ceil(8));
+            continue;
+        };
+        if (text.len() as u64) < PAGE_BYTES / 2 {
+            params.limit = Some(PAGE_SIZE.min(limit * 2));
+        }
+        let page: Page<'_> = serde_json::from_slice(&text).with_context(failed)?;
         for item in page.items.into_iter().flatten() {
             each(encode(resource, item).with_context(failed)?)?;
         }
@@ -158,6 +172,15 @@ async fn list(
             return Ok(());
         }
     }
+}
+
+/// Reads a response with up to `limit` objects. `None` if it is too large.
+async fn read_page(client: &Client, request: http::Request<Vec<u8>>, limit: u32) -> anyhow::Result<Option<Vec<u8>>> {
+    let (mut text, most) = (Vec::new(), if limit > 1 { PAGE_BYTES } else { OBJECT_BYTES });
+    let body = Box::pin(client.request_stream(request).await?);
+    // An `io::Error` would count as a failure of the staging directory.
+    body.take(most + 1).read_to_end(&mut text).await.map_err(|error| anyhow::anyhow!("{error}"))?;
+    Ok(Some(text).filter(|text| text.len() as u64 <= most))
 }
 
 /// Adds the API version and the kind, which list items lack.

@@ -1,9 +1,14 @@
-//! Decides which backups of a cluster to keep. Complete and partial backups are counted separately, so a partial
-//! backup never displaces a complete one. Partial backups expire once a newer backup is complete.
+//! Decides which backups of a cluster to keep. The rules apply separately to the cluster state, which every backup has,
+//! and to the [good copies](super::history) of each volume. A backup stays if any of them needs it.
+//!
+//! The *retention period* reaches back to the oldest hour, day, week, month or year from which the rules keep the
+//! cluster state. Invariant: the newest good copy of a volume stays if the volume exists, or existed in that period.
 
 use super::catalog::Backup;
+use super::manifest::Manifest;
+use crate::volumes::Volume;
 use jiff::tz::TimeZone;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::str::FromStr;
 
 /// The name of each rule, and the format of the period from which it keeps the newest backup.
@@ -43,48 +48,156 @@ impl std::fmt::Display for Retention {
     }
 }
 
-impl Retention {
-    /// The backups of `cluster` to delete. `backups` is sorted newest first.
-    pub(super) fn expired(&self, backups: &[Backup], cluster: &str, zone: &TimeZone) -> Vec<Backup> {
-        let own = || backups.iter().filter(|backup| backup.cluster == cluster);
-        let mut kept = self.kept(&mut own().filter(|backup| !backup.partial), zone);
-        kept.extend(self.kept(&mut own().take_while(|backup| backup.partial), zone));
-        own().filter(|backup| !kept.contains(&backup.id)).cloned().collect()
+/// Applies the rules to one series of backups, from the newest to the oldest.
+struct Series {
+    left: [usize; RULES.len()],
+    /// For each rule, the period of the last backup that it kept.
+    periods: [String; RULES.len()],
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    BeforePeriod,
+    /// A newer backup stands for the same period.
+    Superseded,
+    Kept,
+}
+
+impl Series {
+    fn new(retention: &Retention) -> Self {
+        Self { left: retention.0, periods: Default::default() }
     }
 
-    /// The IDs of the backups that a rule keeps.
-    fn kept(&self, backups: &mut dyn Iterator<Item = &Backup>, zone: &TimeZone) -> HashSet<String> {
-        let (mut left, mut periods, mut kept) = (self.0, [const { String::new() }; RULES.len()], HashSet::new());
-        for backup in backups {
-            let time = backup.time.to_zoned(zone.clone());
-            for (((_, format), left), previous) in RULES.iter().zip(&mut left).zip(&mut periods) {
-                let period = format.map_or_else(|| backup.id.clone(), |format| time.strftime(format).to_string());
-                if *left > 0 && period != *previous {
-                    (*left, *previous) = (*left - 1, period);
-                    kept.insert(backup.id.clone());
-                }
+    fn add(&mut self, backup: &Backup, zone: &TimeZone) -> Verdict {
+        let (time, mut verdict) = (backup.time.to_zoned(zone.clone()), Verdict::BeforePeriod);
+        for (((_, format), left), previous) in RULES.iter().zip(&mut self.left).zip(&mut self.periods) {
+            let period = format.map_or_else(|| backup.id.clone(), |format| time.strftime(format).to_string());
+            if period == *previous {
+                verdict = verdict.max(Verdict::Superseded);
+            } else if *left > 0 {
+                (*left, *previous, verdict) = (*left - 1, period, Verdict::Kept);
             }
         }
-        kept
+        verdict
+    }
+}
+
+/// The name of a PersistentVolume, with or without its PVC. A volume is protected under both: it can lose its PVC and
+/// keep its data, and a static volume can hold the data of one PVC after another.
+type VolumeKey = (String, Option<(String, String)>);
+
+fn keys(name: &str, claim: Option<(String, String)>) -> impl Iterator<Item = VolumeKey> {
+    [claim.map(Some), Some(None)].into_iter().flatten().map(move |claim| (name.to_owned(), claim))
+}
+
+/// What remains to be kept of one volume.
+enum Need {
+    /// The volume exists, so the rules apply to its copies.
+    Copies(Box<Series>),
+    /// The volume was deleted in the retention period. The last backup that lists it stays with its newest copy, so
+    /// that the next prune knows how long it existed.
+    NewestCopy {
+        last_listed: String,
+    },
+    Nothing,
+}
+
+/// The result of applying a [`Retention`].
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) expired: Vec<Backup>,
+    /// The backups that stay only for a volume: their IDs, each with one such volume.
+    pub(super) kept_for_volumes: BTreeMap<String, String>,
+}
+
+impl Retention {
+    /// `history` has the backups of one cluster, newest first. `existing` has the cluster's current volumes, if known.
+    pub(super) fn plan(
+        &self,
+        history: &mut dyn Iterator<Item = anyhow::Result<(Backup, Manifest)>>,
+        existing: &[Volume],
+        zone: &TimeZone,
+    ) -> anyhow::Result<Plan> {
+        let copies = || Need::Copies(Box::new(Series::new(self)));
+        let existing = existing.iter().flat_map(|volume| keys(&volume.name, volume.claim.clone()));
+        let mut needs: HashMap<VolumeKey, Need> = existing.map(|key| (key, copies())).collect();
+        let (mut state, mut has_complete) = (Series::new(self), false);
+        let (mut plan, mut kept) = (Plan::default(), HashSet::new());
+        for item in history {
+            let (backup, manifest) = item?;
+            let (verdict, is_newest) = (state.add(&backup, zone), plan.expired.is_empty());
+            // The newest complete backup can be restored on its own, also by earlier releases.
+            let is_newest_complete = !backup.partial && !std::mem::replace(&mut has_complete, true);
+            if verdict == Verdict::Kept || is_newest_complete {
+                kept.insert(backup.id.clone());
+            }
+            for record in manifest.volumes.iter().chain(&manifest.unsupported) {
+                let claim = record.namespace.clone().zip(record.claim.clone());
+                let label =
+                    claim.as_ref().map_or_else(|| record.name.clone(), |claim| format!("{}/{}", claim.0, claim.1));
+                let mut keep = |id: &str| drop(plan.kept_for_volumes.insert(id.to_owned(), label.clone()));
+                for key in keys(&record.name, claim) {
+                    let need = needs.entry(key).or_insert_with(|| match verdict {
+                        _ if is_newest => copies(),
+                        Verdict::BeforePeriod => Need::Nothing,
+                        Verdict::Superseded | Verdict::Kept => Need::NewestCopy { last_listed: backup.id.clone() },
+                    });
+                    match need {
+                        _ if record.snapshot.is_none() => {}
+                        Need::Copies(series) => {
+                            if series.add(&backup, zone) == Verdict::Kept {
+                                keep(&backup.id);
+                            }
+                        }
+                        Need::NewestCopy { last_listed } => {
+                            keep(last_listed);
+                            keep(&backup.id);
+                            *need = Need::Nothing;
+                        }
+                        Need::Nothing => {}
+                    }
+                }
+            }
+            plan.expired.push(backup);
+        }
+        plan.kept_for_volumes.retain(|id, _| !kept.contains(id));
+        plan.expired.retain(|backup| !kept.contains(&backup.id) && !plan.kept_for_volumes.contains_key(&backup.id));
+        Ok(plan)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::repository::manifest::VolumeRecord;
 
-    /// Returns the kept backups. Each is a time in 2026, followed by `p` if it is partial or `o` for another cluster.
-    fn kept(policy: &str, backups: &str) -> String {
-        let backup = |id: &str| Backup {
-            id: id.to_owned(),
-            time: format!("2026-{}:00Z", &id[..8]).parse().unwrap(),
-            cluster: if id.ends_with('o') { "other" } else { "own" }.to_owned(),
-            partial: id.ends_with('p'),
-            ..Backup::default()
+    /// Returns the kept backups. Each is a time in 2026, followed by a letter for each volume: in lower case if it was
+    /// saved, and in upper case if it failed. A volume's PVC is named after the digit that follows it, if any.
+    fn kept_with(policy: &str, backups: &str, existing: &[Volume]) -> String {
+        let backup = |id: &str| {
+            let letters = id[8..].char_indices().filter(|(_, letter)| letter.is_alphabetic());
+            let volumes = letters.map(|(position, letter)| VolumeRecord {
+                name: letter.to_lowercase().collect(),
+                namespace: Some("shop".to_owned()),
+                claim: id[9 + position..].chars().next().filter(char::is_ascii_digit).map(String::from),
+                snapshot: letter.is_lowercase().then(String::new),
+                ..VolumeRecord::default()
+            });
+            let manifest = Manifest { volumes: volumes.collect(), ..Manifest::default() };
+            let time = format!("2026-{}:00Z", &id[..8]).parse().unwrap();
+            let partial = id[8..].chars().any(char::is_uppercase);
+            Ok((Backup { id: id.to_owned(), time, partial, ..Backup::default() }, manifest))
         };
-        let all: Vec<_> = backups.split(' ').map(backup).collect();
-        let expired = policy.parse::<Retention>().unwrap().expired(&all, "own", &TimeZone::UTC);
+        let retention: Retention = policy.parse().unwrap();
+        let Plan { expired, .. } =
+            retention.plan(&mut backups.split(' ').map(backup), existing, &TimeZone::UTC).unwrap();
         backups.split(' ').filter(|id| expired.iter().all(|backup| backup.id != *id)).collect::<Vec<_>>().join(" ")
+    }
+
+    fn kept(policy: &str, backups: &str) -> String {
+        let first = kept_with(policy, backups, &[]);
+        assert_eq!(kept_with(policy, &first, &[]), first, "a second prune deletes nothing");
+        first
     }
 
     #[test]
@@ -97,15 +210,43 @@ mod tests {
     }
 
     #[test]
-    fn partial_backups_never_displace_the_last_complete_one() {
-        let backups = "03-09T00p 03-08T00p 03-07T00p 03-06T00p 03-05T00 03-04T00p 03-03T00";
-        assert_eq!(kept("1", backups), "03-09T00p 03-05T00");
-        assert_eq!(kept("daily=3", backups), "03-09T00p 03-08T00p 03-07T00p 03-05T00 03-03T00");
+    fn keeps_the_only_copy_of_a_volume_that_is_in_a_partial_backup() {
+        let backups = "03-09T00AB 03-08T00AB 03-07T00AB 03-06T00Ab 03-05T00a";
+        assert_eq!(kept("2", backups), "03-09T00AB 03-08T00AB 03-06T00Ab 03-05T00a");
     }
 
     #[test]
-    fn ignores_other_clusters() {
-        assert_eq!(kept("1", "03-09T00o 03-08T00 03-07T00o 03-06T00"), "03-09T00o 03-08T00 03-07T00o");
+    fn a_failing_volume_does_not_shorten_the_history_of_any_volume() {
+        let backups = "03-09T00ab 03-08T00aB 03-07T00aB 03-06T00aB 03-05T00ab 03-04T00ab 03-03T00ab";
+        assert_eq!(kept("daily=3", backups), "03-09T00ab 03-08T00aB 03-07T00aB 03-05T00ab 03-04T00ab");
+    }
+
+    #[test]
+    fn a_deleted_volume_keeps_its_newest_copy_until_the_period_ends() {
+        let backups = "03-09T12 03-08T12 03-08T09a 03-08T06aB 03-08T03aB 03-07T12Bc 03-01T12b";
+        assert_eq!(kept("daily=2", backups), "03-09T12 03-08T12 03-08T09a 03-08T06aB 03-01T12b");
+        assert_eq!(kept("daily=1", backups), "03-09T12");
+    }
+
+    #[test]
+    fn keeps_the_copy_of_an_existing_volume_that_newer_backups_do_not_list() {
+        let volume = Volume {
+            name: "a".into(),
+            claim: None,
+            node: "edge".into(),
+            path: "/a".into(),
+            capacity: 0,
+            created: false,
+            shared: false,
+            maintenance: None,
+        };
+        assert_eq!(kept_with("1", "03-09T00 03-08T00 03-07T00a", &[volume]), "03-09T00 03-07T00a");
+    }
+
+    #[test]
+    fn a_volume_is_protected_with_each_of_its_pvcs_and_without_one() {
+        assert_eq!(kept("daily=1", "03-09T12a2 03-09T06a1 03-09T03a1"), "03-09T12a2 03-09T06a1");
+        assert_eq!(kept("1", "03-09T00A 03-08T00a1B 03-07T00"), "03-09T00A 03-08T00a1B 03-07T00");
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Scheduled backups. The due time is in the status ConfigMap, so it survives restarts and all servers share it.
 //!
 //! A server sleeps until that time. It then competes for a Lease, and the winner runs `rk backup create` and
-//! `rk backup prune` as child processes, so that the server's own memory does not grow.
+//! `rk backup prune`, and `rk backup verify` when it is due. They are child processes, so that the server's own memory
+//! does not grow.
 
 use super::cluster_files::ServerInputs;
 use super::retention::Retention;
-use super::status::{self, SCHEDULED_BY, SCHEDULED_REPOSITORY, Status};
+use super::status::{self, SCHEDULED_BY, SCHEDULED_REPOSITORY, SCHEDULED_RESULTS, Status};
 use super::store::{Address, IS_FULL};
 use super::{blocking, create, password};
 use crate::snapshot::options::S3Options;
@@ -37,6 +38,8 @@ const PAUSE: Duration = Duration::from_secs(60);
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 /// A partial backup is repeated once, this long after its due time. Each attempt runs the hooks of all volumes.
 const PARTIAL_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(1);
+/// A failed verification is repeated after this time at the latest.
+const VERIFY_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(24);
 /// The longest sleep, because the clock may be set in the meantime.
 const MAX_SLEEP: Duration = Duration::from_secs(30 * 60);
 /// How long a child process gets to remove its lock.
@@ -74,6 +77,7 @@ struct Job {
     schedule: Schedule,
     repository: String,
     retention: Retention,
+    verification: Option<Schedule>,
     /// The flags of the child processes. Unlike arguments, other users cannot read them.
     environment: Vec<(&'static str, OsString)>,
 }
@@ -121,7 +125,17 @@ impl BackupSchedule {
             environment.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
         environment.push(("RK_BACKUP_VOLUME_TIMEOUT", format!("{}s", volume_timeout.as_secs()).into()));
         environment.push(("RK_S3_TIMEOUT", s3.s3_timeout.clone().into()));
-        Ok(Self { inputs, job: Some(Job { text, schedule, repository, retention, environment }) })
+        Ok(Self { inputs, job: Some(Job { text, schedule, repository, retention, verification: None, environment }) })
+    }
+
+    /// Also verifies the repository after the first backup that follows each time of this schedule.
+    #[doc(hidden)]
+    pub fn with_verification(mut self, schedule: &str) -> anyhow::Result<Self> {
+        let schedule = parse_schedule_flag("--backup-verify-schedule", schedule)?;
+        if let Some(job) = &mut self.job {
+            job.verification = schedule;
+        }
+        Ok(self)
     }
 
     /// Runs the scheduled backups until `stop`. Without a schedule, it ends right after startup.
@@ -144,6 +158,7 @@ async fn withdraw(client: &Client, server: &str) {
     let change = |status: &mut Status| {
         if status.get(SCHEDULED_BY) == Some(server) {
             status.remove(&[keys::SCHEDULE, keys::NEXT_DUE_TIME, SCHEDULED_REPOSITORY, SCHEDULED_BY]);
+            status.remove(&SCHEDULED_RESULTS);
         }
     };
     while let Err(error) = status::update(client, &change).await {
@@ -199,6 +214,13 @@ impl Job {
             status.set(keys::SCHEDULE, &self.text);
             status.set(SCHEDULED_REPOSITORY, &self.repository);
             status.set(SCHEDULED_BY, server);
+            if !is_same_repository {
+                status.remove(&SCHEDULED_RESULTS);
+            }
+        }
+        // Earlier releases did not keep a list, and the next result replaces the evidence.
+        if status.knows(&self.repository) {
+            status.remember(&self.repository);
         }
         // A due time that is further away than the schedule allows was set with a wrong clock.
         let limit = status.schedule().and_then(|schedule| schedule.next(now, zone)).unwrap_or(now);
@@ -226,11 +248,36 @@ impl Job {
     }
 
     async fn back_up(&self, client: &Client, stop: &CancellationToken) {
-        match self.create_and_prune(stop).await {
+        let result = self.create_and_prune(stop).await.map_err(|error| format!("{error:#}"));
+        match &result {
             Ok(()) => tracing::info!(repository = self.repository, "scheduled backup complete"),
+            Err(_) if stop.is_cancelled() => return,
+            Err(error) => {
+                tracing::error!(repository = self.repository, error, "the scheduled backup failed");
+                let change = |status: &mut Status| status.fail_scheduled(&self.repository, error, Timestamp::now());
+                stop.run_until_cancelled(record(client, &change)).await;
+            }
+        }
+        if result.err().is_none_or(|error| error.contains(create::IS_PARTIAL)) {
+            Box::pin(self.verify_if_due(client, stop)).await;
+        }
+    }
+
+    async fn verify_if_due(&self, client: &Client, stop: &CancellationToken) {
+        let Some(schedule) = &self.verification else { return };
+        let Some(Some(status)) = stop.run_until_cancelled(record(client, &|_| {})).await else { return };
+        if !is_verification_due(&status, schedule, Timestamp::now(), &TimeZone::system()) {
+            return;
+        }
+        // The command records its own success.
+        match self.child(&["verify", "--retry-lock=10m"], stop).await {
+            Ok(()) => tracing::info!(repository = self.repository, "backups verified"),
             Err(_) if stop.is_cancelled() => {}
             Err(error) => {
-                stop.run_until_cancelled(self.report(client, format!("{error:#}"))).await;
+                let error = format!("{error:#}");
+                tracing::error!(repository = self.repository, error, "the verification of the backups failed");
+                let change = |status: &mut Status| status.verify(&self.repository, Some(&error), Timestamp::now());
+                stop.run_until_cancelled(record(client, &change)).await;
             }
         }
     }
@@ -245,13 +292,6 @@ impl Job {
         let keep = format!("--keep={}", self.retention);
         let pruned = self.child(&["prune", "--yes", "--retry-lock=10m", &keep], stop).await;
         created.and(pruned.context("the backup is complete, but the retention failed"))
-    }
-
-    async fn report(&self, client: &Client, error: String) {
-        tracing::error!(repository = self.repository, error, "the scheduled backup failed");
-        if let Err(error) = status::record_failure(client, &self.repository, &error).await {
-            tracing::warn!(error = format!("{error:#}"), "cannot record the failed backup");
-        }
     }
 
     /// Runs `rk backup` with these arguments. The error is the child's own.
@@ -287,16 +327,30 @@ impl Job {
     }
 }
 
+/// Changes the status, and returns it unless that fails.
+async fn record(client: &Client, change: &(dyn Fn(&mut Status) + Sync)) -> Option<Status> {
+    let updated = status::update(client, change).await;
+    updated.inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "cannot update the backup status")).ok()
+}
+
+/// A repository that was never verified is due at once. So is one whose last result is dated in the future.
+fn is_verification_due(status: &Status, schedule: &Schedule, now: Timestamp, zone: &TimeZone) -> bool {
+    let failed = status.time(status::LAST_VERIFY_FAILURE_TIME);
+    let Some(last) = failed.or(status.time(status::LAST_VERIFY_TIME)) else { return true };
+    last > now
+        || schedule.next(last, zone).is_some_and(|next| next <= now)
+        || (failed.is_some() && now.duration_since(last) >= VERIFY_RETRY_DELAY)
+}
+
 /// When to try the next backup. After a failure, the delay doubles with each attempt, but the schedule's next slot is
 /// never skipped.
 fn next_attempt(status: &Status, now: Timestamp, zone: &TimeZone) -> Timestamp {
     let due = status.time(keys::NEXT_DUE_TIME).unwrap_or(now);
-    let Some(failed) = status.time(keys::LAST_FAILURE_TIME).filter(|failed| (due..=now).contains(failed)) else {
+    let Some(failed) = status.time(status::SCHEDULED_FAILURE_TIME).filter(|failed| (due..=now).contains(failed)) else {
         return due;
     };
     let late = failed.duration_since(due);
-    let is_partial = status.get(keys::LAST_FAILURE_MESSAGE).is_some_and(|text| text.contains(create::IS_PARTIAL));
-    let retry = match is_partial {
+    let retry = match status.get(status::SCHEDULED_FAILURE_IS_PARTIAL).is_some() {
         false => failed.checked_add(late.max(MIN_RETRY_DELAY)).unwrap_or(now),
         true if late < PARTIAL_RETRY_DELAY => due.checked_add(PARTIAL_RETRY_DELAY).unwrap_or(now),
         true => Timestamp::MAX,
@@ -315,7 +369,14 @@ mod tests {
     fn job(text: &str, repository: &str) -> Job {
         let schedule = parse_schedule_flag("", text).unwrap().unwrap();
         let retention = "1".parse().unwrap();
-        Job { text: text.into(), schedule, repository: repository.into(), retention, environment: Vec::new() }
+        Job {
+            text: text.into(),
+            schedule,
+            repository: repository.into(),
+            retention,
+            verification: None,
+            environment: Vec::new(),
+        }
     }
 
     /// The status after a daily backup at 03:00 on 1 March.
@@ -360,7 +421,7 @@ mod tests {
     fn retries_back_off_until_the_next_slot() {
         let retry = |failed: &str| {
             let mut status = daily();
-            status.set_time(keys::LAST_FAILURE_TIME, time(failed));
+            status.fail_scheduled("/a", "full", time(failed));
             next_attempt(&status, time(failed), &TimeZone::UTC)
         };
         assert_eq!(retry("01T12:00"), time("02T03:00"));
@@ -372,10 +433,38 @@ mod tests {
     #[test]
     fn a_partial_backup_is_repeated_once() {
         let mut status = daily();
-        status.set(keys::LAST_FAILURE_MESSAGE, &format!("backup 1 {} a volume is missing", create::IS_PARTIAL));
         for (failed, expected) in [("02T03:01", "02T04:00"), ("02T04:01", "03T03:00")] {
-            status.set_time(keys::LAST_FAILURE_TIME, time(failed));
+            status.fail_scheduled("/a", &format!("backup 1 {} a volume is missing", create::IS_PARTIAL), time(failed));
             assert_eq!(next_attempt(&status, time(failed), &TimeZone::UTC), time(expected));
         }
+    }
+
+    #[test]
+    fn a_partial_manual_backup_does_not_delay_the_scheduled_one() {
+        for repository in ["/a", "/usb"] {
+            let (mut status, now) = (daily(), time("02T09:00"));
+            status.fail(repository, &format!("backup 1 {} a volume is missing", create::IS_PARTIAL), now);
+            assert_eq!(next_attempt(&status, now, &TimeZone::UTC), time("02T03:00"));
+        }
+    }
+
+    #[test]
+    fn the_repository_of_an_earlier_release_stays_known_after_a_failure() {
+        let mut status = daily();
+        job("0 3 * * *", "/a").publish(&mut status, "two", true, time("01T12:00"), &TimeZone::UTC);
+        status.fail_scheduled("/a", "not mounted", time("02T03:00"));
+        assert!(status.knows("/a") && !status.knows("/b"));
+    }
+
+    #[test]
+    fn verification_follows_its_schedule_and_repeats_a_failure_after_a_day() {
+        let (mut status, weekly) = (daily(), parse_schedule_flag("", "168h").unwrap().unwrap());
+        let is_due = |status: &Status, now| is_verification_due(status, &weekly, time(now), &TimeZone::UTC);
+        status.verify("/usb", None, time("01T03:00"));
+        assert!(is_due(&status, "01T03:00"));
+        status.verify("/a", None, time("01T03:00"));
+        assert!(!is_due(&status, "08T02:00") && is_due(&status, "08T03:00"));
+        status.verify("/a", Some("damaged"), time("08T03:00"));
+        assert!(!is_due(&status, "09T02:00") && is_due(&status, "09T03:00"));
     }
 }

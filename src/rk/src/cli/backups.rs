@@ -35,10 +35,13 @@ pub(crate) struct BackupScheduleArgs {
     /// yearly
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, help_heading = heading::BACKUPS)]
     pub(crate) backup_retention: Retention,
-    /// Time limit for backing up one volume; a volume that takes longer makes the backup partial
+    /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
     #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
     #[arg(help_heading = heading::BACKUPS)]
     pub(crate) backup_volume_timeout: Duration,
+    /// Interval or cron expression for reading and checking all backups, after the next scheduled backup; 0 disables it
+    #[arg(long, env = "RK_BACKUP_VERIFY_SCHEDULE", default_value = "168h", help_heading = heading::BACKUPS)]
+    pub(crate) backup_verify_schedule: String,
 }
 
 /// Validates a server's backup flags, and collects the files that a backup needs to start that server again.
@@ -49,6 +52,7 @@ pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
         backup_password_file,
         backup_retention,
         backup_volume_timeout,
+        backup_verify_schedule,
     } = &args.backups;
     let optional = [
         &args.node.token_file,
@@ -76,7 +80,7 @@ pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
         inputs,
         kubeconfig: args.write_kubeconfig.clone(),
     };
-    BackupSchedule::resolve(options, &args.snapshots.s3.clone().into())
+    BackupSchedule::resolve(options, &args.snapshots.s3.clone().into())?.with_verification(backup_verify_schedule)
 }
 
 #[derive(Debug, Args)]
@@ -86,7 +90,7 @@ pub(crate) struct BackupArgs {
     /// The default of `prune --keep`, which the configuration file sets
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, hide = true)]
     backup_retention: Retention,
-    /// Time limit for backing up one volume; a volume that takes longer makes the backup partial
+    /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
     #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
     #[arg(global = true)]
     backup_volume_timeout: Duration,

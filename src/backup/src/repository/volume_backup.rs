@@ -1,0 +1,202 @@
+//! Saves the volumes of one backup, one namespace after the other.
+//!
+//! Invariants:
+//! - Every PersistentVolume with data gets a record, which names its snapshot or says why there is none.
+//! - The volumes of a namespace share one time limit, which includes their hooks. A volume's failure affects no other
+//!   namespace.
+
+use super::archive::{Archiver, Failure};
+use super::catalog;
+use super::manifest::VolumeRecord;
+use crate::volumes::inventory::{Listed, Support};
+use crate::volumes::{Cluster, Volume};
+use anyhow::anyhow;
+use host::terminal::{format_size, sanitize_line};
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+
+const TIMED_OUT: &str = "the volumes of its namespace took longer than --backup-volume-timeout";
+
+/// Where volumes are read from. All methods block.
+pub(super) trait VolumeSource {
+    /// The current state of a volume. `None` if it was deleted.
+    fn look_up(&self, name: &str) -> anyhow::Result<Option<Volume>>;
+
+    /// Archives a volume below `root`, without committing the snapshot. Ends at the archiver's deadline.
+    fn read(
+        &self,
+        archiver: &mut Archiver,
+        template: &SnapshotFile,
+        volume: &Volume,
+        root: &Path,
+        parent: Option<SnapshotId>,
+    ) -> Result<SnapshotFile, Failure>;
+}
+
+/// The lists of the manifest.
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) volumes: Vec<VolumeRecord>,
+    pub(super) unsupported: Vec<VolumeRecord>,
+}
+
+pub(super) struct VolumeBackup<'a> {
+    pub(super) source: &'a dyn VolumeSource,
+    /// The cluster ID.
+    pub(super) cluster: &'a str,
+    pub(super) template: &'a SnapshotFile,
+    /// The time limit for each namespace.
+    pub(super) timeout: Duration,
+    /// Whether to print the output of a failed hook, which may contain secrets. It is never stored.
+    pub(super) prints_hook_output: bool,
+}
+
+impl VolumeBackup<'_> {
+    /// Only a repository error is an error.
+    pub(super) fn run(&self, archiver: &mut Archiver, listed: Vec<Listed>) -> anyhow::Result<Records> {
+        let mut records = Records::default();
+        let mut namespaces = BTreeMap::<_, Vec<Listed>>::new();
+        for item in listed.into_iter().filter(|item| item.volume.created) {
+            if let Support::Unsupported(reason) = item.support {
+                eprintln!("Volume {} is not saved: {reason}", sanitize_line(&item.volume.to_string()));
+                records.unsupported.push(VolumeRecord { error: Some(reason.to_owned()), ..record(&item.volume) });
+                continue;
+            }
+            // A volume without a PVC has a time limit of its own.
+            let namespace = item.volume.claim.as_ref().map(|claim| claim.0.clone());
+            namespaces.entry(namespace.ok_or_else(|| item.volume.name.clone())).or_default().push(item);
+        }
+        let copies = archiver.session.catalog.newest_copies(self.cluster);
+        for mut volumes in namespaces.into_values() {
+            // The volumes that were saved last time come first, so that a slow one cannot use up their time. The order
+            // is otherwise random, so that the same volume is not always last.
+            let time = |item: &Listed| copies.get(&item.volume.name).map(|backup| backup.time);
+            let newest = volumes.iter().filter_map(time).max();
+            volumes.sort_by_cached_key(|item| (time(item) != newest, rustic_core::Id::random()));
+            archiver.deadline = Instant::now().checked_add(self.timeout);
+            for item in &volumes {
+                records.volumes.extend(self.save(archiver, item)?);
+            }
+        }
+        archiver.deadline = None;
+        records.volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(records)
+    }
+
+    /// A volume that cannot be read gives a record with an error, and one that was deleted in the meantime gives none.
+    fn save(&self, archiver: &mut Archiver, item: &Listed) -> anyhow::Result<Option<VolumeRecord>> {
+        let (volume, before) = (&item.volume, archiver.added_bytes);
+        let mut record = record(volume);
+        let place = if volume.node.is_empty() { String::new() } else { format!(" on {}", volume.node) };
+        let label = sanitize_line(&format!("Volume {volume}{place}"));
+        let read = match self.read(archiver, item, &record.path()) {
+            Ok(snapshot) => Ok(snapshot),
+            Err(Failure::Source(error)) => Err(error),
+            Err(Failure::Repository(error)) => return Err(error),
+        };
+        // The directory of a deleted or moved volume may have been half removed, or out of date.
+        let checked = match (self.source.look_up(&volume.name), read) {
+            (Ok(None), _) => {
+                archiver.session.backend.discard();
+                println!("{label}: deleted during the backup");
+                return Ok(None);
+            }
+            (Ok(Some(now)), _) if (&now.node, &now.path) != (&volume.node, &volume.path) => {
+                Err(anyhow!("the volume was moved during the backup"))
+            }
+            (_, Err(error)) | (Err(error), Ok(_)) => Err(error),
+            (Ok(Some(_)), Ok(snapshot)) => Ok(snapshot),
+        };
+        match checked {
+            Ok(snapshot) => {
+                let summary = snapshot.summary.unwrap_or_default();
+                (record.files, record.bytes) = (summary.total_files_processed, summary.total_bytes_processed);
+                record.snapshot = Some(catalog::hex(archiver.commit()?));
+                let (size, added) = (format_size(record.bytes), format_size(archiver.added_bytes - before));
+                println!("{label}: {} files, {size}, {added} added", record.files);
+            }
+            Err(error) => {
+                archiver.session.backend.discard();
+                let full = sanitize_line(&client::format_error(&*error));
+                let public = transfer::without_hook_output(&full);
+                eprintln!("{label}: not saved: {}", if self.prints_hook_output { full.as_str() } else { public });
+                record.error = Some(public.to_owned());
+            }
+        }
+        Ok(Some(record))
+    }
+
+    fn read(&self, archiver: &mut Archiver, item: &Listed, root: &Path) -> Result<SnapshotFile, Failure> {
+        let deadline = archiver.deadline;
+        let is_late = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if item.support == Support::NoNode {
+            return Err(Failure::Source(anyhow!("no node matches the volume's node affinity")));
+        }
+        if let Some(reason) = &item.volume.maintenance {
+            return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
+        }
+        if is_late() {
+            return Err(Failure::Source(anyhow!(TIMED_OUT)));
+        }
+        let parent = archiver.session.catalog.parent(self.cluster, &root.to_string_lossy());
+        match self.source.read(archiver, self.template, &item.volume, root, parent) {
+            Err(Failure::Source(_)) if is_late() => Err(Failure::Source(anyhow!(TIMED_OUT))),
+            read => read,
+        }
+    }
+}
+
+fn record(volume: &Volume) -> VolumeRecord {
+    let (namespace, claim) = volume.claim.clone().unzip();
+    VolumeRecord { name: volume.name.clone(), node: volume.node.clone(), namespace, claim, ..VolumeRecord::default() }
+}
+
+/// Reads volumes from their nodes.
+pub(super) struct Nodes<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) runtime: &'a Handle,
+}
+
+impl VolumeSource for Nodes<'_> {
+    fn look_up(&self, name: &str) -> anyhow::Result<Option<Volume>> {
+        let found = async { tokio::time::timeout(super::API_TIMEOUT, Box::pin(self.cluster.look_up(name))).await };
+        let found = self.runtime.block_on(found).map_err(|_| anyhow!("the API server did not respond in time"))?;
+        Ok(found?.map(|listed| listed.volume))
+    }
+
+    /// Reads the volume while its pods run, and then reads the files that have changed in their settled state.
+    fn read(
+        &self,
+        archiver: &mut Archiver,
+        template: &SnapshotFile,
+        volume: &Volume,
+        root: &Path,
+        parent: Option<SnapshotId>,
+    ) -> Result<SnapshotFile, Failure> {
+        let added_before = archiver.added_bytes;
+        let opened = self.runtime.block_on(Box::pin(self.cluster.reader_until(volume, archiver.deadline)));
+        let (reader, _timer) = opened.map_err(Failure::Source)?;
+        let pass = |archiver: &mut Archiver, parent| {
+            let opener = reader.clone();
+            let files = reader.entries().map(move |entry| {
+                entry.map(|entry| {
+                    let content: Box<dyn Read + Send> = Box::new(opener.open(&entry));
+                    (entry, content)
+                })
+            });
+            let snapshot = archiver.archive(template.clone(), root, parent, Box::new(files))?;
+            reader.check().map(|()| snapshot).map_err(|error| Failure::Source(error.into()))
+        };
+        let first = pass(archiver, parent)?;
+        let settled = reader.settle().map_err(|error| Failure::Source(error.into()))?;
+        let snapshot = if settled.changed { pass(archiver, Some(first.id))? } else { first };
+        if archiver.added_bytes > added_before {
+            archiver.check(&snapshot)?;
+        }
+        Ok(snapshot)
+    }
+}
