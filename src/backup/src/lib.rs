@@ -4,6 +4,8 @@
 //! The executable defines the flags and calls one function of this crate for each command.
 #![forbid(unsafe_code)]
 
+mod import;
+mod json_objects;
 pub mod migrate;
 pub mod repository;
 pub mod restore;

@@ -4,8 +4,7 @@
 //! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
 mod bolt;
-pub(crate) mod create_objects;
-pub(crate) mod filter;
+mod filter;
 mod nodes;
 mod source;
 mod sqlite;
@@ -13,9 +12,10 @@ mod stored_versions;
 mod traefik;
 mod volumes;
 
+use crate::import::{ImportItem, Importer};
+use crate::json_objects::{qualified_name, text};
 use anyhow::{Context, ensure};
-use create_objects::{ImportItem, Importer};
-use filter::{ImportFilter, SKIP_UNSUPPORTED, cleaned, qualified_name, rank, text};
+use filter::{ImportFilter, SKIP_UNSUPPORTED, cleaned, rank};
 use host::{machine_name, terminal};
 use membership::kubeconfig;
 use pki::JoinToken;
@@ -104,7 +104,7 @@ pub async fn run(
 /// Reports and removes the objects that the cluster would reject. Changes nothing in the cluster.
 async fn validate(args: &K3sOptions, objects: &mut Vec<Value>) -> anyhow::Result<()> {
     let client = client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?;
-    for (object, why) in Importer::new(client).remove_rejected(objects).await? {
+    for (object, why) in Importer::new(client).remove_rejected(objects, cleaned).await? {
         warn(&format!("{object} would be rejected: {why}"));
     }
     Ok(())
@@ -142,7 +142,7 @@ async fn import_objects(args: &K3sOptions, imported: Vec<Value>) -> anyhow::Resu
             }
             None => object,
         };
-        parcels.push(ImportItem { uid, object: cleaned(object) });
+        parcels.push(ImportItem::new(uid, cleaned(object)));
     }
     let outcome = Importer::new(client::https(config.into_https())?).send(parcels).await;
     println!("{} objects created, {} already existed", outcome.created, outcome.existing);

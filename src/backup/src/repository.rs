@@ -91,7 +91,7 @@ impl Repository {
         Ok(self.session.catalog.backups())
     }
 
-    /// Finds a backup by a prefix of its ID. `latest` is the newest complete backup, preferably of `cluster`.
+    /// Finds a backup by a prefix of its ID. `latest` is the newest backup, preferably of `cluster`.
     pub(crate) fn find(&self, id: &str, cluster: Option<&str>) -> anyhow::Result<Backup> {
         self.session.catalog.find(id, cluster).with_context(|| format!("repository {}", self.location()))
     }

@@ -10,6 +10,7 @@
 mod configuration;
 mod pending;
 mod running_cluster;
+mod saved_objects;
 mod selection;
 mod source;
 mod storage_dirs;

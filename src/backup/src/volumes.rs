@@ -8,6 +8,8 @@ pub(crate) mod inventory;
 mod maintenance;
 mod relocation;
 
+pub(crate) use relocation::MOVE;
+
 use std::fmt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;

@@ -3,6 +3,10 @@
 //! Objects that users created are imported. Objects that controllers created are skipped, because the controllers
 //! recreate them.
 
+use crate::json_objects::{
+    defined_kind, group_kind, is_deleted, is_finished_job, metadata_entry, qualified_name, remove,
+    remove_server_fields, text,
+};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -48,7 +52,7 @@ const TRAEFIK_KINDS: [&str; 10] = [
     "TraefikService",
 ];
 
-pub(crate) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
+pub(super) const SKIP_UNSUPPORTED: &str = "rk does not support this kind or API group";
 const SKIP_DELETED: &str = "being deleted";
 const SKIP_K3S_COMPONENT: &str = "part of k3s";
 const SKIP_RECREATED: &str = "recreated by controllers";
@@ -56,48 +60,16 @@ const SKIP_BUILT_IN: &str = "built into the cluster";
 const SKIP_FINISHED: &str = "finished";
 
 /// Decides which objects to import.
-pub(crate) struct ImportFilter {
+pub(super) struct ImportFilter {
     /// As `namespace/name`. Their endpoints are recreated.
     services_with_selector: BTreeSet<String>,
     terminating_namespaces: BTreeSet<String>,
     /// The group and kind of each CRD that is imported.
     custom_kinds: BTreeSet<(String, String)>,
-    /// False if the objects come from a backup of rk.
-    is_from_k3s: bool,
-}
-
-fn is_deleted(object: &Value) -> bool {
-    !object["metadata"]["deletionTimestamp"].is_null()
-}
-
-/// The group and kind of an object.
-pub(crate) fn group_kind(object: &Value) -> (String, String) {
-    let group = text(object, "/apiVersion").split_once('/').map_or("", |(group, _)| group);
-    (group.to_owned(), text(object, "/kind").to_owned())
-}
-
-/// The group and kind that an object defines, if it is a CRD.
-pub(crate) fn defined_kind(object: &Value) -> Option<(String, String)> {
-    (object["kind"] == "CustomResourceDefinition")
-        .then(|| (text(object, "/spec/group").to_owned(), text(object, "/spec/names/kind").to_owned()))
-}
-
-pub(crate) fn text<'o>(object: &'o Value, path: &str) -> &'o str {
-    object.pointer(path).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns `namespace/name`, or only the name for a cluster-scoped object.
-pub(crate) fn qualified_name(object: &Value) -> String {
-    let (namespace, name) = (text(object, "/metadata/namespace"), text(object, "/metadata/name"));
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
-}
-
-fn metadata_entry<'o>(object: &'o Value, of: &str, name: &str) -> &'o str {
-    object["metadata"][of].get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
 impl ImportFilter {
-    pub(crate) fn new(objects: &[Value]) -> Self {
+    pub(super) fn new(objects: &[Value]) -> Self {
         let services = objects.iter().filter(|object| object["kind"] == "Service");
         let chosen = services.filter(|one| one["spec"]["selector"].as_object().is_some_and(|all| !all.is_empty()));
         let terminating = objects.iter().filter(|object| object["kind"] == "Namespace" && is_deleted(object));
@@ -106,12 +78,7 @@ impl ImportFilter {
             services_with_selector: chosen.map(qualified_name).collect(),
             terminating_namespaces: terminating.map(qualified_name).collect(),
             custom_kinds: kept.filter_map(defined_kind).collect(),
-            is_from_k3s: true,
         }
-    }
-
-    pub(crate) fn for_restore(objects: &[Value]) -> Self {
-        Self { is_from_k3s: false, ..Self::new(objects) }
     }
 
     /// Whether the object's CRD is part of k3s's Traefik, and rk has no replacement for it.
@@ -126,14 +93,14 @@ impl ImportFilter {
     }
 
     /// Why an object is skipped, or `None` to import it.
-    pub(crate) fn skip_reason(&self, object: &Value) -> Option<&'static str> {
+    pub(super) fn skip_reason(&self, object: &Value) -> Option<&'static str> {
         if is_deleted(object) || self.terminating_namespaces.contains(text(object, "/metadata/namespace")) {
             return Some(SKIP_DELETED);
         }
-        if self.is_from_k3s && is_k3s(object) {
+        if is_k3s(object) {
             return Some(SKIP_K3S_COMPONENT);
         }
-        if self.is_from_k3s && self.is_unsupported(object) {
+        if self.is_unsupported(object) {
             return Some(SKIP_UNSUPPORTED);
         }
         // In k3s, a HelmChart's ServiceAccount is cluster-admin in any namespace.
@@ -143,7 +110,7 @@ impl ImportFilter {
         let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
         let is_owned =
             owners.any(|owner| owner["controller"] == true && CONTROLLER_KINDS.contains(&text(owner, "/kind")));
-        if is_owned && (self.is_from_k3s || matches!(text(object, "/kind"), "Pod" | "ReplicaSet" | "Job")) {
+        if is_owned {
             return Some(SKIP_RECREATED);
         }
         self.by_kind(object)
@@ -174,7 +141,7 @@ impl ImportFilter {
                 own.then_some(SKIP_RECREATED)
             }
             ("", "Namespace") if NAMESPACES.contains(&name) => Some(SKIP_BUILT_IN),
-            ("", "ServiceAccount") if name == "default" && !has_pull_secrets(object) => Some(SKIP_RECREATED),
+            ("", "ServiceAccount") if name == "default" && !has_pod_settings(object) => Some(SKIP_RECREATED),
             ("", "ConfigMap") if matches!(name, "kube-root-ca.crt" | "extension-apiserver-authentication") => {
                 Some(SKIP_BUILT_IN)
             }
@@ -185,19 +152,16 @@ impl ImportFilter {
                 Some(SKIP_RECREATED)
             }
             ("", "Pod") if matches!(text(object, "/status/phase"), "Succeeded" | "Failed") => Some(SKIP_FINISHED),
-            ("batch", "Job") => {
-                let conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-                let mut ends = conditions.filter(|one| one["type"] == "Complete" || one["type"] == "Failed");
-                ends.any(|end| end["status"] == "True").then_some(SKIP_FINISHED)
-            }
+            ("batch", "Job") if is_finished_job(object) => Some(SKIP_FINISHED),
             _ => None,
         }
     }
 }
 
-/// Whether the ServiceAccount has imagePullSecrets.
-pub(crate) fn has_pull_secrets(account: &Value) -> bool {
+/// Whether the ServiceAccount has settings that apply to its pods.
+fn has_pod_settings(account: &Value) -> bool {
     account["imagePullSecrets"].as_array().is_some_and(|secrets| !secrets.is_empty())
+        || account["automountServiceAccountToken"].is_boolean()
 }
 
 fn secret_skip_reason(secret: &Value) -> Option<&'static str> {
@@ -240,7 +204,7 @@ fn is_of_helm(name: &str) -> bool {
 
 /// The import order: CRDs before custom resources, PVs before PVCs, workloads after their configuration, and last the
 /// kinds that can reject other objects.
-pub(crate) fn rank(object: &Value) -> usize {
+pub(super) fn rank(object: &Value) -> usize {
     match text(object, "/kind") {
         "CustomResourceDefinition" => 0,
         "Namespace" => 1,
@@ -262,52 +226,21 @@ pub(crate) fn rank(object: &Value) -> usize {
 }
 
 /// The object without status and server-set metadata.
-pub(crate) fn cleaned(mut object: Value) -> Value {
-    let kind = text(&object, "/kind").to_owned();
-    if let Some(members) = object.as_object_mut() {
-        members.remove("status");
-    }
-    remove(&mut object, "/metadata", &SERVER_SET_FIELDS);
+pub(super) fn cleaned(mut object: Value) -> Value {
+    remove_server_fields(&mut object);
+    remove(&mut object, "/metadata", &["managedFields"]);
     // rk's Helm controller uses its own finalizer.
     if let Some(held) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
         held.retain(|one| {
             !one.as_str().is_some_and(|one| one.starts_with("kubernetes.io/") || one.contains("cattle.io/"))
         });
     }
-    match kind.as_str() {
-        "Namespace" => remove(&mut object, "/spec", &["finalizers"]),
+    match text(&object, "/kind") {
         "ServiceAccount" => remove(&mut object, "", &["secrets"]),
-        "PersistentVolume" => remove(&mut object, "/spec/claimRef", &["uid", "resourceVersion"]),
-        "PersistentVolumeClaim" => {
-            let notes = ["pv.kubernetes.io/bind-completed", "pv.kubernetes.io/bound-by-controller"];
-            remove(&mut object, "/metadata/annotations", &notes);
-        }
         "Pod" => remove(&mut object, "/spec", &["nodeName"]),
-        "Job" if object["spec"]["manualSelector"] != true => {
-            remove(&mut object, "/spec", &["selector"]);
-            let labels = ["controller-uid", "batch.kubernetes.io/controller-uid"];
-            remove(&mut object, "/metadata/labels", &labels);
-            remove(&mut object, "/spec/template/metadata/labels", &labels);
-        }
         _ => {}
     }
     object
-}
-
-const SERVER_SET_FIELDS: [&str; 7] = [
-    "creationTimestamp",
-    "deletionGracePeriodSeconds",
-    "generation",
-    "managedFields",
-    "resourceVersion",
-    "selfLink",
-    "uid",
-];
-
-fn remove(object: &mut Value, path: &str, names: &[&str]) {
-    if let Some(members) = object.pointer_mut(path).and_then(Value::as_object_mut) {
-        names.iter().for_each(|name| drop(members.remove(*name)));
-    }
 }
 
 #[cfg(test)]

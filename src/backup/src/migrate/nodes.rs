@@ -1,7 +1,7 @@
 //! Imports user-defined node labels and taints, which workloads use for scheduling. Nodes that have not joined yet get
 //! theirs in a later run.
 
-use super::filter::text;
+use crate::json_objects::text;
 use anyhow::Context;
 use client::Api;
 use k8s_openapi::api::core::v1::{Node, Taint};

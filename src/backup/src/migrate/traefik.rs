@@ -3,7 +3,7 @@
 //! Traefik always allows them in Ingress annotations, so those get a grant. It allows them in its own kinds only with
 //! `allowCrossNamespace`, which is off in k3s by default, so those get a warning.
 
-use super::filter::{qualified_name, text};
+use crate::json_objects::{qualified_name, text};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

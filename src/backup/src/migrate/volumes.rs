@@ -1,7 +1,7 @@
 //! Moves the directories of k3s's local volumes into rk's storage. They are renamed, so nothing is copied and
 //! uninstalling k3s does not delete them.
 
-use super::filter::text;
+use crate::json_objects::text;
 use anyhow::ensure;
 use serde_json::Value;
 use std::io::ErrorKind;

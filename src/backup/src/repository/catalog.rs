@@ -142,7 +142,7 @@ impl Catalog {
         self.snapshots.iter().filter(is_unused).map(|snapshot| snapshot.id).collect()
     }
 
-    /// Finds a backup by a prefix of its ID, or the newest complete one for `latest`.
+    /// Finds a backup by a prefix of its ID, or the newest one for `latest`.
     pub(super) fn find(&self, id: &str, cluster: Option<&str>) -> anyhow::Result<Backup> {
         let mut backups = self.backups();
         if id == "latest" {
@@ -168,19 +168,7 @@ fn latest(mut backups: Vec<Backup>, cluster: Option<&str>) -> anyhow::Result<Bac
         backups.iter().all(|backup| backup.cluster == newest.cluster),
         "there are backups of several clusters: pass a backup ID from `rk backup list` instead of \"latest\""
     );
-    let complete = backups.iter().find(|backup| !backup.partial).with_context(|| {
-        format!("all backups are partial: pass a backup ID instead of \"latest\". The newest is {}", newest.short_id())
-    })?;
-    if newest.partial {
-        eprintln!(
-            "The newest backup, {} of {:.0}, is partial. Using the newest complete backup, {} of {:.0}.",
-            newest.short_id(),
-            newest.time,
-            complete.short_id(),
-            complete.time
-        );
-    }
-    Ok(complete.clone())
+    Ok(newest.clone())
 }
 
 #[cfg(test)]
@@ -223,12 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn latest_is_the_newest_complete_backup_of_one_cluster() {
+    fn latest_is_the_newest_backup_of_one_cluster() {
         let find = |rows, cluster| catalog(rows).find("latest", cluster).map(|backup| backup.run);
-        assert_eq!(find(&MIXED, Some("one")).unwrap(), "1");
-        assert_eq!(find(&MIXED[..4], Some("new")).unwrap(), "1");
+        assert_eq!(find(&MIXED, Some("one")).unwrap(), "2");
+        assert_eq!(find(&MIXED[..4], Some("new")).unwrap(), "2");
         assert!(find(&MIXED, None).unwrap_err().to_string().contains("several clusters"));
-        assert!(find(&MIXED[2..4], None).unwrap_err().to_string().contains("partial"));
         assert!(find(&MIXED[6..], None).unwrap_err().to_string().contains("no backups"));
     }
 

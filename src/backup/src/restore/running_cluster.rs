@@ -5,10 +5,10 @@
 //! Each step can be repeated, so running the command again completes an interrupted restore.
 
 use super::selection::{self, SavedClaim, Selection};
-use super::source::Source;
+use super::source::{Backups, Source};
 use super::storage_dirs::StorageDirs;
 use super::{Deadline, RestoreOptions, blocking, report};
-use crate::migrate::create_objects::Importer;
+use crate::import::Importer;
 use crate::repository::{self, RepositoryOptions};
 use crate::signals::until_signal;
 use crate::volumes::{Cluster, Volume};
@@ -37,9 +37,14 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     let needs_cluster = "--namespace, --volume and --volumes-of need a running cluster";
     let cluster = Cluster::connect(&options.kubeconfig)?;
     let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
-    let source = Arc::new(Source::open(repository, options.backup.clone(), Some(id)).await?);
-    let (from, wanted) = (source.clone(), options.clone());
-    let selections = blocking(move || selection::select(&from, &wanted)).await?;
+    let backups = Backups::open(repository, options.backup.clone(), Some(id)).await?;
+    let wanted = options.clone();
+    let (source, selections) = blocking(move || {
+        let newest = backups.newest()?;
+        let selections = selection::select(&backups, &newest, &wanted)?;
+        Ok((Arc::new(newest), selections))
+    })
+    .await?;
     let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node.clone() };
 
     // A failure in one namespace must not keep the applications of the others down.
@@ -57,9 +62,8 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     }
     if !losses.is_empty() {
         let warning = format!(
-            "this data will be permanently replaced with the backup from {:.0}:\n  {}\n\
+            "this data will be permanently replaced:\n  {}\n\
              Pods that use these volumes are deleted. Their controllers, if they have any, create new pods.",
-            restore.source.time,
             losses.join("\n  ")
         );
         host::terminal::confirm(&warning, options.yes)?;
@@ -101,7 +105,7 @@ impl Restore {
     /// namespaces again.
     fn command(&self, selection: &Selection) -> String {
         let node = self.node.as_ref().map(|node| format!(" --node {node}")).unwrap_or_default();
-        format!("rk backup restore {} {}{node}", self.source.short_id, selection.flags())
+        format!("rk backup restore {} {}{node}", selection.backup, selection.flags())
     }
 
     fn volumes(&self) -> Api<PersistentVolume> {
@@ -145,7 +149,9 @@ impl Restore {
             deadline.wait(&format!("namespace {name} is still being deleted: try again when it is gone")).await?;
         }
         let mut losses = Vec::new();
-        for saved in selection.claims.iter().filter(|saved| saved.has_data) {
+        for saved in &selection.claims {
+            let Some(copy) = &saved.data else { continue };
+            let with = format!("with the backup from {:.0}", copy.time);
             let claim = self.current_claim(saved).await?;
             let current = match claim.as_ref().and_then(bound_volume) {
                 Some(name) => Some(self.volumes().get(name).await?),
@@ -161,12 +167,12 @@ impl Restore {
             }
             if current.is_none() || node != volume.node {
                 check_unused(&volume, node, others)?;
-                losses.push(format!("{saved}: the directory {} on node {node}, if it exists", volume.path));
+                losses.push(format!("{saved}: the directory {} on node {node}, if it exists, {with}", volume.path));
             }
             if current.is_some() && volume.created {
                 let pods = self.cluster.pods_using(&volume).await?.join(", ");
                 let users = if pods.is_empty() { pods } else { format!(", used by {pods}") };
-                losses.push(format!("{saved} on node {}{users}", volume.node));
+                losses.push(format!("{saved} on node {}{users}, {with}", volume.node));
             }
         }
         Ok(losses)
@@ -195,13 +201,13 @@ impl Restore {
         for saved in &claims {
             let claim = self.current_claim(saved).await?;
             match claim.as_ref().and_then(bound_volume) {
-                Some(name) if saved.has_data => in_use.push(self.cluster.get(name).await?),
-                None if saved.has_data || claim.is_none() => {
+                Some(name) if saved.data.is_some() => in_use.push(self.cluster.get(name).await?),
+                None if saved.data.is_some() || claim.is_none() => {
                     problems.extend(Box::pin(self.provide_volume(saved, uid(claim.as_ref()), &reason)).await?);
                 }
                 _ => {}
             }
-            if !saved.has_data && Volume::from_object(&saved.volume).is_some_and(|volume| volume.created) {
+            if saved.data.is_none() && Volume::from_object(&saved.volume).is_some_and(|volume| volume.created) {
                 problems.push(format!("the backup has no data for volume {saved}: use --volume with another backup"));
             }
         }
@@ -218,7 +224,7 @@ impl Restore {
         }
         problems.extend(created.refused.iter().map(|(object, why)| format!("{object} was rejected: {why}")));
 
-        let with_data: Vec<&SavedClaim> = claims.iter().filter(|saved| saved.has_data).collect();
+        let with_data: Vec<&SavedClaim> = claims.iter().filter(|saved| saved.data.is_some()).collect();
         let mut volumes = Vec::new();
         for saved in &with_data {
             volumes.push(Box::pin(self.wait_until_bound(saved, &problems)).await?);
@@ -242,7 +248,7 @@ impl Restore {
         reason: &str,
     ) -> anyhow::Result<Option<String>> {
         let (name, context) = (saved.volume_name(), || format!("restore the PersistentVolume of {saved}"));
-        let annotations = if saved.has_data { json!({MAINTENANCE: reason}) } else { json!({}) };
+        let annotations = if saved.data.is_some() { json!({MAINTENANCE: reason}) } else { json!({}) };
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": saved.namespace,
             "name": saved.name, "uid": uid, "resourceVersion": null});
         if let Some(current) = self.current_volume(saved, uid).await? {
@@ -258,7 +264,7 @@ impl Restore {
         }
         let mut volume = saved.volume.clone();
         volume.spec.get_or_insert_default().claim_ref = Some(serde_json::from_value(claim)?);
-        if saved.has_data {
+        if saved.data.is_some() {
             volume.metadata.annotations.get_or_insert_default().insert(MAINTENANCE.to_owned(), reason.to_owned());
         }
         self.volumes().create(&PostParams::default(), &volume).await.with_context(context)?;
@@ -292,9 +298,8 @@ impl Restore {
             *volume = Box::pin(self.cluster.reassign(volume, node)).await?;
         }
         let writer = Box::pin(self.cluster.writer(volume)).await?;
-        let (source, name) = (self.source.clone(), saved.volume_name().to_owned());
-        blocking(move || source.write_volume(source.record(&name).context("the backup has no such volume")?, writer))
-            .await?;
+        let (source, copy) = (self.source.clone(), saved.data.clone().context("the backup has no such volume")?);
+        blocking(move || source.write_volume(&copy, writer)).await?;
         if !volume.created {
             // Without this annotation, the volume counts as empty until its first pod starts.
             let object = self.volumes().get(&volume.name).await?;
@@ -367,7 +372,7 @@ mod tests {
     #[test]
     fn a_volume_is_reused_only_if_it_stays_and_has_no_other_owner() {
         let (namespace, name) = ("shop".to_owned(), "data".to_owned());
-        let saved = SavedClaim { namespace, name, volume: PersistentVolume::default(), has_data: true };
+        let saved = SavedClaim { namespace, name, volume: PersistentVolume::default(), data: None };
         let check = |policy: &str, name: &str, owner: Option<&str>, uid| {
             let claim = json!({"namespace": "shop", "name": name, "uid": owner});
             let volume = json!({"spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": claim}});

@@ -1,14 +1,14 @@
 //! Selects the objects and volumes of a backup that `--namespace`, `--volume` and `--volumes-of` name.
 
-use super::source::{Objects, Source};
+use super::saved_objects::{self, is_claim};
+use super::source::{Backups, LATEST, Objects, Source, VolumeCopy};
 use super::{RestoreOptions, report};
-use crate::migrate::create_objects::ImportItem;
-use crate::migrate::filter::{ImportFilter, cleaned, qualified_name, rank, text};
-use crate::repository::manifest::{NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
-use anyhow::{Context, ensure};
-use k8s_openapi::api::core::v1::{PersistentVolume, Service};
-use objects::load_balancers::{self, ALLOWED_PORTS_ANNOTATION, REASON_NODE_ADDRESSES, RESERVED_PORTS};
-use serde_json::{Value, json};
+use crate::import::ImportItem;
+use crate::json_objects::{is_deleted, text};
+use crate::repository::manifest::{Manifest, NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
+use anyhow::{Context, bail, ensure};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -21,8 +21,7 @@ pub(super) struct SavedClaim {
     pub(super) name: String,
     /// Its PersistentVolume, ready to be created.
     pub(super) volume: PersistentVolume,
-    /// Whether the backup has the data of the volume.
-    pub(super) has_data: bool,
+    pub(super) data: Option<VolumeCopy>,
 }
 
 impl SavedClaim {
@@ -42,6 +41,8 @@ pub(super) struct Selection {
     pub(super) namespace: String,
     /// Whether `--namespace` names it.
     pub(super) is_whole: bool,
+    /// The short ID of the backup that has all of this, or `latest` if it comes from several.
+    pub(super) backup: String,
     /// The objects to create if they are missing, in that order.
     pub(super) objects: Vec<ImportItem>,
     pub(super) claims: Vec<SavedClaim>,
@@ -57,88 +58,178 @@ impl Selection {
         }
         self.claims.iter().map(|claim| format!("--volume {claim}")).collect::<Vec<_>>().join(" ")
     }
+
+    /// Adds another part of the same namespace. A PVC that both have stays as it is.
+    fn add(&mut self, mut other: Self) {
+        let key = |item: &ImportItem| ["/kind", "/metadata/name"].map(|path| text(&item.object, path).to_owned());
+        let is_common = |item: &&ImportItem| is_claim(&item.object) || item.object["kind"] == "Namespace";
+        let known: BTreeSet<_> = self.objects.iter().filter(is_common).map(key).collect();
+        other.objects.retain(|item| !known.contains(&key(item)));
+        other.claims.retain(|claim| self.claims.iter().all(|own| own.name != claim.name));
+        self.objects.append(&mut other.objects);
+        self.claims.append(&mut other.claims);
+        self.problems.append(&mut other.problems);
+        self.is_whole |= other.is_whole;
+        if self.backup != other.backup {
+            LATEST.clone_into(&mut self.backup);
+        }
+    }
 }
 
-/// Also prints which objects are skipped. Blocking.
-pub(super) fn select(source: &Source, options: &RestoreOptions) -> anyhow::Result<Vec<Selection>> {
-    let mut namespaces: BTreeSet<String> = options.namespaces.iter().cloned().collect();
+/// What to read from a namespace.
+#[derive(Clone, Copy)]
+enum Part<'a> {
+    Whole,
+    Claim(&'a str),
+    VolumesOf(&'a str),
+}
+
+/// Splits `NAMESPACE/PVC`.
+pub(super) fn split_claim(volume: &str) -> anyhow::Result<(&str, &str)> {
+    volume.split_once('/').with_context(|| format!("--volume {volume} must look like NAMESPACE/PVC"))
+}
+
+/// Also prints which backups are used, and which objects are skipped. Blocking.
+pub(super) fn select(backups: &Backups, newest: &Source, options: &RestoreOptions) -> anyhow::Result<Vec<Selection>> {
+    let (mut objects, mut parts) = (Objects::default(), Vec::new());
+    report(&newest.describe());
     for volume in &options.volumes {
-        let (namespace, _) =
-            volume.split_once('/').with_context(|| format!("--volume {volume} must look like NAMESPACE/PVC"))?;
-        namespaces.insert(namespace.to_owned());
+        parts.push(find_volume(backups, newest, volume, &mut objects)?);
     }
-    let is_of_node = |record: &&VolumeRecord| options.volumes_of.as_ref() == Some(&record.node);
-    let of_node: Vec<&VolumeRecord> = source.manifest.volumes.iter().filter(is_of_node).collect();
+    for namespace in options.namespaces.iter().collect::<BTreeSet<_>>() {
+        let source = find_namespace(backups, newest, namespace)?;
+        if source.id != newest.id {
+            report(&format!("namespace {namespace} was deleted; {}", source.describe()));
+        }
+        if !source.manifest.unlisted.is_empty() {
+            report(&format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
+        }
+        parts.push(read_part(&source, namespace, Part::Whole, &mut objects)?);
+    }
     if let Some(node) = &options.volumes_of {
-        let nodes = source.manifest.volumes.iter().map(|record| record.node.clone());
-        ensure!(
-            !of_node.is_empty(),
-            "backup {} has no volumes of node {node}. Nodes with volumes: {}",
-            source.short_id,
-            choices(nodes.collect())
-        );
+        for namespace in namespaces_of_node(newest, node)? {
+            parts.push(read_part(newest, namespace, Part::VolumesOf(node), &mut objects)?);
+        }
     }
-    let is_saved = |namespace: &String| source.manifest.namespaces.contains(namespace);
-    namespaces.extend(of_node.iter().filter_map(|record| record.namespace.clone()).filter(is_saved));
-
-    for record in of_node.iter().filter(|record| !record.namespace.as_ref().is_some_and(is_saved)) {
-        report(&format!("skipping volume {}: it has no PVC", record.name));
+    let mut selections = BTreeMap::<String, Selection>::new();
+    for part in parts {
+        match selections.get_mut(&part.namespace) {
+            Some(selection) => selection.add(part),
+            None => drop(selections.insert(part.namespace.clone(), part)),
+        }
     }
-    if !options.namespaces.is_empty() && !source.manifest.unlisted.is_empty() {
-        report(&format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
-    }
-
-    let (mut objects, mut volumes, mut selections) = (Objects::default(), Objects::default(), Vec::new());
-    let is_candidate = |volume: &Value| namespaces.contains(text(volume, "/spec/claimRef/namespace"));
-    source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_candidate)?;
-    for namespace in &namespaces {
-        ensure!(
-            is_saved(namespace),
-            "backup {} has no namespace {namespace}. Its namespaces: {}",
-            source.short_id,
-            choices(source.manifest.namespaces.iter().cloned().collect())
-        );
-        let is_whole = options.namespaces.contains(namespace);
-        let is_own = |record: &&VolumeRecord| record.namespace.as_ref() == Some(namespace);
-        let is_named = |object: &Value| {
-            let name = Some(text(object, "/metadata/name"));
-            options.volumes.contains(&qualified_name(object))
-                || of_node.iter().copied().filter(is_own).any(|record| record.claim.as_deref() == name)
-        };
-        let is_selected = |object: &Value| match text(object, "/metadata/namespace") {
-            "" => object["kind"] == "Namespace" && text(object, "/metadata/name") == namespace,
-            own => own == namespace && (is_whole || (is_claim(object) && is_named(object))),
-        };
-        source.read_objects(&format!("{NAMESPACES}/{namespace}.jsonl"), &mut objects, &is_selected)?;
-        let (items, notes) = restorable(std::mem::take(&mut objects.list));
-        notes.iter().for_each(|note| report(note));
-        let has_data = |volume: &str| source.record(volume).is_some_and(|record| record.snapshot.is_some());
-        let mut claims = saved_claims(&items, &volumes.list, &has_data)?;
-        let is_of_node = |name: &str| of_node.iter().any(|record| record.name == name);
-        // A released volume of the node can name a PVC that now has another volume.
-        claims.retain(|claim| {
-            is_whole || options.volumes.contains(&claim.to_string()) || is_of_node(claim.volume_name())
-        });
-        let records =
-            source.manifest.volumes.iter().filter(is_own).filter(|record| is_whole || is_of_node(&record.name));
-        let unclaimed = records.filter(|record| !claims.iter().any(|claim| claim.volume_name() == record.name));
-        let why = "it had no PVC, or belonged to a pod";
-        let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
-        selections.push(Selection { namespace: namespace.clone(), is_whole, objects: items, claims, problems });
-    }
-    for volume in &options.volumes {
-        let mut claims = selections.iter().flat_map(|selection| &selection.claims);
-        let saved = source.manifest.volumes.iter().filter(|record| record.snapshot.is_some());
-        let saved =
-            saved.filter_map(|record| Some(format!("{}/{}", record.namespace.as_ref()?, record.claim.as_ref()?)));
-        ensure!(
-            claims.any(|claim| claim.has_data && claim.to_string() == *volume),
-            "backup {} has no data for a local volume {volume}. Its volumes: {}",
-            source.short_id,
-            choices(saved.collect())
-        );
+    let selections: Vec<_> = selections.into_values().collect();
+    for claim in selections.iter().flat_map(|selection| &selection.claims) {
+        claim.data.iter().filter_map(|copy| copy.age_note(claim, newest)).for_each(|note| report(&note));
     }
     Ok(selections)
+}
+
+/// The PVC `volume` from the newest backup that has its data.
+pub(super) fn find_volume(
+    backups: &Backups,
+    newest: &Source,
+    volume: &str,
+    objects: &mut Objects,
+) -> anyhow::Result<Selection> {
+    let (namespace, name) = split_claim(volume)?;
+    let is_wanted = |record: &VolumeRecord| claim_of(record).as_deref() == Some(volume);
+    let has_record = |manifest: &Manifest| {
+        manifest.namespaces.iter().any(|saved| saved == namespace) && manifest.volumes.iter().any(is_wanted)
+    };
+    for source in backups.matching(&has_record)? {
+        // A released volume still names its former PVC, so only the objects show which volume the PVC had.
+        let part = read_part(&source?, namespace, Part::Claim(name), objects)?;
+        if part.claims.iter().any(|claim| claim.data.is_some()) {
+            return Ok(part);
+        }
+    }
+    let saved = newest.manifest.volumes.iter().filter(|record| newest.copy(&record.name).is_some());
+    let saved = choices(saved.filter_map(claim_of).collect());
+    bail!("backup {} has no data for a local volume {volume}. Its volumes: {saved}", newest.short_id)
+}
+
+pub(super) fn claim_of(record: &VolumeRecord) -> Option<String> {
+    Some(format!("{}/{}", record.namespace.as_ref()?, record.claim.as_ref()?))
+}
+
+/// The newest backup that has the namespace. A namespace that is being deleted has lost most of its objects, so such
+/// a backup is the last choice.
+pub(super) fn find_namespace(backups: &Backups, newest: &Source, namespace: &str) -> anyhow::Result<Source> {
+    let has_namespace = |manifest: &Manifest| manifest.namespaces.iter().any(|saved| saved == namespace);
+    let mut terminating = None;
+    for source in backups.matching(&has_namespace)? {
+        let (source, mut found) = (source?, Objects::default());
+        let is_namespace = |object: &Value| object["apiVersion"] == "v1" && object["kind"] == "Namespace";
+        source.read_objects(&namespace_file(namespace), &mut found, &is_namespace)?;
+        if !found.list.iter().any(is_deleted) {
+            return Ok(source);
+        }
+        terminating.get_or_insert(source);
+    }
+    terminating.with_context(|| {
+        let saved = choices(newest.manifest.namespaces.iter().cloned().collect());
+        format!("backup {} has no namespace {namespace}. Its namespaces: {saved}", newest.short_id)
+    })
+}
+
+pub(super) fn namespace_file(namespace: &str) -> String {
+    format!("{NAMESPACES}/{namespace}.jsonl")
+}
+
+fn namespaces_of_node<'s>(source: &'s Source, node: &str) -> anyhow::Result<BTreeSet<&'s String>> {
+    let Manifest { volumes, namespaces: saved, .. } = &source.manifest;
+    ensure!(
+        volumes.iter().any(|record| record.node == node),
+        "backup {} has no volumes of node {node}. Nodes with volumes: {}",
+        source.short_id,
+        choices(volumes.iter().map(|record| record.node.clone()).collect())
+    );
+    let mut namespaces = BTreeSet::new();
+    for record in volumes.iter().filter(|record| record.node == node) {
+        match record.namespace.as_ref().filter(|namespace| saved.contains(namespace)) {
+            Some(namespace) => drop(namespaces.insert(namespace)),
+            None => report(&format!("skipping volume {}: it has no PVC", record.name)),
+        }
+    }
+    Ok(namespaces)
+}
+
+fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Objects) -> anyhow::Result<Selection> {
+    let is_whole = matches!(part, Part::Whole);
+    let is_selected = |record: &&VolumeRecord| match part {
+        _ if record.namespace.as_deref() != Some(namespace) => false,
+        Part::Whole => true,
+        Part::Claim(name) => record.claim.as_deref() == Some(name),
+        Part::VolumesOf(node) => record.node == node,
+    };
+    let records: Vec<&VolumeRecord> = source.manifest.volumes.iter().filter(is_selected).collect();
+    // A released volume can name a PVC that now has another volume.
+    let has_record = |claim: &Value| records.iter().any(|record| record.name == text(claim, "/spec/volumeName"));
+    let is_wanted = |object: &Value| match text(object, "/metadata/namespace") {
+        "" => object["kind"] == "Namespace" && text(object, "/metadata/name") == namespace,
+        own => own == namespace && (is_whole || (is_claim(object) && has_record(object))),
+    };
+    source.read_objects(&namespace_file(namespace), objects, &is_wanted)?;
+    let (mut items, notes) = saved_objects::restorable(std::mem::take(&mut objects.list));
+    notes.iter().for_each(|note| report(note));
+    let mut volumes = Objects::default();
+    let is_candidate = |volume: &Value| text(volume, "/spec/claimRef/namespace") == namespace;
+    source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_candidate)?;
+    let claims = saved_claims(&items, &volumes.list, &|volume| source.copy(volume).cloned())?;
+    if !is_whole {
+        let is_bound = |name: &str| claims.iter().any(|claim| claim.name == name);
+        items.retain(|item| !is_claim(&item.object) || is_bound(text(&item.object, "/metadata/name")));
+    }
+    let is_unclaimed = |record: &&&VolumeRecord| {
+        !matches!(part, Part::Claim(_)) && claims.iter().all(|claim| claim.volume_name() != record.name)
+    };
+    let why = "it had no PVC, or belonged to a pod";
+    let unclaimed = records.iter().filter(is_unclaimed);
+    let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
+    let is_mixed = claims.iter().filter_map(|claim| claim.data.as_ref()).any(|copy| copy.backup != source.short_id);
+    let backup = if is_mixed { LATEST } else { &source.short_id }.to_owned();
+    Ok(Selection { namespace: namespace.to_owned(), is_whole, backup, objects: items, claims, problems })
 }
 
 /// Lists names from a backup for an error message.
@@ -156,12 +247,12 @@ fn choices(names: BTreeSet<String>) -> String {
 fn saved_claims(
     objects: &[ImportItem],
     volumes: &[Value],
-    has_data: &dyn Fn(&str) -> bool,
+    data: &dyn Fn(&str) -> Option<VolumeCopy>,
 ) -> anyhow::Result<Vec<SavedClaim>> {
     let volumes: BTreeMap<&str, &Value> =
         volumes.iter().map(|volume| (text(volume, "/metadata/name"), volume)).collect();
     let mut saved = Vec::new();
-    for ImportItem { uid, object } in objects.iter().filter(|item| is_claim(&item.object)) {
+    for ImportItem { uid, object, .. } in objects.iter().filter(|item| is_claim(&item.object)) {
         let [namespace, name, volume_name] =
             ["/metadata/namespace", "/metadata/name", "/spec/volumeName"].map(|path| text(object, path));
         let Some(volume) = volumes.get(volume_name) else { continue };
@@ -169,100 +260,21 @@ fn saved_claims(
         if owner != [namespace, name, uid.as_str()] && owner != [namespace, name, ""] {
             continue;
         }
-        let mut volume = (*volume).clone();
-        undelete(&mut volume);
         saved.push(SavedClaim {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            volume: serde_json::from_value(cleaned(volume))
+            volume: serde_json::from_value(saved_objects::restorable_volume((*volume).clone()))
                 .with_context(|| format!("read PersistentVolume {volume_name}"))?,
-            has_data: has_data(volume_name),
+            data: data(volume_name),
         });
     }
     Ok(saved)
 }
 
-/// A deleted PVC and its volume stay in use for as long as a pod runs, so backups can have their latest data.
-fn undelete(object: &mut Value) {
-    if let Some(metadata) = object["metadata"].as_object_mut() {
-        metadata.remove("deletionTimestamp");
-    }
-}
-
-fn is_claim(object: &Value) -> bool {
-    object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim"
-}
-
-/// Gives a Service whose reserved ports were never allowed an empty list of allowed ports. Otherwise the API server would
-/// allow them, because an administrator creates the Service.
-fn keep_ports_refused(object: &mut Value) {
-    if object["apiVersion"] != "v1" || object["kind"] != "Service" || object["spec"]["type"] != "LoadBalancer" {
-        return;
-    }
-    let mut ports = object["spec"]["ports"].as_array().into_iter().flatten();
-    let is_reserved = ports.any(|port| RESERVED_PORTS.iter().any(|reserved| port["port"] == *reserved));
-    // An earlier release published Services without the annotation.
-    let was_published = serde_json::from_value::<Service>(object.clone()).is_ok_and(|service| {
-        load_balancers::served_by(&service) == Some(REASON_NODE_ADDRESSES)
-            && !load_balancers::all_published(&service).is_empty()
-    });
-    if is_reserved && !was_published && object["metadata"]["annotations"][ALLOWED_PORTS_ANNOTATION].is_null() {
-        object["metadata"]["annotations"][ALLOWED_PORTS_ANNOTATION] = "".into();
-    }
-}
-
-/// Drops the objects that controllers create again, and removes the fields that the API server sets, except
-/// `managedFields`. Also returns notes about objects that cannot be restored.
-fn restorable(mut objects: Vec<Value>) -> (Vec<ImportItem>, Vec<String>) {
-    objects.iter_mut().filter(|object| is_claim(object) || object["kind"] == "Namespace").for_each(undelete);
-    let filter = ImportFilter::for_restore(&objects);
-    let (mut items, mut notes) = (Vec::new(), Vec::new());
-    for mut object in objects {
-        let is_claim = is_claim(&object);
-        let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
-        let mut belongs_to_pod = false;
-        if let Some(owners) = owners {
-            belongs_to_pod = owners.iter().any(|owner| owner["kind"] == "Pod" && owner["controller"] == true);
-            // The PVC must exist before its StatefulSet, which then sets these references again.
-            owners.retain(|owner| !is_claim || !(owner["kind"] == "StatefulSet" || owner["kind"] == "Pod"));
-        }
-        let unrestorable = match text(&object, "/kind") {
-            "VolumeSnapshot" => Some("a backup does not contain the data of volume snapshots"),
-            "Secret" if object["type"] == "kubernetes.io/service-account-token" => {
-                Some("its token is only valid for the original ServiceAccount")
-            }
-            _ => None,
-        };
-        if let Some(why) = unrestorable {
-            notes.push(format!("skipping {} {}: {why}", text(&object, "/kind"), qualified_name(&object)));
-        } else if !belongs_to_pod && filter.skip_reason(&object).is_none() {
-            let uid = text(&object, "/metadata/uid").to_owned();
-            let managers = object.pointer_mut("/metadata/managedFields").map(Value::take);
-            keep_ports_refused(&mut object);
-            let mut object = cleaned(object);
-            if let Some(managers) = managers {
-                object["metadata"]["managedFields"] = managers;
-            }
-            items.push(ImportItem { uid, object });
-        }
-    }
-    items.sort_by_key(|item| order(&item.object));
-    (items, notes)
-}
-
-/// Quotas come after the saved pods, which they could reject, and before the workloads, whose pods they must limit.
-fn order(object: &Value) -> (usize, u8) {
-    let workloads = rank(&json!({"kind": "Pod"}));
-    match text(object, "/kind") {
-        "Pod" => (workloads, 0),
-        "ResourceQuota" => (workloads, 1),
-        _ => (rank(object), 2),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn claim(namespace: &str, uid: &str) -> Value {
         let metadata =
@@ -275,9 +287,9 @@ mod tests {
         let metadata = json!({"name": "pv", "deletionTimestamp": "2026-01-01T00:00:00Z"});
         let volume =
             json!({"metadata": metadata, "spec": {"claimRef": {"namespace": "shop", "name": "data", "uid": "1"}}});
-        let (items, _) = restorable(vec![claim("other", "2"), claim("shop", "1"), claim("shop", "3")]);
+        let (items, _) = saved_objects::restorable(vec![claim("other", "2"), claim("shop", "1"), claim("shop", "3")]);
         assert_eq!(items.len(), 3);
-        let claims = saved_claims(&items, &[volume], &|_| true).unwrap();
+        let claims = saved_claims(&items, &[volume], &|_| None).unwrap();
         assert_eq!(claims.iter().map(ToString::to_string).collect::<Vec<_>>(), ["shop/data"]);
         assert_eq!(claims[0].volume.metadata.deletion_timestamp, None);
     }
@@ -287,42 +299,5 @@ mod tests {
         let list = |count: usize| choices((0..count).map(|number| format!("{number:02}")).collect());
         assert_eq!([list(0), list(2)], ["none", "00, 01"]);
         assert!(list(MAX_CHOICES + 3).ends_with("48, 49 and 3 more"));
-    }
-
-    #[test]
-    fn keeps_the_field_managers() {
-        let mut saved = claim("shop", "1");
-        saved["metadata"]["managedFields"] = json!([{"manager": "helm"}]);
-        let (items, _) = restorable(vec![saved]);
-        let expected = json!({"namespace": "shop", "name": "data", "managedFields": [{"manager": "helm"}]});
-        assert_eq!(items[0].object["metadata"], expected);
-    }
-
-    #[test]
-    fn keeps_what_controllers_do_not_create_again() {
-        let object = |kind: &str, name: &str, owner: &str| {
-            let owners = if owner.is_empty() { json!([]) } else { json!([{"kind": owner, "controller": true}]) };
-            let metadata = json!({"name": name, "namespace": "shop", "uid": name, "ownerReferences": owners});
-            json!({"apiVersion": "v1", "kind": kind, "metadata": metadata})
-        };
-        let (items, notes) = restorable(vec![
-            object("StatefulSet", "db", ""),
-            object("Pod", "db-0", "StatefulSet"),
-            object("PersistentVolumeClaim", "data-db-0", "StatefulSet"),
-            object("PersistentVolumeClaim", "scratch", "Pod"),
-            object("VolumeSnapshot", "monday", ""),
-            object("Secret", "generated", "Database"),
-            object("ResourceQuota", "quota", ""),
-            object("Pod", "bare", ""),
-            object("Service", "owned", "StatefulSet"),
-        ]);
-        let names: Vec<_> = items.iter().map(|item| item.uid.as_str()).collect();
-        assert_eq!(names, ["generated", "data-db-0", "owned", "bare", "quota", "db"]);
-        assert_eq!(
-            items[1].object["metadata"],
-            json!({"name": "data-db-0", "namespace": "shop", "ownerReferences": []})
-        );
-        assert_eq!(items[0].object["metadata"]["ownerReferences"][0]["kind"], "Database");
-        assert!(notes.len() == 1 && notes[0].contains("shop/monday"), "{notes:?}");
     }
 }

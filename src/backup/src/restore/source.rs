@@ -1,12 +1,16 @@
-//! Reads one backup from a repository: its files, objects and volumes. All methods except `open` block.
+//! Reads backups from a repository: their files, objects and volumes. All methods except `open` block.
+//!
+//! An ID selects exactly one backup. `latest` selects the newest backup that has what is requested, and takes a volume
+//! that failed in that backup from the newest one that has its data.
 
-use super::{blocking, report};
+use super::blocking;
 use crate::repository::manifest::{Manifest, VolumeRecord};
-use crate::repository::{self, Repository, RepositoryOptions};
+use crate::repository::{self, Backup, Repository, RepositoryOptions};
 use anyhow::{Context, ensure};
 use jiff::Timestamp;
 use rustic_core::repofile::{Node, NodeType};
 use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -20,33 +24,118 @@ const MAX_SELECTED_BYTES: usize = 128 << 20;
 /// The setuid, setgid and sticky bits in restic's format, and in Unix format.
 const SPECIAL_BITS: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 << 20, 0o1000)];
 
+pub(super) const LATEST: &str = "latest";
+
+/// The backups that an ID or `latest` selects.
+pub(super) struct Backups {
+    repository: Repository,
+    newest: Backup,
+    is_latest: bool,
+}
+
+impl Backups {
+    /// `cluster` selects among the clusters of a shared repository, if `id` is `latest`.
+    pub(super) async fn open(options: RepositoryOptions, id: String, cluster: Option<String>) -> anyhow::Result<Self> {
+        let repository = Box::pin(repository::open(options)).await?;
+        blocking(move || {
+            let newest = repository.find(&id, cluster.as_deref())?;
+            Ok(Self { repository, newest, is_latest: id == LATEST })
+        })
+        .await
+    }
+
+    /// Newest first. Each manifest is read when the iterator reaches it.
+    fn history(&self) -> anyhow::Result<Box<dyn Iterator<Item = anyhow::Result<(Backup, Manifest)>> + '_>> {
+        if self.is_latest {
+            return Ok(Box::new(self.repository.history(&self.newest.cluster)?));
+        }
+        Ok(Box::new(std::iter::once(Ok((self.newest.clone(), self.repository.manifest(&self.newest)?)))))
+    }
+
+    pub(super) fn newest(&self) -> anyhow::Result<Source> {
+        self.matching(&|_| true)?.next().context("there are no backups")?
+    }
+
+    /// The backups whose manifest `accept` accepts, newest first.
+    pub(super) fn matching<'a>(
+        &'a self,
+        accept: &'a dyn Fn(&Manifest) -> bool,
+    ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<Source>> + 'a> {
+        Ok(self.history()?.enumerate().filter_map(move |(index, found)| match found {
+            Ok((backup, manifest)) => accept(&manifest).then(|| self.load(index, &backup, manifest)),
+            Err(error) => Some(Err(error)),
+        }))
+    }
+
+    /// `index` is the position of `backup` in the history.
+    fn load(&self, index: usize, backup: &Backup, manifest: Manifest) -> anyhow::Result<Source> {
+        let older = self.history()?.skip(index + 1);
+        let older = older.map(|found| found.map(|(backup, manifest)| (backup, manifest.volumes)));
+        let copies = newest_copies(backup, &manifest.volumes, older)
+            .context("cannot find the newest data of a volume: pass a backup ID instead of \"latest\"")?;
+        let (id, short_id, time) = (backup.id.clone(), backup.short_id().to_owned(), backup.time);
+        Ok(Source { repository: self.repository.clone(), id, short_id, time, manifest, copies })
+    }
+}
+
+/// The data of a volume in one backup.
+#[derive(Clone)]
+pub(super) struct VolumeCopy {
+    pub(super) record: VolumeRecord,
+    /// The short ID of the backup.
+    pub(super) backup: String,
+    pub(super) time: Timestamp,
+}
+
+/// The newest copy of each volume of `backup`, by name. Reads `older` only while a volume has no copy.
+fn newest_copies(
+    backup: &Backup,
+    records: &[VolumeRecord],
+    mut older: impl Iterator<Item = anyhow::Result<(Backup, Vec<VolumeRecord>)>>,
+) -> anyhow::Result<BTreeMap<String, VolumeCopy>> {
+    // A retained PersistentVolume can be bound to another PVC later, which must not get the previous owner's data.
+    let key = |record: &VolumeRecord| (record.name.clone(), record.namespace.clone(), record.claim.clone());
+    let mut missing: BTreeSet<_> = records.iter().map(key).collect();
+    let (mut copies, mut next) = (BTreeMap::new(), Some((backup.clone(), records.to_vec())));
+    while let Some((backup, records)) = next {
+        for record in records.into_iter().filter(|record| record.snapshot.is_some() && missing.remove(&key(record))) {
+            let (backup, time) = (backup.short_id().to_owned(), backup.time);
+            copies.insert(record.name.clone(), VolumeCopy { record, backup, time });
+        }
+        next = if missing.is_empty() { None } else { older.next().transpose()? };
+    }
+    Ok(copies)
+}
+
+impl VolumeCopy {
+    /// A note for the user, if the data is older than the objects of `source`.
+    pub(super) fn age_note(&self, volume: &dyn std::fmt::Display, source: &Source) -> Option<String> {
+        let Self { backup, time, .. } = self;
+        (*time < source.time).then(|| {
+            format!("volume {volume} is missing from backup {}: using backup {backup} from {time:.0}", source.short_id)
+        })
+    }
+}
+
+/// One backup.
 pub(super) struct Source {
     repository: Repository,
     pub(super) id: String,
     pub(super) short_id: String,
     pub(super) time: Timestamp,
     pub(super) manifest: Manifest,
+    copies: BTreeMap<String, VolumeCopy>,
 }
 
 impl Source {
-    /// `cluster` selects among the clusters of a shared repository, if `id` is `latest`.
-    pub(super) async fn open(options: RepositoryOptions, id: String, cluster: Option<String>) -> anyhow::Result<Self> {
-        let repository = Box::pin(repository::open(options)).await?;
-        let source = blocking(move || {
-            let backup = repository.find(&id, cluster.as_deref())?;
-            let manifest = repository.manifest(&backup)?;
-            let (id, short_id, time) = (backup.id.clone(), backup.short_id().to_owned(), backup.time);
-            Ok(Self { repository, id, short_id, time, manifest })
-        })
-        .await?;
-        let Self { short_id, time, manifest: Manifest { server, rk_version, .. }, .. } = &source;
-        report(&format!("backup {short_id} was taken at {time:.0} on server {server}, with rk {rk_version}"));
-        Ok(source)
+    pub(super) fn describe(&self) -> String {
+        let Self { short_id, time, manifest: Manifest { server, rk_version, .. }, .. } = self;
+        format!("backup {short_id} was taken at {time:.0} on server {server}, with rk {rk_version}")
     }
 
-    /// The record of a PersistentVolume. Only local volumes have one.
-    pub(super) fn record(&self, volume: &str) -> Option<&VolumeRecord> {
-        self.manifest.volumes.iter().find(|record| record.name == volume)
+    /// The data of a PersistentVolume.
+    pub(super) fn copy(&self, volume: &str) -> Option<&VolumeCopy> {
+        self.copies.get(volume)
     }
 
     fn file(&self, path: &str) -> anyhow::Result<Node> {
@@ -100,10 +189,18 @@ impl Source {
         objects.read(&mut lines, select).with_context(|| format!("read {path} of backup {}", self.short_id))
     }
 
+    /// The files of a volume, with their relative paths.
+    pub(super) fn files(
+        &self,
+        copy: &VolumeCopy,
+    ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(PathBuf, Node)>> + use<>> {
+        let snapshot = copy.record.snapshot.as_deref().context("the backup has no data for this volume")?;
+        self.repository.walk(snapshot, &copy.record.path())
+    }
+
     /// Sends the files of a volume to `writer`, and commits them.
-    pub(super) fn write_volume(&self, record: &VolumeRecord, mut writer: Writer) -> anyhow::Result<()> {
-        let snapshot = record.snapshot.as_deref().context("the backup has no data for this volume")?;
-        for item in self.repository.walk(snapshot, &record.path())? {
+    pub(super) fn write_volume(&self, copy: &VolumeCopy, mut writer: Writer) -> anyhow::Result<()> {
+        for item in self.files(copy)? {
             let (path, node) = item?;
             let entry = entry(path, &node);
             let written = if node.is_file() {
@@ -194,6 +291,35 @@ mod tests {
         let entry = entry("a".into(), &Node::new_node("a".as_ref(), NodeType::Dir, meta));
         assert_eq!((entry.kind, entry.mode, entry.uid, entry.size), (Kind::Directory, 0o3750, 70, 0));
         assert_eq!(entry.mtime, Time { seconds: -2, nanos: 750_000_000 });
+    }
+
+    #[test]
+    fn each_volume_has_its_own_newest_copy() {
+        let backups = ["3", "2", "1"].map(|id| {
+            let mut backup = Backup::default();
+            backup.id = id.to_owned();
+            backup
+        });
+        let record = |name: &str, claim: &str, is_saved: bool| VolumeRecord {
+            name: name.to_owned(),
+            claim: Some(claim.to_owned()),
+            snapshot: is_saved.then(String::new),
+            ..VolumeRecord::default()
+        };
+        let newest = [record("good", "a", true), record("failing", "b", false), record("reused", "new", false)];
+        let older = [
+            (backups[1].clone(), vec![record("good", "a", true), record("failing", "b", false)]),
+            (
+                backups[2].clone(),
+                vec![record("failing", "b", true), record("reused", "old", true), record("gone", "c", true)],
+            ),
+        ];
+        let copies = newest_copies(&backups[0], &newest, older.into_iter().map(Ok)).unwrap();
+        let found: Vec<_> = copies.iter().map(|(name, copy)| (name.as_str(), copy.backup.as_str())).collect();
+        assert_eq!(found, [("failing", "1"), ("good", "3")]);
+        let damaged = || std::iter::once(Err(anyhow::anyhow!("damaged")));
+        assert!(newest_copies(&backups[0], &newest[..1], damaged()).is_ok());
+        assert!(newest_copies(&backups[0], &newest, damaged()).is_err());
     }
 
     #[test]

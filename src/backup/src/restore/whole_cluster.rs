@@ -2,11 +2,11 @@
 //! A server may be running meanwhile.
 
 use super::pending::{DATASTORE, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
-use super::source::{Objects, Source};
+use super::source::{Backups, LATEST, Objects, Source};
 use super::storage_dirs::{self, STAGING, StorageDirs};
 use super::{Deadline, RestoreOptions, blocking, configuration, report};
 use crate::repository::RepositoryOptions;
-use crate::repository::manifest;
+use crate::repository::manifest::{self, VolumeRecord};
 use crate::snapshot;
 use crate::volumes::Volume;
 use anyhow::{Context, bail, ensure};
@@ -30,7 +30,9 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     let (data_dir, kubeconfig) = (options.data_dir.clone(), options.kubeconfig.clone());
     check_role(&data_dir)?;
     // A freshly installed server has its own cluster ID, which must not select the backup.
-    let source = Source::open(repository, options.backup.clone(), None).await?;
+    let backups = Backups::open(repository, options.backup.clone(), None).await?;
+    let source = blocking(move || backups.newest()).await?;
+    report(&source.describe());
     let other_servers = snapshot::other_servers_warning(&data_dir).await;
     let was_running = blocking(move || stage_and_commit(&source, &options, &other_servers)).await?;
     if was_running {
@@ -123,8 +125,10 @@ fn stage(
     source.read_objects(manifest::PERSISTENT_VOLUMES, &mut objects, &|_| true)?;
     let volumes =
         objects.list.into_iter().filter_map(|object| Volume::from_object(&serde_json::from_value(object).ok()?));
-    let has_data = |volume: &Volume| source.record(&volume.name).is_some_and(|record| record.snapshot.is_some());
-    let (mut own, mut notes) = select_volumes(volumes.collect(), &node, &has_data, &source.short_id);
+    let has_data = |volume: &Volume| source.copy(&volume.name).is_some();
+    let is_mixed = |record: &VolumeRecord| source.copy(&record.name).is_some_and(|copy| copy.time < source.time);
+    let backup = if source.manifest.volumes.iter().any(is_mixed) { LATEST } else { &source.short_id };
+    let (mut own, mut notes) = select_volumes(volumes.collect(), &node, &has_data, backup);
     for skipped in &options.skipped_volumes {
         let index = own.iter().position(|volume| volume.to_string() == *skipped);
         own.remove(
@@ -134,6 +138,7 @@ fn stage(
             "volume {skipped} is NOT restored, because of --skip-volume: restore it later with --volume"
         ));
     }
+    notes.extend(own.iter().filter_map(|volume| source.copy(&volume.name)?.age_note(volume, source)));
     let config_dir = std::path::absolute(&options.config)?.parent().context("--config is not a file")?.to_owned();
     let mut plan = Plan {
         backup: source.id.clone(),
@@ -185,7 +190,7 @@ fn space_notes(source: &Source, volumes: &[StagedVolume]) -> Vec<String> {
     let mut needed = BTreeMap::<&Path, u64>::new();
     for volume in volumes {
         let total = needed.entry(volume.storage_dir.as_path()).or_default();
-        *total = total.saturating_add(source.record(&volume.name).map_or(0, |record| record.bytes));
+        *total = total.saturating_add(source.copy(&volume.name).map_or(0, |copy| copy.record.bytes));
     }
     let note = |(dir, bytes): (&Path, u64)| {
         let disk = dir.ancestors().find_map(|ancestor| nix::sys::statvfs::statvfs(ancestor).ok())?;
@@ -200,8 +205,8 @@ fn stage_volume(source: &Source, volume: &Volume, staged: &StagedVolume) -> anyh
     let dir = staged.storage_dir.join(STAGING);
     durable::create_dir_all_with_mode(&dir, 0o700).with_context(|| format!("create {}", dir.display()))?;
     storage_dirs::check_reachable(&staged.storage_dir, &staged.path)?;
-    let record = source.record(&volume.name).context("the backup has no data for this volume")?;
-    source.write_volume(record, transfer::Writer::local(&staged.staged(), &volume.name, volume.capacity)?)?;
+    let copy = source.copy(&volume.name).context("the backup has no data for this volume")?;
+    source.write_volume(copy, transfer::Writer::local(&staged.staged(), &volume.name, volume.capacity)?)?;
     Ok(durable::sync(&dir)?)
 }
 
@@ -244,6 +249,10 @@ fn select_volumes(
             *elsewhere.entry(volume.node).or_default() += 1;
         } else if own.last().is_none_or(|outer| !Path::new(&volume.path).starts_with(&outer.path)) {
             // The data of a nested volume is part of the outer volume.
+            if let Some(reason) = &volume.maintenance {
+                notes
+                    .push(format!("the pods of volume {volume} will wait, because it was under maintenance: {reason}"));
+            }
             own.push(volume);
         }
     }

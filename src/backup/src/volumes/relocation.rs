@@ -22,7 +22,7 @@ use super::{Cluster, Volume};
 use crate::signals::until_signal;
 
 /// Volume annotation: the [`MovePlan`] as JSON.
-pub(super) const MOVE: &str = "rk.io/local-volume-move";
+pub(crate) const MOVE: &str = "rk.io/local-volume-move";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
-//! Creates the imported objects through the API. Rejected objects are retried as long as others succeed, because their
-//! CRD, namespace or owner may just have been created.
+//! Creates the objects of a migration or a restore through the API. Rejected objects are retried as long as others
+//! succeed, because their CRD, namespace or owner may just have been created.
 
-use super::filter::{cleaned, defined_kind, group_kind, has_pull_secrets, qualified_name, text};
+use crate::json_objects::{self, defined_kind, group_kind, qualified_name, text};
 use client::backoff::Backoff;
 use kube::api::{DynamicObject, GetParams, Patch, PatchParams, PostParams};
 use kube::core::{GroupVersionKind, Request};
@@ -9,13 +9,17 @@ use kube::discovery::{ApiResource, Scope, pinned_kind};
 use kube::{Client, Error};
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Rounds without progress before giving up.
 const MAX_IDLE_ROUNDS: u32 = 3;
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// The field manager of a restored object, until the object gets its saved `managedFields`.
 const RESTORE_MANAGER: &str = "rk-backup-restore";
+
+/// How long a controller may take to observe a new object.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(60);
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of an import.
 #[derive(Default)]
@@ -41,9 +45,26 @@ pub(crate) struct Importer {
 pub(crate) struct ImportItem {
     pub(crate) uid: String,
     pub(crate) object: Value,
+    pub(crate) step: Step,
+}
+
+/// What the importer does besides creating an object.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Step {
+    Plain,
+    /// The object restricts others. Until it exists, no later object is created, except its owners.
+    Barrier,
+    /// The object is left out if this other object exists.
+    Unless(Value),
+    /// The object gets this `spec` after its controller has observed the first one.
+    ThenSpec(Value),
 }
 
 impl ImportItem {
+    pub(crate) fn new(uid: String, object: Value) -> Self {
+        Self { uid, object, step: Step::Plain }
+    }
+
     fn name(&self) -> String {
         format!("{} {}", text(&self.object, "/kind"), qualified_name(&self.object))
     }
@@ -74,21 +95,28 @@ impl Importer {
             let before = parcels.len();
             let coming: HashSet<String> = parcels.iter().map(|parcel| parcel.uid.clone()).collect();
             refused.clear();
-            let mut left = Vec::new();
+            let (mut left, mut barriers) = (Vec::new(), Vec::<(String, Vec<String>)>::new());
             for parcel in parcels {
                 // In the last round, stop waiting for owners that failed.
                 let waits =
                     |uid: &str| idle + 1 < MAX_IDLE_ROUNDS && coming.contains(uid) && !self.uids.contains_key(uid);
-                if owners(&parcel.object).any(|uid| uid != parcel.uid && waits(uid)) {
-                    refused.push((parcel.name(), "its owner was not imported".to_owned()));
-                    left.push(parcel);
-                    continue;
-                }
-                match self.create(&parcel).await {
+                let is_exempt =
+                    parcel.step == Step::Barrier || barriers.iter().any(|(_, owners)| owners.contains(&parcel.uid));
+                let created = if let Some((barrier, _)) = barriers.first().filter(|_| !is_exempt) {
+                    Err(format!("{barrier} must be created first"))
+                } else if owners(&parcel.object).any(|uid| uid != parcel.uid && waits(uid)) {
+                    Err("its owner was not imported".to_owned())
+                } else {
+                    self.create(&parcel).await.map_err(|error| error_message(&error))
+                };
+                match created {
                     Ok(true) => outcome.created += 1,
                     Ok(false) => outcome.existing += 1,
-                    Err(error) => {
-                        refused.push((parcel.name(), error_message(&error)));
+                    Err(why) => {
+                        if parcel.step == Step::Barrier {
+                            barriers.push((parcel.name(), owners(&parcel.object).map(str::to_owned).collect()));
+                        }
+                        refused.push((parcel.name(), why));
                         left.push(parcel);
                     }
                 }
@@ -106,7 +134,11 @@ impl Importer {
 
     /// Validates the objects with server-side dry runs, and removes those that an import would reject. Returns their
     /// names with the reasons. Fails if the cluster is unreachable or denies access.
-    pub(crate) async fn remove_rejected(mut self, objects: &mut Vec<Value>) -> Result<Vec<(String, String)>, Error> {
+    pub(crate) async fn remove_rejected(
+        mut self,
+        objects: &mut Vec<Value>,
+        cleaned: fn(Value) -> Value,
+    ) -> Result<Vec<(String, String)>, Error> {
         self.client.list_core_api_versions().await?;
         let custom_kinds: HashSet<_> = objects.iter().filter_map(defined_kind).collect();
         let is_denied = |message: &str| message.contains("cannot create resource");
@@ -135,9 +167,7 @@ impl Importer {
     }
 
     async fn dry_run(&mut self, mut object: Value) -> Result<(), Error> {
-        let path = self.path(&object).await?;
-        let get = Request::new(path).get(text(&object, "/metadata/name"), &GetParams::default());
-        if self.client.request_text(get.map_err(Error::BuildRequest)?).await.is_ok() {
+        if self.get(&object).await.is_ok() {
             return Ok(());
         }
         match self.create_dry_run(&object).await {
@@ -160,11 +190,16 @@ impl Importer {
 
     /// Returns whether the object was created, or false if it already existed.
     async fn create(&mut self, parcel: &ImportItem) -> Result<bool, Error> {
+        if let Step::Unless(other) = &parcel.step {
+            match self.get(other).await {
+                Err(error) if is_not_found(&error) => {}
+                found => return found.map(|_| false),
+            }
+        }
         let mut object = self.with_new_owners(parcel.object.clone());
         let path = self.path(&object).await?;
         let managers = object["metadata"].as_object_mut().and_then(|metadata| metadata.remove("managedFields"));
-        let field_manager = self.restores_namespaces.then(|| RESTORE_MANAGER.to_owned());
-        let params = PostParams { field_manager, ..PostParams::default() };
+        let params = PostParams { field_manager: self.field_manager(), ..PostParams::default() };
         let mut conflicts = Vec::new();
         let response = loop {
             let body = serde_json::to_vec(&object).map_err(Error::SerdeError)?;
@@ -178,37 +213,63 @@ impl Importer {
                 response => break response,
             }
         };
-        let (made, answer) = match response {
-            Err(Error::Api(status)) if status.reason == "AlreadyExists" => {
-                let request = Request::new(path.clone()).get(text(&object, "/metadata/name"), &GetParams::default());
-                (false, self.client.request_text(request.map_err(Error::BuildRequest)?).await?)
-            }
-            answer => (true, answer?),
+        let (made, mut current) = match response {
+            Err(Error::Api(status)) if status.reason == "AlreadyExists" => (false, self.get(&object).await?),
+            response => (true, serde_json::from_str(&response?).map_err(Error::SerdeError)?),
         };
-        let answer: Value = serde_json::from_str(&answer).map_err(Error::SerdeError)?;
         if made {
             self.reallocated.append(&mut conflicts);
-        } else {
-            self.copy_pull_secrets(path.clone(), &object, &answer).await?;
+        } else if let Some(patch) = default_account_patch(&object, &current) {
+            current = self.patch(&object, patch).await?;
         }
-        self.uids.insert(parcel.uid.clone(), text(&answer, "/metadata/uid").to_owned());
-        if let Some(patch) = managers.and_then(|managers| field_managers_patch(&answer, &managers)) {
-            let name = text(&answer, "/metadata/name");
-            let request = Request::new(path).patch(name, &PatchParams::default(), &Patch::Merge(patch));
-            self.client.request_text(request.map_err(Error::BuildRequest)?).await?;
+        if let Step::ThenSpec(spec) = &parcel.step
+            && is_restored(&current)
+            && current["metadata"]["generation"] == 1
+        {
+            self.replace_spec(&object, spec).await?;
+        }
+        self.uids.insert(parcel.uid.clone(), text(&current, "/metadata/uid").to_owned());
+        if let Some(patch) = managers.and_then(|managers| field_managers_patch(&current, &managers)) {
+            self.patch(&object, patch).await?;
         }
         Ok(made)
     }
 
-    /// The `default` ServiceAccount already exists in every namespace, so only its imagePullSecrets are copied.
-    async fn copy_pull_secrets(&self, path: String, object: &Value, there: &Value) -> Result<(), Error> {
-        let is_default = text(object, "/kind") == "ServiceAccount" && text(object, "/metadata/name") == "default";
-        if !is_default || !has_pull_secrets(object) || has_pull_secrets(there) {
-            return Ok(());
+    fn field_manager(&self) -> Option<String> {
+        self.restores_namespaces.then(|| RESTORE_MANAGER.to_owned())
+    }
+
+    async fn get(&mut self, object: &Value) -> Result<Value, Error> {
+        let request = Request::new(self.path(object).await?).get(text(object, "/metadata/name"), &GetParams::default());
+        self.client.request(request.map_err(Error::BuildRequest)?).await
+    }
+
+    async fn patch(&mut self, object: &Value, patch: Value) -> Result<Value, Error> {
+        let params = PatchParams { field_manager: self.field_manager(), ..PatchParams::default() };
+        let request = Request::new(self.path(object).await?);
+        let request = request.patch(text(object, "/metadata/name"), &params, &Patch::Merge(patch));
+        self.client.request(request.map_err(Error::BuildRequest)?).await
+    }
+
+    /// Waits until the controller has observed the object, and then replaces its `spec`.
+    async fn replace_spec(&mut self, object: &Value, spec: &Value) -> Result<(), Error> {
+        let deadline = Instant::now() + OBSERVE_TIMEOUT;
+        while Instant::now() < deadline {
+            let mut current = self.get(object).await?;
+            if !current["status"]["observedGeneration"].is_null() {
+                current["spec"] = spec.clone();
+                let body = serde_json::to_vec(&current).map_err(Error::SerdeError)?;
+                let params = PostParams { field_manager: self.field_manager(), ..PostParams::default() };
+                let request = Request::new(self.path(object).await?);
+                let request = request.replace(text(object, "/metadata/name"), &params, body);
+                match self.client.request_text(request.map_err(Error::BuildRequest)?).await {
+                    Err(error) if client::retry::is_conflict(&error) => {}
+                    replaced => return replaced.map(drop),
+                }
+            }
+            tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
-        let patch = Patch::Merge(json!({"imagePullSecrets": object["imagePullSecrets"]}));
-        let request = Request::new(path).patch("default", &PatchParams::default(), &patch);
-        self.client.request_text(request.map_err(Error::BuildRequest)?).await.map(drop)
+        Err(Error::Service("it has no replicas yet, because its controller did not respond: restore it again".into()))
     }
 
     /// Rewrites owner references to the new UIDs, and drops those whose owner was not imported.
@@ -249,9 +310,29 @@ impl Importer {
 /// The merge patch that gives an object its saved `managedFields`, which the API server ignores on creation. Without them,
 /// the next server-side apply has conflicts. `None` unless this or an interrupted restore has created the object.
 fn field_managers_patch(current: &Value, saved: &Value) -> Option<Value> {
-    let metadata = &current["metadata"];
-    let is_restored = metadata["managedFields"].as_array()?.iter().any(|entry| entry["manager"] == RESTORE_MANAGER);
-    is_restored.then(|| json!({"metadata": {"uid": metadata["uid"], "managedFields": saved}}))
+    is_restored(current).then(|| json!({"metadata": {"uid": current["metadata"]["uid"], "managedFields": saved}}))
+}
+
+/// Whether this or an interrupted restore has written the object, and has not finished it.
+fn is_restored(current: &Value) -> bool {
+    current["metadata"]["managedFields"].as_array().into_iter().flatten().any(|one| one["manager"] == RESTORE_MANAGER)
+}
+
+/// A controller creates the `default` ServiceAccount together with its namespace. Returns the merge patch that adds
+/// the saved settings that the current object lacks.
+fn default_account_patch(saved: &Value, current: &Value) -> Option<Value> {
+    let is_default =
+        saved["apiVersion"] == "v1" && saved["kind"] == "ServiceAccount" && saved["metadata"]["name"] == "default";
+    if is_default { missing_fields(saved, current) } else { None }
+}
+
+fn missing_fields(saved: &Value, current: &Value) -> Option<Value> {
+    if current.is_null() {
+        return Some(saved.clone());
+    }
+    let missing = |(name, value): (&String, &Value)| Some((name.clone(), missing_fields(value, &current[name])?));
+    let fields: serde_json::Map<_, _> = saved.as_object()?.iter().filter_map(missing).collect();
+    (!fields.is_empty()).then_some(Value::Object(fields))
 }
 
 /// Removes the cluster IPs and node ports that a validation error names from a Service, so that the API server
@@ -278,8 +359,7 @@ fn release(object: &mut Value, message: &str) -> bool {
 }
 
 fn owners(object: &Value) -> impl Iterator<Item = &str> {
-    let owners = object.pointer("/metadata/ownerReferences").and_then(Value::as_array);
-    owners.into_iter().flatten().map(|owner| text(owner, "/uid"))
+    json_objects::owners(object).map(|owner| text(owner, "/uid"))
 }
 
 fn is_not_found(error: &Error) -> bool {
@@ -307,6 +387,18 @@ mod tests {
         let saved = json!([{"manager": "helm"}]);
         assert_eq!(field_managers_patch(&object(RESTORE_MANAGER), &saved), Some(object("helm")));
         assert_eq!(field_managers_patch(&object("kubectl"), &saved), None);
+    }
+
+    #[test]
+    fn the_default_account_gets_only_the_settings_that_it_lacks() {
+        let account = |labels: Value| json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default", "labels": labels}});
+        let mut saved = account(json!({"a": "saved", "b": "saved"}));
+        saved["automountServiceAccountToken"] = false.into();
+        let expected = json!({"metadata": {"labels": {"b": "saved"}}, "automountServiceAccountToken": false});
+        assert_eq!(default_account_patch(&saved, &account(json!({"a": "current"}))), Some(expected));
+        assert_eq!(default_account_patch(&saved, &saved), None);
+        saved["metadata"]["name"] = "other".into();
+        assert_eq!(default_account_patch(&saved, &json!({})), None);
     }
 
     #[test]
