@@ -52,6 +52,18 @@ impl MemberChanges {
         self.metrics.borrow().membership_config.nodes().map(|(id, _)| *id).collect()
     }
 
+    /// All voters and learners, with their names and addresses.
+    #[doc(hidden)]
+    pub fn members(&self) -> Vec<(MemberId, Member)> {
+        self.metrics.borrow().membership_config.nodes().map(|(id, member)| (*id, member.clone())).collect()
+    }
+
+    /// Waits until [`Self::members`] may have changed. Returns `None` once the store has closed. Cancel-safe.
+    #[doc(hidden)]
+    pub async fn changed(&mut self) -> Option<()> {
+        self.metrics.changed().await.ok()
+    }
+
     /// Waits for the next change and returns the members. The first call returns immediately. Returns `None` once the
     /// store has closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Vec<MemberId>> {

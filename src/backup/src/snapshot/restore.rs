@@ -10,17 +10,15 @@ use super::options::S3Options;
 use super::s3::S3Bucket;
 use super::settings::S3Settings;
 use anyhow::{Context, bail, ensure};
-use bytes::Bytes;
 use futures::future::join_all;
 use host::terminal::confirm;
 use jiff::Timestamp;
-use membership::https::HttpsClient;
-use membership::join::CA_PATH;
 use membership::members::local_state::{self, LocalClusterState};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use storage::archive::{self, Manifest, Restored};
 use storage::{Config, Member};
+use tokio::net::TcpStream;
 
 /// How long another server may take to respond before it counts as stopped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,24 +86,24 @@ pub(super) async fn run(request: RestoreRequest) -> anyhow::Result<()> {
 /// them. The text is empty for a single server.
 pub async fn other_servers_warning(data_dir: &Path) -> String {
     let known = LocalClusterState::load(data_dir).ok().flatten().map(|state| state.servers).unwrap_or_default();
-    let ca = std::fs::read(data_dir.join("server/tls/ca.crt")).unwrap_or_default();
-    let probes = join_all(known.iter().map(|address| probe(address, &ca))).await;
+    let probes = join_all(known.iter().map(|address| is_listening(address))).await;
     let running: Vec<&str> =
-        known.iter().zip(probes).filter(|(_, probe)| probe.is_ok()).map(|(address, _)| address.as_str()).collect();
+        known.iter().zip(probes).filter(|(_, up)| *up).map(|(address, _)| address.as_str()).collect();
     describe_other_servers(&known, &running)
 }
 
-async fn probe(address: &str, ca: &[u8]) -> anyhow::Result<()> {
-    let https = HttpsClient::new(&format!("https://{address}"), client::tls::trusting(ca, None)?);
-    let request = http::Request::get(CA_PATH).body(Bytes::new())?;
-    tokio::time::timeout(PROBE_TIMEOUT, Box::pin(https.send(request))).await?.map(drop)
+/// No TLS handshake, because this server's CA may be damaged or outdated while the others are healthy.
+async fn is_listening(address: &str) -> bool {
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
 }
 
 fn describe_other_servers(known: &[String], running: &[&str]) -> String {
     match (known, running) {
         ([], _) => String::new(),
         (_, []) => format!(
-            "The other servers ({}) do not respond. If they come back, they discard their data and rejoin this server.",
+            "The other servers ({}) do not respond to this machine. Servers that joined or changed their address \
+             while this server was offline were not checked. Every other server that runs now or later discards its \
+             data and rejoins this server.",
             known.join(", ")
         ),
         _ => format!(

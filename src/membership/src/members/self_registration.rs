@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use storage::{Member, MemberError, MemberStatus, Role, Status, Store};
+use tokio_util::sync::CancellationToken;
 
 /// A server that has not responded for this long is reported as unreachable.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
@@ -88,6 +89,20 @@ impl SelfRegistration {
     /// Saves the other servers' addresses, for rejoining without a datastore.
     pub fn save_state(&self) -> anyhow::Result<()> {
         save_state(&self.store, &self.settings, &self.data_dir)
+    }
+
+    /// Saves the other servers' addresses whenever they change, until `stop`.
+    #[doc(hidden)]
+    pub async fn keep_state_saved(self, stop: CancellationToken) {
+        let mut changes = self.store.member_changes();
+        loop {
+            if let Err(error) = self.save_state() {
+                tracing::warn!(error = format!("{error:#}"), "cannot save the addresses of the other servers");
+            }
+            if stop.run_until_cancelled(changes.changed()).await.flatten().is_none() {
+                return;
+            }
+        }
     }
 }
 
@@ -206,13 +221,15 @@ fn other_servers(store: &Store) -> impl Iterator<Item = MemberStatus> {
 
 /// Saves the settings and the other servers' current addresses.
 pub(crate) fn save_state(store: &Store, settings: &ClusterSettings, data_dir: &std::path::Path) -> anyhow::Result<()> {
-    if store.members().is_empty() {
+    let members = store.member_changes().members();
+    if members.is_empty() {
         // Not a member yet, so keep the saved state.
         return Ok(());
     }
+    let others = members.into_iter().filter(|(id, member)| *id != store.node_id() && !member.is_witness());
     LocalClusterState {
         settings: settings.clone(),
-        servers: other_servers(store).flat_map(|known| known.member.addresses).collect(),
+        servers: others.flat_map(|(_, member)| member.addresses).collect(),
         generation: store.cluster().generation,
     }
     .store_if_changed(data_dir)

@@ -104,6 +104,7 @@ impl Server {
             tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),
+            tokio::spawn(self.registration.clone().keep_state_saved(stop.clone())),
             tokio::spawn(data_formats::watch_witness(self.store.clone(), config.data_dir.clone(), stop.clone())),
             tokio::spawn(heap_trim::trim_after_startup(stop.clone())),
             tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, stop.clone())),
