@@ -8,7 +8,7 @@ use anyhow::bail;
 use host::terminal::format_table;
 use http::Method;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume};
-use node::KeptFolder;
+use node::ListedDirectory;
 use objects::local_volumes::{self, DIRECTORY, NODE, non_empty_value};
 use objects::quantity::{Format, Quantity};
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
@@ -43,6 +43,48 @@ struct VolumeRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     used_bytes: Option<u64>,
     state: String,
+    /// Whether pods on all nodes use the directory.
+    #[serde(skip)]
+    is_shared: bool,
+}
+
+/// The volume directories of the nodes that responded.
+type Directories = BTreeMap<String, Vec<ListedDirectory>>;
+
+/// What a directory on one node has to do with a volume whose path overlaps its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Relation {
+    /// The volume is on another node's disk.
+    Separate,
+    /// The volume is on another node, which may share the file system.
+    Unknown,
+    Same,
+}
+
+fn relation(volume: &VolumeRow, node: &str, path: &Path, directories: &Directories) -> Relation {
+    if volume.is_shared || volume.node.is_empty() || volume.node == node {
+        return Relation::Same;
+    }
+    let identity = |node: &str| {
+        directories.get(node)?.iter().find(|listed| listed.directory.path == volume.folder)?.identity.as_deref()
+    };
+    match (identity(node), identity(&volume.node)) {
+        (Some(here), Some(there)) if here == there => Relation::Same,
+        (Some(_), Some(_)) if path == volume.folder => Relation::Separate,
+        _ => Relation::Unknown,
+    }
+}
+
+/// The volume that a directory on `node` most certainly belongs to. `None` for an orphaned directory.
+fn user<'v>(
+    owned: &'v [VolumeRow],
+    node: &str,
+    path: &Path,
+    directories: &Directories,
+) -> Option<(Relation, &'v VolumeRow)> {
+    let related = owned.iter().filter(|row| overlap(&row.folder, path));
+    let related = related.map(|row| (relation(row, node, path, directories), row));
+    related.filter(|(relation, _)| *relation != Relation::Separate).max_by_key(|(relation, _)| *relation)
 }
 
 #[derive(Deserialize)]
@@ -71,8 +113,15 @@ pub async fn list(kubeconfig: &Path, folder: Vec<PathBuf>, output: ListFormat) -
 pub async fn remove(kubeconfig: &Path, node: &str, folders: Vec<PathBuf>) -> anyhow::Result<()> {
     let owned = api_volumes(kubeconfig).await?;
     for folder in folders {
-        if let Some(row) = owned.iter().find(|row| overlap(&row.folder, &folder)) {
-            bail!("{} is {}", folder.display(), in_use_message(row));
+        let elsewhere = owned.iter().filter(|row| row.folder == folder && !row.node.is_empty() && row.node != node);
+        let mut nodes: BTreeSet<String> = elsewhere.map(|row| row.node.clone()).collect();
+        if !nodes.is_empty() {
+            nodes.insert(node.to_owned());
+        }
+        let directories =
+            list_directories(kubeconfig, nodes, &folder.parent().map(Path::to_owned).into_iter().collect()).await;
+        if let Some((relation, row)) = user(&owned, node, &folder, &directories) {
+            bail!("cannot remove {} on node {node}: {}", folder.display(), in_use_message(relation, row));
         }
         admin_request::<bool>(kubeconfig, Method::DELETE, &node_volumes_path(node, [folder.as_path()])).await?;
         println!("{} is removed", folder.display());
@@ -80,12 +129,20 @@ pub async fn remove(kubeconfig: &Path, node: &str, folders: Vec<PathBuf>) -> any
     Ok(())
 }
 
-/// Explains which object uses a directory and how to release it. With `Retain`, the object outlives its PVC or
-/// snapshot.
-fn in_use_message(row: &VolumeRow) -> String {
-    let volume = row.volume.as_deref().unwrap_or_default();
-    let first = row.owner.as_ref().map(|owner| format!("{owner}, and then ")).unwrap_or_default();
-    format!("the directory of {volume}: delete {first}{volume} if it still exists")
+/// Explains which object uses a directory. It suggests a deletion only for an object whose PVC or snapshot is gone.
+fn in_use_message(relation: Relation, row: &VolumeRow) -> String {
+    let (volume, node) = (row.volume.as_deref().unwrap_or_default(), &row.node);
+    match &row.owner {
+        _ if relation == Relation::Unknown => format!(
+            "{volume} uses that path on node {node}, and rk cannot verify that the nodes have separate file systems. \
+             If node {node} is down, start it and try again"
+        ),
+        Some(owner) => format!("it has the current data of {owner} ({volume})"),
+        None if row.state == "Released" => {
+            format!("it has the retained data of {volume}. If you no longer need that data, delete {volume} first")
+        }
+        None => format!("it has the data of {volume}"),
+    }
 }
 
 /// Lists all objects of a kind, in pages that fit the response size limit.
@@ -140,6 +197,7 @@ fn of_volume(volume: &PersistentVolume) -> Option<VolumeRow> {
         size: local_volumes::capacity(volume).map(str::to_owned),
         used_bytes: None,
         state,
+        is_shared: local_volumes::is_shared(volume),
     })
 }
 
@@ -162,6 +220,7 @@ fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) ->
         size: status.restore_size.map(|size| Quantity::new(size, Format::BinarySi).to_string()),
         used_bytes: None,
         state: state.to_owned(),
+        is_shared: false,
     })
 }
 
@@ -190,40 +249,48 @@ async fn list_volumes(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Resul
         let text = config.data.unwrap_or_default().remove("config.json").unwrap_or_default();
         paths(&serde_json::from_str(&text).unwrap_or_default(), &mut places);
     }
-    let mut folders = BTreeMap::new();
-    for node in all::<Node>(kubeconfig, "/api/v1/nodes").await? {
-        let name = node.metadata.name.unwrap_or_default();
+    let nodes = all::<Node>(kubeconfig, "/api/v1/nodes").await?.into_iter().filter_map(|node| node.metadata.name);
+    Ok(merge(owned, &list_directories(kubeconfig, nodes.collect(), &places).await))
+}
+
+async fn list_directories(kubeconfig: &Path, nodes: BTreeSet<String>, places: &BTreeSet<PathBuf>) -> Directories {
+    let mut directories = Directories::new();
+    for name in nodes {
         let path = node_volumes_path(&name, places.iter().map(PathBuf::as_path));
-        match admin_request::<Vec<KeptFolder>>(kubeconfig, Method::GET, &path).await {
-            Ok(kept) => {
-                folders.insert(name, kept);
-            }
+        match admin_request(kubeconfig, Method::GET, &path).await {
+            Ok(listed) => drop(directories.insert(name, listed)),
             Err(error) => eprintln!("rk: cannot list the volume directories of node {name}: {error:#}"),
         }
     }
-    Ok(merge(owned, &folders))
+    directories
 }
 
 /// Joins the nodes' directories with the API objects. A volume that is on all nodes has no node.
-fn merge(mut owned: Vec<VolumeRow>, folders: &BTreeMap<String, Vec<KeptFolder>>) -> Vec<VolumeRow> {
-    let known: BTreeSet<PathBuf> = owned.iter().map(|row| row.folder.clone()).collect();
-    let is_known = |folder: &Path| known.iter().any(|known| overlap(known, folder));
+fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow> {
     for row in &mut owned {
-        let kept = folders.get(&row.node).into_iter().flatten().find(|kept| kept.path == row.folder);
-        row.used_bytes = kept.map(|kept| kept.used_bytes);
-        if kept.is_none() && folders.contains_key(&row.node) && row.state == "Bound" {
+        let kept = directories.get(&row.node).into_iter().flatten().find(|kept| kept.directory.path == row.folder);
+        row.used_bytes = kept.map(|kept| kept.directory.used_bytes);
+        if kept.is_none() && directories.contains_key(&row.node) && row.state == "Bound" {
             row.state = "Bound, no data yet".to_owned();
         }
     }
-    let left = folders.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, kept)));
-    let left = left.filter(|(_, kept)| !is_known(&kept.path)).map(|(node, kept)| VolumeRow {
-        node: node.clone(),
-        folder: kept.path.clone(),
-        volume: None,
-        owner: None,
-        size: None,
-        used_bytes: Some(kept.used_bytes),
-        state: "Leftover".to_owned(),
+    let all = directories.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, &kept.directory)));
+    let left = all.filter_map(|(node, kept)| {
+        let state = match user(&owned, node, &kept.path, directories) {
+            None => "Leftover",
+            Some((Relation::Unknown, _)) => "Possibly shared",
+            Some(_) => return None,
+        };
+        Some(VolumeRow {
+            node: node.clone(),
+            folder: kept.path.clone(),
+            volume: None,
+            owner: None,
+            size: None,
+            used_bytes: Some(kept.used_bytes),
+            state: state.to_owned(),
+            is_shared: false,
+        })
     });
     let mut rows: Vec<VolumeRow> = left.collect();
     rows.extend(owned);
@@ -253,17 +320,39 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn listed(path: &str, identity: Option<&str>) -> ListedDirectory {
+        serde_json::from_value(json!({"path": path, "usedBytes": 2_000_000, "identity": identity})).unwrap()
+    }
+
+    #[test]
+    fn the_same_path_on_another_node_is_a_leftover_only_on_a_separate_disk() {
+        let volume = json!({"metadata": {"name": "pvc-1", "labels": {NODE: "new"}}, "status": {"phase": "Bound"},
+            "spec": {"local": {"path": "/v/pvc-1"}, "nodeAffinity": {}, "claimRef": {"namespace": "a", "name": "b"}}});
+        let row = of_volume(&serde_json::from_value(volume).unwrap()).unwrap();
+        let on_old_node = |row: &VolumeRow, identities: &[(&str, Option<&str>)]| {
+            let all = identities.iter().map(|(node, id)| ((*node).to_owned(), vec![listed("/v/pvc-1", *id)]));
+            merge(vec![row.clone()], &all.collect()).into_iter().find(|row| row.node == "old").map(|row| row.state)
+        };
+        let separate = [("old", Some("1")), ("new", Some("2"))];
+        assert_eq!(on_old_node(&row, &separate).unwrap(), "Leftover");
+        assert_eq!(on_old_node(&VolumeRow { is_shared: true, ..row.clone() }, &separate), None);
+        assert_eq!(on_old_node(&row, &[("old", Some("1")), ("new", Some("1"))]), None);
+        assert_eq!(on_old_node(&row, &[("old", None), ("new", Some("1"))]).unwrap(), "Possibly shared");
+        assert_eq!(on_old_node(&row, &[("old", Some("1"))]).unwrap(), "Possibly shared");
+        assert!(!in_use_message(Relation::Unknown, &row).contains("delete"));
+    }
+
     #[test]
     fn directory_without_an_object_is_a_leftover() {
         let volume = json!({"metadata": {"name": "pvc-1", "labels": {NODE: "n1"}}, "status": {"phase": "Bound"},
             "spec": {"local": {"path": "/v/pvc-1_a_b"}, "capacity": {"storage": "1Gi"}, "claimRef": {"namespace": "a", "name": "b"}}});
         let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
-        let kept = |path: &str| KeptFolder { path: path.into(), used_bytes: 2_000_000 };
+        let kept = |path: &str| listed(path, None);
         let folders = BTreeMap::from([("n1".to_owned(), vec![kept("/v/pvc-0_a_b"), kept("/v/pvc-1_a_b")])]);
         let rows = merge(of_volume(&volume).into_iter().collect(), &folders);
         let states: Vec<_> = rows.iter().map(|row| (row.state.as_str(), row.owner.as_deref())).collect();
         assert_eq!(states, [("Leftover", None), ("Bound", Some("a/b"))]);
-        assert_eq!(in_use_message(&rows[1]), "the directory of pvc-1: delete a/b, and then pvc-1 if it still exists");
+        assert_eq!(in_use_message(Relation::Same, &rows[1]), "it has the current data of a/b (pvc-1)");
         assert!(table(&rows).lines().count() == 3 && rows.iter().all(|row| row.used_bytes == Some(2_000_000)));
     }
 
@@ -291,7 +380,7 @@ mod tests {
         let volume = json!({"metadata": {"name": "pvc-1"}, "status": {"phase": "Released"},
                             "spec": {"local": {"path": "/v/1"}, "claimRef": {"namespace": "a", "name": "b"}}});
         let row = of_volume(&serde_json::from_value(volume).unwrap()).unwrap();
-        assert_eq!(in_use_message(&row), "the directory of pvc-1: delete pvc-1 if it still exists");
+        assert!(in_use_message(Relation::Same, &row).ends_with("delete pvc-1 first"));
     }
 
     #[test]

@@ -54,4 +54,6 @@ pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
 pub use volumes::csi::storage_folders;
+#[doc(hidden)]
+pub use volumes::local::inventory::ListedDirectory;
 pub use volumes::local::inventory::VolumeDirectory as KeptFolder;

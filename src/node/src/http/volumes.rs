@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode, header};
@@ -15,11 +16,18 @@ use super::Api;
 use super::backend::Host;
 use super::query;
 use super::responses::{self, Body};
+use crate::ListedDirectory;
+
+async fn list(host: &dyn Host, places: Vec<PathBuf>) -> Result<Vec<ListedDirectory>, String> {
+    let found = host.kept_folders(places).await?;
+    let listed = tokio::task::spawn_blocking(move || found.into_iter().map(ListedDirectory::new).collect());
+    listed.await.map_err(|error| error.to_string())
+}
 
 pub(super) async fn serve(host: &dyn Host, request: &Request<Incoming>) -> Response<Body> {
     let mut dirs = query::directories(request.uri().query().unwrap_or_default());
     if request.method() != Method::DELETE {
-        return match host.kept_folders(dirs).await {
+        return match list(host, dirs).await {
             Ok(found) => responses::json(&found),
             Err(error) => responses::text(StatusCode::INTERNAL_SERVER_ERROR, error),
         };

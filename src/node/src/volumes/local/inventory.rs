@@ -2,13 +2,19 @@
 //! orphaned ones that no API object refers to.
 
 use std::collections::{BTreeSet, HashSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::{LocalVolumeError, directory, in_background, io_error, known_dirs};
 use crate::volumes::VolumeContext;
+
+/// The `statfs` types of ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and OverlayFS.
+const DISK_FILE_SYSTEMS: [u32; 7] =
+    [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, 0x794c_7630];
 
 /// The directory of a volume or snapshot, with its usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +40,33 @@ pub(crate) async fn list_directories(
         Ok(found.into_iter().map(|path| VolumeDirectory { used_bytes: used(&path), path }).collect())
     })
     .await
+}
+
+/// A [`VolumeDirectory`] as the node reports it.
+#[doc(hidden)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ListedDirectory {
+    #[serde(flatten)]
+    pub directory: VolumeDirectory,
+    /// Two nodes that report different identities have different directories. `None` on a file system that may be
+    /// shared, where the same directory can look different on each node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
+}
+
+impl ListedDirectory {
+    /// Blocking.
+    pub(crate) fn new(directory: VolumeDirectory) -> Self {
+        Self { identity: identity(&directory.path), directory }
+    }
+}
+
+fn identity(dir: &Path) -> Option<String> {
+    let kind = u32::try_from(i128::from(nix::sys::statfs::statfs(dir).ok()?.filesystem_type().0) & 0xffff_ffff).ok()?;
+    let metadata = fs::metadata(dir).ok().filter(|_| DISK_FILE_SYSTEMS.contains(&kind))?;
+    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Some(format!("{}-{}", metadata.ino(), created.as_nanos()))
 }
 
 fn volume_dirs_in(place: &Path) -> Vec<PathBuf> {
@@ -102,6 +135,16 @@ mod tests {
         }
         remove_unknown(&alias.join("pvc-2"), &known).unwrap();
         assert!(disk.join("pvc-1/pvc-old").exists() && !disk.join("pvc-2").exists());
+    }
+
+    #[test]
+    fn only_a_directory_on_a_disk_has_an_identity() {
+        let top = tempfile::tempdir().unwrap();
+        let [one, other, alias] = ["one", "other", "alias"].map(|name| top.path().join(name));
+        fs::create_dir(&one).and_then(|()| fs::create_dir(&other)).unwrap();
+        std::os::unix::fs::symlink(&one, &alias).unwrap();
+        assert!(identity(&one) == identity(&alias) && identity(&one) != identity(&other));
+        assert_eq!(identity(Path::new("/proc/self")), None);
     }
 
     #[test]
