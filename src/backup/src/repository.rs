@@ -31,6 +31,7 @@ mod volume_status;
 
 pub(crate) use catalog::Backup;
 pub use cluster_files::ServerInputs;
+pub(crate) use commands::cluster_of_latest;
 pub use commands::{PruneOptions, delete, list, prune, verify};
 pub use create::{CreateOptions, create};
 pub use retention::Retention;

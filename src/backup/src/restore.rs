@@ -8,6 +8,8 @@
 //! configuration directory and the storage directories that the command line allows.
 
 mod configuration;
+mod contents;
+mod new_claim;
 mod pending;
 mod running_cluster;
 mod saved_objects;
@@ -16,6 +18,10 @@ mod source;
 mod storage_dirs;
 mod whole_cluster;
 
+#[doc(hidden)]
+pub use contents::{Contents, show};
+#[doc(hidden)]
+pub use pending::schedules_disabled_by;
 pub use pending::{PendingRestore, committed, inherited_node_name};
 
 use crate::repository::RepositoryOptions;
@@ -44,13 +50,42 @@ pub struct RestoreOptions {
     pub yes: bool,
 }
 
+/// Whether a restore takes the place of the original, or can exist beside it.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreMode {
+    Replace,
+    /// The only selected volume becomes this new PVC: `NAME` or `NAMESPACE/NAME`.
+    NewClaim(String),
+    /// The restored server runs no scheduled backups or snapshots.
+    WithoutSchedules,
+}
+
 /// Restores the whole cluster, or the namespaces and volumes that `options` selects.
-pub async fn run(repository: RepositoryOptions, mut options: RestoreOptions) -> anyhow::Result<()> {
+pub async fn run(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
+    run_in_mode(repository, options, RestoreMode::Replace).await
+}
+
+#[doc(hidden)]
+pub async fn run_in_mode(
+    repository: RepositoryOptions,
+    mut options: RestoreOptions,
+    mode: RestoreMode,
+) -> anyhow::Result<()> {
     options.data_dir = host::paths::real_path(&options.data_dir)?;
-    if options.namespaces.is_empty() && options.volumes.is_empty() && options.volumes_of.is_none() {
-        Box::pin(whole_cluster::restore(repository, options)).await
-    } else {
-        Box::pin(running_cluster::restore(repository, options)).await
+    let has_only_volumes = options.namespaces.is_empty() && options.volumes_of.is_none();
+    let is_whole = has_only_volumes && options.volumes.is_empty();
+    match mode {
+        RestoreMode::Replace if is_whole => Box::pin(whole_cluster::restore(repository, options, true)).await,
+        RestoreMode::Replace => Box::pin(running_cluster::restore(repository, options, None)).await,
+        RestoreMode::NewClaim(name) => {
+            ensure!(has_only_volumes && options.volumes.len() == 1, "--into needs exactly one --volume");
+            Box::pin(running_cluster::restore(repository, options, Some(name))).await
+        }
+        RestoreMode::WithoutSchedules => {
+            ensure!(is_whole, "--disable-schedules applies only to a restore of the whole cluster");
+            Box::pin(whole_cluster::restore(repository, options, false)).await
+        }
     }
 }
 

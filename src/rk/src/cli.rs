@@ -173,7 +173,7 @@ impl Command {
         match self {
             Self::Server(mut args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
-                if !args.witness && Box::pin(backup_restore::apply_pending(&mut args.node)).await? {
+                if !args.witness && Box::pin(backup_restore::apply_pending(&mut args)).await? {
                     return Ok(ExitAction::Restart);
                 }
                 config::k3s::warn_about_k3s_variables();

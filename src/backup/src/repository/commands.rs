@@ -58,7 +58,7 @@ async fn local_cluster(kubeconfig: &Path) -> anyhow::Result<String> {
 }
 
 /// The ID of the local cluster, if `latest` is among the `ids` and a server is running.
-async fn cluster_of_latest(ids: &[String], kubeconfig: &Path) -> Option<String> {
+pub(crate) async fn cluster_of_latest(ids: &[String], kubeconfig: &Path) -> Option<String> {
     ids.iter().find(|id| *id == "latest")?;
     tokio::time::timeout(CLUSTER_ID_TIMEOUT, Box::pin(local_cluster(kubeconfig))).await.ok()?.ok()
 }

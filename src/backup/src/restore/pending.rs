@@ -35,6 +35,8 @@ pub(super) const NEW_SERVER_FILES: &str = "new-server-files";
 pub(super) const NEW_AGENT_FILES: &str = "new-agent-files";
 /// The file in the data directory with the node name that this machine took over from a backup.
 const INHERITED_NAME: &str = "restored-node-name";
+/// While this file exists in the directory `server`, the server runs no scheduled backups or snapshots.
+pub(super) const SCHEDULES_DISABLED: &str = "schedules-disabled";
 /// What ties the directory `server` to one cluster, besides the datastore.
 const IDENTITY: [&str; 5] = ["tls", "token", "node-token", key_file::FILE, "cluster.json"];
 
@@ -170,6 +172,8 @@ impl PendingRestore {
             files::write_private(&data_dir.join(INHERITED_NAME), plan.node.as_bytes())?;
         }
         machine_name::save(data_dir, &plan.node)?;
+        // The staged files have it again if this restore disables the schedules too.
+        durable::remove_file(&server.join(SCHEDULES_DISABLED)).context("enable the schedules")?;
         for (from, to) in [(NEW_SERVER_FILES, server), (NEW_AGENT_FILES, data_dir.join("agent"))] {
             copy_missing(&stage.join(from), &to).with_context(|| format!("restore the files in {}", to.display()))?;
         }
@@ -222,6 +226,11 @@ fn copy_missing(from: &Path, to: &Path) -> io::Result<()> {
 pub fn inherited_node_name(data_dir: &Path) -> Option<String> {
     let name = fs::read_to_string(data_dir.join(INHERITED_NAME)).ok()?;
     (machine_name::is_saved(data_dir) && machine_name::resolve(data_dir, Some(name.clone())).is_ok()).then_some(name)
+}
+
+/// The file that `--disable-schedules` has left, if it exists.
+pub fn schedules_disabled_by(data_dir: &Path) -> Option<PathBuf> {
+    Some(data_dir.join("server").join(SCHEDULES_DISABLED)).filter(|file| file.exists())
 }
 
 /// Returns when a restore is committed. The running server then restarts, so a restore never waits for a later reboot,

@@ -7,7 +7,7 @@
 use super::selection::{self, SavedClaim, Selection};
 use super::source::{Backups, Source};
 use super::storage_dirs::StorageDirs;
-use super::{Deadline, RestoreOptions, blocking, report};
+use super::{Deadline, RestoreOptions, blocking, new_claim, report};
 use crate::import::Importer;
 use crate::repository::{self, RepositoryOptions};
 use crate::signals::until_signal;
@@ -33,23 +33,31 @@ struct Restore {
     node: Option<String>,
 }
 
-pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
+/// `into` is the new PVC that receives the only selected volume.
+pub(super) async fn restore(
+    repository: RepositoryOptions,
+    options: RestoreOptions,
+    into: Option<String>,
+) -> anyhow::Result<()> {
     let needs_cluster = "--namespace, --volume and --volumes-of need a running cluster";
     let cluster = Cluster::connect(&options.kubeconfig)?;
     let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
     let backups = Backups::open(repository, options.backup.clone(), Some(id)).await?;
     let wanted = options.clone();
-    let (source, selections) = blocking(move || {
+    let (source, mut selections) = blocking(move || {
         let newest = backups.newest()?;
         let selections = selection::select(&backups, &newest, &wanted)?;
         Ok((Arc::new(newest), selections))
     })
     .await?;
-    let restore = Restore { cluster, source, storage: StorageDirs::new(&options)?, node: options.node.clone() };
+    let (mut storage, volumes) = (StorageDirs::new(&options)?, cluster.list().await?);
+    if let Some((name, selection)) = into.as_ref().zip(selections.first_mut()) {
+        Box::pin(new_claim::redirect(selection, name, cluster.client(), &volumes, &mut storage)).await?;
+    }
+    let restore = Restore { cluster, source, storage, node: options.node.clone() };
 
     // A failure in one namespace must not keep the applications of the others down.
     let (mut losses, mut problems, mut checked) = (Vec::new(), Vec::new(), Vec::new());
-    let volumes = restore.cluster.list().await?;
     for mut selection in selections {
         skip_moved_volumes(&mut selection, &options, &volumes);
         match Box::pin(restore.check(&selection, &volumes)).await {
@@ -60,7 +68,7 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
             Err(error) => problems.push(format!("namespace {}: {error:#}", selection.namespace)),
         }
     }
-    if !losses.is_empty() {
+    if !losses.is_empty() && into.is_none() {
         let warning = format!(
             "this data will be permanently replaced:\n  {}\n\
              Pods that use these volumes are deleted. Their controllers, if they have any, create new pods.",

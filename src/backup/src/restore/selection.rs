@@ -41,6 +41,8 @@ pub(super) struct Selection {
     pub(super) namespace: String,
     /// Whether `--namespace` names it.
     pub(super) is_whole: bool,
+    /// The PVC of the backup, if the only PVC here is a new one that receives its data.
+    pub(super) original: Option<String>,
     /// The short ID of the backup that has all of this, or `latest` if it comes from several.
     pub(super) backup: String,
     /// The objects to create if they are missing, in that order.
@@ -56,7 +58,9 @@ impl Selection {
         if self.is_whole {
             return format!("--namespace {}", self.namespace);
         }
-        self.claims.iter().map(|claim| format!("--volume {claim}")).collect::<Vec<_>>().join(" ")
+        let flag =
+            self.original.as_ref().map_or("--volume".to_owned(), |original| format!("--volume {original} --into"));
+        self.claims.iter().map(|claim| format!("{flag} {claim}")).collect::<Vec<_>>().join(" ")
     }
 
     /// Adds another part of the same namespace. A PVC that both have stays as it is.
@@ -229,7 +233,15 @@ fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Obj
     let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
     let is_mixed = claims.iter().filter_map(|claim| claim.data.as_ref()).any(|copy| copy.backup != source.short_id);
     let backup = if is_mixed { LATEST } else { &source.short_id }.to_owned();
-    Ok(Selection { namespace: namespace.to_owned(), is_whole, backup, objects: items, claims, problems })
+    Ok(Selection {
+        namespace: namespace.to_owned(),
+        is_whole,
+        original: None,
+        backup,
+        objects: items,
+        claims,
+        problems,
+    })
 }
 
 /// Lists names from a backup for an error message.

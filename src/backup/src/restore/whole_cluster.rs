@@ -1,7 +1,9 @@
 //! Restores the whole cluster on this machine: stages and verifies everything, and commits it ([`super::pending`]).
 //! A server may be running meanwhile.
 
-use super::pending::{DATASTORE, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, STAGE, StagedVolume, TOKEN};
+use super::pending::{
+    DATASTORE, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, SCHEDULES_DISABLED, STAGE, StagedVolume, TOKEN,
+};
 use super::source::{Backups, LATEST, Objects, Source};
 use super::storage_dirs::{self, STAGING, StorageDirs};
 use super::{Deadline, RestoreOptions, blocking, configuration, report};
@@ -25,7 +27,11 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_TOKEN_BYTES: u64 = 4096;
 
-pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptions) -> anyhow::Result<()> {
+pub(super) async fn restore(
+    repository: RepositoryOptions,
+    options: RestoreOptions,
+    runs_schedules: bool,
+) -> anyhow::Result<()> {
     startup_requirements::require_root("rk backup restore")?;
     let (data_dir, kubeconfig) = (options.data_dir.clone(), options.kubeconfig.clone());
     check_role(&data_dir)?;
@@ -34,7 +40,7 @@ pub(super) async fn restore(repository: RepositoryOptions, options: RestoreOptio
     let source = blocking(move || backups.newest()).await?;
     report(&source.describe());
     let other_servers = snapshot::other_servers_warning(&data_dir).await;
-    let was_running = blocking(move || stage_and_commit(&source, &options, &other_servers)).await?;
+    let was_running = blocking(move || stage_and_commit(&source, &options, &other_servers, runs_schedules)).await?;
     if was_running {
         println!("the restore is committed; waiting for the server to restart");
         Box::pin(wait_for_server(&data_dir, &kubeconfig)).await?;
@@ -57,13 +63,21 @@ fn check_role(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns whether a server was running just before the commit.
-fn stage_and_commit(source: &Source, options: &RestoreOptions, other_servers: &str) -> anyhow::Result<bool> {
+fn stage_and_commit(
+    source: &Source,
+    options: &RestoreOptions,
+    other_servers: &str,
+    runs_schedules: bool,
+) -> anyhow::Result<bool> {
     let data_dir = &options.data_dir;
     let is_running = || storage::archive::in_use(&local_state::store_dir(data_dir));
     let _lock = lock(data_dir)?;
+    let marker = data_dir.join(STAGE).join(NEW_SERVER_FILES).join(SCHEDULES_DISABLED);
     if let Some(pending) = Plan::load(data_dir)? {
         ensure!(
-            pending.backup == source.id && options.node.as_ref().is_none_or(|node| *node == pending.node),
+            pending.backup == source.id
+                && marker.exists() != runs_schedules
+                && options.node.as_ref().is_none_or(|node| *node == pending.node),
             "another restore is already committed: start the server to apply it, and then run this command again"
         );
         pending.notes.iter().for_each(|note| report(note));
@@ -79,6 +93,14 @@ fn stage_and_commit(source: &Source, options: &RestoreOptions, other_servers: &s
             return Err(error.context("the restore stopped before it changed the cluster"));
         }
     };
+    if !runs_schedules {
+        pki::files::write_private(
+            &marker,
+            b"Delete this file and restart rk to run scheduled backups and snapshots.\n",
+        )?;
+        let file = data_dir.join("server").join(SCHEDULES_DISABLED);
+        report(&format!("scheduled backups and snapshots are off until you delete {} and restart rk", file.display()));
+    }
     let was_running = is_running()?;
     plan.commit(data_dir)?;
     Ok(was_running)

@@ -148,6 +148,8 @@ enum BackupCommand {
     },
     /// Restore the whole cluster on this machine, or namespaces and volumes into the running cluster
     Restore(super::backup_restore::RestoreArgs),
+    /// List the namespaces and volumes in a backup, the objects of a namespace, or the files of a volume
+    Show(super::backup_restore::ShowArgs),
     /// List the backups in the repository
     #[command(visible_alias = "ls")]
     List {
@@ -210,6 +212,7 @@ impl BackupArgs {
                 .await?;
             }
             BackupCommand::Restore(args) => return Box::pin(args.run(common)).await,
+            BackupCommand::Show(args) => Box::pin(args.run(common)).await?,
             BackupCommand::List { output } => Box::pin(repository::list(common.repository_options(), output)).await?,
             BackupCommand::Verify { ids, quick } => {
                 Box::pin(repository::verify(common.repository_options(), ids, !quick)).await?;
