@@ -183,7 +183,7 @@ impl TreeBuilder {
 }
 
 /// The owner is set first, because changing it clears setuid bits and file capabilities.
-fn set_metadata(path: &Path, entry: &Entry) -> io::Result<()> {
+pub(crate) fn set_metadata(path: &Path, entry: &Entry) -> io::Result<()> {
     lchown(path, Some(entry.uid), Some(entry.gid))?;
     for (name, value) in &entry.xattrs {
         match sys::set_xattr(path, name, value) {

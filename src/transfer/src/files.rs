@@ -157,6 +157,30 @@ pub fn replace_directory(new: &Path, path: &Path) -> io::Result<()> {
     replaced.map_err(failed("replace the directory", path))
 }
 
+/// Replaces the contents and the metadata of `dir` with those of its subdirectory `new`, which is left empty. Unlike
+/// [`replace_directory`], this works for a mount point, but is not atomic.
+#[doc(hidden)]
+pub fn replace_contents(new: &Path, dir: &Path) -> io::Result<()> {
+    let replace = || {
+        let root = crate::walk::describe(new, Path::new(""))?;
+        for entry in std::fs::read_dir(dir)? {
+            let entry = entry?;
+            match entry.file_type()?.is_dir() {
+                true if entry.path() == new => {}
+                true => runtime::dir_tree::remove(&entry.path())?,
+                false => std::fs::remove_file(entry.path())?,
+            }
+        }
+        for entry in std::fs::read_dir(new)? {
+            let entry = entry?;
+            std::fs::rename(entry.path(), dir.join(entry.file_name()))?;
+        }
+        crate::builder::set_metadata(dir, &root)?;
+        io::Result::Ok(nix::unistd::syncfs(File::open(dir)?.as_raw_fd())?)
+    };
+    replace().map_err(failed("replace the contents of", dir))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

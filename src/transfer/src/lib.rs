@@ -30,6 +30,8 @@ mod writer;
 
 pub use consistency::Workload;
 pub use entry::{Entry, Kind, Time, Totals};
+#[doc(hidden)]
+pub use files::replace_contents;
 pub use files::{WorkDir, replace_directory};
 #[doc(hidden)]
 pub use hook_output::without_hook_output;

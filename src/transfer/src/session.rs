@@ -127,14 +127,15 @@ impl Session {
     /// Stores the files of a [`crate::Writer`] in `work`, and flushes them to disk. The caller then moves the directory
     /// into place and replies with the totals.
     pub fn receive_files(&mut self, work: &WorkDir, request: &Request) -> io::Result<Totals> {
+        if request.capacity == 0 {
+            return self.build(work);
+        }
         // Assign the quota project while the directory is empty, so that all files count. The limit comes last, because
         // a full volume may need a few more blocks here. The first pod sets the exact limit and reports any failure.
         drop(project_quota::limit(&work.path, &request.volume, 0));
         let totals = self.build(work, request.operation)?;
         let bytes = request.capacity.saturating_add(request.capacity / 16).saturating_add(1 << 20);
-        if request.capacity > 0 {
-            drop(project_quota::limit(&work.path, &request.volume, bytes));
-        }
+        drop(project_quota::limit(&work.path, &request.volume, bytes));
         Ok(totals)
     }
 

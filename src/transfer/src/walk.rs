@@ -134,7 +134,7 @@ fn next_batch(dir: &File, after: &OsStr, budget_bytes: usize) -> io::Result<Leve
 }
 
 /// Reads the metadata of `file`, whose path in the volume is `path`.
-fn describe(file: &Path, path: &Path) -> io::Result<Entry> {
+pub(crate) fn describe(file: &Path, path: &Path) -> io::Result<Entry> {
     if path.as_os_str().len() > MAX_PATH_BYTES {
         return Err(io::Error::other(format!("the path is longer than {MAX_PATH_BYTES} bytes")));
     }

@@ -34,6 +34,7 @@ mod kubectl_pod_commands;
 mod layering;
 mod leader_election;
 mod manual;
+mod namespace_restore;
 mod node_certificates;
 mod offline_start;
 mod ownership;

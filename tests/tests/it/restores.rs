@@ -6,6 +6,7 @@ use rk_tests::process::{check, output};
 use rk_tests::{Cluster, beside_others, need};
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -53,7 +54,7 @@ spec:
     )
 }
 
-fn backup(server: &Machine, arguments: &[&str]) -> Command {
+pub(crate) fn backup(server: &Machine, arguments: &[&str]) -> Command {
     let mut command = server.rk(&["backup"]);
     command.args(arguments).arg("--repository").arg(server.folder.join("repository"));
     command.arg("--data-dir").arg(server.data_dir()).arg("--config").arg(server.folder.join("etc/config.yaml"));
@@ -142,6 +143,77 @@ fn backed_up_cluster() -> (Cluster, String) {
     (cluster, files)
 }
 
+/// A failing hook in one pod makes the backup partial, which must affect only that pod's volume.
+fn latest_is_per_volume(cluster: &Cluster) {
+    let run = |arguments: &[&str]| backup(&cluster.server, arguments);
+    let annotate = |hook: &str| cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "-n=shop", "pod/cache-0", hook]));
+    exec(cluster, "db-0", "touch /data/second");
+    annotate("backup.rk.io/pre-hook=false");
+    let partial = rk_tests::until("the node runs the hook", TIMEOUT, || match check(&mut run(&["create"]), None) {
+        Ok(output) => Err(output),
+        Err(error) => Ok(format!("{error:#}")),
+    });
+    assert!(partial.contains("is partial"), "{partial}");
+    annotate("backup.rk.io/pre-hook-");
+    let summary = ok(run(&["show", "latest"]));
+    let line = summary.lines().find(|line| line.starts_with("shop/data-cache-0")).expect("a line for each volume");
+    assert!(line.contains("last saved in backup"), "{summary}");
+    assert!(ok(run(&["show", "latest", "--volume=shop/data-db-0"])).contains(" /second\n"));
+    let objects = ok(run(&["show", "latest", "--namespace=shop"]));
+    assert!(objects.contains("login") && !objects.contains("YWJj"), "{objects}");
+
+    // The live volume and its pod stay as they are.
+    exec(cluster, "db-0", "rm /data/second; touch /tmp/same-pod");
+    let into = ["restore", "latest", "--volume=shop/data-db-0", "--into=copy"];
+    ok(run(&into));
+    let volume = format!("pv/{}", get(cluster, "pvc/copy", ".spec.volumeName"));
+    assert!(Path::new(&get(cluster, &volume, ".spec.hostPath.path")).join("second").exists());
+    exec(cluster, "db-0", "test -e /tmp/same-pod -a ! -e /data/second");
+    assert!(fails(run(&into)).contains("PVC shop/copy already exists"));
+    cluster.kubectl(|kubectl| kubectl.ok(&["delete", "-n=shop", "pvc/copy"]));
+
+    // From now on, the volume of `cache-0` comes from an older backup than everything else.
+    annotate("backup.rk.io/pre-hook=false");
+    fails(run(&["create"]));
+}
+
+/// The node leaves the directory of a static volume in place, because it may be a mount point.
+fn restore_into_a_static_volume(cluster: &Cluster, files: &str) {
+    let disk = cluster.server.folder.join("disk");
+    fs::create_dir_all(disk.join("stale")).expect("create the directory");
+    let inode = fs::metadata(&disk).expect("read the directory").ino();
+    let manifests = format!(
+        "
+apiVersion: v1
+kind: PersistentVolume
+metadata: {{name: disk}}
+spec:
+  capacity: {{storage: 10Mi}}
+  accessModes: [ReadWriteOnce]
+  storageClassName: manual
+  local: {{path: {}}}
+  nodeAffinity:
+    required: {{nodeSelectorTerms: [{{matchExpressions: [{{key: kubernetes.io/hostname, operator: In, values: [server]}}]}}]}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: data-db-0}}
+spec: {{accessModes: [ReadWriteOnce], storageClassName: manual, resources: {{requests: {{storage: 10Mi}}}}}}
+---{}",
+        disk.display(),
+        stateful_set("db", "server")
+    );
+    cluster.kubectl(|kubectl| {
+        kubectl.ok(&["delete", "-n=shop", "statefulset/db", "pvc/data-db-0", "--ignore-not-found"]);
+        kubectl.ok_with(&APPLY, &manifests);
+    });
+    assert_eq!(exec(cluster, "db-0", "ls /data"), "stale\n");
+    ok(backup(&cluster.server, &["restore", "latest", "--volume=shop/data-db-0"]));
+    assert_restored(cluster, "db-0", files);
+    assert_eq!(fs::metadata(&disk).expect("read the directory").ino(), inode);
+    assert_eq!(get(cluster, "pv/disk", ".metadata.labels"), "");
+}
+
 fn restore_a_volume_and_a_deleted_namespace(cluster: &Cluster, files: &str) {
     let restore = |flags: &[&str]| backup(&cluster.server, &[&["restore", "latest"], flags].concat());
     let error = fails(restore(&["--volume=shop/data"]));
@@ -159,6 +231,7 @@ fn restore_a_volume_and_a_deleted_namespace(cluster: &Cluster, files: &str) {
     });
     let report = ok(restore(&["--namespace=shop"]));
     assert!(report.contains("Service shop/db got another address or port"), "{report}");
+    assert!(report.contains("volume shop/data-cache-0 is missing from backup"), "{report}");
     assert_eq!(get(cluster, "service/ssh", ".metadata.annotations"), r#"{"rk.io/allowed-ports":""}"#);
     assert_eq!(get(cluster, "service/db", ".spec.clusterIP"), "10.43.0.77");
     assert_eq!(get(cluster, "secret/login", ".data.password"), "YWJj");
@@ -178,6 +251,11 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     fs::remove_file(&drop_in).expect("delete the drop-in");
     cluster.server.lay_down_busybox();
     cluster.server.set_flag("--node-name=fresh");
+    let password = cluster.server.folder.join("password");
+    fs::write(&password, "unused").expect("write the password");
+    cluster.server.set_flag("--backup-schedule=24h");
+    cluster.server.set_flag(&format!("--backup-repository={}", cluster.server.folder.join("scheduled").display()));
+    cluster.server.set_flag(&format!("--backup-password-file={}", password.display()));
     cluster.server.start();
     cluster.node_ready("fresh");
 
@@ -191,8 +269,8 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     assert!(!cluster.server.data_dir().join("restore").exists());
     assert_eq!(get(cluster, "nodes", ".items[*].metadata.name"), "fresh");
 
-    let report = ok(restore(&[]));
-    assert!(report.contains("--volumes-of edge"), "{report}");
+    let report = ok(restore(&["--disable-schedules"]));
+    assert!(report.contains("latest --volumes-of edge"), "{report}");
     assert_eq!(fs::read_to_string(&token_file).expect("read the token"), token);
     assert_eq!(fs::read_to_string(&drop_in).expect("read the drop-in"), "# node-ip: 192.0.2.1\nmax-pods: 50\n");
     assert_eq!(get(cluster, "secret/login", ".data.password"), "YWJj");
@@ -207,6 +285,9 @@ fn restore_over_a_fresh_install(cluster: &mut Cluster, files: &str) {
     let report = ok(restore(&["--volumes-of=edge", "--node=server"]));
     assert!(report.contains("skipping volume shop/data-cache-0: it is now on node server"), "{report}");
     assert_eq!(exec(cluster, "cache-0", "cat /data/newer"), "newer\n");
+    // A server with a schedule publishes it at startup.
+    let schedule = ["get", "-n=kube-system", "configmap", "-o=jsonpath={.items[*].data.schedule}"];
+    assert_eq!(cluster.kubectl(|kubectl| kubectl.ok(&schedule)), "");
 }
 
 #[test]
@@ -216,7 +297,9 @@ fn applications_come_back_with_their_data() {
     }
     let _turn = beside_others();
     let (mut cluster, files) = backed_up_cluster();
+    latest_is_per_volume(&cluster);
     restore_a_volume_and_a_deleted_namespace(&cluster, &files);
+    restore_into_a_static_volume(&cluster, &files);
     restore_over_a_fresh_install(&mut cluster, &files);
     if !rk_tests::is_long_form() {
         return;
@@ -229,12 +312,30 @@ fn applications_come_back_with_their_data() {
     let volume = get(&cluster, "pvc/data-db-0", ".spec.volumeName");
     assert_eq!(fs::read_to_string(Path::new(previous).join(volume).join("hard")).expect("read"), "changed\n");
 
+    assert!(!cluster.server.data_dir().join("server/schedules-disabled").exists());
+
     // Before the install, nothing runs.
     cluster.server.wipe();
     ok(backup(&cluster.server, &["restore", "latest"]));
     cluster.server.lay_down_busybox();
     cluster.server.start();
     assert_restored(&cluster, "db-0", &files);
+}
+
+/// The warning probes the servers in `cluster.json`. The third server joins through the first, and leaves again.
+fn a_server_records_one_that_joins_elsewhere(cluster: &mut Cluster) {
+    let third = format!("{}:6443", cluster.join_server("third", &["--disable-agent"]).host.address);
+    let file = cluster.named("second").data_dir().join("server/cluster.json");
+    let wait = |is_listed: bool| {
+        rk_tests::until("the second server saves the members", TIMEOUT, || {
+            let text = fs::read_to_string(&file).expect("read cluster.json");
+            if text.contains(&third) == is_listed { Ok(()) } else { Err(text) }
+        });
+    };
+    wait(true);
+    rk_tests::members::all_well(&cluster.server, 3);
+    ok(cluster.server.member(&["remove", "third"]));
+    wait(false);
 }
 
 #[test]
@@ -270,6 +371,7 @@ fn destructive_commands_ask_on_a_terminal_and_name_running_servers() {
         assert!(warning.contains(loss), "{warning}");
     }
     rk_tests::members::all_well(server, 2);
+    a_server_records_one_that_joins_elsewhere(&mut cluster);
 
     cluster.server.stop(Signal::SIGTERM);
     let running = format!("OTHER SERVERS ARE RUNNING: {other}:6443");

@@ -11,12 +11,13 @@ use super::{Deadline, RestoreOptions, blocking, new_claim, report};
 use crate::import::Importer;
 use crate::repository::{self, RepositoryOptions};
 use crate::signals::until_signal;
+use crate::volumes::inventory::Support;
 use crate::volumes::{Cluster, Volume};
 use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use kube::api::{Patch, PatchParams, PostParams};
-use objects::local_volumes::{MAINTENANCE, SIZE};
+use objects::local_volumes::{MAINTENANCE, SIZE, is_local};
 use serde_json::json;
 use std::path::Path;
 use std::sync::Arc;
@@ -50,7 +51,9 @@ pub(super) async fn restore(
         Ok((Arc::new(newest), selections))
     })
     .await?;
-    let (mut storage, volumes) = (StorageDirs::new(&options)?, cluster.list().await?);
+    let mut storage = StorageDirs::new(&options)?;
+    let readable = cluster.inventory().await?.into_iter().filter(|listed| listed.support == Support::Readable);
+    let volumes: Vec<Volume> = readable.map(|listed| listed.volume).collect();
     if let Some((name, selection)) = into.as_ref().zip(selections.first_mut()) {
         Box::pin(new_claim::redirect(selection, name, cluster.client(), &volumes, &mut storage)).await?;
     }
@@ -120,6 +123,10 @@ impl Restore {
         Api::all(self.cluster.client().clone())
     }
 
+    async fn volume(&self, name: &str) -> anyhow::Result<Volume> {
+        self.cluster.writable(&self.volumes().get(name).await?).await
+    }
+
     /// The PVC that has the saved name now. If it is being deleted, waits for that.
     async fn current_claim(&self, saved: &SavedClaim) -> anyhow::Result<Option<PersistentVolumeClaim>> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.cluster.client().clone(), &saved.namespace);
@@ -165,9 +172,16 @@ impl Restore {
                 Some(name) => Some(self.volumes().get(name).await?),
                 None => self.current_volume(saved, uid(claim.as_ref())).await?,
             };
-            let volume = Volume::from_object(current.as_ref().unwrap_or(&saved.volume));
+            let object = current.as_ref().unwrap_or(&saved.volume);
+            let volume = self.cluster.writable(object).await;
             let volume =
                 volume.with_context(|| format!("PVC {saved} is not bound to a local volume: delete it first"))?;
+            ensure!(
+                is_local(object) || (!volume.node.is_empty() && self.target_node(&volume).is_none()),
+                "PersistentVolume {} of {saved} is static, so rk can restore it only on the node that its node \
+                 affinity selects: join that node, bind the PVC to another PersistentVolume, or use --into with --node",
+                volume.name
+            );
             let node = self.target_node(&volume).unwrap_or(&volume.node);
             self.check_node(node, saved).await?;
             if current.is_none() {
@@ -209,14 +223,11 @@ impl Restore {
         for saved in &claims {
             let claim = self.current_claim(saved).await?;
             match claim.as_ref().and_then(bound_volume) {
-                Some(name) if saved.data.is_some() => in_use.push(self.cluster.get(name).await?),
+                Some(name) if saved.data.is_some() => in_use.push(self.volume(name).await?),
                 None if saved.data.is_some() || claim.is_none() => {
                     problems.extend(Box::pin(self.provide_volume(saved, uid(claim.as_ref()), &reason)).await?);
                 }
                 _ => {}
-            }
-            if saved.data.is_none() && Volume::from_object(&saved.volume).is_some_and(|volume| volume.created) {
-                problems.push(format!("the backup has no data for volume {saved}: use --volume with another backup"));
             }
         }
         // Before the objects are created, so that a pod without a controller comes back from the backup.
@@ -265,7 +276,7 @@ impl Restore {
             self.volumes().patch(name, &PatchParams::default(), &patch).await.with_context(context)?;
             return Ok(None);
         }
-        if !objects::local_volumes::is_local(&saved.volume) && is_deleted_with_claim(&saved.volume) {
+        if saved.data.is_none() && !is_local(&saved.volume) && is_deleted_with_claim(&saved.volume) {
             return Ok(Some(format!(
                 "PVC {saved} stays Pending: its volume was deleted, and only local volumes are backed up"
             )));
@@ -295,7 +306,7 @@ impl Restore {
             let claim = self.current_claim(saved).await?;
             let claim = claim.with_context(|| format!("PVC {saved} was not created:\n  {}", problems.join("\n  ")))?;
             if let Some(name) = bound_volume(&claim) {
-                return self.cluster.get(name).await;
+                return self.volume(name).await;
             }
             deadline.wait(&format!("PVC {saved} does not bind to PersistentVolume {}", saved.volume_name())).await?;
         }

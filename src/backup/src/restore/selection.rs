@@ -225,12 +225,13 @@ fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Obj
         let is_bound = |name: &str| claims.iter().any(|claim| claim.name == name);
         items.retain(|item| !is_claim(&item.object) || is_bound(text(&item.object, "/metadata/name")));
     }
-    let is_unclaimed = |record: &&&VolumeRecord| {
-        !matches!(part, Part::Claim(_)) && claims.iter().all(|claim| claim.volume_name() != record.name)
+    let problem = |record: &&VolumeRecord| match claims.iter().find(|claim| claim.volume_name() == record.name) {
+        Some(claim) if claim.data.is_some() => None,
+        Some(claim) => Some(format!("the backup has no data for volume {claim}: use --volume with another backup")),
+        None if matches!(part, Part::Claim(_)) => None,
+        None => Some(format!("volume {} is not restored: it had no PVC, or belonged to a pod", record.name)),
     };
-    let why = "it had no PVC, or belonged to a pod";
-    let unclaimed = records.iter().filter(is_unclaimed);
-    let problems = unclaimed.map(|record| format!("volume {} is not restored: {why}", record.name)).collect();
+    let problems = records.iter().filter_map(problem).collect();
     let is_mixed = claims.iter().filter_map(|claim| claim.data.as_ref()).any(|copy| copy.backup != source.short_id);
     let backup = if is_mixed { LATEST } else { &source.short_id }.to_owned();
     Ok(Selection {

@@ -68,11 +68,15 @@ impl Backups {
     }
 
     /// `index` is the position of `backup` in the history.
-    fn load(&self, index: usize, backup: &Backup, manifest: Manifest) -> anyhow::Result<Source> {
+    fn load(&self, index: usize, backup: &Backup, mut manifest: Manifest) -> anyhow::Result<Source> {
         let older = self.history()?.skip(index + 1);
         let older = older.map(|found| found.map(|(backup, manifest)| (backup, manifest.volumes)));
         let copies = newest_copies(backup, &manifest.volumes, older)
             .context("cannot find the newest data of a volume: pass a backup ID instead of \"latest\"")?;
+        // A static volume has no node after its Node is deleted.
+        for record in manifest.volumes.iter_mut().filter(|record| record.node.is_empty()) {
+            record.node = copies.get(&record.name).map(|copy| copy.record.node.clone()).unwrap_or_default();
+        }
         let (id, short_id, time) = (backup.id.clone(), backup.short_id().to_owned(), backup.time);
         Ok(Source { repository: self.repository.clone(), id, short_id, time, manifest, copies })
     }

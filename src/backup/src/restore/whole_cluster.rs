@@ -4,6 +4,7 @@
 use super::pending::{
     DATASTORE, NEW_AGENT_FILES, NEW_SERVER_FILES, Plan, SCHEDULES_DISABLED, STAGE, StagedVolume, TOKEN,
 };
+use super::selection::claim_of;
 use super::source::{Backups, LATEST, Objects, Source};
 use super::storage_dirs::{self, STAGING, StorageDirs};
 use super::{Deadline, RestoreOptions, blocking, configuration, report};
@@ -143,24 +144,7 @@ fn stage(
     let own_name = (same_cluster && machine_name::is_saved(data_dir)).then(|| machine_name::resolve(data_dir, None));
     let node = node_name(own_name.transpose()?, options.node.as_deref(), &source.manifest.server)?;
 
-    let mut objects = Objects::default();
-    source.read_objects(manifest::PERSISTENT_VOLUMES, &mut objects, &|_| true)?;
-    let volumes =
-        objects.list.into_iter().filter_map(|object| Volume::from_object(&serde_json::from_value(object).ok()?));
-    let has_data = |volume: &Volume| source.copy(&volume.name).is_some();
-    let is_mixed = |record: &VolumeRecord| source.copy(&record.name).is_some_and(|copy| copy.time < source.time);
-    let backup = if source.manifest.volumes.iter().any(is_mixed) { LATEST } else { &source.short_id };
-    let (mut own, mut notes) = select_volumes(volumes.collect(), &node, &has_data, backup);
-    for skipped in &options.skipped_volumes {
-        let index = own.iter().position(|volume| volume.to_string() == *skipped);
-        own.remove(
-            index.with_context(|| format!("--skip-volume: the backup has no volume {skipped} for node {node}"))?,
-        );
-        notes.push(format!(
-            "volume {skipped} is NOT restored, because of --skip-volume: restore it later with --volume"
-        ));
-    }
-    notes.extend(own.iter().filter_map(|volume| source.copy(&volume.name)?.age_note(volume, source)));
+    let (own, notes) = own_volumes(source, options, &node)?;
     let config_dir = std::path::absolute(&options.config)?.parent().context("--config is not a file")?.to_owned();
     let mut plan = Plan {
         backup: source.id.clone(),
@@ -201,6 +185,37 @@ fn stage(
     configuration::stage(source, &stage, data_dir, &plan.config_dir, !same_cluster)?;
     durable::sync(&stage).with_context(|| format!("sync {}", stage.display()))?;
     Ok(plan)
+}
+
+/// The volumes to stage on `node`, and notes about all that do not get the data of this backup.
+fn own_volumes(source: &Source, options: &RestoreOptions, node: &str) -> anyhow::Result<(Vec<Volume>, Vec<String>)> {
+    let mut objects = Objects::default();
+    source.read_objects(manifest::PERSISTENT_VOLUMES, &mut objects, &|_| true)?;
+    let volumes =
+        objects.list.into_iter().filter_map(|object| Volume::from_object(&serde_json::from_value(object).ok()?));
+    let (volumes, records): (Vec<Volume>, _) = (volumes.collect(), &source.manifest.volumes);
+    let is_older = |record: &VolumeRecord| source.copy(&record.name).is_some_and(|copy| copy.time < source.time);
+    let backup = if records.iter().any(is_older) { LATEST } else { &source.short_id };
+    let is_static = |record: &&VolumeRecord| volumes.iter().all(|volume| volume.name != record.name);
+    let static_claims: Vec<String> = records.iter().filter(is_static).filter_map(claim_of).collect();
+    let (mut own, mut notes) = select_volumes(volumes, node, &|volume| source.copy(&volume.name).is_some(), backup);
+    notes.extend(static_claims.iter().map(|claim| {
+        format!(
+            "volume {claim} is NOT restored, because its PersistentVolume is static: mount its disk, and run \
+             `rk backup restore {backup} --volume {claim}`"
+        )
+    }));
+    for skipped in &options.skipped_volumes {
+        let index = own.iter().position(|volume| volume.to_string() == *skipped);
+        own.remove(
+            index.with_context(|| format!("--skip-volume: the backup has no volume {skipped} for node {node}"))?,
+        );
+        notes.push(format!(
+            "volume {skipped} is NOT restored, because of --skip-volume: restore it later with --volume"
+        ));
+    }
+    notes.extend(own.iter().filter_map(|volume| source.copy(&volume.name)?.age_note(volume, source)));
+    Ok((own, notes))
 }
 
 fn skip_advice(volume: &Volume) -> String {

@@ -7,11 +7,12 @@ use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
-use objects::local_volumes::{MAINTENANCE, NODE, non_empty_value};
+use objects::local_volumes::{MAINTENANCE, NODE, is_local, non_empty_value};
 use objects::pods::is_terminal;
 use serde_json::{Value, json};
 use transfer::{Operation, PodReference};
 
+use super::inventory::{Listed, Support};
 use super::relocation::MOVE;
 use super::{Cluster, Volume};
 
@@ -63,6 +64,20 @@ fn check_not_moving(object: &PersistentVolume, volume: &Volume) -> anyhow::Resul
 }
 
 impl Cluster {
+    /// Describes a volume that a restore can write: a provisioned one, or a static `local` one. `node` is empty if no
+    /// node matches a static volume.
+    pub(crate) async fn writable(&self, object: &PersistentVolume) -> anyhow::Result<Volume> {
+        if let Some(volume) = Volume::from_object(object) {
+            return Ok(volume);
+        }
+        let nodes =
+            Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("list the nodes")?;
+        match Listed::new(object, &nodes) {
+            Listed { volume, support: Support::Unsupported(why) } => bail!("cannot write volume {volume}: {why}"),
+            Listed { volume, .. } => Ok(volume),
+        }
+    }
+
     /// Applies the merge patch that `change` makes for the current object, unless the object changes meanwhile.
     pub(super) async fn update(
         &self,
@@ -70,13 +85,14 @@ impl Cluster {
         change: &(dyn Fn(&PersistentVolume, &Volume) -> anyhow::Result<Value> + Sync),
     ) -> anyhow::Result<Volume> {
         for _ in 0..MAX_ATTEMPTS {
-            let (object, volume) = self.object(name).await?;
+            let object = self.volumes().get(name).await.with_context(|| format!("get PersistentVolume {name}"))?;
+            let volume = self.writable(&object).await?;
             let mut patch = change(&object, &volume)?;
             patch["metadata"]["resourceVersion"] = json!(object.metadata.resource_version);
             match self.volumes().patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await {
                 Err(error) if client::retry::is_conflict(&error) => {}
                 Err(error) => return Err(error).with_context(|| format!("update PersistentVolume {name}")),
-                Ok(object) => return Volume::from_object(&object).context("an admission webhook changed the volume"),
+                Ok(object) => return self.writable(&object).await.context("an admission webhook changed the volume"),
             }
         }
         bail!("PersistentVolume {name} keeps changing: try again")
@@ -113,14 +129,18 @@ impl Cluster {
     /// From now on, no pod starts with the volume. Running pods are not affected.
     pub async fn begin_maintenance(&self, volume: &Volume, reason: &str) -> anyhow::Result<()> {
         let change = |object: &PersistentVolume, volume: &Volume| {
-            check_not_moving(object, volume).map(|()| json!({"metadata": {"annotations": {MAINTENANCE: reason}}}))
+            // A node watches only the volumes that have its label, which a static volume otherwise lacks.
+            let metadata = json!({"annotations": {MAINTENANCE: reason}, "labels": {NODE: volume.node}});
+            check_not_moving(object, volume).map(|()| json!({"metadata": metadata}))
         };
         self.update(&volume.name, &change).await.map(drop)
     }
 
     pub async fn end_maintenance(&self, volume: &Volume) -> anyhow::Result<()> {
         let change = |object: &PersistentVolume, volume: &Volume| {
-            check_not_moving(object, volume).map(|()| json!({"metadata": {"annotations": {MAINTENANCE: null}}}))
+            let node = is_local(object).then_some(&volume.node);
+            let metadata = json!({"annotations": {MAINTENANCE: null}, "labels": {NODE: node}});
+            check_not_moving(object, volume).map(|()| json!({"metadata": metadata}))
         };
         self.update(&volume.name, &change).await.map(drop)
     }

@@ -24,7 +24,12 @@ pub(super) struct VolumeUser {
 }
 
 pub(super) fn reason(volume: &PersistentVolume) -> Option<&str> {
-    non_empty_value(&volume.metadata, MAINTENANCE).filter(|_| is_local(volume))
+    non_empty_value(&volume.metadata, MAINTENANCE).filter(|_| is_local(volume) || is_static(volume))
+}
+
+/// Whether an administrator created the `local` volume. It has the node's label only while it is under maintenance.
+pub(super) fn is_static(volume: &PersistentVolume) -> bool {
+    !is_local(volume) && volume.spec.as_ref().is_some_and(|spec| spec.local.is_some())
 }
 
 fn running_sandbox(context: &VolumeContext, uid: &str) -> Option<PodStatus> {

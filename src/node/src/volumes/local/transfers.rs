@@ -168,6 +168,9 @@ impl Handler<'_> {
             Operation::ListPods => session.reply(&self.pods()),
             Operation::Write => {
                 let _lock = self.lock_unused()?;
+                if self.is_static() {
+                    return self.receive_in_place(session);
+                }
                 self.receive(session, &request.path)
             }
             Operation::Export => {
@@ -202,7 +205,7 @@ impl Handler<'_> {
     fn wait_for_volume(&self, in_maintenance: bool) -> io::Result<()> {
         let Request { volume: name, path: dir, .. } = self.request;
         let matches = |volume: &PersistentVolume| {
-            is_local(volume)
+            (is_local(volume) || in_maintenance)
                 && path(volume).map(Path::new) == Some(dir.as_path())
                 && (!in_maintenance || maintenance::reason(volume).is_some())
         };
@@ -236,10 +239,20 @@ impl Handler<'_> {
                 "a snapshot or clone of the volume is not complete: finish or delete it first",
             ));
         }
-        if let Some(point) = mountinfo::mounts_below(&self.removable_path()?)?.first() {
+        // The directory of a static volume stays, so it may be anywhere, and may be a mount point.
+        let kept = self.is_static().then(|| dir.canonicalize().unwrap_or_else(|_| dir.clone()));
+        if kept.as_ref().is_some_and(|kept| self.context.config.root.starts_with(kept)) {
+            return Err(io::Error::other(format!("{} contains rk's data directory", dir.display())));
+        }
+        let mounts = mountinfo::mounts_below(&kept.clone().map_or_else(|| self.removable_path(), Ok)?)?;
+        if let Some(point) = mounts.iter().find(|point| Some(*point) != kept.as_ref()) {
             return Err(io::Error::other(format!("{} is a mount point: unmount it first", point.display())));
         }
         Ok(lock)
+    }
+
+    fn is_static(&self) -> bool {
+        self.context.local.volumes.get("", &self.request.volume).is_some_and(|volume| maintenance::is_static(&volume))
     }
 
     /// The directory without symbolic links in its parents, unless it is one that rk never deletes.
@@ -283,7 +296,11 @@ impl Handler<'_> {
 
     /// Runs `work` with a temporary directory beside the volume.
     fn with_work_dir<T>(&self, work: impl FnOnce(&WorkDir) -> io::Result<T>) -> io::Result<T> {
-        let path = self.request.path.with_file_name(format!(".transfer-{}", random_name()));
+        self.with_work_dir_in(self.request.path.parent().unwrap_or(&self.request.path), work)
+    }
+
+    fn with_work_dir_in<T>(&self, parent: &Path, work: impl FnOnce(&WorkDir) -> io::Result<T>) -> io::Result<T> {
+        let path = parent.join(format!(".transfer-{}", random_name()));
         let record = self.context.transfers.record(&Cleanup::Directory(path.clone()))?;
         let dir = WorkDir { path, min_free_percent: self.context.config.eviction.nodefs_available_percent };
         let created = DirBuilder::new().mode(0o700).create(&dir.path).map_err(cannot("create", &dir.path));
@@ -310,6 +327,22 @@ impl Handler<'_> {
             bytes = totals.bytes,
             "local volume written"
         );
+        session.reply(&totals)
+    }
+
+    /// Receives files for a static volume. Its previous files are deleted only after all new ones are on its disk.
+    fn receive_in_place(&self, session: &mut Session) -> io::Result<()> {
+        let Request { volume, path, .. } = self.request;
+        let dir = path.canonicalize().map_err(|error| {
+            io::Error::other(format!("cannot open {}: {error}: mount its disk, or create it", path.display()))
+        })?;
+        // rk sets no quota on a static volume.
+        let request = Request { capacity: 0, ..self.request.clone() };
+        let totals = self.with_work_dir_in(&dir, |work| {
+            let totals = session.receive_files(work, &request)?;
+            transfer::replace_contents(&work.path, &dir).map(|()| totals)
+        })?;
+        tracing::info!(volume, entries = totals.entries, bytes = totals.bytes, "local volume written");
         session.reply(&totals)
     }
 
