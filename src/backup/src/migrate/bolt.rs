@@ -1,7 +1,10 @@
 //! A read-only parser for etcd's bbolt file (`member/snap/db` or a snapshot). It iterates over the revisions in the
 //! bucket `key`. Used by [`super::source`].
+//!
+//! No page is read twice and the entries of a page must fit into it, so the work is linear in the size of the file.
 
 use anyhow::{Context, bail, ensure};
+use std::collections::HashSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -52,22 +55,28 @@ impl Database {
         Ok(Self { file, page_size, root })
     }
 
-    fn page(&self, number: u64) -> anyhow::Result<Vec<u8>> {
+    /// Reads a page with its overflow pages, and adds them to `visited`.
+    fn page(&self, number: u64, visited: &mut HashSet<u64>) -> anyhow::Result<Vec<u8>> {
         let at = number.checked_mul(self.page_size).context("a page is damaged")?;
         let missing = || format!("page {number} is missing");
         let mut header = [0; PAGE_HEADER];
         self.file.read_exact_at(&mut header, at).with_context(missing)?;
-        let length = (u64::from(read_u32(&header, 12)?) + 1) * self.page_size;
+        let count = u64::from(read_u32(&header, 12)?) + 1;
+        let length = count * self.page_size;
         ensure!(length <= MAX_PAGE_BYTES, "page {number} is damaged");
         let mut page = vec![0; usize::try_from(length)?];
         self.file.read_exact_at(&mut page, at).with_context(missing)?;
+        for part in number..number + count {
+            ensure!(visited.insert(part), "the database is damaged: page {part} is used twice");
+        }
         Ok(page)
     }
 
     /// Visits every revision, oldest first.
     pub(super) fn revisions(&self, each: &mut dyn FnMut(Revision) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let mut bucket = None;
-        self.tree(&self.page(self.root)?, 0, &mut |name, value| {
+        let (mut bucket, mut visited) = (None, HashSet::new());
+        let root = self.page(self.root, &mut visited)?;
+        self.tree(&root, 0, &mut visited, &mut |name, value| {
             if name == b"key" {
                 bucket = Some(value.to_vec());
             }
@@ -77,27 +86,32 @@ impl Database {
         // A small bucket is stored inline.
         let top = match read_u64(&bucket, 0)? {
             0 => bucket.get(16..).context("a page is damaged")?.to_vec(),
-            page => self.page(page)?,
+            page => self.page(page, &mut visited)?,
         };
-        self.tree(&top, 0, &mut |revision, value| {
+        self.tree(&top, 0, &mut visited, &mut |revision, value| {
             let (key, value) = key_value(value)?;
             each(Revision { key, value: (revision.len() == REVISION).then_some(value) })
         })
     }
 
-    fn tree(&self, page: &[u8], depth: usize, each: &mut Visitor<'_>) -> anyhow::Result<()> {
-        ensure!(depth < MAX_TREE_DEPTH, "the B-tree has a cycle or is too deep");
+    fn tree(&self, page: &[u8], depth: usize, visited: &mut HashSet<u64>, each: &mut Visitor<'_>) -> anyhow::Result<()> {
+        ensure!(depth < MAX_TREE_DEPTH, "the B-tree is too deep");
         let (kind, count) = (read_u16(page, 8)?, usize::from(read_u16(page, 10)?));
+        let mut unused = page.len();
         for index in 0..count {
             let at = PAGE_HEADER + 16 * index;
             match kind {
-                1 => self.tree(&self.page(read_u64(page, at + 8)?)?, depth + 1, each)?,
+                1 => {
+                    let child = self.page(read_u64(page, at + 8)?, visited)?;
+                    self.tree(&child, depth + 1, visited, each)?;
+                }
                 2 => {
                     let sizes = [read_u32(page, at + 4)?, read_u32(page, at + 8)?, read_u32(page, at + 12)?];
                     let [place, name, value] = sizes.map(|size| size as usize);
                     let (name_at, value_at) = (at + place, at + place + name);
                     let stored = page.get(name_at..value_at).zip(page.get(value_at..value_at + value));
                     let (name, value) = stored.context("a page is damaged")?;
+                    unused = unused.checked_sub(name.len() + value.len()).context("the entries of a page overlap")?;
                     each(name, value)?;
                 }
                 _ => bail!("a page has type {kind}, expected a branch or leaf page"),
@@ -112,12 +126,15 @@ fn meta(file: &File, at: u64) -> Option<(u64, u64, u64)> {
     let mut page = [0; PAGE_HEADER + META + 8];
     file.read_exact_at(&mut page, at).ok()?;
     let meta = &page[PAGE_HEADER..];
-    let sum = meta[..META]
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3));
+    let sum = checksum(&meta[..META]);
     let is_whole =
         read_u32(meta, 0).ok()? == MAGIC && read_u32(meta, 4).ok()? == VERSION && read_u64(meta, META).ok()? == sum;
     is_whole.then_some((read_u64(meta, 48).ok()?, u64::from(read_u32(meta, 8).ok()?), read_u64(meta, 16).ok()?))
+}
+
+/// FNV-1a.
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 /// Key and value of etcd's `KeyValue`, a protobuf message.
@@ -212,5 +229,31 @@ pub(super) mod tests {
         std::fs::write(&path, [7; 9000]).unwrap();
         assert!(Database::open(&path).is_err());
         std::fs::remove_file(&path).unwrap();
+    }
+
+    /// A page of 4096 bytes with `count` copies of one element.
+    fn page(kind: u8, count: u8, overflow: u8, element: [u32; 4]) -> Vec<u8> {
+        let mut page = vec![0, 0, 0, 0, 0, 0, 0, 0, kind, 0, count, 0, overflow, 0, 0, 0];
+        page.extend(element.map(u32::to_le_bytes).concat().repeat(count.into()));
+        page.resize(4096, 0);
+        page
+    }
+
+    /// The error for a database whose root is the first of these pages.
+    fn error(pages: &[Vec<u8>]) -> String {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&pages.concat(), 0).unwrap();
+        Database { file, page_size: 4096, root: 0 }.revisions(&mut |_| Ok(())).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn rejects_pages_and_entries_that_are_used_twice() {
+        // There are 200^10 paths to the leaf.
+        let mut pages: Vec<_> = (1..=10).map(|child| page(1, 200, 0, [0, 0, child, 0])).collect();
+        pages.push(page(2, 0, 0, [0; 4]));
+        assert!(error(&pages).contains("page 10 is used twice"));
+        let child_in_overflow = [page(1, 1, 1, [0, 0, 1, 0]), page(2, 0, 0, [0; 4])];
+        assert!(error(&child_in_overflow).contains("page 1 is used twice"));
+        assert!(error(&[page(2, 2, 0, [0, 32, 1, 3000])]).contains("overlap"));
     }
 }

@@ -1,8 +1,10 @@
 //! A read-only parser for the tables of an SQLite 3 database, including its write-ahead log. See
 //! <https://www.sqlite.org/fileformat2.html>. Used by [`super::source`].
+//!
+//! No page is read twice and the rows of a page must fit into it, so the work is linear in the size of the files.
 
 use anyhow::{Context, bail, ensure};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -17,6 +19,8 @@ const LOG_MAGIC: u32 = 0x377f_0682;
 const MAX_TREE_DEPTH: usize = 20;
 /// API objects are at most 3 MiB.
 const MAX_ROW_BYTES: usize = 64 << 20;
+/// SQLite's own limit.
+const MAX_COLUMNS: usize = 32_767;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
@@ -65,8 +69,10 @@ impl Database {
         Ok(Self { file, page_size, usable, log })
     }
 
-    fn page(&self, number: u32) -> anyhow::Result<Vec<u8>> {
+    /// Reads a page, and adds it to `visited`.
+    fn page(&self, number: u32, visited: &mut HashSet<u32>) -> anyhow::Result<Vec<u8>> {
         ensure!(number > 0, "an SQLite page is missing");
+        ensure!(visited.insert(number), "the database is damaged: page {number} is used twice");
         let mut page = vec![0; self.page_size];
         let logged = self.log.as_ref().and_then(|log| Some((&log.file, *log.pages.get(&number)?)));
         let (file, at) = logged.unwrap_or((&self.file, u64::from(number - 1) * self.page_size as u64));
@@ -80,9 +86,9 @@ impl Database {
         table: &str,
         each: &mut dyn FnMut(i64, Vec<Cell>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let mut root = None;
+        let (mut root, mut visited) = (None, HashSet::new());
         // Each schema row has the type, name, table and root page.
-        self.tree(1, 0, &mut |_, columns| {
+        self.tree(1, 0, &mut visited, &mut |_, columns| {
             if let [Cell::Bytes(kind), Cell::Bytes(name), _, Cell::Number(page), ..] = &columns[..]
                 && kind == b"table"
                 && name == table.as_bytes()
@@ -92,17 +98,18 @@ impl Database {
             Ok(())
         })?;
         let root = root.with_context(|| format!("there is no table {table}"))?;
-        self.tree(root, 0, each)
+        self.tree(root, 0, &mut visited, each)
     }
 
     fn tree(
         &self,
         number: u32,
         depth: usize,
+        visited: &mut HashSet<u32>,
         each: &mut dyn FnMut(i64, Vec<Cell>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        ensure!(depth < MAX_TREE_DEPTH, "the B-tree has a cycle or is too deep");
-        let page = self.page(number)?;
+        ensure!(depth < MAX_TREE_DEPTH, "the B-tree is too deep");
+        let page = self.page(number, visited)?;
         let header = if number == 1 { HEADER } else { 0 };
         let cells = usize::from(read_u16(&page, header + 3)?);
         let (is_leaf, length) = match page[header] {
@@ -110,20 +117,22 @@ impl Database {
             0x05 => (false, 12),
             kind => bail!("page {number} has type {kind}, expected a table page"),
         };
+        let mut unused = self.usable;
         for cell in 0..cells {
             let at = usize::from(read_u16(&page, header + length + 2 * cell)?);
             if is_leaf {
-                let (row, payload) = self.payload(&page, at)?;
+                let (row, payload) = self.payload(&page, at, visited)?;
+                unused = unused.checked_sub(self.local(payload.len())).context("the rows of a page overlap")?;
                 each(row, record(&payload, row)?)?;
             } else {
-                self.tree(read_u32(&page, at)?, depth + 1, each)?;
+                self.tree(read_u32(&page, at)?, depth + 1, visited, each)?;
             }
         }
-        if is_leaf { Ok(()) } else { self.tree(read_u32(&page, header + 8)?, depth + 1, each) }
+        if is_leaf { Ok(()) } else { self.tree(read_u32(&page, header + 8)?, depth + 1, visited, each) }
     }
 
     /// A cell's rowid and record, following overflow pages.
-    fn payload(&self, page: &[u8], at: usize) -> anyhow::Result<(i64, Vec<u8>)> {
+    fn payload(&self, page: &[u8], at: usize, visited: &mut HashSet<u32>) -> anyhow::Result<(i64, Vec<u8>)> {
         let (length, at) = read_varint(page, at)?;
         let (row, at) = read_varint(page, at)?;
         let length =
@@ -133,7 +142,7 @@ impl Database {
         if here < length {
             let mut next = read_u32(page, at + here)?;
             while payload.len() < length {
-                let more = self.page(next)?;
+                let more = self.page(next, visited)?;
                 next = read_u32(&more, 0)?;
                 let wanted = (length - payload.len()).min(self.usable - 4);
                 payload.extend_from_slice(&more[4..4 + wanted]);
@@ -235,6 +244,7 @@ fn record(payload: &[u8], row: i64) -> anyhow::Result<Vec<Cell>> {
     let header = usize::try_from(header).ok().filter(|end| *end <= payload.len()).context("a row is damaged")?;
     let (mut cells, mut content) = (Vec::new(), header);
     while at < header {
+        ensure!(cells.len() < MAX_COLUMNS, "a row has too many columns");
         let (kind, next) = read_varint(payload, at)?;
         at = next;
         let length = match kind {
@@ -242,7 +252,8 @@ fn record(payload: &[u8], row: i64) -> anyhow::Result<Vec<Cell>> {
             1..=4 => usize::try_from(kind)?,
             5 => 6,
             6 | 7 => 8,
-            _ => usize::try_from((kind - 12) / 2).context("a row is damaged")?,
+            12.. => usize::try_from((kind - 12) / 2).context("a row is damaged")?,
+            _ => bail!("a column has the invalid serial type {kind}"),
         };
         let end = content.checked_add(length).context("a row is damaged")?;
         let stored = payload.get(content..end).context("a row is damaged")?;
@@ -309,5 +320,40 @@ mod tests {
         std::fs::write(&path, [0; 4096]).unwrap();
         assert!(format!("{:#}", names(&path).unwrap_err()).contains("not an SQLite database"));
         std::fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn rejects_invalid_serial_types_and_too_many_columns() {
+        let minimum = [10, 0xc0, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0];
+        for payload in [&minimum[..], &[2, 10], &[2, 11]] {
+            assert!(record(payload, 1).unwrap_err().to_string().contains("invalid serial type"), "{payload:?}");
+        }
+        // A header of 65,536 bytes.
+        let nulls = [vec![0x84, 0x80, 0], vec![0; 65_533]].concat();
+        assert!(record(&nulls, 1).unwrap_err().to_string().contains("too many columns"));
+    }
+
+    /// The error for a database with pages of 512 bytes that has these bytes at these offsets.
+    fn error(parts: &[(u64, &[u8])]) -> String {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(1024).unwrap();
+        for (at, bytes) in parts {
+            file.write_all_at(bytes, *at).unwrap();
+        }
+        let database = Database { file, page_size: 512, usable: 512, log: None };
+        database.rows("kine", &mut |_, _| Ok(())).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn rejects_pages_and_rows_that_are_used_twice() {
+        let interior = [5, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 0, 200];
+        assert!(error(&[(100, &interior), (200, &[0, 0, 0, 2]), (512, &[13])]).contains("page 2 is used twice"));
+        let leaf = [13, 0, 0, 0, 2, 0, 0, 0, 0, 200, 0, 200];
+        // A row of 16,256 bytes has 39 of them in its cell. Its overflow page refers to itself.
+        let next = [0, 0, 0, 2];
+        let cycle = error(&[(100, &leaf), (200, &[0xff, 0, 1]), (242, &next), (512, &next)]);
+        assert!(cycle.contains("page 2 is used twice"), "{cycle}");
+        // Both cells are the same row of 300 bytes.
+        assert!(error(&[(100, &leaf), (200, &[0x82, 44, 1, 1])]).contains("overlap"));
     }
 }
