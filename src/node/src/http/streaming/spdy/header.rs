@@ -155,14 +155,15 @@ impl Decoder {
     }
 
     fn inflate(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
-        let mut out = Vec::with_capacity(block.len() * 4 + 256);
+        let mut out = Vec::with_capacity(256);
         let start = self.0.total_in();
         loop {
             let taken = usize::try_from(self.0.total_in() - start).unwrap_or(block.len());
             match self.0.decompress_vec(&block[taken..], &mut out, FlushDecompress::Sync) {
-                Ok(Status::Ok | Status::BufError) if out.len() < out.capacity() => return Ok(out),
                 Ok(Status::Ok | Status::BufError) if out.len() > MAX_BLOCK_BYTES => return Err(SpdyError::TooBig),
-                Ok(Status::Ok | Status::BufError) => out.reserve(out.len()),
+                Ok(Status::Ok | Status::BufError) if out.len() < out.capacity() => return Ok(out),
+                // One byte above the limit shows that the block is too big.
+                Ok(Status::Ok | Status::BufError) => out.reserve_exact(out.len().min(MAX_BLOCK_BYTES + 1 - out.len())),
                 Ok(Status::StreamEnd) => return Err(SpdyError::Compression),
                 Err(error) if error.needs_dictionary() == Some(DICTIONARY_ID) => {
                     self.0.set_dictionary(&DICTIONARY).map_err(|_| SpdyError::Compression)?;
@@ -249,5 +250,16 @@ mod tests {
             assert!(matches!(parse(block), Err(SpdyError::Malformed(_))));
         }
         assert!(matches!(parse(&[0xff; 4]), Err(SpdyError::TooBig)));
+    }
+
+    #[test]
+    fn a_block_inflates_to_at_most_the_limit() {
+        // The count, the two lengths and the name take 13 bytes.
+        let decode = |size: usize| {
+            let block = Encoder::new().unwrap().encode(&headers(&[("a", &"0".repeat(size - 13))])).unwrap();
+            Decoder::new().decode(&block)
+        };
+        assert_eq!(decode(MAX_BLOCK_BYTES).unwrap().get("a").unwrap().len(), MAX_BLOCK_BYTES - 13);
+        assert!(matches!(decode(MAX_BLOCK_BYTES + 1), Err(SpdyError::TooBig)));
     }
 }
