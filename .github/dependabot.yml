@@ -1,8 +1,7 @@
 version: 2
 updates:
-  # The fuzz targets depend on the workspace's crates, so one pull request updates both lock files.
   - package-ecosystem: cargo
-    directories: [/, /fuzz]
+    directory: /
     schedule:
       interval: weekly
     groups:

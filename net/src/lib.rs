@@ -12,6 +12,10 @@
 //! (start, teardown).
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 mod atomic_file;
 pub mod cni;
 mod compat;

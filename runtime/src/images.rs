@@ -27,7 +27,7 @@ mod preload;
 mod pull;
 pub mod reference;
 mod registries;
-mod registry;
+pub(crate) mod registry;
 mod sniff;
 mod store;
 mod unpack;

@@ -8,6 +8,10 @@
 
 #![deny(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 pub mod apparmor;
 pub mod arch;
 pub mod block_in_place;

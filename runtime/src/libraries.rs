@@ -4,6 +4,9 @@
 //!
 //! Both are written to the container's writable layer, before any mounts are made.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
+
 mod cache;
 
 use crate::shim::rootfs;

@@ -4,6 +4,7 @@
 mod arch;
 mod cargo;
 mod dist;
+mod fuzz;
 mod gen_tables;
 mod long_form;
 mod vm;
@@ -33,6 +34,8 @@ enum Task {
     Compat,
     /// Run the high availability tests with more failures and rounds than CI uses.
     Failover,
+    /// Fuzz the parsers of untrusted input, with limits on time and memory.
+    Fuzz(fuzz::Args),
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
     /// Measure the release executable against the budgets of docs/reference/benchmarks.md.
@@ -66,6 +69,7 @@ fn main() -> anyhow::Result<()> {
         Task::Vm(args) => vm::run(&args),
         Task::Compat => long_form::run(long_form::COMPAT),
         Task::Failover => long_form::run(long_form::FAILOVER),
+        Task::Fuzz(args) => fuzz::run(&args),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),

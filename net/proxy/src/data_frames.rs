@@ -7,6 +7,9 @@
 //!
 //! hyper does not reveal a body's stream ID, so the frames are charged to the connection and not to a request.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};

@@ -10,6 +10,10 @@
 //! `match_budget`.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 mod acme_tls_alpn;
 mod active_config;
 mod backend_http1;

@@ -1,5 +1,8 @@
 //! The registry client (OCI distribution-spec), with redirects and retries.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
+
 mod auth;
 mod retry;
 

@@ -7,6 +7,10 @@
 //! the store's committed log. Only this crate and the executable access the store.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 mod access;
 mod admission;
 mod compat;

@@ -3,6 +3,9 @@
 //!
 //! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
+
 mod bolt;
 mod filter;
 mod nodes;

@@ -10,6 +10,10 @@
 //! only [`table_delta`], the wire format. Only [`controller`] and `acme` do I/O.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 mod acme;
 mod annotations;
 pub mod classes;

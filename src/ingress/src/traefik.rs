@@ -2,6 +2,9 @@
 //!
 //! As in Traefik, a route denies all requests while one of its Middlewares is missing or cannot be applied.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
+
 mod access;
 mod annotations;
 mod error_pages;

@@ -20,6 +20,10 @@
 //! - Pod sync is event-driven. Eviction and the usage history sample the host periodically.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "fuzz")]
+#[doc(hidden)]
+pub mod fuzz;
+
 mod compat;
 pub mod config;
 mod context;

@@ -278,8 +278,8 @@ fn no_api_server_layer_imports_from_a_higher_layer() {
     for path in sources_below(&root).iter().filter(|path| path.extension().is_some_and(|extension| extension == "rs")) {
         let shown = path.strip_prefix(&root).expect("below the root").with_extension("");
         let first = shown.iter().next().and_then(|part| part.to_str()).expect("a name");
-        // These two only re-export public items of the layers.
-        if first == "lib" || first == "compat" {
+        // These only re-export or test items of the layers.
+        if ["lib", "compat", "fuzz"].contains(&first) {
             continue;
         }
         let own = LAYERS.iter().position(|layer| *layer == first);

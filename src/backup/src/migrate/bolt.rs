@@ -94,7 +94,13 @@ impl Database {
         })
     }
 
-    fn tree(&self, page: &[u8], depth: usize, visited: &mut HashSet<u64>, each: &mut Visitor<'_>) -> anyhow::Result<()> {
+    fn tree(
+        &self,
+        page: &[u8],
+        depth: usize,
+        visited: &mut HashSet<u64>,
+        each: &mut Visitor<'_>,
+    ) -> anyhow::Result<()> {
         ensure!(depth < MAX_TREE_DEPTH, "the B-tree is too deep");
         let (kind, count) = (read_u16(page, 8)?, usize::from(read_u16(page, 10)?));
         let mut unused = page.len();

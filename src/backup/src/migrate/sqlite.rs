@@ -197,7 +197,7 @@ impl Log {
     }
 }
 
-fn checksum((mut one, mut two): (u32, u32), bytes: &[u8], is_big: bool) -> (u32, u32) {
+pub(super) fn checksum((mut one, mut two): (u32, u32), bytes: &[u8], is_big: bool) -> (u32, u32) {
     let read = |bytes: &[u8]| {
         let bytes = [bytes[0], bytes[1], bytes[2], bytes[3]];
         if is_big { u32::from_be_bytes(bytes) } else { u32::from_le_bytes(bytes) }

@@ -29,7 +29,7 @@ const MAX_LOCK_BYTES: u64 = 64 << 10;
 const BLOCK: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct LockFile {
+pub(super) struct LockFile {
     time: Timestamp,
     exclusive: bool,
     #[serde(default)]
@@ -214,7 +214,7 @@ fn is_running(pid: u32) -> bool {
     i32::try_from(pid).is_ok_and(|pid| pid > 0 && nix::sys::signal::kill(Pid::from_raw(pid), None) != Err(Errno::ESRCH))
 }
 
-fn decode(key: &MasterKey, content: &[u8]) -> anyhow::Result<LockFile> {
+pub(super) fn decode(key: &MasterKey, content: &[u8]) -> anyhow::Result<LockFile> {
     let mut plain = decrypt(key, content)?;
     // The first byte marks compressed files.
     if let [2, compressed @ ..] = plain.as_slice() {

@@ -1,0 +1,55 @@
+//! The harnesses of this crate's fuzz targets. Each returns whether the input was accepted.
+
+use bytes::Bytes;
+use egress::websocket::Message;
+
+use crate::http::streaming::channels::ChannelEncoding;
+use crate::http::streaming::spdy::frame::{self, Frame, SpdyError};
+use crate::http::streaming::spdy::header::{Decoder, Encoder};
+
+/// Reads the input as a WebSocket channel message and as SPDY frames. Both must survive a round trip.
+pub async fn exec_streams(input: &[u8]) -> bool {
+    let is_message = channel_message(input);
+    spdy_frames(input).await || is_message
+}
+
+/// Returns whether the input is a Base64 message. Any bytes are a binary one.
+fn channel_message(input: &[u8]) -> bool {
+    let round_trip = |encoding: ChannelEncoding, message: Message| {
+        // A Base64 channel is one digit.
+        let Some((channel @ 0..=9, data)) = encoding.decode(&message) else { return false };
+        assert_eq!(encoding.encode(channel, &data), message);
+        true
+    };
+    let bytes = Bytes::copy_from_slice(input);
+    round_trip(ChannelEncoding::Binary, Message::Binary(bytes.clone()));
+    round_trip(ChannelEncoding::Base64, Message::Text(bytes))
+}
+
+async fn spdy_frames(mut input: &[u8]) -> bool {
+    let (mut decoder, mut second_decoder) = (Decoder::new(), Decoder::new());
+    let mut encoder = Encoder::new().expect("create an encoder");
+    loop {
+        let mut read = match frame::read(&mut input, &mut decoder).await {
+            Ok(Some(read)) => read,
+            end => return end.is_ok(),
+        };
+        match &mut read {
+            Frame::Other(_) => continue,
+            Frame::Data { length, .. } => input = input.get(*length as usize..).unwrap_or_default(),
+            Frame::SynStream { headers, .. } | Frame::SynReply { headers, .. } | Frame::Headers { headers, .. } => {
+                for (name, _) in &mut headers.0 {
+                    name.make_ascii_lowercase();
+                }
+            }
+            _ => {}
+        }
+        let mut wire = Vec::new();
+        frame::encode(&mut wire, &read, &mut encoder).expect("encode a frame");
+        match frame::read(&mut wire.as_slice(), &mut second_decoder).await {
+            // Replacing invalid UTF-8 has made the headers longer.
+            Err(SpdyError::TooBig) => return true,
+            again => assert_eq!(again.expect("read an encoded frame"), Some(read)),
+        }
+    }
+}
