@@ -214,7 +214,9 @@ impl<'a> Rollout<'a> {
                 }
         });
         self.status.admitted = unfinished.iter().map(|machine| machine.name().to_owned()).collect();
-        let skipped = self.select(|machine| machine.host.is_member() && self.is_skipped(machine));
+        // Agents may catch up without the witness, but must never be newer than a server.
+        let is_needed = |host: &Host| if self.status.completed { host.role == Role::Server } else { host.is_member() };
+        let skipped = self.select(|machine| is_needed(&machine.host) && self.is_skipped(machine));
         if self.status.completed && !skipped.is_empty() {
             self.status.admitted.clear();
             let message = format!("no more machines are upgraded, because {} does not run {version}", names(&skipped));

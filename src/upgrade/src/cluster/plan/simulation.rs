@@ -339,6 +339,20 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_witness_does_not_keep_agents_from_catching_up() {
+        let mut world = World::new(2, 0, OLD, NEW);
+        world.join(Role::Witness, OLD);
+        world.settle();
+        world.join(Role::Agent, OLD);
+        let mut machines = world.observe(Duration::ZERO);
+        let report = machines[2].report.clone().unwrap();
+        machines[2].report = Some(Report { phase: MachinePhase::Failed, ..report.clone() });
+        machines[3].report = Some(Report { phase: MachinePhase::Staged, version: OLD.to_owned(), ..report });
+        let (status, _) = decide(&world.plan, CLUSTER, &machines);
+        assert_eq!((status.phase, status.admitted), (Phase::Succeeded, ["m3".to_owned()].into()));
+    }
+
+    #[test]
     fn a_server_that_goes_back_fails_a_finished_plan() {
         let mut world = World::new(1, 0, OLD, NEW);
         world.settle();
