@@ -15,10 +15,12 @@ use tokio::time::error::Elapsed;
 const ATTEMPTS: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// A dead connection is replaced soon. The second attempt is long enough for an endpoint that is just slow.
-const STALL_LIMITS: &[Duration] = &[Duration::from_secs(25), Duration::from_secs(65)];
-/// The limit for the only attempt of a request that follows one that has timed out.
-const CLEANUP_STALL_LIMITS: &[Duration] = &[Duration::from_secs(5)];
+/// How long all attempts of a request together may wait for a silent endpoint.
+const MAX_SILENCE: Duration = Duration::from_secs(90);
+/// A dead connection is replaced soon. The next attempt gets the remaining time, because the endpoint may just be slow.
+const FIRST_STALL_LIMIT: Duration = Duration::from_secs(25);
+/// Replaces [`MAX_SILENCE`] for [`CLEANUP_PERIOD`] after a request has timed out.
+const MAX_CLEANUP_SILENCE: Duration = Duration::from_secs(5);
 const CLEANUP_PERIOD: Duration = Duration::from_secs(30);
 /// Errors that a retry can fix although their status is not 408, 429 or 5xx.
 const TRANSIENT_CODES: [&str; 10] = [
@@ -52,10 +54,12 @@ impl Retries {
         F: Future<Output = anyhow::Result<T>>,
     {
         let is_silent = self.timed_out().is_some_and(|time| time.elapsed() < CLEANUP_PERIOD);
-        let limits = if is_silent { CLEANUP_STALL_LIMITS } else { STALL_LIMITS };
-        let (mut backoff, mut failures, mut timeouts) = (Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), 0, 0);
+        let mut remaining = if is_silent { MAX_CLEANUP_SILENCE } else { MAX_SILENCE };
+        let mut limit = remaining.min(FIRST_STALL_LIMIT);
+        let (mut backoff, mut failures) = (Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), 0);
         loop {
-            let error = match Box::pin(attempt(limits[timeouts])).await {
+            let began = Instant::now();
+            let error = match Box::pin(attempt(limit)).await {
                 Ok(result) => {
                     *self.timed_out() = None;
                     return Ok(result);
@@ -64,8 +68,11 @@ impl Retries {
             };
             let has_timed_out = is_timeout(&error);
             failures += 1;
-            timeouts += usize::from(has_timed_out);
-            if failures == ATTEMPTS || timeouts == limits.len() || !is_transient(&error) {
+            if has_timed_out || error.is::<DialError>() {
+                remaining = remaining.saturating_sub(began.elapsed().min(limit));
+                limit = if has_timed_out { remaining } else { limit.min(remaining) };
+            }
+            if failures == ATTEMPTS || remaining.is_zero() || !is_transient(&error) {
                 if has_timed_out {
                     *self.timed_out() = Some(Instant::now());
                 }
@@ -81,7 +88,7 @@ impl Retries {
 }
 
 fn is_timeout(error: &anyhow::Error) -> bool {
-    is_stall(error) || error.is::<Elapsed>()
+    is_stall(error) || error.is::<Elapsed>() || matches!(error.downcast_ref(), Some(DialError::Timeout(_)))
 }
 
 /// Whether a retry may succeed.
@@ -137,5 +144,21 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(120), "{:?}", began.elapsed());
         request(1).await.unwrap();
         request(60).await.unwrap();
+    }
+
+    /// The dialer waits for each of the endpoint's addresses, or for a proxy.
+    #[tokio::test(start_paused = true)]
+    async fn an_endpoint_that_drops_packets_fails_within_two_minutes() {
+        for seconds in [5, 15, 20, 40, 80] {
+            let (retries, began) = (Retries::default(), Instant::now());
+            let connect = |limit: Duration| async move {
+                let connected = tokio::time::timeout(limit.min(Duration::from_secs(seconds)), std::future::pending());
+                anyhow::Ok::<()>(connected.await.map_err(DialError::Timeout)?)
+            };
+            for _ in 0..4 {
+                retries.run(connect).await.unwrap_err();
+            }
+            assert!(began.elapsed() < Duration::from_secs(120), "{seconds}: {:?}", began.elapsed());
+        }
     }
 }

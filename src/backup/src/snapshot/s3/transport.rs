@@ -272,11 +272,13 @@ impl S3Transport {
     ) -> anyhow::Result<Response<Incoming>> {
         let place = || format!("connect to {server}");
         let response = if server.starts_with("https:") {
-            let stream = self.dialer.dial(server).await.map_err(classify_dial_error).with_context(place)?;
+            let dialed = tokio::time::timeout(stall, self.dialer.dial(server)).await.with_context(place)?;
+            let stream = dialed.map_err(classify_dial_error).with_context(place)?;
             limit_unsent(stream.get_ref().0);
             http1::send(StallGuard::new(stream, stall), request).await
         } else {
-            let stream = self.dialer.dial_plain(server).await.with_context(place)?;
+            let dialed = tokio::time::timeout(stall, self.dialer.dial_plain(server)).await.with_context(place)?;
+            let stream = dialed.with_context(place)?;
             limit_unsent(&stream);
             http1::send(StallGuard::new(stream, stall), request).await
         };
