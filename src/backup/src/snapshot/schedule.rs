@@ -39,20 +39,19 @@ impl Snapshotter {
         let next = |age: Duration| wait(&schedule, age, Timestamp::now(), &TimeZone::system());
         // The restart may have fixed the cause of a failure.
         let left = if has_failed { Some(Duration::ZERO) } else { self.age().await.map(next) };
-        let mut due = Instant::now() + first_wait(next(Duration::ZERO), left);
+        let mut timer = Timer::at(Instant::now() + first_wait(next(Duration::ZERO), left));
         let mut pending = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep_until(due) => {}
+                () = tokio::time::sleep_until(timer.due) => {}
             }
-            let failure = self.run_once(&client, &mut pending).await.err().map(|error| format!("{error:#}"));
-            let mut wait = next(Duration::ZERO);
+            let result = self.run_once(&client, &mut pending, timer.is_retry()).await;
+            let failure = result.err().map(|error| format!("{error:#}"));
             if let Some(error) = &failure {
                 tracing::error!(error, "the scheduled datastore snapshot failed");
-                wait = wait.min(RETRY_DELAY);
             }
-            due = Instant::now() + wait;
+            timer.advance(Instant::now(), next(Duration::ZERO), failure.is_some());
             stop.run_until_cancelled(Box::pin(status::record(&client, self.node(), failure.as_deref()))).await;
         }
     }
@@ -83,13 +82,17 @@ impl Snapshotter {
     }
 
     /// `pending` is a snapshot that has not been uploaded yet.
-    async fn run_once(&self, client: &Client, pending: &mut Option<PathBuf>) -> anyhow::Result<()> {
+    async fn run_once(&self, client: &Client, pending: &mut Option<PathBuf>, is_retry: bool) -> anyhow::Result<()> {
         let store = self.store();
         let unchanged =
             |last: &SnapshotInfo| last.changed == store.changed() && last.cluster == store.cluster().to_string();
-        if self.last().await.is_some_and(|last| unchanged(&last)) {
+        if is_retry && pending.is_some() {
+            // A new snapshot for each retry would soon push all older ones out of the retention.
+            self.prune().await?;
+        } else if self.last().await.is_some_and(|last| unchanged(&last)) {
             tracing::debug!("skipping the scheduled snapshot: nothing has changed");
         } else {
+            *pending = None;
             let SavedSnapshot { path, revision, size, .. } = self.save(BASE, None).await?;
             tracing::info!(path = %path.display(), revision, size, "datastore snapshot taken");
             *pending = Some(path);
@@ -114,6 +117,30 @@ impl Snapshotter {
             tracing::debug!(name, "pruned an old snapshot");
         }
         Ok(())
+    }
+}
+
+/// When the next attempt and the next regular snapshot are due.
+struct Timer {
+    due: Instant,
+    scheduled: Instant,
+}
+
+impl Timer {
+    fn at(due: Instant) -> Self {
+        Self { due, scheduled: due }
+    }
+
+    fn is_retry(&self) -> bool {
+        self.due < self.scheduled
+    }
+
+    /// Call it after an attempt. A retry does not move the next regular snapshot.
+    fn advance(&mut self, now: Instant, interval: Duration, has_failed: bool) {
+        *self = Self::at(if self.is_retry() { self.scheduled } else { now + interval });
+        if has_failed {
+            self.due = self.due.min(now + RETRY_DELAY);
+        }
     }
 }
 
@@ -165,6 +192,18 @@ mod tests {
         assert_eq!(first("@every 12h", Some(13 * HOUR)), STARTUP_DELAY);
         assert_eq!(first("@every 12h", Some(12 * HOUR - Duration::from_secs(1))), STARTUP_DELAY);
         assert_eq!(first("@every 2s", Some(HOUR)), Duration::from_secs(2));
+    }
+
+    #[test]
+    fn hourly_retries_do_not_replace_the_regular_snapshots() {
+        let began = Instant::now();
+        let mut timer = Timer::at(began);
+        let attempts = [true, true, true, true, false, false].map(|has_failed| {
+            let attempt = ((timer.due - began).as_secs() / 3600, timer.is_retry());
+            timer.advance(timer.due, 3 * HOUR, has_failed);
+            attempt
+        });
+        assert_eq!(attempts, [(0, false), (1, true), (2, true), (3, false), (4, true), (6, false)]);
     }
 
     #[test]
