@@ -128,7 +128,7 @@ impl Session {
     /// into place and replies with the totals.
     pub fn receive_files(&mut self, work: &WorkDir, request: &Request) -> io::Result<Totals> {
         if request.capacity == 0 {
-            return self.build(work);
+            return self.build(work, request.operation);
         }
         // Assign the quota project while the directory is empty, so that all files count. The limit comes last, because
         // a full volume may need a few more blocks here. The first pod sets the exact limit and reports any failure.
