@@ -8,11 +8,21 @@ fn max_argument_bytes() -> usize {
     32 * runtime::arch::page_size()
 }
 
+/// The length of the text after the last `)`.
+fn unclosed_bytes(input: &str) -> usize {
+    input.rsplit(')').next().map_or(0, str::len)
+}
+
+/// Splits `(NAME)REST`. The last `unclosed` bytes are not searched, because `$($($(…` would take quadratic time.
+fn split_reference(text: &str, unclosed: usize) -> Option<(&str, &str)> {
+    text.strip_prefix('(').filter(|body| body.len() > unclosed)?.split_once(')')
+}
+
 /// Expands `input`, calling `lookup` for each name. Expansion stops beyond the kernel's limit; the result is still too
 /// long, so the kernel rejects it as it would the full string.
 pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
     let mut out = String::with_capacity(input.len());
-    let mut rest = input;
+    let (mut rest, unclosed) = (input, unclosed_bytes(input));
     while let Some(dollar) = rest.find('$') {
         out.push_str(&rest[..dollar]);
         if out.len() > max_argument_bytes() {
@@ -22,7 +32,7 @@ pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Stri
         if let Some(tail) = after.strip_prefix('$') {
             out.push('$');
             rest = tail;
-        } else if let Some((name, tail)) = after.strip_prefix('(').and_then(|body| body.split_once(')')) {
+        } else if let Some((name, tail)) = split_reference(after, unclosed) {
             match lookup(name) {
                 Some(value) => out.push_str(value),
                 None => {
@@ -43,12 +53,12 @@ pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Stri
 
 /// The first `$(NAME)` in `input` that `lookup` does not know.
 pub fn first_unknown<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
-    let mut rest = input;
+    let (mut rest, unclosed) = (input, unclosed_bytes(input));
     while let Some(dollar) = rest.find('$') {
         let after = &rest[dollar + 1..];
         if let Some(tail) = after.strip_prefix('$') {
             rest = tail;
-        } else if let Some((name, tail)) = after.strip_prefix('(').and_then(|body| body.split_once(')')) {
+        } else if let Some((name, tail)) = split_reference(after, unclosed) {
             if lookup(name).is_none() {
                 return Some(name.to_owned());
             }
@@ -82,6 +92,8 @@ mod tests {
             ("$$$(A)", "$1"),
             ("$A $", "$A $"),
             ("$(A", "$(A"),
+            ("$(A)$($$", "1$($"),
+            ("$()", "$()"),
             ("$(EMPTY)!", "!"),
             ("π$(A)", "π1"),
         ] {
@@ -94,6 +106,13 @@ mod tests {
         let long = "x".repeat(max_argument_bytes());
         let made = expand(&"$(LONG)".repeat(1_000), |_| Some(&long));
         assert!(made.len() > max_argument_bytes() && made.len() <= 2 * max_argument_bytes(), "{}", made.len());
+    }
+
+    #[test]
+    fn unclosed_references_take_linear_time() {
+        let input = format!("$(A){}", "$(".repeat(1 << 20));
+        assert_eq!(first_unknown(&input, vars), None);
+        assert!(expand(&input, vars).starts_with("1$($("));
     }
 
     #[test]
