@@ -54,7 +54,11 @@ fn token_length(text: &str) -> usize {
         }
         return after(at);
     }
-    let openings = ["(?=", "(?!", "(?:", "(?P<", "(?<", "(?"];
+    if is_named_group(text) {
+        // A name may contain brackets.
+        return text.find('>').map_or(text.len(), |end| end + 1);
+    }
+    let openings = ["(?=", "(?!", "(?:", "(?"];
     openings.iter().find(|opening| text.starts_with(**opening)).map_or_else(|| after(0), |opening| opening.len())
 }
 
@@ -71,7 +75,11 @@ fn is_lookahead(token: &str) -> bool {
 }
 
 fn is_capture(token: &str) -> bool {
-    matches!(token, "(" | "(?P<" | "(?<")
+    token == "(" || is_named_group(token)
+}
+
+fn is_named_group(text: &str) -> bool {
+    text.starts_with("(?P<") || text.starts_with("(?<")
 }
 
 pub(super) fn is_repetition(token: &str) -> bool {

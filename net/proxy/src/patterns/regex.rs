@@ -156,7 +156,8 @@ fn is_optional<'s>(rest: impl Iterator<Item = &'s str>, mut open: usize) -> bool
         if (follows_group && is_repetition(token)) || (inner == 0 && token == "|") || (in_flags && token == "x") {
             return true;
         }
-        follows_group = inner == 0 && token == ")";
+        // A repetition after flags, as in `a(?i)*`, applies to what precedes them.
+        follows_group = (inner == 0 || in_flags) && token == ")";
         in_flags = token == "(?" || (in_flags && !matches!(token, ":" | ")"));
         match token {
             ")" if inner > 0 => inner -= 1,
@@ -205,6 +206,8 @@ mod tests {
             ("^(?:/a|/b)", ""),
             ("^(?:(/a)?/b)", ""),
             ("^(?:/a(?x)#(\n|b)", ""),
+            ("^/ab(?i)*", ""),
+            ("^/a(?<b[>c)|/d]", ""),
             ("(?m)^/a", ""),
             ("/a", ""),
         ] {
