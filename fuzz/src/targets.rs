@@ -30,9 +30,12 @@ pub const TARGETS: &[(&str, Harness)] = &[
         apiserver::fuzz::oidc_token(keys, [header, payload, signature])
     }),
     ("exec_streams", |input| RUNTIME.block_on(node::fuzz::exec_streams(input))),
+    ("variables", |input| with_text(input, |[text, value]| node::fuzz::variables(text, value))),
+    ("env_files", |input| with_text(input, |[text]| node::fuzz::environment_file(text))),
     ("snippets", |input| with_text(input, |[text]| ingress::fuzz::nginx_snippet(text))),
     ("traefik_rules", |input| with_text(input, |[text]| ingress::fuzz::traefik_rule(text))),
     ("proxy_patterns", |input| with_text(input, proxy_traffic::patterns)),
+    ("pattern_prefixes", |input| with_text(input, |[pattern, path]| proxy::fuzz::pattern_prefix(pattern, path))),
     ("htpasswd", |input| with_text(input, |[hash, password]| proxy::fuzz::password(hash, password))),
     ("cron", |input| with_text(input, cron::run)),
     ("loader_cache", runtime::fuzz::loader_cache),
@@ -43,6 +46,8 @@ pub const TARGETS: &[(&str, Harness)] = &[
     ("volume_streams", |input| with_directory(input, transfer::fuzz::volume_stream)),
     ("lan_packets", |input| net::fuzz::peer_probe(input) || net::fuzz::neighbor_message(input)),
     ("worker_reports", |input| RUNTIME.block_on(dataplane::fuzz::worker_reports(input))),
+    ("worker_metrics", |input| with_text(input, |[text]| dataplane::fuzz::worker_metrics(text))),
+    ("s3_responses", |input| with_text(input, |[text]| backup::fuzz::s3_response(text))),
     ("backup_locks", backup::fuzz::lock_file),
     ("sqlite", |input| with_directory(input, backup::fuzz::sqlite_files)),
     ("bolt", |input| with_directory(input, backup::fuzz::bolt_file)),
@@ -70,7 +75,11 @@ pub const TARGETS: &[(&str, Harness)] = &[
     ("store_parts", store_parts::run),
     ("archives", archives::run),
     // These run in a sandbox.
+    ("proxy_paths", |input| {
+        with_text(input, |[text]| proxy::fuzz::request_path(text) || proxy::fuzz::request_host(text))
+    }),
     ("proxy_requests", |input| proxy_traffic::requests(fields(input))),
+    ("proxy_decoders", |input| with_read_size(input, proxy::fuzz::backend_response)),
     ("proxy_responses", proxy_traffic::responses),
     ("proxy_http1", |input| {
         with_read_size(input, |requests, size| RUNTIME.block_on(proxy::fuzz::http1_targets(requests, size)))

@@ -73,7 +73,7 @@ async fn call(client: SendRequest<Bytes>, method: &str, body: Bytes) {
     stream.send_data(body, true).expect("send a body");
     let response = response.await.expect("an answer");
     if response.headers().contains_key("grpc-status") {
-        return false;
+        return;
     }
     let mut body = response.into_body();
     while let Some(chunk) = body.data().await {

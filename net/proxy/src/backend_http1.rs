@@ -5,6 +5,8 @@
 //!
 //! Invariant: a connection is reused only if the request and the response both ended exactly where their framing says.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod request_writer;
 mod response_body;
 mod response_head;

@@ -3,7 +3,10 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
+pub use crate::backend_http1::fuzz::backend_response;
 pub use crate::data_frames::fuzz::data_frames;
+pub use crate::path::fuzz::{request_host, request_path};
+pub use crate::patterns::fuzz::pattern_prefix;
 pub use crate::target_encoding::fuzz::{http1_targets, http2_targets};
 use crate::{htpasswd, proxy_protocol};
 

@@ -8,6 +8,8 @@
 
 pub(crate) mod configured;
 mod decoding;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 
 use std::borrow::Cow;
 use std::net::Ipv6Addr;

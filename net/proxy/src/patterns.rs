@@ -1,6 +1,8 @@
 //! Compiles user-supplied regular expressions for a table. Each comes with its weight, which is the cost of matching one
 //! byte against it.
 
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 pub(crate) mod lookahead;
 pub(crate) mod regex;
 

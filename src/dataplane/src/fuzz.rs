@@ -4,6 +4,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 
 use crate::protocol::{Report, receive_frame};
+use crate::{Kind, metrics};
 
 const LIMIT: usize = 1024;
 
@@ -24,4 +25,21 @@ pub async fn worker_reports(input: &[u8]) -> bool {
         assert_eq!(format!("{again:?}"), format!("{report:?}"));
     }
     rest.is_empty()
+}
+
+/// Each line of valid metrics is about a metric of the worker. Any text is valid as an escaped label value.
+pub fn worker_metrics(text: &str) -> bool {
+    let escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    assert!(metrics::are_valid(Kind::Dns, &format!("coredns_a{{b=\"{escaped}\"}} 1\n")));
+    if !metrics::are_valid(Kind::Proxy, text) {
+        return false;
+    }
+    assert!(text.is_empty() || text.ends_with('\n'));
+    for line in text.lines() {
+        let header = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE "));
+        assert!(header.unwrap_or(line).starts_with("rk_ingress_"));
+        let quotes = line.replace(r"\\", "").replace("\\\"", "").matches('"').count();
+        assert!(header.is_some() || quotes.is_multiple_of(2));
+    }
+    true
 }

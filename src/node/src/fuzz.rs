@@ -2,10 +2,39 @@
 
 use bytes::Bytes;
 use egress::websocket::Message;
+use k8s_openapi::api::core::v1::Container;
+use runtime::ContainerSpec;
 
 use crate::http::streaming::channels::ChannelEncoding;
 use crate::http::streaming::spdy::frame::{self, Frame, SpdyError};
 use crate::http::streaming::spdy::header::{Decoder, Encoder};
+use crate::spec::env_file;
+use crate::spec::expand::{expand, first_unknown};
+use crate::spec::unexpand::unexpand;
+
+/// Expands `$(A)` in the text to the value, and removes that value from the text as from an error. Returns whether all
+/// variables of the text are known.
+pub fn variables(text: &str, value: &str) -> bool {
+    let lookup = |name: &str| (name == "A").then_some(value);
+    assert_eq!(expand(&text.replace('$', "$$"), lookup), text);
+    let unknown = first_unknown(text, lookup);
+    if let Some(name) = &unknown {
+        assert!(expand(text, |_| None).contains(&format!("$({name})")));
+    }
+    // The value has no NUL, so it cannot appear again in or around its replacement.
+    let spec = ContainerSpec { cwd: value.replace('\0', ""), ..ContainerSpec::default() };
+    let container = Container { working_dir: Some("\0".to_owned()), ..Container::default() };
+    let message = format!("{text}{0}: {0:?}", spec.cwd);
+    assert!(spec.cwd.len() < 2 || !unexpand(&message, &container, &spec).contains(&spec.cwd));
+    unknown.is_none()
+}
+
+/// Looks for the variable `A` in a file that a container has written. A quoted value must survive a round trip.
+pub fn environment_file(text: &str) -> bool {
+    let quoted = text.replace(['\'', '\r'], "");
+    assert_eq!(env_file::value(&format!("B='{quoted}'\nA='{quoted}'"), "A"), Ok(Some(quoted)));
+    env_file::value(text, "A").is_ok_and(|value| value.is_some())
+}
 
 /// Reads the input as a WebSocket channel message and as SPDY frames. Both must survive a round trip.
 pub async fn exec_streams(input: &[u8]) -> bool {
