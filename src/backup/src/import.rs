@@ -100,9 +100,7 @@ impl Importer {
                 // In the last round, stop waiting for owners that failed.
                 let waits =
                     |uid: &str| idle + 1 < MAX_IDLE_ROUNDS && coming.contains(uid) && !self.uids.contains_key(uid);
-                let is_exempt =
-                    parcel.step == Step::Barrier || barriers.iter().any(|(_, owners)| owners.contains(&parcel.uid));
-                let created = if let Some((barrier, _)) = barriers.first().filter(|_| !is_exempt) {
+                let created = if let Some(barrier) = blocking_barrier(&parcel, &barriers) {
                     Err(format!("{barrier} must be created first"))
                 } else if owners(&parcel.object).any(|uid| uid != parcel.uid && waits(uid)) {
                     Err("its owner was not imported".to_owned())
@@ -307,6 +305,14 @@ impl Importer {
     }
 }
 
+/// The barrier that `item` must wait for. `missing` has the name and the owners' UIDs of each barrier that does not exist
+/// yet. Owning one barrier, such as a tenant's NetworkPolicy, is no way past a barrier without owners, such as a quota.
+fn blocking_barrier<'b>(item: &ImportItem, missing: &'b [(String, Vec<String>)]) -> Option<&'b str> {
+    let is_owner = missing.iter().any(|(_, owners)| owners.contains(&item.uid));
+    let barrier = missing.iter().find(|(_, owners)| !is_owner || owners.is_empty());
+    barrier.filter(|_| item.step != Step::Barrier).map(|(name, _)| name.as_str())
+}
+
 /// The merge patch that gives an object its saved `managedFields`, which the API server ignores on creation. Without them,
 /// the next server-side apply has conflicts. `None` unless this or an interrupted restore has created the object.
 fn field_managers_patch(current: &Value, saved: &Value) -> Option<Value> {
@@ -387,6 +393,16 @@ mod tests {
         let saved = json!([{"manager": "helm"}]);
         assert_eq!(field_managers_patch(&object(RESTORE_MANAGER), &saved), Some(object("helm")));
         assert_eq!(field_managers_patch(&object("kubectl"), &saved), None);
+    }
+
+    #[test]
+    fn the_owner_of_a_network_policy_still_waits_for_the_quota() {
+        let missing = [("policy".to_owned(), vec!["owner".to_owned()]), ("quota".to_owned(), Vec::new())];
+        let item = |uid: &str| ImportItem::new(uid.to_owned(), Value::Null);
+        assert_eq!(blocking_barrier(&item("other"), &missing[..1]), Some("policy"));
+        assert_eq!(blocking_barrier(&item("owner"), &missing[..1]), None);
+        assert_eq!(blocking_barrier(&item("owner"), &missing), Some("quota"));
+        assert_eq!(blocking_barrier(&ImportItem { step: Step::Barrier, ..item("limits") }, &missing), None);
     }
 
     #[test]

@@ -13,9 +13,11 @@ const SAMPLES: &str = include_str!("compat/api_shape.json");
 /// The kinds that docs/guides/restore.md lists as not restored.
 const NOT_RESTORED: [&str; 3] = ["Event", "Lease", "PodCertificateRequest"];
 const PODS: &str = "/api/v1/namespaces/shop/pods";
+const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies";
 const ACCOUNT: &str = "/api/v1/namespaces/shop/serviceaccounts/default";
 const DATABASE: &str = "/apis/apps/v1/namespaces/shop/statefulsets/db";
 const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
+const CAKE: &str = "/apis/example.com/v1/namespaces/shop/cakes/cheese";
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
@@ -118,7 +120,25 @@ fn create_special_cases(client: &RawClient) {
     create("/api/v1/namespaces/shop/replicationcontrollers", "critical", json!({"template": critical}));
 }
 
+/// A custom resource that owns a NetworkPolicy, although it is restored after the policies.
+fn create_custom_resource(client: &RawClient) {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let definition = json!({"metadata": {"name": "cakes.example.com"}, "spec": {"group": "example.com",
+        "scope": "Namespaced", "names": {"kind": "Cake", "plural": "cakes"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}});
+    client.ok("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&definition));
+    let cakes = CAKE.trim_end_matches("/cheese");
+    wait_for(client, cakes, "/kind", &json!("CakeList"));
+    let cake = json!({"apiVersion": "example.com/v1", "kind": "Cake", "metadata": {"name": "cheese"}, "size": 2});
+    let uid = client.ok("POST", cakes, Some(&cake))["metadata"]["uid"].take();
+    let owner = json!({"apiVersion": "example.com/v1", "kind": "Cake", "name": "cheese", "uid": uid});
+    let policy = json!({"metadata": {"name": "owned", "ownerReferences": [owner]}, "spec": {"podSelector": {}}});
+    client.ok("POST", POLICIES, Some(&policy));
+}
+
 fn check_special_cases(client: &RawClient) {
+    let owners = client.ok("GET", &format!("{POLICIES}/owned"), None)["metadata"]["ownerReferences"].take();
+    assert_eq!(owners[0]["uid"], client.ok("GET", CAKE, None)["metadata"]["uid"]);
     for (pod, image) in [("debugged", "old"), ("db-0", "old"), ("db-1", "new")] {
         wait_for(client, &format!("{PODS}/{pod}"), "/spec/containers/0/image", &json!(image));
     }
@@ -145,7 +165,8 @@ fn every_kind_comes_back_as_it_was_saved() {
     let client = cluster.kubectl(RawClient::start);
     client.ok("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})));
     create_special_cases(&client);
-    let mut paths = [ACCOUNT, DATABASE, WEB].map(str::to_owned).to_vec();
+    create_custom_resource(&client);
+    let mut paths = [ACCOUNT, DATABASE, WEB, CAKE].map(str::to_owned).to_vec();
     for (collection, object) in samples(&client) {
         client.ok("POST", &collection, Some(&object));
         paths.push(format!("{collection}/{}", text(&object["metadata"]["name"])));

@@ -146,15 +146,13 @@ fn backed_up_cluster() -> (Cluster, String) {
 /// A failing hook in one pod makes the backup partial, which must affect only that pod's volume.
 fn latest_is_per_volume(cluster: &Cluster) {
     let run = |arguments: &[&str]| backup(&cluster.server, arguments);
-    let annotate = |hook: &str| cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "-n=shop", "pod/cache-0", hook]));
     exec(cluster, "db-0", "touch /data/second");
-    annotate("backup.rk.io/pre-hook=false");
+    cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "-n=shop", "pod/cache-0", "backup.rk.io/pre-hook=false"]));
     let partial = rk_tests::until("the node runs the hook", TIMEOUT, || match check(&mut run(&["create"]), None) {
         Ok(output) => Err(output),
         Err(error) => Ok(format!("{error:#}")),
     });
     assert!(partial.contains("is partial"), "{partial}");
-    annotate("backup.rk.io/pre-hook-");
     let summary = ok(run(&["show", "latest"]));
     let line = summary.lines().find(|line| line.starts_with("shop/data-cache-0")).expect("a line for each volume");
     assert!(line.contains("last saved in backup"), "{summary}");
@@ -167,13 +165,12 @@ fn latest_is_per_volume(cluster: &Cluster) {
     let into = ["restore", "latest", "--volume=shop/data-db-0", "--into=copy"];
     ok(run(&into));
     let volume = format!("pv/{}", get(cluster, "pvc/copy", ".spec.volumeName"));
-    assert!(Path::new(&get(cluster, &volume, ".spec.hostPath.path")).join("second").exists());
+    assert!(Path::new(&get(cluster, &volume, ".spec.local.path")).join("second").exists());
     exec(cluster, "db-0", "test -e /tmp/same-pod -a ! -e /data/second");
     assert!(fails(run(&into)).contains("PVC shop/copy already exists"));
     cluster.kubectl(|kubectl| kubectl.ok(&["delete", "-n=shop", "pvc/copy"]));
 
     // From now on, the volume of `cache-0` comes from an older backup than everything else.
-    annotate("backup.rk.io/pre-hook=false");
     fails(run(&["create"]));
 }
 

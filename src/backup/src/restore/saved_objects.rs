@@ -202,6 +202,8 @@ fn start_at_current_revision(set: &mut Value, templates: &BTreeMap<String, Value
     let saved = set["spec"].clone();
     set["spec"]["template"] = template;
     set["spec"]["replicas"] = 0.into();
+    // It adopts orphaned pods and scales them down, which must not delete their PVCs.
+    remove(set, "/spec", &["persistentVolumeClaimRetentionPolicy"]);
     Some(saved)
 }
 
@@ -296,11 +298,13 @@ mod tests {
             revision["data"] = json!({"spec": {"template": {"$patch": "replace", "spec": {"hostname": "old"}}}});
             let mut set = workload("StatefulSet", "db");
             set["spec"]["updateStrategy"] = json!({"rollingUpdate": {"partition": partition}});
+            set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": "Delete"});
             set["status"] = json!({"currentRevision": "db-1", "updateRevision": "db-2"});
             (set["spec"].clone(), restorable(vec![set, revision]).0.remove(1))
         };
         let (saved, item) = restored(1);
         assert_eq!(item.object["spec"]["template"], json!({"spec": {"hostname": "old"}}));
+        assert!(item.object["spec"]["persistentVolumeClaimRetentionPolicy"].is_null());
         assert!(item.object["spec"]["replicas"] == 0 && item.step == Step::ThenSpec(saved));
         let (saved, item) = restored(0);
         assert!(item.object["spec"] == saved && item.step == Step::Plain);
