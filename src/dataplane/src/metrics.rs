@@ -3,6 +3,8 @@
 
 use crate::Kind;
 
+const MAX_LABELS: usize = 16;
+
 /// Whether `text` is in the Prometheus text format, as `exposition` writes it, and has only the metrics of this kind.
 pub(crate) fn are_valid(kind: Kind, text: &str) -> bool {
     let prefix = match kind {
@@ -35,14 +37,19 @@ fn after_name(text: &str) -> Option<&str> {
     Some(rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_'))
 }
 
-/// Skips `name="value",…}`.
+/// Skips `name="value",…}`. Prometheus rejects the whole response if a sample repeats a label name.
 fn after_labels(mut text: &str) -> Option<&str> {
+    let mut names = Vec::new();
     loop {
         if let Some(rest) = text.strip_prefix('}') {
             return Some(rest);
         }
-        text = after_name(text)?.strip_prefix("=\"")?;
-        text = text.trim_start_matches(|c| c != '"' && c != '\\');
+        let (name, value) = text.split_once("=\"")?;
+        if !after_name(name)?.is_empty() || names.contains(&name) || names.len() == MAX_LABELS {
+            return None;
+        }
+        names.push(name);
+        text = value.trim_start_matches(|c| c != '"' && c != '\\');
         while let Some(escaped) = text.strip_prefix('\\') {
             text = escaped.strip_prefix(['\\', '"', 'n'])?.trim_start_matches(|c| c != '"' && c != '\\');
         }
@@ -74,6 +81,7 @@ mod tests {
             "rk_ingress_a{b=\"\n\"} 1\n",
             "rk_ingress_a{b=\"\\x\"} 1\n",
             "rk_ingress_a{b=\"\"c=\"\"} 1\n",
+            "rk_ingress_a{b=\"\",b=\"\"} 1\n",
         ] {
             assert!(!are_valid(Kind::Proxy, &format!("{valid}{invalid}")), "{invalid:?}");
         }

@@ -3,6 +3,9 @@
 //! A move copies devices, setuid files and file capabilities, because applications have them in their volumes. In a pod,
 //! the device cgroup and the container's capabilities confine them. Nothing confines a user of the host, so the source
 //! node may send them only into a directory that such a user cannot reach.
+//!
+//! `trusted.*` attributes are always copied. A container engine in a pod needs them for its overlay layers, and only a
+//! process with CAP_SYS_ADMIN can read them.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

@@ -90,10 +90,13 @@ fn virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds() {
     );
     let refusal = kubectl.fails(&["apply", "-f", "-"], Some(&hijack));
     assert!(refusal.contains("the address of an API server"), "{refusal}");
-    let patch = format!(r#"-p={{"status": {{"addresses": [{{"type": "ExternalIP", "address": "{VIP}"}}]}}}}"#);
-    let as_node = ["--as=system:node:edge", "--as-group=system:nodes"];
-    let refusal =
-        kubectl.fails(&[&["patch", "node", "edge", "--subresource=status", &patch], &as_node[..]].concat(), None);
+    let mut node: serde_json::Value =
+        serde_json::from_str(&kubectl.ok(&["get", "node", "edge", "-o=json"])).expect("parse the Node");
+    node["metadata"]["resourceVersion"].take();
+    node["status"]["addresses"] = serde_json::json!([{"type": "ExternalIP", "address": VIP}]);
+    let replace =
+        ["replace", "--raw=/api/v1/nodes/edge/status", "-f=-", "--as=system:node:edge", "--as-group=system:nodes"];
+    let refusal = kubectl.fails(&replace, Some(&node.to_string()));
     assert!(refusal.contains("the API server's virtual IP"), "{refusal}");
     let first = only_holder(&mut cluster, "");
     assert_eq!(first, leader(&cluster.server));

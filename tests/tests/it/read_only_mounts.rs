@@ -59,7 +59,8 @@ for path in / /etc/resolv.conf /etc/hostname /v/* /var/run/secrets/kubernetes.io
 do probe $path; done
 for path in /sys/fs/cgroup/*/ /sys/firmware /proc/acpi /proc/asound /proc/scsi; do [ ! -d $path ] || probe $path; done
 limit=/sys/fs/cgroup/memory.max; [ -e $limit ] || limit=/sys/fs/cgroup/memory/memory.limit_in_bytes
-probe $limit; cat $limit
+(: >>$limit) 2>/dev/null && echo "$limit is writable"
+cat $limit
 # procfs reports other errors first, so check the last mount at each path.
 for path in /proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger; do
   [ ! -e $path ] || grep " $path " /proc/mounts | tail -n 1 | grep -q ' ro,' || echo "$path is not read-only"
