@@ -188,6 +188,10 @@ impl Fields {
     /// Advances in real time by the largest step that cannot miss a match. A time skipped by a daylight saving change
     /// does not match, and a repeated time matches twice. Gives up after five years, like upstream.
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+        // A field such as `,` allows no value. The search would visit every minute or hour of those years.
+        if self.minute.bits == 0 || self.hour.bits == 0 {
+            return None;
+        }
         let whole = after.as_second().div_euclid(60) * 60 + 60;
         let mut at = Timestamp::from_second(whole).ok()?.to_zoned(zone.clone());
         let end = at.year() + 5;
