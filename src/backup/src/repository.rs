@@ -22,6 +22,8 @@ mod first_use;
 mod history;
 mod lock;
 pub(crate) mod manifest;
+#[cfg(test)]
+mod model_test;
 mod password;
 mod read;
 mod retention;

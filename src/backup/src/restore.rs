@@ -16,6 +16,8 @@ mod saved_objects;
 mod selection;
 mod source;
 mod storage_dirs;
+#[cfg(test)]
+pub(crate) mod testing;
 mod whole_cluster;
 
 #[doc(hidden)]

@@ -21,6 +21,7 @@ mod consistency;
 mod entry;
 mod files;
 pub mod freezer;
+mod fstab;
 mod hook_output;
 mod privileged_files;
 mod protocol;
@@ -37,6 +38,8 @@ pub use entry::{Entry, Kind, Time, Totals};
 #[doc(hidden)]
 pub use files::replace_contents;
 pub use files::{WorkDir, replace_directory};
+#[doc(hidden)]
+pub use fstab::ensure_mounted;
 #[doc(hidden)]
 pub use hook_output::without_hook_output;
 pub use protocol::{Operation, PATH, PROTOCOL, PodReference, Request, Settled, call};

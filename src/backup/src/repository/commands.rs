@@ -164,7 +164,7 @@ pub async fn prune(repository: RepositoryOptions, options: PruneOptions) -> anyh
             print!("The retention {keep} would delete these backups:\n{}", table(&expired));
             return Ok(());
         }
-        remove(&session, &expired, &BTreeSet::from([cluster.as_str()]), yes)
+        confirm_and_remove(&session, &expired, &BTreeSet::from([cluster.as_str()]), yes)
     };
     interruptible.run(blocking(work)).await
 }
@@ -208,7 +208,7 @@ pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> 
         let mut backups = ids.iter().map(|id| session.catalog.find(id, None)).collect::<anyhow::Result<Vec<_>>>()?;
         let mut seen = HashSet::new();
         backups.retain(|backup| seen.insert(backup.id.clone()));
-        remove(&session, &backups, &backups.iter().map(|backup| backup.cluster.as_str()).collect(), yes)?;
+        confirm_and_remove(&session, &backups, &backups.iter().map(|backup| backup.cluster.as_str()).collect(), yes)?;
         Ok(backups)
     };
     let deleted = interruptible.run(blocking(work)).await?;
@@ -216,8 +216,7 @@ pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> 
     Ok(())
 }
 
-/// Deletes `backups`, then the volume snapshots of `clusters` that no backup uses, and then all unused data.
-pub(super) fn remove(
+fn confirm_and_remove(
     session: &Session,
     backups: &[Backup],
     clusters: &BTreeSet<&str>,
@@ -233,6 +232,11 @@ pub(super) fn remove(
             yes,
         )?;
     }
+    remove(session, backups, clusters)
+}
+
+/// Deletes `backups`, then the volume snapshots of `clusters` that no backup uses, and then all unused data.
+pub(super) fn remove(session: &Session, backups: &[Backup], clusters: &BTreeSet<&str>) -> anyhow::Result<()> {
     let repository = session.connect()?;
     let finals = backups.iter().map(|backup| session.catalog.snapshot(&backup.id).map(|snapshot| snapshot.id));
     session.written(repository.delete_snapshots(&finals.collect::<anyhow::Result<Vec<SnapshotId>>>()?))?;

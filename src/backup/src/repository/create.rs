@@ -16,7 +16,7 @@ use crate::volumes::inventory::{Listed, Support};
 use anyhow::{Context, anyhow, bail, ensure};
 use host::terminal::format_size;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
+use jiff::{SignedDuration, Timestamp, Zoned};
 use membership::members::tokens::{node_token_path, server_token_path};
 use nix::fcntl::{Flock, FlockArg};
 use rustic_core::repofile::SnapshotFile;
@@ -102,11 +102,11 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
 }
 
 /// A backup that was written.
-struct Outcome {
-    id: String,
+pub(super) struct Outcome {
+    pub(super) id: String,
     /// Why it is partial.
-    problem: Option<String>,
-    volumes: Vec<VolumeStatus>,
+    pub(super) problem: Option<String>,
+    pub(super) volumes: Vec<VolumeStatus>,
 }
 
 /// Says which volumes are missing, if any are.
@@ -166,6 +166,50 @@ impl Drop for Staging {
     }
 }
 
+/// The snapshot that all snapshots of this backup start from.
+pub(super) fn template(archiver: &Archiver, cluster: &str, server: &str, now: Zoned) -> SnapshotFile {
+    let mut snapshot = SnapshotFile {
+        time: now,
+        hostname: server.to_owned(),
+        program_version: format!("rk {}", env!("CARGO_PKG_VERSION")),
+        ..SnapshotFile::default()
+    };
+    // Retention and `latest` go by time, so a new backup must be the newest even if the clock is wrong.
+    let newest = archiver.session.catalog.backups().into_iter().find(|backup| backup.cluster == cluster);
+    if let Some(newest) = newest.filter(|newest| newest.time >= snapshot.time.timestamp()) {
+        eprintln!("Warning: backup {} is dated {:.0}, which is in the future.", newest.short_id(), newest.time);
+        let time = newest.time.checked_add(SignedDuration::from_secs(1)).unwrap_or(newest.time);
+        snapshot.time = time.to_zoned(snapshot.time.time_zone().clone());
+    }
+    snapshot.tags.add(format!("{CLUSTER_TAG}{cluster}"));
+    snapshot.tags.add(format!("{RUN_TAG}{}", &rustic_core::Id::random().to_hex()[..16]));
+    snapshot
+}
+
+/// Saves the `/cluster` snapshot, which makes the backup exist.
+pub(super) fn finish(
+    archiver: &mut Archiver,
+    mut snapshot: SnapshotFile,
+    records: &Records,
+    files: Files,
+) -> anyhow::Result<Outcome> {
+    let (problem, time) = (problem(&records.volumes), snapshot.time.timestamp());
+    let earlier = catalog::owner(&snapshot).map(|(cluster, _)| archiver.session.catalog.newest_copies(cluster));
+    if problem.is_some() {
+        snapshot.tags.add(PARTIAL_TAG.to_owned());
+    }
+    let saved = archiver.archive(snapshot, Path::new(manifest::ROOT), None, files).map_err(Failure::into_error)?;
+    let id = archiver.commit()?;
+    if problem.is_none() {
+        let bytes: u64 = records.volumes.iter().map(|record| record.bytes).sum();
+        let bytes = bytes + saved.summary.map_or(0, |summary| summary.total_bytes_processed);
+        let (count, size, added) = (records.volumes.len(), format_size(bytes), format_size(archiver.added_bytes));
+        println!("Backup {id} is complete. Volumes: {count}. Size: {size}. Added to the repository: {added}.");
+    }
+    let id = catalog::hex(id);
+    Ok(Outcome { volumes: volume_status::after_backup(records, &id, time, &earlier.unwrap_or_default()), id, problem })
+}
+
 /// One backup.
 struct Run {
     cluster: Cluster,
@@ -189,7 +233,7 @@ impl Run {
         if let Some(directory) = directory.as_deref().filter(|_| self.scheduled && !is_known)
             && !directory.join(super::store::CONFIG).exists()
         {
-            first_use::ensure_mounted(directory)?;
+            transfer::ensure_mounted(directory).with_context(|| format!("there is no repository at {location}"))?;
         }
         let access = if self.scheduled && is_known { Access::Append } else { Access::Create };
         // Both take a while, because they derive a key from a password.
@@ -227,25 +271,6 @@ impl Run {
         Ok((volumes, exported))
     }
 
-    /// The snapshot that all snapshots of this backup start from.
-    fn template(&self, archiver: &Archiver) -> SnapshotFile {
-        let mut snapshot = SnapshotFile {
-            hostname: self.server.clone(),
-            program_version: format!("rk {}", env!("CARGO_PKG_VERSION")),
-            ..SnapshotFile::default()
-        };
-        // Retention and `latest` go by time, so a new backup must be the newest even if the clock is wrong.
-        let newest = archiver.session.catalog.backups().into_iter().find(|backup| backup.cluster == self.id);
-        if let Some(newest) = newest.filter(|newest| newest.time >= snapshot.time.timestamp()) {
-            eprintln!("Warning: backup {} is dated {:.0}, which is in the future.", newest.short_id(), newest.time);
-            let time = newest.time.checked_add(SignedDuration::from_secs(1)).unwrap_or(newest.time);
-            snapshot.time = time.to_zoned(snapshot.time.time_zone().clone());
-        }
-        snapshot.tags.add(format!("{CLUSTER_TAG}{}", self.id));
-        snapshot.tags.add(format!("{RUN_TAG}{}", &rustic_core::Id::random().to_hex()[..16]));
-        snapshot
-    }
-
     /// Saves the volumes and then the cluster state. Blocking.
     fn save(
         self,
@@ -255,7 +280,7 @@ impl Run {
         repository: Option<PathBuf>,
         runtime: &Handle,
     ) -> anyhow::Result<Outcome> {
-        let mut snapshot = self.template(&archiver);
+        let snapshot = template(&archiver, &self.id, &self.server, Zoned::now());
         let backup = VolumeBackup {
             source: &Nodes { cluster: &self.cluster, runtime },
             cluster: &self.id,
@@ -265,21 +290,8 @@ impl Run {
             prints_hook_output: !self.scheduled,
         };
         let records = backup.run(&mut archiver, volumes)?;
-        let (problem, time) = (problem(&records.volumes), snapshot.time.timestamp());
-        if problem.is_some() {
-            snapshot.tags.add(PARTIAL_TAG.to_owned());
-        }
         let files = self.cluster_files(&records, exported, repository)?;
-        let saved = archiver.archive(snapshot, Path::new(manifest::ROOT), None, files).map_err(Failure::into_error)?;
-        let id = archiver.commit()?;
-        if problem.is_none() {
-            let bytes: u64 = records.volumes.iter().map(|record| record.bytes).sum();
-            let bytes = bytes + saved.summary.map_or(0, |summary| summary.total_bytes_processed);
-            let (count, size, added) = (records.volumes.len(), format_size(bytes), format_size(archiver.added_bytes));
-            println!("Backup {id} is complete. Volumes: {count}. Size: {size}. Added to the repository: {added}.");
-        }
-        let (id, earlier) = (catalog::hex(id), archiver.session.catalog.newest_copies(&self.id));
-        Ok(Outcome { volumes: volume_status::after_backup(&records, &id, time, &earlier), id, problem })
+        finish(&mut archiver, snapshot, &records, files)
     }
 
     /// Writes the manifest, and returns the files of the `/cluster` snapshot.

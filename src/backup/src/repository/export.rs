@@ -202,6 +202,35 @@ fn encode(resource: &Resource, item: Members<'_>) -> anyhow::Result<Object> {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn large_objects_are_listed_in_smaller_pages() {
+        const COUNT: usize = 15;
+        let last_page = std::sync::Arc::new(std::sync::Mutex::new(BTreeMap::new()));
+        let pages = last_page.clone();
+        let server = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let query = || url::form_urlencoded::parse(request.uri().query().unwrap().as_bytes());
+            let number = |key| query().find(|pair| pair.0 == key).map_or(0, |pair| pair.1.parse::<usize>().unwrap());
+            let (start, end) = (number("continue"), COUNT.min(number("continue") + number("limit")));
+            let data = "x".repeat(700_000);
+            let items = (start..end).map(|name| format!(r#"{{"metadata":{{"name":"{name}"}},"data":"{data}"}}"#));
+            let (items, next) =
+                (items.collect::<Vec<_>>().join(","), if end < COUNT { end.to_string() } else { String::new() });
+            let page = format!(r#"{{"metadata":{{"continue":"{next}"}},"items":[{items}]}}"#);
+            pages.lock().unwrap().insert(start, page.len() as u64);
+            std::future::ready(Ok::<_, std::io::Error>(http::Response::new(kube::client::Body::from(
+                page.into_bytes(),
+            ))))
+        });
+        let mut names = Vec::new();
+        let mut each = |object: Object| {
+            names.push(object.name.parse::<usize>()?);
+            Ok(())
+        };
+        list(&Client::new(server, "default"), &Resource::core("ConfigMap", "configmaps"), &mut each).await.unwrap();
+        assert_eq!(names, Vec::from_iter(0..COUNT));
+        assert!(last_page.lock().unwrap().values().all(|bytes| *bytes <= PAGE_BYTES));
+    }
+
     #[test]
     fn an_object_becomes_one_line_with_its_kind() {
         let item = r#"{"data": {"a":

@@ -94,6 +94,11 @@ impl Target {
     /// Blocking.
     pub(super) fn open(self, access: Access) -> anyhow::Result<Session> {
         let opened = self.open_or_create(access == Access::Create)?;
+        self.start(&opened, access)
+    }
+
+    /// Takes the lock, and then reads the snapshots.
+    fn start(self, opened: &Opened, access: Access) -> anyhow::Result<Session> {
         let Self { backend, retry_lock, .. } = self;
         let mut session = Session { backend, key: opened.key(), catalog: Catalog::default() };
         if access != Access::List {
@@ -239,6 +244,16 @@ pub(super) mod tests {
         let lock = Lock::acquire(backend.store.clone(), key.clone(), false, Duration::ZERO).unwrap();
         assert!(backend.lock.set(lock).is_ok());
         Session { backend, key, catalog: Catalog::default() }
+    }
+
+    /// Creates a repository, and returns a function that opens it as a command does.
+    pub(in crate::repository) fn opener(path: &Path) -> impl Fn(Access) -> Session + use<> {
+        let (key, path) = (session(path).key.clone(), path.to_owned());
+        move |access| {
+            let backend = Arc::new(Backend::new(Store::Directory(path.clone()), "test".into()));
+            let opened = unopened(&backend).unwrap().open(&Credentials::Masterkey(key.clone())).unwrap();
+            Target { backend, password: String::new(), retry_lock: Duration::ZERO }.start(&opened, access).unwrap()
+        }
     }
 
     #[test]

@@ -131,20 +131,19 @@ impl VolumeBackup<'_> {
     }
 
     fn read(&self, archiver: &mut Archiver, item: &Listed, root: &Path) -> Result<SnapshotFile, Failure> {
-        let deadline = archiver.deadline;
-        let is_late = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        let is_late = |archiver: &Archiver| archiver.deadline.is_some_and(|deadline| Instant::now() >= deadline);
         if item.support == Support::NoNode {
             return Err(Failure::Source(anyhow!("no node matches the volume's node affinity")));
         }
         if let Some(reason) = &item.volume.maintenance {
             return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
         }
-        if is_late() {
+        if is_late(archiver) {
             return Err(Failure::Source(anyhow!(TIMED_OUT)));
         }
         let parent = archiver.session.catalog.parent(self.cluster, &root.to_string_lossy());
         match self.source.read(archiver, self.template, &item.volume, root, parent) {
-            Err(Failure::Source(_)) if is_late() => Err(Failure::Source(anyhow!(TIMED_OUT))),
+            Err(Failure::Source(_)) if is_late(archiver) => Err(Failure::Source(anyhow!(TIMED_OUT))),
             read => read,
         }
     }
@@ -198,5 +197,66 @@ impl VolumeSource for Nodes<'_> {
             archiver.check(&snapshot)?;
         }
         Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::repository::archive::directory;
+    use crate::repository::session::tests::session;
+
+    /// The first letter of the name is the namespace.
+    fn volume(name: &str) -> Volume {
+        Volume {
+            name: name.into(),
+            claim: Some((name[..1].into(), name.into())),
+            node: "edge".into(),
+            path: "/data".into(),
+            capacity: 0,
+            created: true,
+            shared: false,
+            maintenance: None,
+        }
+    }
+
+    /// The first hook in namespace `a` uses all the time that is left. The hooks in namespace `b` fail.
+    struct Hooks(std::cell::RefCell<Vec<String>>);
+
+    impl VolumeSource for Hooks {
+        fn look_up(&self, name: &str) -> anyhow::Result<Option<Volume>> {
+            Ok(Some(volume(name)))
+        }
+
+        fn read(
+            &self,
+            archiver: &mut Archiver,
+            template: &SnapshotFile,
+            volume: &Volume,
+            root: &Path,
+            parent: Option<SnapshotId>,
+        ) -> Result<SnapshotFile, Failure> {
+            self.0.borrow_mut().push(volume.name[..1].to_owned());
+            match &volume.name[..1] {
+                "a" => archiver.deadline = Some(Instant::now()),
+                "b" => return Err(Failure::Source(anyhow!("pre-hook of pod b/db failed: secret"))),
+                _ => {}
+            }
+            let content: Box<dyn Read + Send> = Box::new(std::io::empty());
+            archiver.archive(template.clone(), root, parent, Box::new(std::iter::once(Ok((directory(""), content)))))
+        }
+    }
+
+    #[test]
+    fn slow_and_failing_hooks_affect_only_their_namespace() {
+        let (temporary, source) = (tempfile::tempdir().unwrap(), Hooks(Default::default()));
+        let mut archiver = Archiver::new(session(temporary.path())).unwrap();
+        let (template, timeout) = (&SnapshotFile::default(), Duration::from_secs(3600));
+        let backup = VolumeBackup { source: &source, cluster: "", template, timeout, prints_hook_output: true };
+        let listed = ["a1", "c1", "a2", "b1"].map(|name| Listed { volume: volume(name), support: Support::Readable });
+        let records = backup.run(&mut archiver, listed.to_vec()).unwrap().volumes;
+        let errors: Vec<_> = records.iter().map(|record| record.error.as_deref()).collect();
+        assert_eq!(errors, [Some(TIMED_OUT), Some(TIMED_OUT), Some("pre-hook of pod b/db failed"), None]);
+        assert_eq!(source.0.into_inner(), ["a", "b", "c"], "no hook starts after the time limit");
     }
 }

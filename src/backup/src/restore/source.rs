@@ -37,11 +37,12 @@ impl Backups {
     /// `cluster` selects among the clusters of a shared repository, if `id` is `latest`.
     pub(super) async fn open(options: RepositoryOptions, id: String, cluster: Option<String>) -> anyhow::Result<Self> {
         let repository = Box::pin(repository::open(options)).await?;
-        blocking(move || {
-            let newest = repository.find(&id, cluster.as_deref())?;
-            Ok(Self { repository, newest, is_latest: id == LATEST })
-        })
-        .await
+        blocking(move || Self::new(repository, &id, cluster.as_deref())).await
+    }
+
+    pub(super) fn new(repository: Repository, id: &str, cluster: Option<&str>) -> anyhow::Result<Self> {
+        let newest = repository.find(id, cluster)?;
+        Ok(Self { repository, newest, is_latest: id == LATEST })
     }
 
     /// Newest first. Each manifest is read when the iterator reaches it.

@@ -1,0 +1,290 @@
+//! Random sequences of backups, failures, moves, deletions, prunes and restores on a real repository. Only the nodes
+//! are simulated. After every step, `latest` must restore the last good data of each volume that retention protects.
+
+use super::archive::{Archiver, Failure, Files, directory};
+use super::manifest::{self, Manifest};
+use super::session::{Access, Session};
+use super::volume_backup::{Records, VolumeBackup, VolumeSource};
+use super::{Repository, commands, create};
+use crate::restore::testing::latest_data;
+use crate::volumes::Volume;
+use crate::volumes::inventory::{Listed, Support};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::{Rng, SeedableRng};
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Cursor, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use transfer::{Entry, Kind, Time};
+
+const CLUSTER: &str = "cluster";
+const NAMESPACES: [&str; 2] = ["a", "b"];
+const CLAIMS: [&str; 3] = ["a/db", "a/logs", "b/db"];
+const STEPS: i64 = 30;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The read fails after a file was saved.
+    Unreadable,
+    NoNode,
+    Maintenance,
+    MovedDuringBackup,
+    DeletedDuringBackup,
+}
+
+struct LiveVolume {
+    volume: Volume,
+    data: String,
+    modified: i64,
+    fault: Option<Fault>,
+}
+
+/// The existing volumes, by `NAMESPACE/PVC`.
+#[derive(Default)]
+struct Nodes(BTreeMap<&'static str, LiveVolume>);
+
+impl Nodes {
+    fn named(&self, name: &str) -> Option<&LiveVolume> {
+        self.0.values().find(|live| live.volume.name == name)
+    }
+}
+
+/// A path that ends with a slash is a directory.
+fn files(modified: i64, contents: Vec<(String, String)>) -> Files {
+    let root = std::iter::once(("/".to_owned(), String::new()));
+    Box::new(root.chain(contents).map(move |(path, content)| {
+        let (size, mtime) = (content.len() as u64, Time { seconds: modified, nanos: 0 });
+        let entry = match path.strip_suffix('/') {
+            Some(path) => directory(path),
+            None => Entry { kind: Kind::File, size, mtime, ..directory(path) },
+        };
+        let content: Box<dyn Read + Send> = Box::new(Cursor::new(content));
+        Ok((entry, content))
+    }))
+}
+
+impl VolumeSource for Nodes {
+    fn look_up(&self, name: &str) -> anyhow::Result<Option<Volume>> {
+        Ok(self.named(name).and_then(|live| match live.fault {
+            Some(Fault::DeletedDuringBackup) => None,
+            Some(Fault::MovedDuringBackup) => Some(Volume { node: "elsewhere".into(), ..live.volume.clone() }),
+            _ => Some(live.volume.clone()),
+        }))
+    }
+
+    fn read(
+        &self,
+        archiver: &mut Archiver,
+        template: &SnapshotFile,
+        volume: &Volume,
+        root: &Path,
+        parent: Option<SnapshotId>,
+    ) -> Result<SnapshotFile, Failure> {
+        let live = self.named(&volume.name).unwrap();
+        let data = if live.fault.is_some() { "torn" } else { &live.data };
+        let error = (live.fault == Some(Fault::Unreadable)).then(|| Err(io::Error::other("I/O error")));
+        let files = files(live.modified, vec![("data".into(), data.into())]).chain(error);
+        archiver.archive(template.clone(), root, parent, Box::new(files))
+    }
+}
+
+/// The last data of a PVC that a finished backup has saved.
+struct GoodCopy {
+    volume: String,
+    data: String,
+    backup: String,
+    /// The time of the last backup during which the volume existed.
+    last_seen: Timestamp,
+}
+
+struct Model {
+    random: StdRng,
+    open: Box<dyn Fn(Access) -> Session>,
+    step: i64,
+    now: Timestamp,
+    nodes: Nodes,
+    good: BTreeMap<&'static str, GoodCopy>,
+    /// The situations that have occurred.
+    covered: BTreeSet<&'static str>,
+}
+
+impl Model {
+    /// Creates, changes, breaks, repairs, moves, restores or deletes a volume.
+    fn change(&mut self, claim: &'static str) {
+        let (step, choice) = (self.step, self.random.random_range(0..16));
+        let live = self.nodes.0.entry(claim).or_insert_with(|| {
+            let (namespace, name) = claim.split_once('/').unwrap();
+            let volume = Volume {
+                name: format!("pv-{namespace}-{name}-{step}"),
+                claim: Some((namespace.into(), name.into())),
+                node: "first".into(),
+                path: "/data".into(),
+                capacity: 0,
+                created: true,
+                shared: false,
+                maintenance: None,
+            };
+            LiveVolume { volume, data: String::new(), modified: 0, fault: None }
+        });
+        (live.data, live.modified) = (format!("{claim} at step {step}"), step);
+        let lasting = [Fault::Unreadable, Fault::NoNode, Fault::Maintenance];
+        match choice {
+            0..=2 => live.fault = lasting.choose(&mut self.random).copied(),
+            3..=5 => live.fault = None,
+            6 => live.fault = Some(Fault::MovedDuringBackup),
+            7 => live.volume.node = format!("node-{step}"),
+            8 => live.fault = Some(Fault::DeletedDuringBackup),
+            9 => drop(self.nodes.0.remove(claim)),
+            10 | 11 if self.good.contains_key(claim) => {
+                let repository = Repository::load(Arc::new((self.open)(Access::Read))).unwrap();
+                (live.data, live.fault) = (latest_data(&repository, claim).unwrap(), None);
+                self.covered.insert("restore");
+            }
+            _ => {}
+        }
+    }
+
+    /// The manifest, and the objects that a restore needs.
+    fn cluster_files(&self, records: &Records) -> Files {
+        let namespaces = NAMESPACES.map(str::to_owned).to_vec();
+        let manifest =
+            Manifest { format: manifest::FORMAT, namespaces, volumes: records.volumes.clone(), ..Manifest::default() };
+        let manifest = serde_json::to_string(&manifest).unwrap();
+        let mut contents = BTreeMap::from([("manifest.json".to_owned(), manifest)]);
+        let empty = ["namespaces/", "namespaces/a.jsonl", "namespaces/b.jsonl", "persistentvolumes.jsonl"];
+        contents.extend(empty.map(|path| (path.to_owned(), String::new())));
+        for LiveVolume { volume, .. } in self.nodes.0.values() {
+            let (namespace, name) = volume.claim.as_ref().unwrap();
+            let owner = json!({"namespace": namespace, "name": name, "uid": volume.name});
+            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": owner,
+                "spec": {"volumeName": volume.name}});
+            let volume = json!({"metadata": {"name": volume.name}, "spec": {"claimRef": owner}});
+            for (path, object) in [(&*format!("namespaces/{namespace}.jsonl"), claim), (empty[3], volume)] {
+                contents.get_mut(path).unwrap().push_str(&format!("{object}\n"));
+            }
+        }
+        files(self.step, contents.into_iter().collect())
+    }
+
+    fn back_up(&mut self, is_killed: bool) {
+        let mut archiver = Archiver::new((self.open)(Access::Append)).unwrap();
+        let template = create::template(&archiver, CLUSTER, "server", self.now.to_zoned(TimeZone::UTC));
+        let listed = self.nodes.0.values().map(|live| Listed {
+            volume: Volume {
+                maintenance: (live.fault == Some(Fault::Maintenance)).then(|| "moving".to_owned()),
+                ..live.volume.clone()
+            },
+            support: if live.fault == Some(Fault::NoNode) { Support::NoNode } else { Support::Readable },
+        });
+        let backup = VolumeBackup {
+            source: &self.nodes,
+            cluster: CLUSTER,
+            template: &template,
+            timeout: Duration::MAX,
+            prints_hook_output: false,
+        };
+        let records = backup.run(&mut archiver, listed.collect()).unwrap();
+        if is_killed {
+            self.covered.insert("killed backup");
+            return;
+        }
+        let outcome = create::finish(&mut archiver, template, &records, self.cluster_files(&records)).unwrap();
+        self.nodes.0.retain(|_, live| live.fault != Some(Fault::DeletedDuringBackup));
+        assert_eq!(outcome.problem.is_some(), self.nodes.0.values().any(|live| live.fault.is_some()));
+        for (claim, live) in &mut self.nodes.0 {
+            let name = &live.volume.name;
+            if live.fault.is_none() {
+                let (volume, data, backup) = (name.clone(), live.data.clone(), outcome.id[..8].to_owned());
+                self.good.insert(*claim, GoodCopy { volume, data, backup, last_seen: self.now });
+            }
+            let mut copy = self.good.get_mut(claim).filter(|copy| copy.volume == *name);
+            copy.iter_mut().for_each(|copy| copy.last_seen = self.now);
+            let status = outcome.volumes.iter().find(|status| status.name == *name).unwrap();
+            assert_eq!(status.last_backup_id, copy.map(|copy| copy.backup.clone()), "the status of {name}");
+            if live.fault.take_if(|fault| *fault == Fault::MovedDuringBackup).is_some() {
+                live.volume.node = format!("node-{}", self.step);
+                self.covered.insert("move");
+            }
+        }
+    }
+
+    fn prune(&mut self) {
+        let session = Arc::new((self.open)(Access::Delete));
+        let (is_daily, count) = (self.random.random_bool(0.5), self.random.random_range(1..=2));
+        let keep = format!("{}={count}", if is_daily { "daily" } else { "last" }).parse().unwrap();
+        let existing: Vec<_> = self.nodes.0.values().map(|live| live.volume.clone()).collect();
+        let plan = commands::plan(&session, &keep, CLUSTER, &existing, &TimeZone::UTC).unwrap();
+        commands::remove(&session, &plan.expired, &BTreeSet::from([CLUSTER])).unwrap();
+
+        let period = |time: Timestamp| time.as_second() / if is_daily { 86_400 } else { 1 };
+        let periods: BTreeSet<_> = session.catalog.backups().iter().map(|backup| period(backup.time)).collect();
+        let start = periods.into_iter().rev().take(count).min().unwrap_or_default();
+        let exists = |copy: &GoodCopy| self.nodes.named(&copy.volume).is_some();
+        self.good.retain(|_, copy| exists(copy) || period(copy.last_seen) >= start);
+        self.covered.extend((!plan.expired.is_empty()).then_some("deleted backup"));
+        for copy in self.good.values() {
+            if plan.kept_for_volumes.keys().any(|id| id.starts_with(&copy.backup)) {
+                self.covered.insert(if exists(copy) {
+                    "kept for a failing volume"
+                } else {
+                    "kept for a deleted volume"
+                });
+            }
+        }
+    }
+
+    fn run(&mut self, seed: u64) {
+        for step in 1..=STEPS {
+            self.step = step;
+            self.now += SignedDuration::from_hours(self.random.random_range(1..10));
+            for claim in CLAIMS.into_iter().choose_multiple(&mut self.random, 2) {
+                self.change(claim);
+            }
+            match self.random.random_range(0..10) {
+                0..=5 => self.back_up(false),
+                6 => self.back_up(true),
+                _ => self.prune(),
+            }
+            let repository = Repository::load(Arc::new((self.open)(Access::Read))).unwrap();
+            for (claim, copy) in &self.good {
+                let restored = latest_data(&repository, claim).map_err(|error| format!("{error:#}"));
+                assert_eq!(restored.as_ref(), Ok(&copy.data), "seed {seed}, step {step}, PVC {claim}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_last_good_data_of_each_volume_can_always_be_restored() {
+    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 40 } else { 3 };
+    let mut covered = BTreeSet::new();
+    for seed in 0..seeds {
+        let directory = tempfile::tempdir().unwrap();
+        let mut model = Model {
+            random: StdRng::seed_from_u64(seed),
+            open: Box::new(super::session::tests::opener(directory.path())),
+            step: 0,
+            now: "2026-03-01T00:00:00Z".parse().unwrap(),
+            nodes: Nodes::default(),
+            good: BTreeMap::new(),
+            covered: BTreeSet::new(),
+        };
+        model.run(seed);
+        covered.append(&mut model.covered);
+    }
+    let expected = [
+        "deleted backup",
+        "kept for a deleted volume",
+        "kept for a failing volume",
+        "killed backup",
+        "move",
+        "restore",
+    ];
+    assert_eq!(covered, BTreeSet::from(expected), "the seeds must reach every situation");
+}
