@@ -8,7 +8,8 @@ import { age } from './text.mjs';
 import { Watch } from './watch.mjs';
 
 /**
- * @typedef {{ state: string, tone: string, lines: string[] }} Report
+ * @typedef {{ state: string, tone: string, lines: string[], volumes?: string[] }} Report
+ * @typedef {{ name?: string, namespace?: string, claim?: string, lastBackupID?: string, lastBackupTime?: string, error?: string, unsupported?: string }} VolumeBackup
  * @typedef {{ phase?: string, message?: string, upgraded?: number, total?: number, observedGeneration?: number }} PlanStatus
  * @typedef {{ metadata: { generation?: number }, spec?: { version?: string }, status?: PlanStatus }} UpgradePlan
  * @typedef {Error & { code?: number }} RequestError
@@ -40,30 +41,61 @@ export function upgradeReport(plan) {
 }
 
 /**
+ * @param {string | undefined} text
+ * @returns {VolumeBackup[] | undefined} Undefined if the text is invalid.
+ */
+function parseVolumes(text = '[]') {
+  try {
+    /** @type {unknown} */
+    const parsed = JSON.parse(text);
+    return Array.isArray(parsed) && parsed.every(Boolean) ? /** @type {VolumeBackup[]} */ (parsed) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/**
  * @param {Record<string, string | undefined>} data The data of the ConfigMap.
  * @param {number} now
  * @returns {Report}
  */
-export function backupReport({ repository, lastSuccessTime, lastSuccessID, lastFailureTime, lastFailureMessage, schedule, nextDueTime }, now) {
+export function backupReport(data, now) {
+  const { repository, lastSuccessTime, lastSuccessID, lastFailureTime, lastFailureMessage, schedule, nextDueTime } = data;
+  const { lastVerifyTime, lastVerifyFailureTime, lastVerifyFailureMessage, volumesOmitted } = data;
   /** @param {string} time */
   const relative = (time) => {
     const seconds = (now - Date.parse(time)) / 1000;
     if (Number.isNaN(seconds)) return `invalid time "${time}"`;
     return seconds < 0 ? `in ${age(-seconds)}` : `${age(seconds)} ago`;
   };
+  const recorded = parseVolumes(data.volumes);
+  const volumes = (recorded ?? []).map(({ name, namespace, claim, lastBackupID, lastBackupTime, error, unsupported }) => {
+    const copy = lastBackupTime ? `last good backup ${relative(lastBackupTime)} (${lastBackupID})` : 'no backup';
+    const state = unsupported ? `not saved, because ${unsupported}` : copy;
+    return `${claim ? `${namespace}/${claim}` : name}: ${state}${error ? `. Failed: ${error}` : ''}`;
+  });
+  if (volumesOmitted) volumes.push(`${volumesOmitted} more are not recorded.`);
+  const unsaved = recorded?.filter(({ error, unsupported }) => error ?? unsupported).length;
   const lines = [
     lastSuccessTime && `Last success: ${relative(lastSuccessTime)}${lastSuccessID ? ` (${lastSuccessID.slice(0, 8)})` : ''}`,
     lastFailureTime && `Failed ${relative(lastFailureTime)}: ${lastFailureMessage ?? 'no reason was recorded'}`,
+    unsaved ? `Volumes that were not saved: ${unsaved}` : '',
+    recorded ? '' : 'The list of volumes is invalid.',
+    lastVerifyTime && `Verified: ${relative(lastVerifyTime)}`,
+    lastVerifyFailureTime && `Verification failed ${relative(lastVerifyFailureTime)}: ${lastVerifyFailureMessage ?? 'no reason was recorded'}`,
     nextDueTime && `Next backup due: ${relative(nextDueTime)}`,
     `Schedule: ${schedule ?? 'none'}`,
     repository && `Repository: ${repository}`,
   ].flatMap((line) => line || []);
-  if (lastFailureTime) return { state: 'The last backup failed', tone: 'bad', lines };
-  if (nextDueTime && now > Date.parse(nextDueTime) + BACKUP_GRACE) return { state: 'Overdue', tone: 'bad', lines };
-  if ([lastSuccessTime, nextDueTime].some((time) => time && Number.isNaN(Date.parse(time)))) return { state: 'Unknown', tone: 'wait', lines };
-  if (!lastSuccessTime) return { state: 'No backup is recorded', tone: 'wait', lines };
+  /** @type {(state: string, tone: string) => Report} */
+  const report = (state, tone) => ({ state, tone, lines, volumes });
+  if (lastFailureTime) return report('The last backup failed', 'bad');
+  if (lastVerifyFailureTime) return report('The verification failed', 'bad');
+  if (nextDueTime && now > Date.parse(nextDueTime) + BACKUP_GRACE) return report('Overdue', 'bad');
+  if (!recorded || [lastSuccessTime, nextDueTime].some((time) => time && Number.isNaN(Date.parse(time)))) return report('Unknown', 'wait');
+  if (!lastSuccessTime) return report('No backup is recorded', 'wait');
   // Without a due time, nothing says whether the last backup is recent enough.
-  return nextDueTime ? { state: 'On schedule', tone: 'good', lines } : { state: 'The last backup succeeded', tone: '', lines };
+  return nextDueTime ? report('On schedule', 'good') : report('The last backup succeeded', '');
 }
 
 /**
@@ -80,6 +112,8 @@ export function backupReport({ repository, lastSuccessTime, lastSuccessID, lastF
 function card({ title, path, name, resource, report, links = [] }) {
   const body = h('div', { class: 'report' }, 'Loading…');
   const more = h('span', { class: 'links', hidden: true }, links.map(([href, text]) => h('a', { href }, text)));
+  const list = h('div', { class: 'report' });
+  const details = h('details', { hidden: true }, h('summary', {}, 'Volumes'), list);
   let draw = () => {};
   const watch = new Watch(path, (/** @type {{ rows: Map<string, { object: T }> }} */ { rows }, /** @type {RequestError | null} */ error) => {
     // HTTP 404 means that the server does not have the kind, so the object does not exist.
@@ -87,10 +121,12 @@ function card({ title, path, name, resource, report, links = [] }) {
     const object = error ? undefined : [...rows.values()][0]?.object;
     more.hidden = !object;
     draw = () => {
-      const { state, tone, lines } = failure
+      const { state, tone, lines, volumes = [] } = failure
         ? { state: 'Unknown', tone: '', lines: [failure.code === 403 ? `You do not have permission to list ${resource}.` : failure.message] }
         : report(object);
       body.replaceChildren(h('strong', { class: `state ${tone}` }, state), ...lines.map((line) => h('small', {}, line)));
+      list.replaceChildren(...volumes.map((line) => h('small', {}, line)));
+      details.hidden = volumes.length === 0;
     };
     draw();
   }, { table: false, parameters: { fieldSelector: `metadata.name=${name}` } });
@@ -99,7 +135,7 @@ function card({ title, path, name, resource, report, links = [] }) {
     watch.stop();
     clearInterval(timer);
   };
-  return { element: h('section', { class: 'card' }, h('h2', {}, title), body, more), stop };
+  return { element: h('section', { class: 'card' }, h('h2', {}, title), body, details, more), stop };
 }
 
 export const upgradeCard = () => card({

@@ -113,6 +113,8 @@ test('backups are healthy only if one has succeeded and none is overdue', () => 
   assert.deepEqual(state(scheduled, HOUR), ['On schedule', 'good']);
   assert.deepEqual(state(scheduled, HOUR + 1), ['Overdue', 'bad']);
   assert.deepEqual(state({ ...scheduled, lastFailureTime: CREATED }), ['The last backup failed', 'bad']);
+  assert.deepEqual(state({ ...scheduled, lastVerifyFailureTime: CREATED }), ['The verification failed', 'bad']);
+  for (const volumes of ['[', '{}', '[null]']) assert.deepEqual(state({ ...scheduled, volumes }), ['Unknown', 'wait']);
   assert.deepEqual(state({ ...scheduled, nextDueTime: 'soon' }), ['Unknown', 'wait']);
   assert.deepEqual(state({ schedule: '6h', nextDueTime: CREATED }), ['No backup is recorded', 'wait']);
   assert.deepEqual(state({ lastSuccessTime: CREATED }), ['The last backup succeeded', '']);
@@ -127,8 +129,13 @@ test('the overview follows upgrades and backups', async () => {
   server.put('upgradeplans', 'cluster', '', '', { metadata: { generation: 1 }, spec: { version: '0.3.0' }, status });
   await shows('Upgrading agents Target version: 0.3.0 3 of 5 machines are upgraded. <b>edge-4</b> Plan Machines');
   const nextDueTime = new Date(Date.now() - HOUR + 60_000).toISOString();
-  server.put('configmaps', 'rk-backup-status', '', 'kube-system', { data: { lastSuccessTime: nextDueTime, schedule: '6h', nextDueTime } });
+  const volumes = JSON.stringify([
+    { name: 'pvc-1', namespace: 'shop', claim: 'db', lastBackupID: '3f2a9c1e', lastBackupTime: nextDueTime, error: 'offline' },
+    { name: 'media', unsupported: 'it is an NFS volume' },
+  ]);
+  server.put('configmaps', 'rk-backup-status', '', 'kube-system', { data: { lastSuccessTime: nextDueTime, schedule: '6h', nextDueTime, volumes } });
   await shows('Backups On schedule');
+  assert.match(page(), /not saved: 2 .* shop\/db: last good backup \w+ ago \(3f2a9c1e\)\. Failed: offline media: not saved, because it is an NFS/);
   await shows('Backups Overdue');
   server.stop();
   await shows('Backups Unknown');
