@@ -88,7 +88,8 @@ fn backup_is_one_instant_and_hooks_always_complete() {
     cluster.server.start();
     cluster.node_ready("server");
     let hooks = json!({
-        "backup.rk.io/pre-hook": "echo paused > /data/state; while [ -e /data/hang ]; do usleep 50000; done",
+        "backup.rk.io/pre-hook": "echo paused > /data/state; while [ -e /data/hang ]; do usleep 50000; done; \
+                                  ! cat /data/password",
         "backup.rk.io/post-hook": r#"["sh", "-c", "echo resumed > /data/state"]"#,
         "backup.rk.io/hook-timeout": "5m",
     });
@@ -108,6 +109,22 @@ fn backup_is_one_instant_and_hooks_always_complete() {
     let [a, z, "paused"] = at_start.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{at_start}") };
     let [a, z] = [a, z].map(|size| size.parse::<u64>().expect("a size"));
     assert!(z > 0 && (a == z || a == z + 1), "{at_start}");
+
+    // Only the administrator who runs the backup sees the output of a failed hook.
+    fs::write(volume.join("password"), "top-secret").expect("make the pre-hook fail");
+    fails_with(backup(&cluster, &["create"]), "failed: top-secret");
+    fs::remove_file(volume.join("password")).expect("let the pre-hook succeed");
+    let status = cluster.kubectl(|kubectl| kubectl.ok(&["get", "-n=kube-system", "cm/rk-backup-status", "-o=json"]));
+    for text in [status, cluster.server.log()] {
+        assert!(text.contains("pre-hook of pod") && !text.contains("top-secret"), "{text}");
+    }
+
+    // The namespace's time limit ends the backup while the hook still runs.
+    fs::write(volume.join("hang"), "").expect("block the pre-hook");
+    fails_with(backup(&cluster, &["create", "--backup-volume-timeout=5s"]), "its namespace took longer");
+    fs::remove_file(volume.join("hang")).expect("release the pre-hook");
+    state_is("resumed");
+    wait_for_entries(volume.parent().expect("the storage directory"), 1);
 
     // After a failed freeze, the pod runs again and so does its post-hook.
     cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "pod", &pod, "backup.rk.io/freeze-timeout=1us"]));

@@ -103,7 +103,7 @@ pub(crate) fn check(
     if is_used_by_other_pod(volume, &reference.claim, pod, &others) { Err(PvcError::InUse) } else { Ok(()) }
 }
 
-fn matches_node_affinity(volume: &PersistentVolume, node: &Node) -> bool {
+pub(super) fn matches_node_affinity(volume: &PersistentVolume, node: &Node) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     affinity.is_none_or(|selector| matches_selector(node, selector))
 }

@@ -191,7 +191,8 @@ impl NodeAuthorizer {
                 let found = found.map(|entry| entry.typed::<PodCertificateRequest>()).transpose()?;
                 Ok(found.is_some_and(|request| request.spec.node_name == node))
             }
-            "persistentvolumes" => self.claims_volume(&pod_refs::on_node(&self.hub, node, "")?, name, |_| true),
+            "persistentvolumes" => Ok(self.claims_volume(&pod_refs::on_node(&self.hub, node, "")?, name, |_| true)?
+                || volumes::is_on_node(&self.hub, node, name)?),
             resource => {
                 let pods = pod_refs::on_node(&self.hub, node, namespace)?;
                 let used = pods.iter().any(|pod| pod_refs::uses(pod, resource, name));

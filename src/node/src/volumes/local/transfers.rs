@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -18,20 +18,18 @@ use objects::local_volumes::{MAINTENANCE, NODE, is_local, may_remove, path};
 use runtime::{dir_tree, project_quota};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
-use transfer::{Operation, PodReference, Request, Session, WorkDir, freezer, replace_directory};
+use transfer::{Operation, PodReference, Request, Session, WorkDir, freezer, replace_directory, without_hook_output};
 
 use super::quiesce::{Hook, VolumePods};
+use super::transfer_slots::{Slot, TransferSlots};
 use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
 use crate::pods::probes::freezes::PodFreezes;
-use crate::volumes::{VolumeContext, mountinfo};
-
-const MAX_SESSIONS: usize = 8;
+use crate::volumes::{VolumeContext, mountinfo, pvc};
 
 /// The node's state of volume transfers.
 pub(crate) struct Transfers {
     pub(crate) freezes: Arc<PodFreezes>,
-    sessions: Semaphore,
+    slots: TransferSlots,
     /// The directory of the [`Cleanup`] records.
     records: PathBuf,
     /// The records that an earlier process left.
@@ -49,7 +47,7 @@ impl Transfers {
     pub(crate) fn open(root: &Path) -> Transfers {
         let records = root.join("transfers");
         let interrupted = fs::read_dir(&records).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-        Transfers { freezes: Arc::default(), sessions: Semaphore::new(MAX_SESSIONS), records, interrupted }
+        Transfers { freezes: Arc::default(), slots: TransferSlots::default(), records, interrupted }
     }
 
     /// Stores a record durably, and returns its file.
@@ -104,7 +102,8 @@ fn recover(context: &VolumeContext) {
             None => durable::remove_file(file),
         };
         if let Err(error) = done {
-            tracing::warn!(%error, "cannot clean up after an interrupted volume transfer");
+            let message = error.to_string();
+            tracing::warn!(error = %without_hook_output(&message), "cannot clean up after an interrupted volume transfer");
         }
     }
 }
@@ -120,16 +119,17 @@ fn remove_work_dir(dir: &Path) -> io::Result<()> {
 /// Serves one session. It ends when the connection closes.
 pub(crate) async fn serve(context: Arc<VolumeContext>, connection: UnixStream) {
     let served = tokio::task::spawn_blocking(move || -> io::Result<()> {
-        let mut session = Session::new(connection)?;
+        let mut session = Session::new(connection.try_clone()?)?;
         let handled = session.request().and_then(|request| {
-            let handled = Handler { context: &context, request: &request }.run(&mut session);
+            let handled = Handler { context: &context, request: &request }.run(&mut session, connection);
             handled.inspect_err(|error| {
                 let (volume, operation) = (&request.volume, request.operation);
                 // Every move first opens and closes an import, to check that this node accepts it.
                 if error.kind() == io::ErrorKind::ConnectionAborted {
                     tracing::info!(volume, ?operation, "the client closed the volume transfer");
                 } else {
-                    tracing::warn!(volume, ?operation, %error, "volume transfer failed");
+                    let message = error.to_string();
+                    tracing::warn!(volume, ?operation, error = %without_hook_output(&message), "volume transfer failed");
                 }
             })
         });
@@ -149,22 +149,16 @@ struct Handler<'a> {
 }
 
 impl Handler<'_> {
-    fn run(&self, session: &mut Session) -> io::Result<()> {
+    fn run(&self, session: &mut Session, connection: UnixStream) -> io::Result<()> {
         let Handler { context, request } = *self;
-        let busy =
-            |_| io::Error::other(format!("the node already runs {MAX_SESSIONS} volume transfers: try again later"));
-        let _slot = context.transfers.sessions.try_acquire().map_err(busy)?;
+        let backup_of = request.claim.as_ref().filter(|_| request.operation == Operation::Read);
+        let slot = context.transfers.slots.acquire(connection, backup_of.map(|claim| claim.0.as_str()))?;
         check_request(request)?;
         if context.is_offline() || !context.pods.is_synced() {
             return Err(io::Error::other("the node has not listed its pods yet: try again"));
         }
         match request.operation {
-            Operation::Read => {
-                self.wait_for_volume(false)?;
-                self.check_exists()?;
-                let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
-                self.with_work_dir(|work| session.serve_reader(&request.path, work, &mut pods))
-            }
+            Operation::Read => self.read(session, slot),
             Operation::ListPods => session.reply(&self.pods()),
             Operation::Write => {
                 let _lock = self.lock_unused()?;
@@ -192,6 +186,57 @@ impl Handler<'_> {
             }
             Operation::RemoveSource => self.remove_source().and_then(|()| session.reply(&())),
         }
+    }
+
+    fn read(&self, session: &mut Session, slot: Arc<Slot>) -> io::Result<()> {
+        let Handler { context, request } = *self;
+        let (dir, work_parent) = if self.is_static_on_this_node()? {
+            let dir = self.static_dir()?;
+            // The parent of a mount point may be read-only, and allows no reflinks.
+            let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+            let parent = dir.parent().filter(|parent| device(parent) == device(&dir));
+            let parent = parent.unwrap_or(&context.config.root).to_owned();
+            (dir, parent)
+        } else {
+            self.wait_for_volume(false)?;
+            self.check_exists()?;
+            (request.path.clone(), request.path.parent().unwrap_or(&request.path).to_owned())
+        };
+        let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
+        self.with_work_dir_in(&work_parent, |work| {
+            // The backup already reads the next volume while the temporary directory is removed.
+            let _slot = slot;
+            session.serve_reader(&dir, work, &mut pods)
+        })
+    }
+
+    /// Whether the request names a static volume of this node with its path. The informer does not have such volumes.
+    fn is_static_on_this_node(&self) -> io::Result<bool> {
+        let Handler { context, request } = *self;
+        if context.local.volumes.get("", &request.volume).is_some_and(|volume| is_local(&volume)) {
+            return Ok(false);
+        }
+        let api = Api::<PersistentVolume>::all(context.client.clone());
+        let get = async { tokio::time::timeout(LOCK_TIMEOUT, Box::pin(api.get(&request.volume))).await };
+        let failed = |why: &str| io::Error::other(format!("cannot get PersistentVolume {}: {why}", request.volume));
+        let found = Handle::current().block_on(get).map_err(|_| failed("the API server did not respond in time"))?;
+        let volume = found.map_err(|error| failed(&format_error(&error)))?;
+        Ok(maintenance::is_static(&volume)
+            && path(&volume).map(Path::new) == Some(request.path.as_path())
+            && context.own_node().is_some_and(|node| pvc::matches_node_affinity(&volume, &node)))
+    }
+
+    /// The directory that pods get for a static volume. Its path may contain symbolic links.
+    fn static_dir(&self) -> io::Result<PathBuf> {
+        let path = &self.request.path;
+        transfer::ensure_mounted(path)?;
+        let dir = path.canonicalize().map_err(|error| {
+            io::Error::other(format!("cannot open {}: {error}: mount its disk, or create it", path.display()))
+        })?;
+        if self.context.config.root.starts_with(&dir) {
+            return Err(io::Error::other(format!("{} contains rk's data directory", path.display())));
+        }
+        Ok(dir)
     }
 
     fn pods(&self) -> Vec<PodReference> {
@@ -294,11 +339,7 @@ impl Handler<'_> {
         self.request.path.with_file_name(format!("pvc-moving-{}", self.request.volume))
     }
 
-    /// Runs `work` with a temporary directory beside the volume.
-    fn with_work_dir<T>(&self, work: impl FnOnce(&WorkDir) -> io::Result<T>) -> io::Result<T> {
-        self.with_work_dir_in(self.request.path.parent().unwrap_or(&self.request.path), work)
-    }
-
+    /// Runs `work` with a temporary directory in `parent`.
     fn with_work_dir_in<T>(&self, parent: &Path, work: impl FnOnce(&WorkDir) -> io::Result<T>) -> io::Result<T> {
         let path = parent.join(format!(".transfer-{}", random_name()));
         let record = self.context.transfers.record(&Cleanup::Directory(path.clone()))?;
@@ -317,7 +358,7 @@ impl Handler<'_> {
         if target.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
             return Err(refused(LocalVolumeError::NotADirectory(target.to_owned())));
         }
-        let totals = self.with_work_dir(|work| {
+        let totals = self.with_work_dir_in(self.request.path.parent().unwrap_or(&self.request.path), |work| {
             let totals = session.receive_files(work, self.request)?;
             replace_directory(&work.path, target).map(|()| totals)
         })?;
@@ -332,10 +373,7 @@ impl Handler<'_> {
 
     /// Receives files for a static volume. Its previous files are deleted only after all new ones are on its disk.
     fn receive_in_place(&self, session: &mut Session) -> io::Result<()> {
-        let Request { volume, path, .. } = self.request;
-        let dir = path.canonicalize().map_err(|error| {
-            io::Error::other(format!("cannot open {}: {error}: mount its disk, or create it", path.display()))
-        })?;
+        let (volume, dir) = (&self.request.volume, self.static_dir()?);
         // rk sets no quota on a static volume.
         let request = Request { capacity: 0, ..self.request.clone() };
         let totals = self.with_work_dir_in(&dir, |work| {

@@ -1,8 +1,9 @@
 //! Node access to local volumes and their snapshots. The node named in the label holds the data and manages the object.
-//! It may watch these objects and make the changes that `admission::node_restriction` allows. This rule grants nothing
-//! on other nodes' objects.
+//! It may watch these objects and make the changes that `admission::node_restriction` allows. A node may also get a
+//! static `local` volume whose node affinity selects it, so that it can check a backup's request while no pod runs.
 
-use objects::{local_volumes::NODE, snapshots, status::Status};
+use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
+use objects::{local_volumes::NODE, selector::node_requirement_holds, snapshots, status::Status};
 
 use super::Attributes;
 use crate::persistence::cache::WatchCache;
@@ -26,6 +27,28 @@ pub(super) fn is_managed_by_node(
         }
         _ => Ok(false),
     }
+}
+
+/// Whether the named PersistentVolume is a `local` volume with a PVC, and its node affinity selects the node.
+pub(super) fn is_on_node(watch_cache: &WatchCache, node: &str, volume: &str) -> Result<bool, Status> {
+    let (Some(volume), Some(node)) =
+        (watch_cache.kind("persistentvolumes")?.get(volume), watch_cache.kind("nodes")?.get(node))
+    else {
+        return Ok(false);
+    };
+    let spec = volume.typed::<PersistentVolume>()?.spec.filter(|spec| spec.local.is_some() && spec.claim_ref.is_some());
+    let Some(required) = spec.and_then(|spec| spec.node_affinity?.required) else { return Ok(false) };
+    let node: Node = node.typed()?;
+    Ok(required.node_selector_terms.iter().any(|term| term_matches(term, &node)))
+}
+
+/// A term without requirements matches nothing.
+fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
+    let label = |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
+    let field = |key: &str| node.metadata.name.as_deref().filter(|_| key == "metadata.name");
+    let labels = term.match_expressions.iter().flatten().map(|one| node_requirement_holds(one, label(&one.key)));
+    let fields = term.match_fields.iter().flatten().map(|one| node_requirement_holds(one, field(&one.key)));
+    labels.chain(fields).reduce(|all, holds| all && holds).unwrap_or(false)
 }
 
 /// Whether nodes list this resource with a selector on the [`NODE`] label.
