@@ -6,6 +6,7 @@
 //! With the admin kubeconfig, it checks the whole cluster. An agent or witness has no such kubeconfig, and checks itself
 //! with its own certificate ([`own_role`]).
 
+mod backups;
 mod disk;
 mod events;
 mod load_balancers;

@@ -7,7 +7,7 @@ use rk_tests::cluster::Server;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
 use rk_tests::{Cluster, beside_others, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,6 +16,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(180);
 const NEEDS: &[Need] = &[Need::Program("restic"), Need::Program("unshare")];
 const STATUS: [&str; 5] = ["get", "-n", "kube-system", "configmap/rk-backup-status", "-o=jsonpath={.data}"];
+const METRICS: [&str; 2] = ["get", "--raw=/metrics/state"];
 
 /// Fills a volume with files of several types. `outside` points to a file of the host.
 const FILL: &str = "cd /data; mkdir -p dir/empty; head -c 700000 /dev/urandom > dir/random; : > empty; \
@@ -119,6 +120,49 @@ fn restic_restores_everything(repository: &Repository<'_>, volume: &str, directo
     assert!(target.join("cluster/datastore.snapshot").is_file());
 }
 
+/// A static `local` volume is saved through a symbolic link and without a pod. Other volumes are named as not saved.
+fn static_volumes_are_saved_or_named(cluster: &Cluster) {
+    let server = &cluster.server;
+    let repository = Repository { path: server.folder.join("second-repository"), ..Repository::new(server) };
+    let (disk, link) = (server.folder.join("disk"), server.folder.join("link"));
+    fs::create_dir(&disk).expect("create the disk");
+    fs::write(disk.join("file"), "static data").expect("write to the disk");
+    std::os::unix::fs::symlink(&disk, &link).expect("create a link");
+    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["edge"]}]});
+    let volumes = [("saved", "local", &link), ("lost", "local", &disk.join("absent")), ("other", "hostPath", &disk)];
+    for (name, source, path) in volumes {
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
+            "spec": {"capacity": {"storage": "1Mi"}, "accessModes": ["ReadWriteOnce"], source: {"path": path},
+                "claimRef": {"namespace": "shop", "name": name},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
+        cluster.kubectl(|kubectl| kubectl.ok_with(&["create", "-f", "-"], &volume.to_string()));
+    }
+    fails(&mut repository.rk(&["create"]), "1 of 4 volumes are missing. lost on node edge");
+    let dump = ["dump", "--path=/volumes/saved", "latest", "/volumes/saved/file"];
+    assert_eq!(ok(&mut repository.restic(&dump)), "static data");
+
+    until("rk status names each volume", TIMEOUT, || {
+        let status = output(&mut repository.configure(server.rk(&["status", "-o=json"])), None).expect("run rk status");
+        let status = String::from_utf8_lossy(&status.stdout).into_owned();
+        let expected = [
+            "shop/saved (saved): last good backup",
+            "volume shop/lost (lost) was not saved (no backup)",
+            "shop/other (other): not saved, because it is a hostPath volume",
+        ];
+        expected.iter().all(|text| status.contains(text)).then_some(()).ok_or(status)
+    });
+    let metrics = cluster.kubectl(|kubectl| kubectl.ok(&METRICS));
+    let value = |metric: &str, name: &str| {
+        let labels = format!(r#"{{namespace="shop",persistentvolumeclaim="{name}",persistentvolume="{name}"}} "#);
+        let series = format!("rk_backup_volume_{metric}{labels}");
+        metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok())
+    };
+    let times = ["saved", "lost", "other"].map(|name| value("last_success_timestamp_seconds", name));
+    assert!(matches!(times, [Some(1..), Some(0), None]), "{metrics}");
+    assert_eq!([value("failed", "saved"), value("failed", "lost"), value("unsupported", "other")], [0, 1, 1].map(Some));
+    cluster.kubectl(|kubectl| kubectl.ok(&["delete", "pv", "saved", "lost", "other"]));
+}
+
 /// rk and restic respect each other's locks, and the lock of a killed backup does not block the next one.
 fn locks_exclude_pruning(cluster: &Cluster, repository: &Repository<'_>) {
     let mut restic = repository.restic(&["backup", "--quiet", "--stdin"]);
@@ -159,6 +203,7 @@ fn backups_are_readable_by_restic_and_survive_failures() {
     let mut wrong = repository.rk(&["create"]);
     fails(wrong.env_remove("RK_BACKUP_PASSWORD_FILE").env("RK_BACKUP_PASSWORD", "horse"), "wrong password");
     locks_exclude_pruning(&cluster, &repository);
+    static_volumes_are_saved_or_named(&cluster);
 
     let second = ok(&mut repository.rk(&["create"]));
     assert_eq!(second.matches(", 0 B added").count(), 2, "{second}");
@@ -216,12 +261,21 @@ fn scheduled_backups_apply_retention_and_report_failures() {
     assert!((1..=2).contains(&files(&path.join("snapshots")).len()));
     let status = cluster.kubectl(|kubectl| kubectl.ok(&STATUS));
     assert!(["lastSuccessID", "nextDueTime", r#""schedule":"2s""#].iter().all(|key| status.contains(key)), "{status}");
+    let metrics = cluster.kubectl(|kubectl| kubectl.ok(&METRICS));
+    assert!(metrics.contains("\nrk_backup_verification_last_success_timestamp_seconds{"), "{metrics}");
 
     // A repository that disappears, like an unmounted disk, is not created again.
     cluster.server.stop(Signal::SIGTERM);
     fs::rename(&path, path.with_extension("unmounted")).expect("move the repository");
     cluster.server.start();
     cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &STATUS, |status| status.contains("there is no repository")));
+    // A backup to another repository changes neither that nor the reported failure.
+    let other = Repository { path: path.with_extension("usb"), ..Repository::new(&cluster.server) };
+    until("a manual backup runs between the scheduled ones", TIMEOUT, || check(&mut other.rk(&["create"]), None));
+    let failures = || cluster.server.log().matches("there is no repository").count();
+    let before = failures();
+    until("the schedule tries again", TIMEOUT, || (failures() >= before + 2).then_some(()).ok_or("no new failure"));
+    assert!(!path.exists() && cluster.kubectl(|kubectl| kubectl.ok(&STATUS)).contains("lastFailureMessage"));
     cluster.server.stop(Signal::SIGTERM);
     cluster.server.drop_flags("--backup-schedule");
     cluster.server.start();

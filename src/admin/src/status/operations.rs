@@ -1,54 +1,25 @@
 //! Checks backups, upgrades, and local volumes that a restore or move has locked.
 
+use super::backups;
 use super::events::{items, text};
 use super::report::{Check, Finding};
 use crate::requests::{Fetched, Requests};
 use futures::future::join3;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use objects::backup_status;
 use objects::local_volumes::MAINTENANCE;
 use serde_json::Value;
 
 const UPGRADE_PLAN: &str = "/apis/rk.io/v1/upgradeplans/cluster";
-/// The time that a scheduled backup has to finish.
-const OVERDUE_AFTER: SignedDuration = SignedDuration::from_hours(1);
 
 pub(super) async fn checks(api: &Requests) -> Vec<Check> {
     let path = format!("/api/v1/namespaces/{}/configmaps/{}", backup_status::NAMESPACE, backup_status::NAME);
     let (record, plan, volumes) =
         join3(api.optional(&path), api.optional(UPGRADE_PLAN), api.get::<Value>("/api/v1/persistentvolumes")).await;
+    let per_volume = backups::volumes(&record, volumes.as_ref().unwrap_or(&Value::Null));
     let locked = volumes.map(|list| items(&list).filter_map(locked_volume).collect());
-    vec![backup(record, Timestamp::now()), upgrade(plan), Check::of("volume maintenance", locked)]
-}
-
-fn backup(record: Fetched<Option<Value>>, now: Timestamp) -> Check {
-    let mut check = Check::new("backup");
-    let Some(record) = check.read(record) else { return check };
-    let record = record.unwrap_or_default();
-    let value = |key: &str| record["data"][key].as_str();
-    let [success, failure, due] =
-        [backup_status::LAST_SUCCESS_TIME, backup_status::LAST_FAILURE_TIME, backup_status::NEXT_DUE_TIME].map(|key| {
-            let invalid = |_| format!("{key} in the ConfigMap {} is not a valid time", backup_status::NAME);
-            check.read(value(key)?.parse::<Timestamp>().map_err(invalid))
-        });
-    let last = success.map_or_else(
-        || "no complete backup is recorded".to_owned(),
-        |time| format!("the last one finished at {time:.0}"),
-    );
-    if let Some(time) = failure {
-        let why = value(backup_status::LAST_FAILURE_MESSAGE).unwrap_or("the cause is not recorded");
-        let next = "fix that cause, then on a server: rk backup create".to_owned();
-        check.findings.push(Finding::new(format!("the backup failed at {time:.0}: {why}"), next));
-    }
-    if let Some(due) = due.filter(|due| now.duration_since(*due) > OVERDUE_AFTER) {
-        let next = "on a server: rk backup create; journalctl -u rk shows why the schedule did not make one".to_owned();
-        check.findings.push(Finding::new(format!("the backup is overdue: it was due at {due:.0}, and {last}"), next));
-    }
-    check.summary = Some(match due {
-        Some(due) => format!("{last}; the next is due at {due:.0}"),
-        None => format!("{last}; no schedule"),
-    });
-    check
+    let (whole, locked) = (backups::backup(record, Timestamp::now()), Check::of("volume maintenance", locked));
+    std::iter::once(whole).chain(per_volume).chain([upgrade(plan), locked]).collect()
 }
 
 fn upgrade(plan: Fetched<Option<Value>>) -> Check {
@@ -103,23 +74,6 @@ mod tests {
 
     fn problems(check: &Check) -> Vec<&str> {
         check.findings.iter().map(|finding| finding.what.as_str()).collect()
-    }
-
-    #[test]
-    fn a_backup_is_overdue_one_hour_after_its_time() {
-        let check = |data: Value| backup(Ok(Some(json!({"data": data}))), "2026-06-01T12:00:00Z".parse().unwrap());
-        assert!(check(json!({"nextDueTime": "2026-06-01T11:00:00Z"})).findings.is_empty());
-        let overdue = check(json!({"nextDueTime": "2026-06-01T10:59:00Z", "lastSuccessTime": "2026-05-30T03:00:00Z"}));
-        let expected = "the backup is overdue: it was due at 2026-06-01T10:59:00Z, and the last one finished at \
-                        2026-05-30T03:00:00Z";
-        assert_eq!(problems(&overdue), [expected]);
-        let failed = check(json!({"lastFailureTime": "2026-06-01T11:30:00Z", "lastFailureMessage": "wrong password"}));
-        assert_eq!(problems(&failed), ["the backup failed at 2026-06-01T11:30:00Z: wrong password"]);
-        assert_eq!(check(json!({"nextDueTime": "soon"})).gaps.len(), 1);
-        assert_eq!(
-            backup(Ok(None), Timestamp::UNIX_EPOCH).summary.unwrap(),
-            "no complete backup is recorded; no schedule"
-        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::requests::Fetched;
 use host::terminal;
 use serde::Serialize;
+use serde_json::Value;
 use std::fmt::Display;
 
 /// Further findings are only counted.
@@ -33,6 +34,8 @@ pub(super) struct Check {
     pub(super) findings: Vec<Finding>,
     /// Why the check is incomplete.
     pub(super) gaps: Vec<String>,
+    /// The records behind the summary, for the JSON format.
+    pub(super) details: Vec<Value>,
 }
 
 impl Check {
@@ -62,7 +65,8 @@ impl Check {
         let more = reasons.len().saturating_sub(MAX_REASONS);
         reasons.truncate(MAX_REASONS);
         reasons.extend((more > 0).then(|| format!("and {more} more")));
-        Outcome { check: self.name, result, reason: (!reasons.is_empty()).then(|| reasons.join("; ")) }
+        let reason = (!reasons.is_empty()).then(|| reasons.join("; "));
+        Outcome { check: self.name, result, reason, details: self.details.clone() }
     }
 }
 
@@ -91,6 +95,8 @@ struct Outcome {
     /// Why the check is incomplete. A check with a problem can be incomplete too.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    details: Vec<Value>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -2,6 +2,7 @@
 //! work. Rendered from the watch cache on each scrape, one kind at a time: only one kind's text is in memory, and only
 //! the exported fields are decoded.
 
+mod backups;
 mod families;
 mod nodes;
 mod pods;
@@ -71,10 +72,10 @@ fn self_metrics() -> Bytes {
 
 /// The response, rendered as the client reads it.
 pub(crate) fn serve(api: &Arc<Api>) -> Response<Body> {
-    let api = api.clone();
-    let kinds =
-        stream::iter(KINDS).then(move |kind| text(api.clone(), kind)).chain(stream::once(async { Ok(self_metrics()) }));
-    let mut response = Response::new(Body::stream(kinds));
+    let (api, backups) = (api.clone(), stream::once(backups::text(api.clone())));
+    let kinds = stream::iter(KINDS).then(move |kind| text(api.clone(), kind));
+    let mut response =
+        Response::new(Body::stream(kinds.chain(backups).chain(stream::once(async { Ok(self_metrics()) }))));
     response.headers_mut().insert(CONTENT_TYPE, FORMAT);
     response
 }
