@@ -36,7 +36,7 @@ pub fn worker_metrics(text: &str) -> bool {
     }
     assert!(text.is_empty() || text.ends_with('\n'));
     for line in text.lines() {
-        let header = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE "));
+        let header = line.strip_prefix("# ").and_then(|header| header.split_once(' ')).map(|(_, rest)| rest);
         assert!(header.unwrap_or(line).starts_with("rk_ingress_"));
         let quotes = line.replace(r"\\", "").replace("\\\"", "").matches('"').count();
         assert!(header.is_some() || quotes.is_multiple_of(2));
