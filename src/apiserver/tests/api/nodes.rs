@@ -266,6 +266,24 @@ async fn node_requests_certificates_only_for_its_own_pods() {
 }
 
 #[tokio::test]
+async fn node_can_get_only_the_static_local_volumes_that_select_it() {
+    let server = Server::start().await;
+    let (admin, agent, volumes) = (server.admin(), node(&server, "n1"), "/api/v1/persistentvolumes");
+    admin.create("/api/v1/nodes", json!({"metadata": {"name": "n1", "labels": {"host": "n1"}}})).await;
+    for (name, source, host) in [("theirs", "local", "n2"), ("other", "hostPath", "n1"), ("own", "local", "n1")] {
+        let term = json!({"matchExpressions": [{"key": "host", "operator": "In", "values": [host]}]});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, source: {"path": "/v"},
+            "claimRef": {"namespace": "shop", "name": name}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        admin.create(volumes, json!({"metadata": {"name": name}, "spec": spec})).await;
+    }
+    agent.until(&format!("{volumes}/own"), |code, _| code == 200).await;
+    for name in ["theirs", "other"] {
+        assert_forbidden(agent.get(&format!("{volumes}/{name}")).await, "no relationship found");
+    }
+    assert_forbidden(agent.patch(&format!("{volumes}/own"), MERGE, json!({})).await, "can only get individual");
+}
+
+#[tokio::test]
 async fn node_manages_only_its_own_local_volumes() {
     let server = Server::start().await;
     let (admin, agent, volumes) = (server.admin(), node(&server, "n1"), "/api/v1/persistentvolumes");
