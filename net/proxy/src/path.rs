@@ -97,8 +97,9 @@ pub(crate) fn other_readings(path: &str) -> Vec<String> {
     }
     let strip = |path: &str| path.split('/').map(|segment| before(segment, ';')).collect::<Vec<_>>().join("/");
     let (slashed, with_controls) = (decoded.replace('\\', "/"), decode(path, |_| false));
+    let stripped = strip(path);
     let all: [&str; 8] = [
-        &canonical(&strip(path)).into_owned(),
+        &canonical(&stripped),
         &strip(&decoded),
         &strip(&slashed),
         before(&decoded, ';'),

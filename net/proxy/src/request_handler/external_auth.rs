@@ -20,12 +20,13 @@ use crate::body::{self, Body};
 use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use crate::extension::ORIGINAL_METHOD;
 use crate::headers::{self, value};
+use crate::host_ownership::ADMIN_NAMESPACE;
 use crate::in_flight::InFlight;
 use crate::match_budget::{MatchBudget, TooLong};
 use crate::pool::BackendRequest;
 use crate::router::CompiledRoute;
 use crate::serve::ProxyState;
-use crate::table::{ExternalAuthConfig, Options, Protocol};
+use crate::table::{ExternalAuthConfig, Options, Protocol, Route};
 use crate::variables;
 
 /// How much of the auth response body is read, to return it to the client or to reuse the connection.
@@ -141,7 +142,7 @@ impl ProxyState {
         in_flight: &InFlight,
     ) -> Result<AuthGrant, Box<Response<Body>>> {
         let options = &entry.route.options;
-        let build = || build_auth_request(live, auth, &entry.extension.nginx.auth_headers, original);
+        let build = || build_auth_request(live, entry, auth, original);
         let auth_response = match self.matching(in_flight, entry.route.namespace(), build).await.flatten() {
             Ok(question) => {
                 in_flight.hold(head_size(&question.request));
@@ -195,8 +196,8 @@ impl ProxyState {
 
 fn build_auth_request(
     live: &ActiveConfig,
+    protected: &CompiledRoute,
     auth: &ExternalAuthConfig,
-    extra_headers: &[(String, String)],
     original: &RequestInfo<'_>,
 ) -> Result<AuthRequest, ProxyFailure> {
     let mut target = auth_target(auth, original)?;
@@ -204,7 +205,7 @@ fn build_auth_request(
     let request = Request::builder().method(method).uri(target.with_query(&target.path)).body(body::empty());
     let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
-    super::snippets::set_auth_headers(request.headers_mut(), extra_headers, original)?;
+    super::snippets::set_auth_headers(request.headers_mut(), &protected.extension.nginx.auth_headers, original)?;
     let (backend, protocol, beyond) = match &auth.backend {
         Some(backend) => (
             backend.clone(),
@@ -213,7 +214,9 @@ fn build_auth_request(
         ),
         None => {
             let RouteMatch { entry, target_entry, .. } =
-                route_to_service(live, auth, &target, &request, original.visitor).ok_or(ProxyFailure::Missing)?;
+                route_to_service(live, auth, &target, &request, original.visitor)
+                    .filter(|found| !auth.host.contains('$') || may_authorize(&found.entry.route, &protected.route))
+                    .ok_or(ProxyFailure::Missing)?;
             let options = &entry.route.options;
             if let Some(host) = &options.host {
                 target.host = value(host);
@@ -299,6 +302,13 @@ fn route_to_service(
     let is_open =
         options.inquiry.is_none() && options.sign_in.is_none() && refuse(live, &way.entry, &original).is_none();
     (is_open && traefik_checks::refuse(&way.entry.extension.traefik, &original).is_none()).then_some(way)
+}
+
+/// Whether `provider` may decide on the requests of `protected` when the client's text chooses the auth URL's host.
+/// Otherwise, a client could name a host of its own namespace.
+fn may_authorize(provider: &Route, protected: &Route) -> bool {
+    let shares_host = protected.host.is_some() && provider.host == protected.host;
+    shares_host || [protected.namespace(), ADMIN_NAMESPACE].contains(&provider.namespace())
 }
 
 /// Whether the client is redirected to the sign-in URL.
@@ -480,6 +490,23 @@ mod tests {
         proxy.set(table);
         assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 200"));
         assert!(exchange(&listener, &from("dora")).await.starts_with("HTTP/1.1 401"));
+    }
+
+    #[tokio::test]
+    async fn the_client_cannot_choose_another_tenants_auth_service() {
+        for (host, owner, status) in [
+            ("$http_x_site", "shop/auth", "200"),
+            ("$http_x_site", "kube-system/auth", "200"),
+            ("$http_x_site", "other/auth", "500"),
+            ("login.example", "other/auth", "200"),
+        ] {
+            let mut table = table_with_auth(inquiry(None, host)).await;
+            let (owner, host, backend) = (owner.to_owned(), Some("login.example".to_owned()), "authn".to_owned());
+            table.routes.push(Route { owner, host, backend, options: Arc::default(), ..table.routes[0].clone() });
+            let (_proxy, listener) = proxy(table).await;
+            let response = exchange(&listener, &from("anna").replace("X-User: root", "X-Site: login.example")).await;
+            assert_eq!(&response[9..12], status, "{response}");
+        }
     }
 
     #[tokio::test]
