@@ -40,11 +40,16 @@ impl HostOwners {
 }
 
 /// Whether a route may use a host with these owners. `namespaces` are those of the route and of its Gateway.
-pub(crate) fn allow<'n>(owners: &[String], mut namespaces: impl Iterator<Item = &'n str>) -> bool {
-    let is_owner = |namespace: &str| owners.iter().any(|owner| owner == namespace);
+pub(crate) fn allow<'n>(owners: &[impl AsRef<str>], mut namespaces: impl Iterator<Item = &'n str>) -> bool {
+    let is_owner = |namespace: &str| owners.iter().any(|owner| owner.as_ref() == namespace);
     owners.is_empty()
         || namespaces.next().is_some_and(is_owner)
-        || (!is_owner(ROUTE_NAMESPACES_ONLY) && namespaces.any(is_owner))
+        || (includes_gateway_routes(owners) && namespaces.any(is_owner))
+}
+
+/// Whether the owners allow all routes of their Gateways.
+pub(crate) fn includes_gateway_routes(owners: &[impl AsRef<str>]) -> bool {
+    owners.iter().all(|owner| owner.as_ref() != ROUTE_NAMESPACES_ONLY)
 }
 
 #[cfg(test)]

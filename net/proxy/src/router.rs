@@ -9,15 +9,17 @@
 
 pub(crate) mod blocking;
 mod exclusions;
+mod route_list;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use self::exclusions::Exclusions;
+use self::route_list::RouteList;
 use super::expansion::Expansion;
 use super::extension::Extension;
-use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
+use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, ROUTE_NAMESPACES_ONLY};
 use super::match_budget::{self, MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
 use super::path_rewrite::{CompiledStep, RewrittenPath};
@@ -59,12 +61,12 @@ type Canaries = Arc<[Arc<CompiledRoute>]>;
 
 #[derive(Default)]
 pub(crate) struct Router {
-    /// By host. The keys of `wild` omit the leading `*.`.
-    named: HashMap<String, Vec<Arc<CompiledRoute>>>,
-    wildcard: HashMap<String, Vec<Arc<CompiledRoute>>>,
+    named: HashMap<String, RouteList>,
+    /// By domain, for `*.` hosts.
+    wildcard: HashMap<String, RouteList>,
     /// By domain, for `**.` hosts.
-    deep_wildcard: HashMap<String, Vec<Arc<CompiledRoute>>>,
-    any: Vec<Arc<CompiledRoute>>,
+    deep_wildcard: HashMap<String, RouteList>,
+    any: RouteList,
     regex_cache: RegexCache,
     pub(crate) host_owners: HostOwners,
 }
@@ -152,7 +154,6 @@ impl CompiledRoute {
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
         let path = request.path;
-        work.charge(0, ROUTE_WEIGHT)?;
         let prefix = self.extension.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_deref());
         let fits = match (prefix, &self.route.path) {
             (Some(prefix), _) => path.starts_with(prefix),
@@ -317,13 +318,13 @@ impl Router {
             if taken.insert((place, route.options.extension().traefik.rule)) {
                 let own = CanaryKey::narrow(&route).into_iter().chain([CanaryKey::wide(&route)]);
                 let own = own.filter_map(|family| families.get(&family).cloned()).collect();
-                let place = router.routes_for_host(route.host.as_deref());
-                place.extend(CompiledRoute::new(route, own, &compiler).map(Arc::new));
+                let list = router.routes_for_host(route.host.as_deref());
+                CompiledRoute::new(route, own, &compiler).into_iter().for_each(|entry| list.push(entry));
             }
         }
         let hosts = [&mut router.named, &mut router.wildcard, &mut router.deep_wildcard];
         for list in hosts.into_iter().flat_map(|hosts| hosts.values_mut()).chain([&mut router.any]) {
-            list.sort_by_key(|entry| entry.rank());
+            list.finish();
         }
         router.regex_cache = compiler.into_cache();
         router
@@ -334,7 +335,7 @@ impl Router {
         Self { host_owners, ..self }
     }
 
-    fn routes_for_host(&mut self, host: Option<&str>) -> &mut Vec<Arc<CompiledRoute>> {
+    fn routes_for_host(&mut self, host: Option<&str>) -> &mut RouteList {
         let Some(host) = host else { return &mut self.any };
         let (hosts, name) = match (host.strip_prefix("**."), host.strip_prefix("*.")) {
             (Some(domain), _) => (&mut self.deep_wildcard, domain),
@@ -355,20 +356,22 @@ impl Router {
     ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
         let holders = self.host_owners.owners(request.host);
         // Lazy, because a route of the host itself usually matches.
-        let entries = || {
+        let lists = || {
             let domains = std::iter::successors(path::parent_domain(request.host), |rest| path::parent_domain(rest));
             let wildcards = domains.enumerate().flat_map(|(depth, domain)| {
                 // `*.` matches exactly one label.
                 [if depth == 0 { self.wildcard.get(domain) } else { None }, self.deep_wildcard.get(domain)]
             });
             let named = std::iter::once_with(|| self.named.get(request.host));
-            named.chain(wildcards).flatten().chain([&self.any]).flatten()
+            named.chain(wildcards).flatten().chain([&self.any])
         };
-        let own = entries().filter(|entry| allow(holders, entry.route.namespaces()));
-        let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
+        let own = lists().flat_map(|list| list.allowed_by(holders));
+        let last = (!holders.is_empty()).then(lists).into_iter().flatten();
+        let last = last.flat_map(|list| list.allowed_by(&[ADMIN_NAMESPACE, ROUTE_NAMESPACES_ONLY]));
         let mut best: Option<&Arc<CompiledRoute>> = None;
         for entry in own.chain(last) {
             let attribute = |_: &TooLong| match_budget::attribute_to(entry.route.namespace());
+            work.charge(0, ROUTE_WEIGHT).inspect_err(attribute)?;
             if best.is_none_or(|best| entry.outranks(best)) && entry.matches(request, work).inspect_err(attribute)? {
                 best = Some(entry);
                 if entry.priority().is_none() {
@@ -707,7 +710,8 @@ mod tests {
             Route { conditions: Conditions { headers, ..Conditions::default() }, ..route("a", prefix("/"), "main") }
         };
         let router = Router::new(vec![canary; 2 * MAX_CANARIES].into_iter().chain((0..2).map(by)).collect());
-        let [one, other] = router.named["a"].as_slice() else { panic!("two routes") };
+        let routes: Vec<_> = router.named["a"].allowed_by::<&str>(&[]).collect();
+        let [one, other] = routes[..] else { panic!("two routes") };
         assert!(Arc::ptr_eq(&one.canaries[0], &other.canaries[0]));
         assert_eq!(one.canaries[0].len(), MAX_CANARIES);
     }

@@ -456,6 +456,15 @@ pub struct ExternalAuthConfig {
     pub speaks: bool,
 }
 
+impl ExternalAuthConfig {
+    /// The host, and the start of the path: in `http://auth$request_uri`, the variable belongs to the path.
+    #[doc(hidden)]
+    pub fn split_host(&self) -> (&str, &str) {
+        let start = ["$request_uri", "${request_uri}"].iter().filter_map(|name| self.host.find(name)).min();
+        self.host.split_at(start.unwrap_or(self.host.len()))
+    }
+}
+
 /// Cookie-based session affinity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Affinity {

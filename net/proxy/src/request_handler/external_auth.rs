@@ -215,7 +215,9 @@ fn build_auth_request(
         None => {
             let RouteMatch { entry, target_entry, .. } =
                 route_to_service(live, auth, &target, &request, original.visitor)
-                    .filter(|found| !auth.host.contains('$') || may_authorize(&found.entry.route, &protected.route))
+                    .filter(|found| {
+                        !auth.split_host().0.contains('$') || may_authorize(&found.entry.route, &protected.route)
+                    })
                     .ok_or(ProxyFailure::Missing)?;
             let options = &entry.route.options;
             if let Some(host) = &options.host {
@@ -236,9 +238,7 @@ fn build_auth_request(
 /// Expands the host and the target of the auth URL separately, so that the client's text stays in the part that has its
 /// variable.
 fn auth_target(auth: &ExternalAuthConfig, original: &RequestInfo<'_>) -> Result<RequestTarget, ProxyFailure> {
-    // In `http://auth$request_uri`, the variable starts the path.
-    let start = ["$request_uri", "${request_uri}"].iter().filter_map(|name| auth.host.find(name)).min();
-    let (host, start) = auth.host.split_at(start.unwrap_or(auth.host.len()));
+    let (host, start) = auth.split_host();
     let rest = if !start.is_empty() && auth.target == "/" { "" } else { &auth.target };
     let host = Some(variables::fill(host, original)?).filter(|host| !host.is_empty());
     let target = variables::fill_target(&[start, rest].concat(), original)?;
@@ -499,12 +499,15 @@ mod tests {
             ("$http_x_site", "kube-system/auth", "200"),
             ("$http_x_site", "other/auth", "500"),
             ("login.example", "other/auth", "200"),
+            ("login.example$request_uri", "other/auth", "200"),
         ] {
-            let mut table = table_with_auth(inquiry(None, host)).await;
+            let target = if host.ends_with("$request_uri") { "/" } else { "/auth" }.to_owned();
+            let mut table = table_with_auth(ExternalAuthConfig { target, ..inquiry(None, host) }).await;
             let (owner, host, backend) = (owner.to_owned(), Some("login.example".to_owned()), "authn".to_owned());
             table.routes.push(Route { owner, host, backend, options: Arc::default(), ..table.routes[0].clone() });
             let (_proxy, listener) = proxy(table).await;
-            let response = exchange(&listener, &from("anna").replace("X-User: root", "X-Site: login.example")).await;
+            let request = from("anna").replace("X-User: root", "X-Site: login.example").replace("/a?b=1", "/auth");
+            let response = exchange(&listener, &request).await;
             assert_eq!(&response[9..12], status, "{response}");
         }
     }

@@ -424,11 +424,9 @@ mod tests {
     #[tokio::test]
     async fn all_reroutes_share_one_budget() {
         let mut table = table(&[CLOSED], Protocol::Http, rewriting("(.*)", "$1", RewriteFlag::Last));
-        // Each lookup costs at least an eighth of the budget.
-        for at in 0..8 {
-            let path = PathRule::Pattern(format!("/{at}(?:a{{30}}){{20}}"));
-            table.routes.push(Route { path, ..table.routes[0].clone() });
-        }
+        // One lookup fits the budget, but ten do not.
+        let path = PathRule::Pattern("/[0-9](?:a{30}){20}".to_owned());
+        table.routes.push(Route { path, ..table.routes[0].clone() });
         let (_proxy, listener) = proxy(table).await;
         let answer = exchange(&listener, &get(&format!("/{}", "b".repeat(1024)))).await;
         assert!(answer.starts_with("HTTP/1.1 414"), "{answer}");
