@@ -44,6 +44,15 @@ const UNRECORDED: u64 = u64::MAX;
 /// The limit on a host's length, because ownership is checked for each of its parent domains.
 pub(super) const MAX_HOST_LENGTH: usize = 253;
 
+/// The limit on the [cost](host_cost) of a namespace's hosts, which is about 150,000 ordinary ones. A route's hosts count
+/// for each of its listeners.
+const MAX_CLAIM_COST: usize = 4 << 20;
+
+/// The work of deciding who owns a host. Each of its parent domains is looked up.
+fn host_cost(host: &str) -> usize {
+    16 + host.len() * host.split('.').count() / 8
+}
+
 #[derive(Default)]
 pub struct Hosts {
     records: HostRecords,
@@ -61,6 +70,10 @@ pub struct Hosts {
     gateway_namespaces: BTreeSet<String>,
     /// The namespaces that route each host through a Gateway.
     route_claims: BTreeMap<String, BTreeMap<RouteClaim, UseOrder>>,
+    /// False until a release that records routes has done so.
+    has_route_records: bool,
+    /// The cost of each namespace's hosts.
+    costs: BTreeMap<String, usize>,
     /// What the hosts of authentication URLs stand for, by namespace and host. The compilation adds them.
     auth_providers: Mutex<BTreeMap<(String, String), String>>,
 }
@@ -226,6 +239,9 @@ impl Hosts {
     ) {
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         for host in hosts.filter(|host| !host.is_empty()).map(|host| host.to_ascii_lowercase()) {
+            if !self.charge(namespace, host_cost(&host)) {
+                return;
+            }
             let order = self.add_use(&host, meta);
             if usage == Usage::Serves {
                 self.claim_from_own_listeners(&host, meta);
@@ -236,6 +252,17 @@ impl Hosts {
                 self.owners.insert(host, owner);
             }
         }
+    }
+
+    /// Returns whether the namespace is still within its limit.
+    fn charge(&mut self, namespace: &str, cost: usize) -> bool {
+        *self.costs.entry(namespace.to_owned()).or_default() += cost;
+        !self.is_over_limit(namespace)
+    }
+
+    /// Whether the namespace names too many hosts. Its routes are then refused.
+    pub(crate) fn is_over_limit(&self, namespace: &str) -> bool {
+        self.costs.get(namespace).is_some_and(|cost| *cost > MAX_CLAIM_COST)
     }
 
     /// The namespace that an administrator has assigned the host, or a domain above it, to.
@@ -317,11 +344,20 @@ impl Hosts {
     pub(super) fn table_entries(&self, budgets: &Budgets) -> TableEntries {
         let mut pieces = TableEntries::new();
         let hosts: BTreeSet<&String> = self.owners.keys().chain(self.route_claims.keys()).chain(&self.shared).collect();
-        for host in hosts.into_iter().filter(|_| !self.shared.contains("*")) {
-            let namespaces = self.namespaces_of(host);
-            if namespaces.first().is_none_or(|first| budgets.try_reserve(first, &(host, &namespaces), 0)) {
-                pieces.extend([host_owner_entry(host, &namespaces)]);
+        let hosts = hosts.into_iter().filter(|_| !self.shared.contains("*"));
+        let all: BTreeMap<&str, Vec<String>> = hosts.map(|host| (host.as_str(), self.namespaces_of(host))).collect();
+        for (host, namespaces) in &all {
+            // Nodes fall back to the nearest wildcard. So the refused hosts below it do not fill its owner's budget.
+            let mut domains = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
+            let inherited = domains.find_map(|domain| all.get(domain.as_str()).filter(|_| domain != *host));
+            if inherited != Some(namespaces)
+                && namespaces.first().is_none_or(|first| budgets.try_reserve(first, &(host, namespaces), 0))
+            {
+                pieces.extend([host_owner_entry(host, namespaces)]);
             }
+        }
+        for namespace in self.costs.keys().filter(|namespace| self.is_over_limit(namespace)) {
+            budgets.exhaust(namespace);
         }
         pieces
     }

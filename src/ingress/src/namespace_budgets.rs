@@ -74,7 +74,7 @@ impl Budget<'_> {
             return Ok(());
         }
         Err(format!(
-            "namespace {} uses too many or too large rules, regular expressions, Middlewares and Secrets",
+            "namespace {} uses too many or too large hosts, rules, regular expressions, Middlewares and Secrets",
             self.namespace
         ))
     }
@@ -126,6 +126,12 @@ impl Budgets {
 
     pub(super) fn for_namespace<'a>(&'a self, namespace: &'a str) -> Budget<'a> {
         Budget { all: self, namespace, checks_patterns: true }
+    }
+
+    /// Refuses everything else that the namespace has.
+    pub(super) fn exhaust(&self, namespace: &str) {
+        self.filled.borrow_mut().insert(namespace.to_owned(), MAX_TABLE_BYTES);
+        self.for_namespace(namespace).spend(MAX_WORK);
     }
 
     /// The compiled size of a route's patterns. Each is compiled once, even if all routes of an object share it, but is

@@ -9,6 +9,8 @@ use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
 const ADMIN_NAMESPACE: &str = "kube-system";
 /// The recorded provider of a name that stands for a Service. No namespace can have this name.
 const SERVICE: &str = "(Service)";
+/// The recorded provider of a name that stood for both a Service and another tenant's host at its first use.
+const AMBIGUOUS: &str = "(ambiguous)";
 const USE_SERVICE_URL: &str = "use a Service URL, such as http://NAME.NAMESPACE.svc.cluster.local:PORT/PATH";
 
 /// The namespace and name of a Service.
@@ -49,7 +51,7 @@ impl Compiler<'_> {
 
     /// The Service of the URL, or `None` if the request goes through the proxy's routes.
     fn auth_service(&self, auth: &ExternalAuthService, from: Referrer<'_>) -> Result<Option<ServiceName>, String> {
-        let (hosts, home, host) = (self.inputs.hosts, from.2, auth.external_auth.host.to_ascii_lowercase());
+        let (hosts, home, host) = (self.inputs.hosts, from.2, auth.external_auth.split_host().0.to_ascii_lowercase());
         // The proxy checks a host with variables for each request.
         if auth.service.is_some() || host.contains('$') {
             return Ok(auth.service.clone());
@@ -60,15 +62,31 @@ impl Compiler<'_> {
         });
         if let Some((namespace, name)) = short_service_name(&host, home) {
             let exists = (self.inputs.service)(&namespace, &name).is_some();
-            // The proxy's routes are only used on ports 80 and 443.
-            let is_meant = exists
-                || !matches!(auth.port, 80 | 443)
-                || permit(self.inputs.grants, from, ("", "Service", &namespace, &name));
-            if (exists && namespace == home) || (!is_trusted && recorded.map_or(is_meant, |one| one == SERVICE)) {
+            let is_permitted =
+                (auth.is_global && exists) || permit(self.inputs.grants, from, ("", "Service", &namespace, &name));
+            let is_service = match recorded {
+                _ if exists && namespace == home => true,
+                _ if is_trusted => false,
+                // The proxy's routes are only used on ports 80 and 443.
+                _ if !matches!(auth.port, 80 | 443) => return Ok(Some((namespace, name))),
+                Some(provider) => provider == SERVICE,
+                None => namespace == home || (serving.is_none() && (exists || is_permitted)),
+            };
+            if is_service {
                 if exists || recorded.is_some() {
                     hosts.record_auth_provider(home, &host, SERVICE);
                 }
                 return Ok(Some((namespace, name)));
+            }
+            // A Service may be created after the Ingress, so a host that was alone at first proves nothing. But a Service
+            // is not reached with HTTPS under such a name.
+            let has_both = is_permitted && (recorded.is_none() || auth.port == 80);
+            if !is_trusted && (has_both || recorded == Some(AMBIGUOUS)) {
+                hosts.record_auth_provider(home, &host, AMBIGUOUS);
+                return Err(format!(
+                    "{host:?} can be a Service of namespace {namespace} or another namespace's host: an administrator \
+                     can choose the host with the IngressClass annotation rk.io/host-owners, or you can {USE_SERVICE_URL}"
+                ));
             }
         }
         let is_replaceable = is_trusted || hosts.is_shared(&host);
@@ -122,18 +140,39 @@ mod tests {
 
     #[test]
     fn host_of_another_namespace_never_replaces_a_service() {
-        for is_claimed_first in [false, true] {
+        let mut cluster = Cluster::without_shared_hosts();
+        add_service(&mut cluster);
+        assert_eq!(provider(&protect(&mut cluster, "http://web.auth/")), "Service");
+        assert_eq!(provider(&cluster.route("Ingress", "thief", "", &["web.auth"])), "Service");
+        cluster.delete("Service", "auth");
+        assert_eq!(provider(&cluster.delete("ReferenceGrant", "auth")), "denied");
+        assert_eq!(provider(&add_service(&mut cluster)), "Service");
+    }
+
+    #[test]
+    fn name_with_two_meanings_is_denied_until_an_administrator_chooses() {
+        for is_service_first in [false, true] {
             let mut cluster = Cluster::without_shared_hosts();
-            if is_claimed_first {
-                cluster.route("Ingress", "thief", "", &["web.auth"]);
+            cluster.route("Ingress", "sso", "", &["web.auth"]);
+            if is_service_first {
+                add_service(&mut cluster);
             }
-            add_service(&mut cluster);
-            assert_eq!(provider(&protect(&mut cluster, "http://web.auth/")), "Service");
-            assert_eq!(provider(&cluster.route("Ingress", "thief", "", &["web.auth"])), "Service");
+            protect(&mut cluster, "http://web.auth/");
+            assert_eq!(provider(&add_service(&mut cluster)), "denied");
             cluster.delete("Service", "auth");
             assert_eq!(provider(&cluster.delete("ReferenceGrant", "auth")), "denied");
-            assert_eq!(provider(&add_service(&mut cluster)), "Service");
+            cluster.assigned = "web.auth=sso".to_owned();
+            assert_eq!(provider(&add_service(&mut cluster)), "host");
         }
+    }
+
+    #[test]
+    fn service_without_a_grant_does_not_hide_a_host() {
+        let mut cluster = Cluster::without_shared_hosts();
+        cluster.write("Service", "auth", json!({"ports": [{"port": 443}]}));
+        cluster.route("Ingress", "sso", "", &["web.auth"]);
+        assert_eq!(provider(&protect(&mut cluster, "https://web.auth$request_uri")), "host");
+        assert_eq!(provider(&cluster.delete("Ingress", "sso")), "denied");
     }
 
     #[test]

@@ -346,7 +346,7 @@ mod tests {
         let made = compiled_beside(&[], &[], &Traefik::new(vec![object("web", greedy)], &[long], &[]));
         assert_eq!(
             reasons(&made),
-            [("web", "NotServed"), ("web", "TooLarge")],
+            [("web", "NotServed"), ("web", "TooLarge"), ("web", "TooLarge")],
             "each Service has a copy of the options"
         );
 

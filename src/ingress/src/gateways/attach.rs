@@ -21,6 +21,7 @@ use super::{
 use crate::compile::CompileInputs;
 use crate::hosts::Hosts;
 use crate::hosts::precedence::by_precedence;
+use crate::namespace_budgets::TOO_LARGE;
 use crate::table_delta::{TableEntries, TableEntry};
 
 /// A listener address and host on which a route is served.
@@ -232,6 +233,9 @@ impl Gateways {
         places: &mut AttachmentPoints,
         attachments: &mut Attachments,
     ) -> Option<&'static str> {
+        if taken.is_over_limit(route_view.meta.namespace.as_deref().unwrap_or_default()) {
+            return Some(TOO_LARGE);
+        }
         let is_named = |door: &ResolvedListener<'_>| {
             parent.section_name.as_ref().is_none_or(|name| *name == door.listener.name)
                 && parent.port.is_none_or(|port| port == door.listener.port)
@@ -338,6 +342,7 @@ fn more_specific_hosts(door: &ResolvedListener<'_>, doors: &[(usize, &ResolvedLi
 fn explain(reason: &str) -> &'static str {
     match reason {
         HOST_TAKEN => HOST_TAKEN_MESSAGE,
+        TOO_LARGE => "the namespace has too many combinations of host names and listeners",
         HOSTNAME_CONFLICT => HOSTNAME_CONFLICT_MESSAGE,
         _ => "",
     }

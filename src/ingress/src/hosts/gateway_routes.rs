@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::{Listener, Reference};
 
-use super::{ANY_HOST, HostOwner, Hosts, UNRECORDED, Usage, UseOrder, listener_port};
+use super::{ANY_HOST, HostOwner, Hosts, UNRECORDED, Usage, host_cost, listener_port};
 use crate::gateways::{Gateways, ListenerSetView, RouteView};
 
-/// The prefix of the name that records when a namespace first routed a host, as opposed to listening for it.
+/// The prefix of the name that records when a namespace first routed a host, as opposed to listening for it. It
+/// continues with `GATEWAY_NAMESPACE/HOST`, so that a refused use elsewhere gives no place in a shared Gateway's queue.
 const ROUTED: &str = ":route/";
 
 /// A namespace that routes a host through a Gateway.
@@ -58,6 +59,7 @@ type Listeners<'a> = BTreeMap<(&'a str, &'a str), Vec<&'a Listener>>;
 impl Hosts {
     /// Call this before other objects claim hosts, because it finds the namespaces that have listeners.
     pub(super) fn claim_gateway_hosts(&mut self, gateways: &Gateways) {
+        self.has_route_records = self.records.has_prefix(ROUTED);
         let own = gateways.own();
         let sets = gateways.sets(&own);
         let of_sets = sets.iter().filter(|set| set.is_allowed);
@@ -84,16 +86,21 @@ impl Hosts {
             let gateway = parent.namespace.as_deref().unwrap_or(home);
             let Some(all) = listeners.get(&(gateway, parent.name.as_str())) else { continue };
             through.insert(gateway.to_owned());
+            if !self.charge(home, all.len() * (1 + route.hosts.len())) {
+                return;
+            }
             for listener in all.iter().filter(|listener| routes_by_host(listener, parent)) {
                 if route.hosts.is_empty() && listener.hostname.as_ref().is_none_or(String::is_empty) {
                     // The Gateway's namespace counts. See `RouteView::precedence`.
                     self.add_use(ANY_HOST, &ObjectMeta { namespace: Some(gateway.to_owned()), ..route.meta.clone() });
                 }
-                if gateway == home && !route.has_backends() {
-                    continue;
-                }
                 for host in gateways.hosts_through(route, listener, gateway) {
-                    self.add_route_claim(&host, route.meta, gateway, ClaimKind::new(route, listener, &host));
+                    if !self.charge(home, host_cost(&host) + all.len()) {
+                        return;
+                    }
+                    if gateway != home || route.has_backends() {
+                        self.add_route_claim(&host, route.meta, gateway, ClaimKind::new(route, listener, &host));
+                    }
                 }
             }
         }
@@ -116,10 +123,15 @@ impl Hosts {
         if self.is_shared(host) {
             return;
         }
-        let (namespace, name) = (meta.namespace.clone().unwrap_or_default(), format!("{ROUTED}{host}"));
-        // For the Gateway's namespace, the host's own record may be that of a listener.
-        let named = (namespace != gateway).then(|| self.position(&namespace, host));
-        let position = named.into_iter().chain(self.records.position(&namespace, &name)).min();
+        let (namespace, record) =
+            (meta.namespace.clone().unwrap_or_default(), |host: &str| format!("{ROUTED}{gateway}/{host}"));
+        let (name, names) = (record(host), self.deciding_names(host));
+        let position = if self.has_route_records || namespace == gateway {
+            names.iter().filter_map(|name| self.records.position(&namespace, &record(name))).min()
+        } else {
+            // Earlier releases recorded only the host. For the Gateway's namespace, that may be a listener's record.
+            Some(self.position(&namespace, host))
+        };
         let order = self.add_use_at(position.unwrap_or(UNRECORDED), &name, meta);
         let claim = RouteClaim { gateway: gateway.to_owned(), namespace, kind };
         let known = self.route_claims.entry(host.to_owned()).or_default().entry(claim).or_insert_with(|| order.clone());
@@ -131,17 +143,18 @@ impl Hosts {
     /// The namespaces that may route the host through the owner's Gateways, earliest first.
     pub(super) fn route_namespaces(&self, host: &str, owner: &HostOwner) -> Vec<&str> {
         let names = self.deciding_names(host);
-        let claims = names.iter().filter_map(|name| self.route_claims.get(name)).flatten();
-        let mut claims: Vec<(&RouteClaim, &UseOrder)> =
-            claims.filter(|(one, _)| owner.includes(&one.gateway)).collect();
-        claims.sort_by_key(|(_, order)| *order);
-        let first = claims.iter().position(|(claim, _)| claim.kind != ClaimKind::Fallback);
-        let is_allowed = |at: usize, claim: &RouteClaim| {
-            claim.kind == ClaimKind::Selected
-                || (owner.usage == Usage::Listens && first.is_none_or(|first| first == at))
+        let through_owner = |name| {
+            let claims = self.route_claims.get(name).into_iter().flatten();
+            claims.filter(|(claim, _)| owner.includes(&claim.gateway))
         };
-        let allowed = claims.into_iter().enumerate().filter(|(at, (claim, _))| is_allowed(*at, claim));
-        allowed.map(|(_, (claim, _))| claim.namespace.as_str()).collect()
+        // The first claim of each name competes, but a fallback gives way to a more specific name.
+        let firsts = names.iter().filter_map(|name| through_owner(name).min_by_key(|(_, order)| *order)).enumerate();
+        let firsts = firsts.filter(|(at, (claim, _))| *at == 0 || claim.kind != ClaimKind::Fallback);
+        let first = firsts.map(|(_, first)| first).min_by_key(|(_, order)| *order);
+        let selected = names.iter().flat_map(through_owner).filter(|(claim, _)| claim.kind == ClaimKind::Selected);
+        let mut allowed: Vec<_> = selected.chain(first.filter(|_| owner.usage == Usage::Listens)).collect();
+        allowed.sort_by_key(|(_, order)| *order);
+        allowed.into_iter().map(|(claim, _)| claim.namespace.as_str()).collect()
     }
 
     /// Whether a route in `namespace` may serve the host through a Gateway in namespace `gateway`.
@@ -228,6 +241,43 @@ mod tests {
         assert_eq!((routed(&table, "**.x"), routed(&table, "shop.x")), (vec!["a"], vec!["b"]));
         assert_eq!(table.hosts["*.x"], ["a", "infra", ROUTE_NAMESPACES_ONLY]);
         assert_eq!(table.hosts["shop.x"], ["b", "infra", ROUTE_NAMESPACES_ONLY]);
+    }
+
+    #[test]
+    fn first_route_without_hostnames_keeps_a_wildcard_listener() {
+        for hosts in [&[][..], &["*.x"]] {
+            let mut cluster = cluster(Some("*.x"), &all());
+            cluster.route("HTTPRoute", "b", "infra", &[]);
+            assert_eq!(routed(&cluster.route("HTTPRoute", "a", "infra", hosts), "**.x"), ["b"], "{hosts:?}");
+            assert_eq!(routed(&cluster.route("HTTPRoute", "c", "infra", &["shop.x"]), "shop.x"), ["c"], "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn refused_use_of_a_host_gives_no_precedence() {
+        let mut cluster = cluster(Some("*.x"), &all());
+        let listener = json!({"name": "http", "port": 80, "protocol": "HTTP"});
+        cluster.write("Gateway", "a", json!({"gatewayClassName": "rk", "listeners": [listener]}));
+        cluster.write("Ingress", "a", json!({"rules": [{"host": "*.x"}]}));
+        cluster.route("HTTPRoute", "b", "infra", &["shop.x"]);
+        assert_eq!(routed(&cluster.route("HTTPRoute", "a", "infra", &["shop.x"]), "shop.x"), ["b"]);
+    }
+
+    #[test]
+    fn refused_hosts_take_no_space_of_their_owner() {
+        let mut cluster = cluster(Some("*.x"), &all());
+        let table = cluster.route("Ingress", "a", "", &["one.x", "two.one.x"]);
+        assert_eq!(table.hosts.keys().filter(|host| host.ends_with(".x")).collect::<Vec<_>>(), ["*.x"]);
+    }
+
+    #[test]
+    fn namespace_with_too_many_hosts_is_refused_alone() {
+        let mut cluster = cluster(None, &all());
+        cluster.route("HTTPRoute", "b", "infra", &["shop.x"]);
+        cluster.route("Ingress", "a", "", &["own.x"]);
+        let hosts: Vec<String> = (0..2000).map(|at| format!("{}{at}", "a.".repeat(120))).collect();
+        let table = cluster.route("HTTPRoute", "a", "infra", &hosts.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!(table.routes.iter().map(|route| route.owner.as_str()).collect::<Vec<_>>(), ["b/web"]);
     }
 
     #[test]

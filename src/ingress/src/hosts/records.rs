@@ -64,6 +64,11 @@ impl HostRecords {
         self.by_namespace.get(namespace)?.get(name).copied().filter(|position| *position <= self.committed)
     }
 
+    /// Whether any namespace has a committed name that starts with `prefix`.
+    pub(super) fn has_prefix(&self, prefix: &str) -> bool {
+        self.by_namespace.keys().any(|namespace| self.suffix(namespace, prefix).is_some())
+    }
+
     /// The rest of the namespace's first committed name that starts with `prefix`.
     pub(super) fn suffix(&self, namespace: &str, prefix: &str) -> Option<&str> {
         let (name, position) = self.by_namespace.get(namespace)?.range(prefix.to_owned()..).next()?;
