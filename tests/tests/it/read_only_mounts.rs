@@ -20,7 +20,7 @@ const POD: &str = r#"
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: NAME}
+metadata: {name: mounts}
 spec:
   hostUsers: HOST_USERS
   terminationGracePeriodSeconds: 0
@@ -72,18 +72,15 @@ done
 for path in /sys/firmware/* /proc/acpi/* /proc/asound/* /proc/scsi/*; do [ ! -e "$path" ] || echo "$path is not masked"; done
 "#;
 
-/// Runs the probe in a pod with the host's users, and in one with a user namespace.
-pub(crate) fn probe(kubectl: &Kubectl<'_>) {
-    let pods = [("mounts", "true"), ("mounts-userns", "false")];
-    let manifests = pods.map(|(name, host_users)| POD.replace("NAME", name).replace("HOST_USERS", host_users));
-    kubectl.ok_with(&["apply", "-f", "-"], &format!("{OBJECTS}{}", manifests.concat()));
-    for (name, _) in pods {
-        kubectl.ok(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=300s"]);
-        // The writable volume shows that the probe can fail.
-        let expected = format!("/writable is not read-only: \n{}\n", 64 << 20);
-        assert_eq!(kubectl.ok(&["exec", name, "--", "sh", "-c", PROBE]), expected, "{name}");
-    }
-    kubectl.ok(&["delete", "pod", "mounts", "mounts-userns"]);
+/// Runs the probe in a new pod. Without `host_users`, the pod has a user namespace.
+pub(crate) fn probe(kubectl: &Kubectl<'_>, host_users: bool) {
+    let pod = POD.replace("HOST_USERS", &host_users.to_string());
+    kubectl.ok_with(&["apply", "-f", "-"], &format!("{OBJECTS}{pod}"));
+    kubectl.ok(&["wait", "--for=condition=Ready", "pod/mounts", "--timeout=300s"]);
+    // The writable volume shows that the probe can fail.
+    let expected = format!("/writable is not read-only: \n{}\n", 64 << 20);
+    assert_eq!(kubectl.ok(&["exec", "mounts", "--", "sh", "-c", PROBE]), expected, "hostUsers: {host_users}");
+    kubectl.ok(&["delete", "pod", "mounts"]);
 }
 
 #[test]
@@ -92,5 +89,8 @@ fn containers_cannot_write_to_read_only_mounts() {
         return;
     }
     let _turn = beside_others();
-    Corner::with_node("read-only").kubectl(probe);
+    Corner::with_node("read-only").kubectl(|kubectl| {
+        probe(kubectl, true);
+        probe(kubectl, false);
+    });
 }

@@ -117,7 +117,8 @@ fn cgroup_v2_node_enforces_limits_and_shuts_down() {
     limits_are_in_force(&kubectl);
     oom_kills_the_whole_container(&kubectl);
     devices_are_closed_to_ordinary_containers(&kubectl);
-    crate::read_only_mounts::probe(&kubectl);
+    // A user namespace needs Linux 6.3 here, because the guest's volumes are on a tmpfs.
+    crate::read_only_mounts::probe(&kubectl, true);
     usage_is_reported(&kubectl);
     if guest.has_apparmor_parser() {
         programs_run_under_their_profiles(&kubectl);
