@@ -63,6 +63,7 @@ pub(super) async fn restore(
     let (mut losses, mut problems, mut checked) = (Vec::new(), Vec::new(), Vec::new());
     for mut selection in selections {
         skip_moved_volumes(&mut selection, &options, &volumes);
+        set_aside_static_volumes(&mut selection, &options);
         match Box::pin(restore.check(&selection, &volumes)).await {
             Ok(found) => {
                 losses.extend(found);
@@ -109,6 +110,20 @@ fn skip_moved_volumes(selection: &mut Selection, options: &RestoreOptions, volum
         ));
         false
     });
+}
+
+/// A static volume cannot follow `--volumes-of` to another node. That must not keep the other volumes from moving.
+fn set_aside_static_volumes(selection: &mut Selection, options: &RestoreOptions) {
+    let Some(node) = options.node.as_ref().filter(|_| options.volumes_of.is_some() && !selection.is_whole) else {
+        return;
+    };
+    let is_stuck = |saved: &mut SavedClaim| {
+        let is_elsewhere = saved.data.as_ref().is_some_and(|copy| copy.record.node != *node);
+        is_elsewhere && !is_local(&saved.volume) && !options.volumes.contains(&saved.to_string())
+    };
+    selection.problems.extend(selection.claims.extract_if(.., is_stuck).map(|saved| {
+        format!("volume {saved} is static and cannot move: use --volume {saved} --into NEW-PVC --node {node}")
+    }));
 }
 
 impl Restore {

@@ -229,7 +229,10 @@ fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Obj
         Some(claim) if claim.data.is_some() => None,
         Some(claim) => Some(format!("the backup has no data for volume {claim}: use --volume with another backup")),
         None if matches!(part, Part::Claim(_)) => None,
-        None => Some(format!("volume {} is not restored: it had no PVC, or belonged to a pod", record.name)),
+        None => {
+            report(&format!("skipping volume {}: it had no PVC, or belonged to a pod", record.name));
+            None
+        }
     };
     let problems = records.iter().filter_map(problem).collect();
     let is_mixed = claims.iter().filter_map(|claim| claim.data.as_ref()).any(|copy| copy.backup != source.short_id);

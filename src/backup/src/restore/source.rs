@@ -26,6 +26,8 @@ const SPECIAL_BITS: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 
 
 pub(super) const LATEST: &str = "latest";
 
+type History<'a> = Box<dyn Iterator<Item = anyhow::Result<(Backup, Manifest)>> + 'a>;
+
 /// The backups that an ID or `latest` selects.
 pub(super) struct Backups {
     repository: Repository,
@@ -46,7 +48,7 @@ impl Backups {
     }
 
     /// Newest first. Each manifest is read when the iterator reaches it.
-    fn history(&self) -> anyhow::Result<Box<dyn Iterator<Item = anyhow::Result<(Backup, Manifest)>> + '_>> {
+    fn history(&self) -> anyhow::Result<History<'_>> {
         if self.is_latest {
             return Ok(Box::new(self.repository.history(&self.newest.cluster)?));
         }
