@@ -173,8 +173,14 @@ pub(super) async fn rejoin_after_restore(
     let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     loop {
         match join_any_server(config, servers, JoinCredential::Certificate(membership, presented)).await {
-            Ok(_) => return true,
-            Err(error) if is_final(&error) => return false,
+            Ok(_) => {
+                tracing::info!("the cluster was restored from before this node joined; restarting the agent");
+                return true;
+            }
+            Err(error) if is_final(&error) => {
+                tracing::info!("the Node of this agent was deleted; not registering again until the next start");
+                return false;
+            }
             Err(error) => tracing::debug!(error = format!("{error:#}"), "cannot check whether this node was deleted"),
         }
         tokio::time::sleep(backoff.next_delay()).await;

@@ -65,10 +65,8 @@ pub async fn run_renewal(
             () = stop.cancelled() => return ExitAction::Success,
             is_restored = Box::pin(rejoin_after_restore(&config, &servers, &membership, &presented)), if is_lost => {
                 if is_restored {
-                    tracing::info!("the cluster was restored from before this node joined; restarting the agent");
                     return ExitAction::Restart;
                 }
-                tracing::info!("the Node of this agent was deleted; not registering again until the next start");
             }
             () = tokio::time::sleep(pause), if !is_lost => {}
             () = until(&mut changes, has_changed), if !is_lost => {}
