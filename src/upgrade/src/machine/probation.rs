@@ -4,6 +4,7 @@
 //! counts its own crashes, before it starts any component. It needs neither the API nor another server.
 
 use super::installation::{Installation, Record};
+use super::probe::parse;
 use super::restart::{self, Request};
 use super::{Probe, check_formats, formats_in_use, sha256_of, version};
 use anyhow::{Context, ensure};
@@ -86,11 +87,18 @@ async fn run<T>(
         probation.save();
         return Some(service.await);
     };
-    if result.is_ok() {
+    if result.as_ref().err().is_none_or(is_fault_of_host) {
         probation.state.running_in = None;
         probation.save();
     }
     Some(result)
+}
+
+/// Whether any version would have failed in the same way.
+fn is_fault_of_host(error: &anyhow::Error) -> bool {
+    use io::ErrorKind::{AddrInUse, AddrNotAvailable, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    let mut kinds = error.chain().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
+    kinds.any(|kind| matches!(kind, AddrInUse | AddrNotAvailable | QuotaExceeded | ReadOnlyFilesystem | StorageFull))
 }
 
 impl Probation {
@@ -132,6 +140,8 @@ async fn roll_back(installation: &Installation, record: &mut Record, crashes: u3
     let is_same = sha256_of(&installation.executable)? == record.outcome.sha256;
     ensure!(is_same, "{} was replaced after the upgrade", installation.executable.display());
     let previous = Probe::of(&installation.previous()).await?;
+    // After `rk upgrade rollback`, the previous executable is the one that the administrator has rejected.
+    ensure!(parse(&previous.version)? <= parse(&version())?, "the previous version, {}, is newer", previous.version);
     check_formats(&formats_in_use(&installation.data_dir)?, &previous)?;
     let failure = format!("crashed {crashes} times after it was installed; see this machine's log");
     installation.roll_back(record, &failure).context("cannot restore the previous executable")?;
@@ -197,6 +207,24 @@ mod tests {
             assert_eq!(run(&installation, "boot", second).await.unwrap().unwrap(), None);
         }
         assert_eq!(crashes_until_rollback(&installation).await, Some(MAX_CRASHES));
+    }
+
+    #[tokio::test]
+    async fn a_busy_port_is_not_a_crash() {
+        let (_directory, installation) = upgraded();
+        for _ in 0..=MAX_CRASHES {
+            let listen = async { Err(io::Error::from(io::ErrorKind::AddrInUse)).context("cannot listen") };
+            run::<()>(&installation, "boot", listen).await.unwrap().unwrap_err();
+        }
+        assert_eq!(crashes_until_rollback(&installation).await, Some(MAX_CRASHES));
+    }
+
+    #[tokio::test]
+    async fn a_rollback_is_not_undone() {
+        let (_directory, installation) = upgraded();
+        let script = std::fs::read_to_string(installation.previous()).unwrap();
+        std::fs::write(installation.previous(), script.replace(&version(), "999.0.0")).unwrap();
+        assert_eq!(crashes_until_rollback(&installation).await, None);
     }
 
     #[tokio::test]

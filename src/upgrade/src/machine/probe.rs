@@ -94,7 +94,7 @@ async fn run(executable: &Path, arguments: &[&str]) -> std::io::Result<Output> {
     }
 }
 
-fn parse(version: &str) -> anyhow::Result<Version> {
+pub(super) fn parse(version: &str) -> anyhow::Result<Version> {
     Version::parse(version.trim_start_matches('v')).with_context(|| format!("{version:?} is not a version number"))
 }
 
