@@ -31,6 +31,7 @@ mod schedule;
 mod session;
 mod status;
 mod store;
+mod trim;
 mod volume_backup;
 mod volume_status;
 

@@ -1,5 +1,6 @@
 //! Saves a sequence of files as a restic snapshot, and fails if a single file is lost.
 
+use super::Repository;
 use super::backend::{Backend, from_rustic};
 use super::catalog;
 use super::read;
@@ -43,7 +44,7 @@ impl Failure {
 
 /// Saves the snapshots of one backup. Blocking.
 pub(super) struct Archiver {
-    pub(super) session: Session,
+    pub(super) session: Arc<Session>,
     /// `None` if blobs were added since it was loaded.
     index: Option<Arc<Indexed>>,
     /// The time at which reading the current volume fails.
@@ -58,12 +59,17 @@ impl Archiver {
     pub(super) fn new(session: Session) -> anyhow::Result<Self> {
         let memory_limit = nix::sys::sysinfo::sysinfo().context("read the memory size")?.ram_total() / 4;
         let index = Some(Arc::new(session.load_index()?));
-        Ok(Self { session, index, deadline: None, memory_limit, added_bytes: 0 })
+        Ok(Self { session: Arc::new(session), index, deadline: None, memory_limit, added_bytes: 0 })
     }
 
     fn index(&mut self) -> anyhow::Result<Arc<Indexed>> {
         let index = self.index.take().map_or_else(|| self.session.load_index().map(Arc::new), Ok)?;
         Ok(self.index.insert(index).clone())
+    }
+
+    /// For reading the backups that existed before this one.
+    pub(super) fn repository(&mut self) -> anyhow::Result<Repository> {
+        Ok(Repository { session: self.session.clone(), indexed: self.index()? })
     }
 
     /// Saves the contents of `files` under `root`. The snapshot stays in memory until [`Archiver::commit`], and can
@@ -358,7 +364,7 @@ mod tests {
         assert_eq!(archiver.commit().unwrap(), second.id);
         assert_eq!(archiver.session.backend.store.list(SNAPSHOTS).unwrap().len(), 1);
 
-        let (id, mut session) = (catalog::hex(second.id), archiver.session);
+        let (id, mut session) = (catalog::hex(second.id), Arc::into_inner(archiver.session).unwrap());
         session.catalog.snapshots.push(second);
         let repository = Repository::load(Arc::new(session)).unwrap();
         let found: Vec<_> = repository.walk(&id, Path::new(ROOT)).unwrap().map(Result::unwrap).collect();

@@ -13,6 +13,12 @@ pub(super) const CLUSTER_TAG: &str = "rk-cluster=";
 pub(super) const RUN_TAG: &str = "rk-backup=";
 /// Marks the `/cluster` snapshot of a backup that lacks a volume.
 pub(super) const PARTIAL_TAG: &str = "rk-partial";
+/// Followed by the time at which a scheduled backup was due. A retry has the same value as the first attempt.
+pub(super) const DUE_TAG: &str = "rk-due=";
+/// Identifies the marker of a [trimmed](super::trim) backup.
+pub(super) const TRIMMED_TAG: &str = "rk-trimmed";
+/// On a marker, followed by the name of a PersistentVolume whose snapshot remains.
+pub(super) const KEPT_TAG: &str = "rk-kept=";
 
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -23,14 +29,19 @@ pub(crate) struct Backup {
     pub(crate) time: Timestamp,
     pub(crate) cluster: String,
     pub(crate) server: String,
-    /// Whether a volume could not be read.
+    /// Whether a volume could not be read, or the backup is trimmed.
     pub(crate) partial: bool,
+    /// Whether retention has deleted some of its volumes.
+    pub(crate) trimmed: bool,
     /// The number of saved volumes.
     pub(crate) volumes: usize,
     /// The size of all files.
     pub(crate) bytes: u64,
     #[serde(skip)]
     pub(super) run: String,
+    /// The value of [`DUE_TAG`].
+    #[serde(skip)]
+    pub(super) due: Option<String>,
 }
 
 impl Backup {
@@ -53,8 +64,16 @@ pub(super) fn hex(id: SnapshotId) -> String {
 
 /// The cluster and the run of a snapshot that rk created.
 pub(super) fn owner(snapshot: &SnapshotFile) -> Option<(&str, &str)> {
-    let value = |prefix: &str| snapshot.tags.iter().find_map(|tag| tag.strip_prefix(prefix));
-    value(CLUSTER_TAG).zip(value(RUN_TAG))
+    tag_value(snapshot, CLUSTER_TAG).zip(tag_value(snapshot, RUN_TAG))
+}
+
+fn tag_value<'s>(snapshot: &'s SnapshotFile, prefix: &str) -> Option<&'s str> {
+    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(prefix))
+}
+
+/// The name of the PersistentVolume in a snapshot.
+pub(super) fn volume(snapshot: &SnapshotFile) -> Option<&str> {
+    snapshot.paths.iter().find_map(|path| path.strip_prefix(manifest::VOLUMES)?.strip_prefix('/'))
 }
 
 fn is_final(snapshot: &SnapshotFile) -> bool {
@@ -73,29 +92,41 @@ impl Catalog {
 
     /// The backups, newest first.
     pub(super) fn backups(&self) -> Vec<Backup> {
-        let mut totals = HashMap::<_, (usize, u64)>::new();
+        let mut totals = HashMap::<_, (usize, u64, bool)>::new();
         for snapshot in &self.snapshots {
-            let (volumes, bytes) = totals.entry(owner(snapshot)).or_default();
-            *volumes += usize::from(!is_final(snapshot));
+            let (volumes, bytes, trimmed) = totals.entry(owner(snapshot)).or_default();
+            *volumes += usize::from(volume(snapshot).is_some());
+            *trimmed |= snapshot.tags.contains(TRIMMED_TAG);
             *bytes += snapshot.summary.as_ref().map_or(0, |summary| summary.total_bytes_processed);
         }
         let backup = |snapshot: &SnapshotFile| {
             let (cluster, run) = owner(snapshot).filter(|_| is_final(snapshot))?;
-            let (volumes, bytes) = *totals.get(&Some((cluster, run)))?;
+            let (volumes, bytes, trimmed) = *totals.get(&Some((cluster, run)))?;
             Some(Backup {
                 id: hex(snapshot.id),
                 time: snapshot.time.timestamp(),
                 cluster: cluster.to_owned(),
                 server: snapshot.hostname.clone(),
-                partial: snapshot.tags.contains(PARTIAL_TAG),
+                partial: trimmed || snapshot.tags.contains(PARTIAL_TAG),
+                trimmed,
                 volumes,
                 bytes,
                 run: run.to_owned(),
+                due: tag_value(snapshot, DUE_TAG).map(str::to_owned),
             })
         };
         let mut backups: Vec<_> = self.snapshots.iter().filter_map(backup).collect();
         backups.sort_by(|a, b| (b.time, &b.id).cmp(&(a.time, &a.id)));
         backups
+    }
+
+    pub(super) fn snapshots_of<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a SnapshotFile> {
+        self.snapshots.iter().filter(|snapshot| owner(snapshot) == Some((&backup.cluster, &backup.run)))
+    }
+
+    /// A trimmed backup has one marker, or several after an interrupted prune.
+    pub(super) fn markers<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a SnapshotFile> {
+        self.snapshots_of(backup).filter(|snapshot| snapshot.tags.contains(TRIMMED_TAG))
     }
 
     /// Finds a snapshot by its ID, or by the ID that it had before `restic copy` or `restic tag`.
@@ -113,15 +144,15 @@ impl Catalog {
         self.snapshots.iter().filter(matches).max_by_key(|snapshot| snapshot.time.timestamp()).map(|found| found.id)
     }
 
-    /// For each PersistentVolume of `cluster`, the newest backup that has a good copy of it. Needs no index.
+    /// For each PersistentVolume of `cluster`, the newest backup that has a good copy of it, with any PVC. Needs no
+    /// index.
     pub(super) fn newest_copies(&self, cluster: &str) -> HashMap<String, Backup> {
         let backups = self.backups();
         let runs: HashMap<_, _> = backups.iter().map(|backup| ((&*backup.cluster, &*backup.run), backup)).collect();
         let mut newest = HashMap::<String, Backup>::new();
         for snapshot in &self.snapshots {
             let backup = owner(snapshot).filter(|owner| owner.0 == cluster).and_then(|owner| runs.get(&owner));
-            let name = snapshot.paths.iter().find_map(|path| path.strip_prefix(manifest::VOLUMES)?.strip_prefix('/'));
-            if let Some((backup, name)) = backup.zip(name)
+            if let Some((backup, name)) = backup.zip(volume(snapshot))
                 && newest.get(name).is_none_or(|known| known.time < backup.time)
             {
                 newest.insert(name.to_owned(), (*backup).clone());

@@ -6,6 +6,7 @@ use super::retention::{Plan, Retention};
 use super::session::{Access, Opened, Session, Target};
 use super::status::{self, Status};
 use super::store::Full;
+use super::trim::{self, Trim};
 use super::{Repository, RepositoryOptions, ambiguous_blobs, blocking, cluster_id, volume_status};
 use crate::snapshot::options::Output;
 use crate::volumes::{Cluster, Volume};
@@ -47,7 +48,12 @@ fn table(backups: &[Backup]) -> String {
             backup.server.clone(),
             backup.volumes.to_string(),
             format_size(backup.bytes),
-            if backup.partial { "partial" } else { "complete" }.to_owned(),
+            match (backup.trimmed, backup.partial) {
+                (true, _) => "trimmed",
+                (false, true) => "partial",
+                (false, false) => "complete",
+            }
+            .to_owned(),
         ]
     });
     format_table(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
@@ -93,12 +99,12 @@ pub async fn verify(options: RepositoryOptions, ids: Vec<String>, read_data: boo
     Ok(())
 }
 
-fn check(repository: Repository, backups: &[Backup], read_data: bool) -> anyhow::Result<()> {
+pub(super) fn check(repository: Repository, backups: &[Backup], read_data: bool) -> anyhow::Result<()> {
     let (session, mut problems, mut trees) = (repository.session.clone(), Vec::new(), Vec::new());
     for backup in backups {
         let mut inspect = || {
             trees.push(session.catalog.snapshot(&backup.id)?.tree);
-            for volume in repository.manifest(backup)?.volumes {
+            for volume in repository.manifest(backup)?.volumes.into_iter().filter(|volume| !volume.expired) {
                 let Some(snapshot) = &volume.snapshot else {
                     println!("Backup {} is partial: it lacks {}.", backup.short_id(), sanitize_line(&volume.name));
                     continue;
@@ -157,14 +163,15 @@ pub async fn prune(repository: RepositoryOptions, options: PruneOptions) -> anyh
         session.catalog.ensure_readable()?;
         let cluster = cluster.map_or(Ok(local), |prefix| cluster_with_prefix(&session.catalog.backups(), &prefix))?;
         let Plan { expired, kept_for_volumes } = plan(&session, &keep, &cluster, &existing, &TimeZone::system())?;
-        for (id, volume) in &kept_for_volumes {
-            println!("Keeping backup {} for the volume {}.", id.get(..8).unwrap_or(id), sanitize_line(volume));
+        for (id, kept) in &kept_for_volumes {
+            println!("Keeping backup {} for the volume {}.", id.get(..8).unwrap_or(id), sanitize_line(&kept.label));
         }
+        let trims = trim::plan(&session.catalog, &kept_for_volumes);
         if dry_run {
-            print!("The retention {keep} would delete these backups:\n{}", table(&expired));
+            print!("The retention {keep} would delete these backups:\n{}{}", table(&expired), trim_note(&trims));
             return Ok(());
         }
-        confirm_and_remove(&session, &expired, &BTreeSet::from([cluster.as_str()]), yes)
+        confirm_and_remove(&session, &expired, &trims, &BTreeSet::from([cluster.as_str()]), yes)
     };
     interruptible.run(blocking(work)).await
 }
@@ -208,7 +215,13 @@ pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> 
         let mut backups = ids.iter().map(|id| session.catalog.find(id, None)).collect::<anyhow::Result<Vec<_>>>()?;
         let mut seen = HashSet::new();
         backups.retain(|backup| seen.insert(backup.id.clone()));
-        confirm_and_remove(&session, &backups, &backups.iter().map(|backup| backup.cluster.as_str()).collect(), yes)?;
+        confirm_and_remove(
+            &session,
+            &backups,
+            &[],
+            &backups.iter().map(|backup| backup.cluster.as_str()).collect(),
+            yes,
+        )?;
         Ok(backups)
     };
     let deleted = interruptible.run(blocking(work)).await?;
@@ -216,33 +229,51 @@ pub async fn delete(options: RepositoryOptions, ids: Vec<String>, yes: bool) -> 
     Ok(())
 }
 
+/// A line that names the backups that lose volumes, if there are any.
+fn trim_note(trims: &[Trim]) -> String {
+    if trims.is_empty() {
+        return String::new();
+    }
+    let ids: Vec<_> = trims.iter().map(|trim| trim.backup.short_id()).collect();
+    format!("Backups that lose the volumes that no rule keeps: {}\n", ids.join(", "))
+}
+
 fn confirm_and_remove(
     session: &Session,
     backups: &[Backup],
+    trims: &[Trim],
     clusters: &BTreeSet<&str>,
     yes: bool,
 ) -> anyhow::Result<()> {
-    if !backups.is_empty() {
+    if !backups.is_empty() || !trims.is_empty() {
         let all = session.catalog.backups();
-        let remains = |backup: &&Backup| !backup.partial && backups.iter().all(|deleted| deleted.id != backup.id);
+        let changed = || backups.iter().chain(trims.iter().map(|trim| &trim.backup));
+        let remains = |backup: &&Backup| !backup.partial && changed().all(|changed| changed.id != backup.id);
         let remaining = all.iter().filter(remains).filter(|backup| clusters.contains(backup.cluster.as_str())).count();
-        let table = table(backups);
+        let table = table(backups) + &trim_note(trims);
         confirm(
             &format!("these backups will be deleted permanently:\n{table}Complete backups left: {remaining}"),
             yes,
         )?;
     }
-    remove(session, backups, clusters)
+    remove(session, backups, trims, clusters)
 }
 
-/// Deletes `backups`, then the volume snapshots of `clusters` that no backup uses, and then all unused data.
-pub(super) fn remove(session: &Session, backups: &[Backup], clusters: &BTreeSet<&str>) -> anyhow::Result<()> {
+/// Deletes `backups`, then the volume snapshots of `clusters` that no backup uses and those of `trims`, and then all
+/// unused data.
+pub(super) fn remove(
+    session: &Session,
+    backups: &[Backup],
+    trims: &[Trim],
+    clusters: &BTreeSet<&str>,
+) -> anyhow::Result<()> {
     let repository = session.connect()?;
     let finals = backups.iter().map(|backup| session.catalog.snapshot(&backup.id).map(|snapshot| snapshot.id));
     session.written(repository.delete_snapshots(&finals.collect::<anyhow::Result<Vec<SnapshotId>>>()?))?;
     let volumes: Vec<_> =
         clusters.iter().flat_map(|cluster| session.catalog.unused_volumes(cluster, backups)).collect();
     session.written(repository.delete_snapshots(&volumes))?;
+    trims.iter().try_for_each(|trim| trim.apply(session, &repository))?;
     session.backend.store.remove_temporary_files()?;
     let freed = match free_data(session, &repository, true) {
         Err(error) if error.is::<Full>() => free_data(session, &repository, false),

@@ -1,7 +1,7 @@
 //! `rk backup create`: stages the cluster state, saves each volume, and then saves the staged state.
 
 use super::archive::{Archiver, Failure, Files};
-use super::catalog::{self, CLUSTER_TAG, PARTIAL_TAG, RUN_TAG};
+use super::catalog::{self, CLUSTER_TAG, DUE_TAG, PARTIAL_TAG, RUN_TAG};
 use super::cluster_files::{ClusterFiles, ServerInputs};
 use super::export::{self, Exported, staged};
 use super::manifest::{self, Manifest, VolumeRecord};
@@ -62,6 +62,7 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
     let inputs = ServerInputs::load(&data_dir)?;
     let inputs = inputs.unwrap_or(ServerInputs { config: std::path::absolute(config)?, ..ServerInputs::default() });
     let (location, client, started) = (target.location().to_owned(), cluster.client().clone(), Timestamp::now());
+    let status = if scheduled { status::update(&client, &|_| {}).await? } else { Status::default() };
     let run = Run {
         cluster,
         id,
@@ -73,6 +74,7 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
         staging: staging.path.clone(),
         volume_timeout,
         scheduled,
+        due: status.current_due_time(started, &TimeZone::system()),
     };
     let result = target.interruptible().run(Box::pin(run.run(target))).await;
     drop(staging);
@@ -194,7 +196,9 @@ pub(super) fn finish(
     files: Files,
 ) -> anyhow::Result<Outcome> {
     let (problem, time) = (problem(&records.volumes), snapshot.time.timestamp());
-    let earlier = catalog::owner(&snapshot).map(|(cluster, _)| archiver.session.catalog.newest_copies(cluster));
+    let (cluster, _) = catalog::owner(&snapshot).unwrap_or_default();
+    let earlier = archiver.repository()?.earlier_copies(cluster, records.volumes.iter().chain(&records.unsupported));
+    let earlier = earlier.inspect_err(|error| eprintln!("Warning: cannot find the volumes' earlier copies: {error:#}"));
     if problem.is_some() {
         snapshot.tags.add(PARTIAL_TAG.to_owned());
     }
@@ -223,6 +227,8 @@ struct Run {
     staging: PathBuf,
     volume_timeout: Duration,
     scheduled: bool,
+    /// When this scheduled backup was due.
+    due: Option<Timestamp>,
 }
 
 impl Run {
@@ -280,7 +286,10 @@ impl Run {
         repository: Option<PathBuf>,
         runtime: &Handle,
     ) -> anyhow::Result<Outcome> {
-        let snapshot = template(&archiver, &self.id, &self.server, Zoned::now());
+        let mut snapshot = template(&archiver, &self.id, &self.server, Zoned::now());
+        if let Some(due) = self.due {
+            snapshot.tags.add(format!("{DUE_TAG}{due:.0}"));
+        }
         let backup = VolumeBackup {
             source: &Nodes { cluster: &self.cluster, runtime },
             cluster: &self.id,

@@ -27,6 +27,8 @@ pub(crate) const NAMESPACES: &str = "/cluster/namespaces";
 pub(crate) const PERSISTENT_VOLUMES: &str = "/cluster/persistentvolumes.jsonl";
 /// The parent directory of a volume in its own snapshot.
 pub(crate) const VOLUMES: &str = "/volumes";
+/// The path of the marker of a [trimmed](super::trim) backup.
+pub(super) const TRIMMED: &str = "/trimmed";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -64,6 +66,9 @@ pub(crate) struct VolumeRecord {
     /// The ID of the restic snapshot. `None` if the volume could not be read.
     pub(crate) snapshot: Option<String>,
     pub(crate) error: Option<String>,
+    /// The volume was saved, but retention has deleted its snapshot since.
+    #[serde(skip)]
+    pub(crate) expired: bool,
     pub(crate) files: u64,
     pub(crate) bytes: u64,
 }

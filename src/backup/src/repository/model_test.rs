@@ -1,11 +1,12 @@
 //! Random sequences of backups, failures, moves, deletions, prunes and restores on a real repository. Only the nodes
 //! are simulated. After every step, `latest` must restore the last good data of each volume that retention protects.
+//! After a prune, the backups must have exactly the copies that the rules keep, and pass a verification.
 
 use super::archive::{Archiver, Failure, Files, directory};
 use super::manifest::{self, Manifest};
 use super::session::{Access, Session};
 use super::volume_backup::{Records, VolumeBackup, VolumeSource};
-use super::{Repository, commands, create};
+use super::{Backup, Repository, commands, create, trim};
 use crate::restore::testing::latest_data;
 use crate::volumes::Volume;
 use crate::volumes::inventory::{Listed, Support};
@@ -56,7 +57,7 @@ impl Nodes {
 }
 
 /// A path that ends with a slash is a directory.
-fn files(modified: i64, contents: Vec<(String, String)>) -> Files {
+pub(super) fn files(modified: i64, contents: Vec<(String, String)>) -> Files {
     let root = std::iter::once(("/".to_owned(), String::new()));
     Box::new(root.chain(contents).map(move |(path, content)| {
         let (size, mtime) = (content.len() as u64, Time { seconds: modified, nanos: 0 });
@@ -103,6 +104,35 @@ struct GoodCopy {
     last_seen: Timestamp,
 }
 
+/// A volume's snapshot in a finished backup.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SavedCopy {
+    volume: String,
+    time: Timestamp,
+    backup: String,
+    node: String,
+}
+
+/// The rule `last=N` or `daily=N`.
+#[derive(Clone, Copy)]
+struct Rule {
+    is_daily: bool,
+    count: usize,
+}
+
+impl Rule {
+    fn period(self, time: Timestamp) -> i64 {
+        time.as_second() / if self.is_daily { 86_400 } else { 1 }
+    }
+
+    /// The times that the rule keeps, newest first.
+    fn kept(self, times: impl Iterator<Item = Timestamp>) -> Vec<Timestamp> {
+        let sorted = times.collect::<BTreeSet<_>>().into_iter();
+        let newest: BTreeMap<_, _> = sorted.map(|time| (self.period(time), time)).collect();
+        newest.into_values().rev().take(self.count).collect()
+    }
+}
+
 struct Model {
     random: StdRng,
     open: Box<dyn Fn(Access) -> Session>,
@@ -110,6 +140,8 @@ struct Model {
     now: Timestamp,
     nodes: Nodes,
     good: BTreeMap<&'static str, GoodCopy>,
+    /// The copies that no prune has deleted.
+    copies: BTreeSet<SavedCopy>,
     /// The situations that have occurred.
     covered: BTreeSet<&'static str>,
 }
@@ -201,6 +233,8 @@ impl Model {
             let name = &live.volume.name;
             if live.fault.is_none() {
                 let (volume, data, backup) = (name.clone(), live.data.clone(), outcome.id[..8].to_owned());
+                let (id, node) = (outcome.id.clone(), live.volume.node.clone());
+                self.copies.insert(SavedCopy { volume: name.clone(), time: self.now, backup: id, node });
                 self.good.insert(*claim, GoodCopy { volume, data, backup, last_seen: self.now });
             }
             let mut copy = self.good.get_mut(claim).filter(|copy| copy.volume == *name);
@@ -220,13 +254,17 @@ impl Model {
         let keep = format!("{}={count}", if is_daily { "daily" } else { "last" }).parse().unwrap();
         let existing: Vec<_> = self.nodes.0.values().map(|live| live.volume.clone()).collect();
         let plan = commands::plan(&session, &keep, CLUSTER, &existing, &TimeZone::UTC).unwrap();
-        commands::remove(&session, &plan.expired, &BTreeSet::from([CLUSTER])).unwrap();
+        let trims = trim::plan(&session.catalog, &plan.kept_for_volumes);
+        commands::remove(&session, &plan.expired, &trims, &BTreeSet::from([CLUSTER])).unwrap();
+        self.covered.extend((!trims.is_empty()).then_some("trimmed backup"));
+        let (backups, rule) = (session.catalog.backups(), Rule { is_daily, count });
+        drop(session);
 
-        let period = |time: Timestamp| time.as_second() / if is_daily { 86_400 } else { 1 };
-        let periods: BTreeSet<_> = session.catalog.backups().iter().map(|backup| period(backup.time)).collect();
-        let start = periods.into_iter().rev().take(count).min().unwrap_or_default();
+        let Some(oldest) = rule.kept(backups.iter().map(|backup| backup.time)).pop() else { return };
+        let start = rule.period(oldest);
+        self.check_copies(&backups, rule, start);
         let exists = |copy: &GoodCopy| self.nodes.named(&copy.volume).is_some();
-        self.good.retain(|_, copy| exists(copy) || period(copy.last_seen) >= start);
+        self.good.retain(|_, copy| exists(copy) || rule.period(copy.last_seen) >= start);
         self.covered.extend((!plan.expired.is_empty()).then_some("deleted backup"));
         for copy in self.good.values() {
             if plan.kept_for_volumes.keys().any(|id| id.starts_with(&copy.backup)) {
@@ -237,6 +275,37 @@ impl Model {
                 });
             }
         }
+    }
+
+    /// Compares the copies after a prune with the rule. `backups` existed before it, and `start` is the first period.
+    fn check_copies(&mut self, backups: &[Backup], rule: Rule, start: i64) {
+        let repository = Repository::load(Arc::new((self.open)(Access::Read))).unwrap();
+        let (remaining, mut found) = (repository.backups().unwrap(), BTreeSet::new());
+        for backup in &remaining {
+            let (records, before) = (repository.manifest(backup).unwrap().volumes, found.len());
+            let saved = records.iter().filter(|record| record.snapshot.is_some());
+            found.extend(saved.map(|record| (backup.id.clone(), record.name.clone())));
+            assert_eq!((backup.volumes, backup.partial), (found.len() - before, found.len() - before < records.len()));
+            assert_eq!(backup.trimmed, records.iter().any(|record| record.expired));
+        }
+        commands::check(repository, &remaining, false).unwrap();
+
+        let mut whole = rule.kept(backups.iter().map(|backup| backup.time));
+        whole.extend(backups.iter().find(|backup| !backup.partial).map(|backup| backup.time));
+        let is_found = |copy: &SavedCopy| found.contains(&(copy.backup.clone(), copy.volume.clone()));
+        for copy in &self.copies {
+            let series: Vec<_> = self.copies.iter().filter(|other| other.volume == copy.volume).collect();
+            let is_in_series = rule.kept(series.iter().map(|other| other.time)).contains(&copy.time);
+            let mut moves = series.windows(2).filter(|pair| pair[0].node != pair[1].node);
+            let is_at_move = moves.any(|pair| pair.contains(&copy) && rule.period(pair[1].time) >= start);
+            self.covered.extend(is_at_move.then_some("kept for a former node"));
+            if whole.contains(&copy.time) || is_at_move || (is_in_series && self.nodes.named(&copy.volume).is_some()) {
+                assert!(is_found(copy), "step {}: {copy:?} was deleted", self.step);
+            } else if !is_in_series {
+                assert!(!is_found(copy), "step {}: no rule needs {copy:?}", self.step);
+            }
+        }
+        self.copies.retain(is_found);
     }
 
     fn run(&mut self, seed: u64) {
@@ -273,6 +342,7 @@ fn the_last_good_data_of_each_volume_can_always_be_restored() {
             now: "2026-03-01T00:00:00Z".parse().unwrap(),
             nodes: Nodes::default(),
             good: BTreeMap::new(),
+            copies: BTreeSet::new(),
             covered: BTreeSet::new(),
         };
         model.run(seed);
@@ -282,9 +352,11 @@ fn the_last_good_data_of_each_volume_can_always_be_restored() {
         "deleted backup",
         "kept for a deleted volume",
         "kept for a failing volume",
+        "kept for a former node",
         "killed backup",
         "move",
         "restore",
+        "trimmed backup",
     ];
     assert_eq!(covered, BTreeSet::from(expected), "the seeds must reach every situation");
 }

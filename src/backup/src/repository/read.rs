@@ -1,6 +1,7 @@
 //! Reads the files of a snapshot. Every blob is checked against its ID, and every name is validated.
 
 use super::backend::from_rustic;
+use super::catalog::KEPT_TAG;
 use super::manifest::{self, Manifest};
 use super::session::Indexed;
 use super::{Backup, Repository, store};
@@ -18,6 +19,7 @@ const MAX_MANIFEST_BYTES: u64 = 64 << 20;
 pub(super) const MAX_PATH_BYTES: usize = 4095;
 
 impl Repository {
+    /// A volume whose snapshot retention has deleted has no `snapshot`.
     pub(crate) fn manifest(&self, backup: &Backup) -> anyhow::Result<Manifest> {
         let read = || {
             let node = self.node(&backup.id, Path::new(manifest::MANIFEST))?.context("the file is missing")?;
@@ -25,13 +27,21 @@ impl Repository {
             self.reader(&node).take(MAX_MANIFEST_BYTES).read_to_end(&mut content)?;
             anyhow::Ok(serde_json::from_slice::<Manifest>(&content)?)
         };
-        let manifest = read().with_context(|| format!("cannot read the manifest of backup {}", backup.short_id()))?;
+        let mut manifest =
+            read().with_context(|| format!("cannot read the manifest of backup {}", backup.short_id()))?;
         ensure!(
             manifest.format <= manifest::FORMAT,
             "backup {} has a newer format: use rk {} or later",
             backup.short_id(),
             manifest.rk_version
         );
+        for marker in self.session.catalog.markers(backup) {
+            for record in &mut manifest.volumes {
+                if record.snapshot.take_if(|_| !marker.tags.contains(&format!("{KEPT_TAG}{}", record.name))).is_some() {
+                    (record.expired, record.error) = (true, Some("retention has deleted this copy".to_owned()));
+                }
+            }
+        }
         Ok(manifest)
     }
 

@@ -1,14 +1,17 @@
 //! Decides which backups of a cluster to keep. The rules apply separately to the cluster state, which every backup has,
-//! and to the [good copies](super::history) of each volume. A backup stays if any of them needs it.
+//! and to the [good copies](super::history) of each volume. A backup stays if any of them needs it. If
+//! only volumes need it, it is [trimmed](super::trim) to their copies.
 //!
 //! The *retention period* reaches back to the oldest hour, day, week, month or year from which the rules keep the
 //! cluster state. Invariant: the newest good copy of a volume stays if the volume exists, or existed in that period.
+//! So does the newest copy from a node that the volume has left in that period, because any node can take the labels of
+//! a deleted one, and then supply its own files for a static volume.
 
 use super::catalog::Backup;
-use super::manifest::Manifest;
+use super::manifest::{Manifest, VolumeRecord};
 use crate::volumes::Volume;
 use jiff::tz::TimeZone;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::str::FromStr;
 
 /// The name of each rule, and the format of the period from which it keeps the newest backup.
@@ -70,8 +73,10 @@ impl Series {
 
     fn add(&mut self, backup: &Backup, zone: &TimeZone) -> Verdict {
         let (time, mut verdict) = (backup.time.to_zoned(zone.clone()), Verdict::BeforePeriod);
+        // For `last`, all attempts of a scheduled backup count as one.
+        let attempts = backup.due.as_ref().unwrap_or(&backup.id);
         for (((_, format), left), previous) in RULES.iter().zip(&mut self.left).zip(&mut self.periods) {
-            let period = format.map_or_else(|| backup.id.clone(), |format| time.strftime(format).to_string());
+            let period = format.map_or_else(|| attempts.clone(), |format| time.strftime(format).to_string());
             if period == *previous {
                 verdict = verdict.max(Verdict::Superseded);
             } else if *left > 0 {
@@ -102,12 +107,42 @@ enum Need {
     Nothing,
 }
 
+/// The newer neighbor of a volume's next good copy.
+struct NewerCopy {
+    node: String,
+    backup: String,
+    is_in_period: bool,
+}
+
+/// Why a backup stays although the cluster state does not need it.
+#[derive(Debug, Default)]
+pub(super) struct KeptForVolumes {
+    /// One of the volumes, for messages.
+    pub(super) label: String,
+    /// The names of the PersistentVolumes whose copies are needed.
+    pub(super) copies: BTreeSet<String>,
+}
+
 /// The result of applying a [`Retention`].
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) expired: Vec<Backup>,
-    /// The backups that stay only for a volume: their IDs, each with one such volume.
-    pub(super) kept_for_volumes: BTreeMap<String, String>,
+    /// The backups that stay only for volumes, by ID.
+    pub(super) kept_for_volumes: BTreeMap<String, KeptForVolumes>,
+}
+
+impl Plan {
+    /// Keeps a backup for the volume of `record`, and returns the copies that remain in it.
+    fn keep(&mut self, id: &str, record: &VolumeRecord) -> &mut BTreeSet<String> {
+        let kept = self.kept_for_volumes.entry(id.to_owned()).or_default();
+        let claim = record.namespace.as_ref().zip(record.claim.as_ref());
+        kept.label = claim.map_or_else(|| record.name.clone(), |(namespace, name)| format!("{namespace}/{name}"));
+        &mut kept.copies
+    }
+
+    fn keep_copy(&mut self, id: &str, record: &VolumeRecord) {
+        self.keep(id, record).insert(record.name.clone());
+    }
 }
 
 impl Retention {
@@ -123,6 +158,7 @@ impl Retention {
         let mut needs: HashMap<VolumeKey, Need> = existing.map(|key| (key, copies())).collect();
         let (mut state, mut has_complete) = (Series::new(self), false);
         let (mut plan, mut kept) = (Plan::default(), HashSet::new());
+        let mut newer_copies = HashMap::<String, NewerCopy>::new();
         for item in history {
             let (backup, manifest) = item?;
             let (verdict, is_newest) = (state.add(&backup, zone), plan.expired.is_empty());
@@ -132,11 +168,17 @@ impl Retention {
                 kept.insert(backup.id.clone());
             }
             for record in manifest.volumes.iter().chain(&manifest.unsupported) {
-                let claim = record.namespace.clone().zip(record.claim.clone());
-                let label =
-                    claim.as_ref().map_or_else(|| record.name.clone(), |claim| format!("{}/{}", claim.0, claim.1));
-                let mut keep = |id: &str| drop(plan.kept_for_volumes.insert(id.to_owned(), label.clone()));
-                for key in keys(&record.name, claim) {
+                if record.snapshot.is_some() {
+                    let is_in_period = verdict != Verdict::BeforePeriod;
+                    let copy = NewerCopy { node: record.node.clone(), backup: backup.id.clone(), is_in_period };
+                    let newer = newer_copies.insert(record.name.clone(), copy);
+                    // The first copy from the new node stays too, so that the next prune knows when the node changed.
+                    if let Some(newer) = newer.filter(|newer| newer.node != record.node && newer.is_in_period) {
+                        plan.keep_copy(&newer.backup, record);
+                        plan.keep_copy(&backup.id, record);
+                    }
+                }
+                for key in keys(&record.name, record.namespace.clone().zip(record.claim.clone())) {
                     let need = needs.entry(key).or_insert_with(|| match verdict {
                         _ if is_newest => copies(),
                         Verdict::BeforePeriod => Need::Nothing,
@@ -146,12 +188,12 @@ impl Retention {
                         _ if record.snapshot.is_none() => {}
                         Need::Copies(series) => {
                             if series.add(&backup, zone) == Verdict::Kept {
-                                keep(&backup.id);
+                                plan.keep_copy(&backup.id, record);
                             }
                         }
                         Need::NewestCopy { last_listed } => {
-                            keep(last_listed);
-                            keep(&backup.id);
+                            plan.keep(last_listed, record);
+                            plan.keep_copy(&backup.id, record);
                             *need = Need::Nothing;
                         }
                         Need::Nothing => {}
@@ -169,15 +211,16 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repository::manifest::VolumeRecord;
 
     /// Returns the kept backups. Each is a time in 2026, followed by a letter for each volume: in lower case if it was
-    /// saved, and in upper case if it failed. A volume's PVC is named after the digit that follows it, if any.
+    /// saved, and in upper case if it failed. A volume's PVC is named after the digit that follows it, if any. `@`
+    /// means that the volumes are on another node, and `+` that the backup is an attempt of that day's scheduled one.
     fn kept_with(policy: &str, backups: &str, existing: &[Volume]) -> String {
         let backup = |id: &str| {
             let letters = id[8..].char_indices().filter(|(_, letter)| letter.is_alphabetic());
             let volumes = letters.map(|(position, letter)| VolumeRecord {
                 name: letter.to_lowercase().collect(),
+                node: id.contains('@').to_string(),
                 namespace: Some("shop".to_owned()),
                 claim: id[9 + position..].chars().next().filter(char::is_ascii_digit).map(String::from),
                 snapshot: letter.is_lowercase().then(String::new),
@@ -186,7 +229,8 @@ mod tests {
             let manifest = Manifest { volumes: volumes.collect(), ..Manifest::default() };
             let time = format!("2026-{}:00Z", &id[..8]).parse().unwrap();
             let partial = id[8..].chars().any(char::is_uppercase);
-            Ok((Backup { id: id.to_owned(), time, partial, ..Backup::default() }, manifest))
+            let due = id.contains('+').then(|| id[..5].to_owned());
+            Ok((Backup { id: id.to_owned(), time, partial, due, ..Backup::default() }, manifest))
         };
         let retention: Retention = policy.parse().unwrap();
         let Plan { expired, .. } =
@@ -247,6 +291,19 @@ mod tests {
     fn a_volume_is_protected_with_each_of_its_pvcs_and_without_one() {
         assert_eq!(kept("daily=1", "03-09T12a2 03-09T06a1 03-09T03a1"), "03-09T12a2 03-09T06a1");
         assert_eq!(kept("1", "03-09T00A 03-08T00a1B 03-07T00"), "03-09T00A 03-08T00a1B 03-07T00");
+    }
+
+    #[test]
+    fn the_newest_copy_from_a_former_node_stays_for_a_period_after_the_first_copy_from_the_new_one() {
+        let backups = "03-09T12a@ 03-08T12a@ 03-08T09a@ 03-08T06a@ 03-07T12A 03-02T12a 03-01T12a";
+        assert_eq!(kept("daily=2", backups), "03-09T12a@ 03-08T12a@ 03-08T06a@ 03-02T12a");
+        assert_eq!(kept("daily=1", backups), "03-09T12a@");
+    }
+
+    #[test]
+    fn a_retry_counts_together_with_its_first_attempt() {
+        let backups = "03-09T04ab+ 03-09T03aB+ 03-08T04Ab+ 03-08T03aB+ 03-07T04ab+ 03-07T03aB+ 03-06T03ab+";
+        assert_eq!(kept("3", backups), "03-09T04ab+ 03-08T04Ab+ 03-08T03aB+ 03-07T04ab+");
     }
 
     #[test]

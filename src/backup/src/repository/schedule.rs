@@ -440,6 +440,12 @@ mod tests {
     }
 
     #[test]
+    fn only_a_retry_shares_the_due_time_of_the_first_attempt() {
+        let due = ["02T03:00", "02T04:00", "03T03:00"].map(|now| daily().current_due_time(time(now), &TimeZone::UTC));
+        assert_eq!(due, [Some(time("02T03:00")), Some(time("02T03:00")), None]);
+    }
+
+    #[test]
     fn a_partial_manual_backup_does_not_delay_the_scheduled_one() {
         for repository in ["/a", "/usb"] {
             let (mut status, now) = (daily(), time("02T09:00"));

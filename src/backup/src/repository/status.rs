@@ -69,6 +69,13 @@ impl Status {
         parse_schedule_flag(keys::SCHEDULE, self.get(keys::SCHEDULE)?).ok()?
     }
 
+    /// The due time of a scheduled backup that starts `now`. It moves only after a complete backup, so this is `None`
+    /// once the schedule's next time has come.
+    pub(super) fn current_due_time(&self, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+        let due = self.time(keys::NEXT_DUE_TIME)?;
+        (due..self.schedule()?.next(due, zone)?).contains(&now).then_some(due)
+    }
+
     /// Whether `repository` is the scheduled one, or there is no schedule.
     pub(super) fn describes(&self, repository: &str) -> bool {
         self.get(SCHEDULED_REPOSITORY).is_none_or(|scheduled| scheduled == repository)

@@ -8,7 +8,7 @@
 use super::archive::{Archiver, Failure};
 use super::catalog;
 use super::manifest::VolumeRecord;
-use crate::volumes::inventory::{Listed, Support};
+use crate::volumes::inventory::{Listed, SEVERAL_NODES, Support};
 use crate::volumes::{Cluster, Volume};
 use anyhow::anyhow;
 use host::terminal::{format_size, sanitize_line};
@@ -20,6 +20,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 const TIMED_OUT: &str = "the volumes of its namespace took longer than --backup-volume-timeout";
+/// How a release that cannot read static volumes refuses one.
+const UNKNOWN_VOLUME: &str = "the node has no local volume";
+const UPGRADE_NODE: &str = "if the volume is static, upgrade rk on its node, because earlier releases cannot read it";
 
 /// Where volumes are read from. All methods block.
 pub(super) trait VolumeSource {
@@ -60,7 +63,12 @@ impl VolumeBackup<'_> {
     pub(super) fn run(&self, archiver: &mut Archiver, listed: Vec<Listed>) -> anyhow::Result<Records> {
         let mut records = Records::default();
         let mut namespaces = BTreeMap::<_, Vec<Listed>>::new();
-        for item in listed.into_iter().filter(|item| item.volume.created) {
+        let copies = archiver.session.catalog.newest_copies(self.cluster);
+        for mut item in listed.into_iter().filter(|item| item.volume.created) {
+            // The volume had one node, so its backups must not end unnoticed when a node changes its labels.
+            if item.support == Support::Unsupported(SEVERAL_NODES) && copies.contains_key(&item.volume.name) {
+                item.support = Support::SeveralNodes;
+            }
             if let Support::Unsupported(reason) = item.support {
                 eprintln!("Volume {} is not saved: {reason}", sanitize_line(&item.volume.to_string()));
                 records.unsupported.push(VolumeRecord { error: Some(reason.to_owned()), ..record(&item.volume) });
@@ -70,7 +78,6 @@ impl VolumeBackup<'_> {
             let namespace = item.volume.claim.as_ref().map(|claim| claim.0.clone());
             namespaces.entry(namespace.ok_or_else(|| item.volume.name.clone())).or_default().push(item);
         }
-        let copies = archiver.session.catalog.newest_copies(self.cluster);
         for mut volumes in namespaces.into_values() {
             // The volumes that were saved last time come first, so that a slow one cannot use up their time. The order
             // is otherwise random, so that the same volume is not always last.
@@ -135,6 +142,9 @@ impl VolumeBackup<'_> {
         if item.support == Support::NoNode {
             return Err(Failure::Source(anyhow!("no node matches the volume's node affinity")));
         }
+        if item.support == Support::SeveralNodes {
+            return Err(Failure::Source(anyhow!("{SEVERAL_NODES}: check the labels of the nodes")));
+        }
         if let Some(reason) = &item.volume.maintenance {
             return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
         }
@@ -144,6 +154,9 @@ impl VolumeBackup<'_> {
         let parent = archiver.session.catalog.parent(self.cluster, &root.to_string_lossy());
         match self.source.read(archiver, self.template, &item.volume, root, parent) {
             Err(Failure::Source(_)) if is_late(archiver) => Err(Failure::Source(anyhow!(TIMED_OUT))),
+            Err(Failure::Source(error)) if format!("{error:#}").contains(UNKNOWN_VOLUME) => {
+                Err(Failure::Source(error.context(UPGRADE_NODE)))
+            }
             read => read,
         }
     }
@@ -204,7 +217,11 @@ impl VolumeSource for Nodes<'_> {
 mod tests {
     use super::*;
     use crate::repository::archive::directory;
-    use crate::repository::session::tests::session;
+    use crate::repository::create::{self, Outcome};
+    use crate::repository::manifest::Manifest;
+    use crate::repository::model_test::files;
+    use crate::repository::session::tests::{opener, session};
+    use crate::repository::session::{Access, Session};
 
     /// The first letter of the name is the namespace.
     fn volume(name: &str) -> Volume {
@@ -220,7 +237,8 @@ mod tests {
         }
     }
 
-    /// The first hook in namespace `a` uses all the time that is left. The hooks in namespace `b` fail.
+    /// The first hook in namespace `a` uses all the time that is left. The hooks in namespace `b` fail. The node of
+    /// namespace `o` runs an earlier release.
     struct Hooks(std::cell::RefCell<Vec<String>>);
 
     impl VolumeSource for Hooks {
@@ -240,6 +258,7 @@ mod tests {
             match &volume.name[..1] {
                 "a" => archiver.deadline = Some(Instant::now()),
                 "b" => return Err(Failure::Source(anyhow!("pre-hook of pod b/db failed: secret"))),
+                "o" => return Err(Failure::Source(anyhow!("the node has no local volume o1").context("node edge"))),
                 _ => {}
             }
             let content: Box<dyn Read + Send> = Box::new(std::io::empty());
@@ -258,5 +277,48 @@ mod tests {
         let errors: Vec<_> = records.iter().map(|record| record.error.as_deref()).collect();
         assert_eq!(errors, [Some(TIMED_OUT), Some(TIMED_OUT), Some("pre-hook of pod b/db failed"), None]);
         assert_eq!(source.0.into_inner(), ["a", "b", "c"], "no hook starts after the time limit");
+    }
+
+    /// Finishes a backup of these volumes.
+    fn back_up(session: Session, listed: Vec<Listed>) -> Outcome {
+        let (mut archiver, source) = (Archiver::new(session).unwrap(), &Hooks(Default::default()));
+        let template = create::template(&archiver, "one", "server", jiff::Zoned::now());
+        let timeout = Duration::MAX;
+        let backup = VolumeBackup { source, cluster: "one", template: &template, timeout, prints_hook_output: true };
+        let records = backup.run(&mut archiver, listed).unwrap();
+        let manifest = serde_json::to_string(&Manifest { volumes: records.volumes.clone(), ..Manifest::default() });
+        let files = files(0, vec![("manifest.json".into(), manifest.unwrap())]);
+        create::finish(&mut archiver, template, &records, files).unwrap()
+    }
+
+    #[test]
+    fn several_matching_nodes_are_a_failure_once_a_volume_has_a_copy() {
+        let temporary = tempfile::tempdir().unwrap();
+        let open = opener(temporary.path());
+        let problem = |support| back_up(open(Access::Append), vec![Listed { volume: volume("c1"), support }]).problem;
+        assert_eq!(problem(Support::Unsupported(SEVERAL_NODES)), None);
+        assert_eq!(problem(Support::Readable), None);
+        assert!(problem(Support::Unsupported(SEVERAL_NODES)).unwrap().contains(SEVERAL_NODES));
+    }
+
+    #[test]
+    fn advises_to_upgrade_a_node_that_refuses_a_static_volume() {
+        let temporary = tempfile::tempdir().unwrap();
+        let listed = vec![Listed { volume: volume("o1"), support: Support::Readable }];
+        assert!(back_up(session(temporary.path()), listed).problem.unwrap().contains(UPGRADE_NODE));
+    }
+
+    #[test]
+    fn the_copy_of_a_former_pvc_is_not_the_last_good_backup_of_a_volume() {
+        let temporary = tempfile::tempdir().unwrap();
+        let open = opener(temporary.path());
+        let last = |claim: &str, support| {
+            let volume = Volume { claim: Some(("c".into(), claim.into())), ..volume("c1") };
+            back_up(open(Access::Append), vec![Listed { volume, support }]).volumes.remove(0).last_backup_id
+        };
+        let first = last("first", Support::Readable).unwrap();
+        assert_eq!(last("second", Support::NoNode), None);
+        assert!(last("second", Support::Readable).is_some());
+        assert_eq!(last("first", Support::NoNode), Some(first));
     }
 }

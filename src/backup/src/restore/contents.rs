@@ -71,6 +71,7 @@ fn summary(source: &Source, output: Output) -> anyhow::Result<()> {
         let status = match copy {
             Some(copy) if copy.backup == source.short_id => "saved".to_owned(),
             Some(copy) => format!("last saved in backup {} at {:.0}: {error}", copy.backup, copy.time),
+            None if record.expired => "deleted by retention".to_owned(),
             None => format!("not saved: {error}"),
         };
         let (files, size) = copy.map(|copy| (copy.record.files.to_string(), format_size(copy.record.bytes))).unzip();

@@ -7,6 +7,10 @@ use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
 use kube::api::ListParams;
 use objects::local_volumes::{self, MAINTENANCE, non_empty_value};
 use objects::selector::node_requirement_holds;
+use std::collections::BTreeSet;
+
+/// Why a static volume has no single node.
+pub(crate) const SEVERAL_NODES: &str = "its node affinity matches several nodes";
 
 /// A PersistentVolume, as a backup sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +26,8 @@ pub(crate) enum Support {
     Readable,
     /// A static `local` volume whose node does not exist. Its backup fails.
     NoNode,
+    /// A static `local` volume that is on one node, but several nodes match. Its backup fails.
+    SeveralNodes,
     /// Backups do not save such a volume, for this reason.
     Unsupported(&'static str),
 }
@@ -75,12 +81,26 @@ fn static_node<'n>(object: &PersistentVolume, nodes: &'n [Node]) -> Result<&'n s
     }
     let required = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
     let terms = required.map(|required| required.node_selector_terms.as_slice()).unwrap_or_default();
-    let mut matching = nodes.iter().filter(|node| terms.iter().any(|term| term_matches(term, node)));
-    match (matching.next(), matching.next()) {
-        (Some(node), None) => Ok(node.metadata.name.as_deref().unwrap_or_default()),
-        (Some(_), Some(_)) => unsupported("its node affinity matches several nodes"),
-        (None, _) => Err(Support::NoNode),
+    let matching = nodes.iter().filter(|node| terms.iter().any(|term| term_matches(term, node)));
+    let matching: Vec<_> = matching.filter_map(|node| node.metadata.name.as_deref()).collect();
+    // A node can set its host name label to that of another node, but it cannot change its name.
+    let hosts = host_names(terms);
+    let named: Vec<_> = matching.iter().copied().filter(|node| hosts.contains(node)).collect();
+    match (matching.as_slice(), named.as_slice()) {
+        (&[node], _) | (_, &[node]) => Ok(node),
+        (&[], _) => Err(Support::NoNode),
+        _ if hosts.len() == 1 => Err(Support::SeveralNodes),
+        _ => unsupported(SEVERAL_NODES),
     }
+}
+
+/// The host names and node names that the terms list.
+fn host_names(terms: &[NodeSelectorTerm]) -> BTreeSet<&str> {
+    let requirements = terms.iter().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten());
+    requirements
+        .filter(|one| one.operator == "In" && matches!(one.key.as_str(), "kubernetes.io/hostname" | "metadata.name"))
+        .flat_map(|one| one.values.iter().flatten().map(String::as_str))
+        .collect()
 }
 
 /// A term without requirements matches nothing.
@@ -145,6 +165,21 @@ mod tests {
     fn a_static_volume_is_read_on_the_only_node_that_matches() {
         assert_eq!(listed(&["b", "gone"], &[]), ("node-b".to_owned(), Support::Readable));
         assert_eq!(listed(&["gone"], &[]).1, Support::NoNode);
+    }
+
+    #[test]
+    fn a_node_cannot_stop_the_backup_of_a_volume_by_copying_a_host_name() {
+        let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["db"]}]});
+        let spec = json!({"local": {"path": "/mnt/disk"}, "claimRef": {"namespace": "shop", "name": "data"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        let object = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let node = |name| json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": "db"}}});
+        let among = |names: [&'static str; 2]| {
+            let listed = Listed::new(&object, &names.map(|name| serde_json::from_value::<Node>(node(name)).unwrap()));
+            (listed.volume.node, listed.support)
+        };
+        assert_eq!(among(["agent", "db"]), ("db".to_owned(), Support::Readable));
+        assert_eq!(among(["agent", "db.example.com"]), (String::new(), Support::SeveralNodes));
     }
 
     #[test]

@@ -74,6 +74,9 @@ impl Cluster {
             Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("list the nodes")?;
         match Listed::new(object, &nodes) {
             Listed { volume, support: Support::Unsupported(why) } => bail!("cannot write volume {volume}: {why}"),
+            Listed { volume, support: Support::SeveralNodes } => {
+                bail!("cannot write volume {volume}: {}", super::inventory::SEVERAL_NODES)
+            }
             Listed { volume, .. } => Ok(volume),
         }
     }
