@@ -72,6 +72,11 @@ pub(crate) fn with_encoded_delimiters(path: &str) -> Cow<'_, str> {
     decode(path, |char| is_reserved(char) || char.is_control())
 }
 
+/// Encodes the text that a rewrite has inserted. Many backends read other bytes than ASCII as Latin-1.
+pub(crate) fn encode_non_ascii(path: &str) -> Cow<'_, str> {
+    utf8_percent_encode(path, CONTROLS).into()
+}
+
 /// Reverses [`with_encoded_delimiters`].
 pub(crate) fn encode_invalid(path: &str) -> String {
     utf8_percent_encode(path, INVALID_IN_URL).to_string()

@@ -233,7 +233,7 @@ fn encode_like_nginx(path: &str) -> String {
         text.push(char::from(first));
         text.push_str(rest);
     }
-    text.replace('\\', "%5C")
+    path::encode_non_ascii(&text).replace('\\', "%5C")
 }
 
 /// Applies the edits. Removes the client's headers of the same names, in any spelling.
@@ -407,6 +407,16 @@ mod tests {
             let (_proxy, listener) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
             let answer = exchange(&listener, &get("/a")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{to}: {answer}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_rewritten_path_is_ascii() {
+        let steps = vec![RewriteStep::Add("/é".to_owned())];
+        for options in [rewriting("(.*)", "/é$1", RewriteFlag::Break), Options { steps, ..Options::default() }] {
+            let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+            let response = exchange(&listener, &get("/a%20b")).await;
+            assert!(response.contains("GET /%C3%A9/a%20b "), "{response}");
         }
     }
 

@@ -68,7 +68,7 @@ impl RequestTarget {
         headers: &mut HeaderMap,
     ) -> Result<PathAndQuery, ProxyFailure> {
         let changed = entry.changed(&path::merge_slashes(&self.path)).map_err(|TooLong| ProxyFailure::TooLong)?;
-        let path = changed.as_ref().map_or(&self.path, |changed| &changed.path);
+        let path = changed.as_ref().map_or(self.path.as_str().into(), |changed| path::encode_non_ascii(&changed.path));
         // Stripping a prefix from `/public../admin` could escape the backend's intended path.
         if path::normalize(path.split('?').next().unwrap_or_default()).is_none() {
             return Err(ProxyFailure::Malformed);
@@ -81,7 +81,7 @@ impl RequestTarget {
         for (name, text) in told {
             headers.try_append(name, text).ok();
         }
-        PathAndQuery::try_from(self.with_query(path)).map_err(|_| ProxyFailure::Malformed)
+        PathAndQuery::try_from(self.with_query(&path)).map_err(|_| ProxyFailure::Malformed)
     }
 
     /// Sets the request's URI and version as the backend's protocol requires.
