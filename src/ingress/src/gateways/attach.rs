@@ -242,14 +242,16 @@ impl Gateways {
                 && door.refused.is_none()
         };
         let mut refusal = Some("NoMatchingParent");
+        // A listener for other hosts must not hide why the matching one refuses the route.
+        let unless_taken = |reason| move |earlier| if earlier == HOST_TAKEN { earlier } else { reason };
         for (at, door) in doors.iter().filter(|(_, door)| is_named(door)) {
             if !self.allows_route(door, route_view) {
-                refusal = refusal.map(|_| "NotAllowedByListeners");
+                refusal = refusal.map(unless_taken("NotAllowedByListeners"));
                 continue;
             }
             let hosts = shared_hosts(door.listener.hostname.as_deref(), route_view.hosts);
             if hosts.is_empty() {
-                refusal = refusal.map(|_| "NoMatchingListenerHostname");
+                refusal = refusal.map(unless_taken("NoMatchingListenerHostname"));
                 continue;
             }
             let [gateway, home] =
