@@ -54,6 +54,10 @@ pub(crate) enum Step {
     Plain,
     /// The object restricts others. Until it exists, no later object is created, except its owners.
     Barrier,
+    /// Until a route that is not public exists, no later route is created.
+    Route {
+        is_public: bool,
+    },
     /// The object is left out if this other object exists.
     Unless(Value),
     /// The object gets this `spec` after its controller has observed the first one.
@@ -96,11 +100,13 @@ impl Importer {
             let coming: HashSet<String> = parcels.iter().map(|parcel| parcel.uid.clone()).collect();
             refused.clear();
             let (mut left, mut barriers) = (Vec::new(), Vec::<(String, Vec<String>)>::new());
+            let mut missing_route = None::<String>;
             for parcel in parcels {
                 // In the last round, stop waiting for owners that failed.
                 let waits =
                     |uid: &str| idle + 1 < MAX_IDLE_ROUNDS && coming.contains(uid) && !self.uids.contains_key(uid);
-                let created = if let Some(barrier) = blocking_barrier(&parcel, &barriers) {
+                let route = missing_route.as_deref().filter(|_| matches!(parcel.step, Step::Route { .. }));
+                let created = if let Some(barrier) = blocking_barrier(&parcel, &barriers).or(route) {
                     Err(format!("{barrier} must be created first"))
                 } else if owners(&parcel.object).any(|uid| uid != parcel.uid && waits(uid)) {
                     Err("its owner was not imported".to_owned())
@@ -113,6 +119,8 @@ impl Importer {
                     Err(why) => {
                         if parcel.step == Step::Barrier {
                             barriers.push((parcel.name(), owners(&parcel.object).map(str::to_owned).collect()));
+                        } else if parcel.step == (Step::Route { is_public: false }) {
+                            missing_route.get_or_insert_with(|| parcel.name());
                         }
                         refused.push((parcel.name(), why));
                         left.push(parcel);

@@ -12,6 +12,7 @@ use host::terminal::{format_size, format_table, sanitize_line};
 use rustic_core::repofile::NodeType;
 use serde_json::{Value, json};
 use std::cell::RefCell;
+use std::io::{self, Write as _, stdout};
 
 /// What to list.
 #[derive(Debug)]
@@ -28,7 +29,7 @@ pub enum Contents {
 pub async fn show(options: RepositoryOptions, id: String, contents: Contents, output: Output) -> anyhow::Result<()> {
     let cluster = Box::pin(repository::cluster_of_latest(std::slice::from_ref(&id), &options.kubeconfig)).await;
     let backups = Backups::open(options, id, cluster).await?;
-    blocking(move || {
+    let listed = blocking(move || {
         let newest = backups.newest()?;
         match contents {
             Contents::Summary => summary(&newest, output),
@@ -41,8 +42,11 @@ pub async fn show(options: RepositoryOptions, id: String, contents: Contents, ou
                 files(&newest, &copy.context("the backup has no such volume")?, output)
             }
         }
-    })
-    .await
+    });
+    // `println!` would end the process when `head` closes the pipe, and leave the repository's lock behind.
+    let is_closed =
+        |error: &anyhow::Error| error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe);
+    listed.await.or_else(|error| if is_closed(&error) { Ok(()) } else { Err(error) })
 }
 
 fn summary(source: &Source, output: Output) -> anyhow::Result<()> {
@@ -58,7 +62,7 @@ fn summary(source: &Source, output: Output) -> anyhow::Result<()> {
         };
         let summary = json!({"id": source.id, "time": source.time, "namespaces": manifest.namespaces,
             "unlistedResources": manifest.unlisted, "volumes": volumes.map(volume).collect::<Vec<_>>()});
-        println!("{}", serde_json::to_string_pretty(&summary)?);
+        writeln!(stdout(), "{}", serde_json::to_string_pretty(&summary)?)?;
         return Ok(());
     }
     report(&format!("{}\nNamespaces: {}", source.describe(), manifest.namespaces.join(", ")));
@@ -79,7 +83,7 @@ fn summary(source: &Source, output: Output) -> anyhow::Result<()> {
         [claim_of(record), Some(record.name.clone()), node, files, size, Some(status)]
             .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     });
-    print!("\n{}", format_table(&std::iter::once(header).chain(rows).collect::<Vec<_>>()));
+    write!(stdout(), "\n{}", format_table(&std::iter::once(header).chain(rows).collect::<Vec<_>>()))?;
     Ok(())
 }
 
@@ -93,13 +97,13 @@ fn objects(source: &Source, namespace: &str, output: Output) -> anyhow::Result<(
     let mut rows = rows.into_inner();
     if matches!(output, Output::Json) {
         for [api_version, kind, name] in rows {
-            println!("{}", json!({"apiVersion": api_version, "kind": kind, "name": name}));
+            writeln!(stdout(), "{}", json!({"apiVersion": api_version, "kind": kind, "name": name}))?;
         }
         return Ok(());
     }
     rows.insert(0, ["APIVERSION", "KIND", "NAME"].map(str::to_owned));
     report(&source.describe());
-    print!("\n{}", format_table(&rows));
+    write!(stdout(), "\n{}", format_table(&rows))?;
     Ok(())
 }
 
@@ -107,8 +111,8 @@ fn objects(source: &Source, namespace: &str, output: Output) -> anyhow::Result<(
 fn files(source: &Source, copy: &VolumeCopy, output: Output) -> anyhow::Result<()> {
     let is_json = matches!(output, Output::Json);
     if !is_json {
-        println!("backup {} was taken at {:.0}\n", copy.backup, copy.time);
-        println!("{:<9} {:>13}  {:<20}  PATH", "TYPE", "BYTES", "MODIFIED");
+        writeln!(stdout(), "backup {} was taken at {:.0}\n", copy.backup, copy.time)?;
+        writeln!(stdout(), "{:<9} {:>13}  {:<20}  PATH", "TYPE", "BYTES", "MODIFIED")?;
     }
     for item in source.files(copy)? {
         let (path, node) = item?;
@@ -120,9 +124,9 @@ fn files(source: &Source, copy: &VolumeCopy, output: Output) -> anyhow::Result<(
         };
         let (path, modified) = (format!("/{}", path.display()), format!("{:.0}", node.meta.mtime.unwrap_or_default()));
         if is_json {
-            println!("{}", json!({"path": path, "type": kind, "bytes": bytes, "modified": modified}));
+            writeln!(stdout(), "{}", json!({"path": path, "type": kind, "bytes": bytes, "modified": modified}))?;
         } else {
-            println!("{kind:<9} {bytes:>13}  {modified:<20}  {}", sanitize_line(&path));
+            writeln!(stdout(), "{kind:<9} {bytes:>13}  {modified:<20}  {}", sanitize_line(&path))?;
         }
     }
     Ok(())

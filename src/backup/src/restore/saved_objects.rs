@@ -3,6 +3,7 @@
 //! An object is restored as it was saved, unless a rule here gives a reason. Every kind that is not known to be passive
 //! comes after the quotas, because it may create pods.
 
+use super::route_order::RouteOrder;
 use crate::import::{ImportItem, Step};
 use crate::json_objects::{
     group_kind, is_deleted, is_finished_job, metadata_entry, owners, qualified_name, remove, remove_server_fields, text,
@@ -28,6 +29,7 @@ enum Stage {
     Namespace,
     /// Built-in kinds that create no pods.
     Passive,
+    Route(RouteOrder),
     NetworkPolicy,
     /// Pods without a built-in controller. They were admitted before, and a newer quota could reject them.
     Pod,
@@ -128,6 +130,9 @@ fn skip(object: &Value, services: &BTreeSet<String>) -> Option<Skip> {
 }
 
 fn stage(object: &Value) -> Stage {
+    if let Some(order) = RouteOrder::of(object) {
+        return Stage::Route(order);
+    }
     let (api_version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
     let has_template = ["template", "jobTemplate"].iter().any(|name| !object["spec"][name].is_null());
     match kind {
@@ -152,6 +157,8 @@ fn item(mut object: Value, templates: &BTreeMap<String, Value>) -> ImportItem {
         Step::Unless(json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "metadata": metadata}))
     } else if matches!(stage, Stage::NetworkPolicy | Stage::Limit) {
         Step::Barrier
+    } else if let Stage::Route(order) = stage {
+        Step::Route { is_public: order.is_public }
     } else {
         start_at_current_revision(&mut object, templates).map_or(Step::Plain, Step::ThenSpec)
     };
