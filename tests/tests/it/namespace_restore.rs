@@ -14,6 +14,7 @@ const SAMPLES: &str = include_str!("compat/api_shape.json");
 const NOT_RESTORED: [&str; 3] = ["Event", "Lease", "PodCertificateRequest"];
 const PODS: &str = "/api/v1/namespaces/shop/pods";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies";
+const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses";
 const ACCOUNT: &str = "/api/v1/namespaces/shop/serviceaccounts/default";
 const DATABASE: &str = "/apis/apps/v1/namespaces/shop/statefulsets/db";
 const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
@@ -112,6 +113,12 @@ fn create_special_cases(client: &RawClient) {
     wait_for(client, DATABASE, "/status/observedGeneration", &json!(2));
     wait_for(client, WEB, revision, &json!("2"));
 
+    // No controller changes an Ingress of this class, so its revision shows when it was restored.
+    let routes = json!({"ingressClassName": "other", "rules": [{"host": "site.example"}]});
+    create(INGRESSES, "a-public", routes.clone());
+    let protected = json!({"name": "z-admin", "annotations": {"nginx.ingress.kubernetes.io/auth-type": "basic"}});
+    client.ok("POST", INGRESSES, Some(&json!({"metadata": protected, "spec": routes})));
+
     let classes = json!([{"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}]);
     let quota = json!({"hard": {"pods": "0"}, "scopeSelector": {"matchExpressions": classes}});
     create("/api/v1/namespaces/shop/resourcequotas", "no-critical-pods", quota);
@@ -137,6 +144,11 @@ fn create_custom_resource(client: &RawClient) {
 }
 
 fn check_special_cases(client: &RawClient) {
+    let [protected, public] = ["z-admin", "a-public"].map(|name| {
+        let ingress = client.ok("GET", &format!("{INGRESSES}/{name}"), None);
+        text(&ingress["metadata"]["resourceVersion"]).parse::<u64>().expect("a revision")
+    });
+    assert!(protected < public, "the protected Ingress is created first");
     let owners = client.ok("GET", &format!("{POLICIES}/owned"), None)["metadata"]["ownerReferences"].take();
     assert_eq!(owners[0]["uid"], client.ok("GET", CAKE, None)["metadata"]["uid"]);
     for (pod, image) in [("debugged", "old"), ("db-0", "old"), ("db-1", "new")] {
