@@ -1,8 +1,9 @@
-//! Keeps a moved volume from giving privileges to the users of the receiving host.
+//! Keeps the files of another node from giving privileges to the users of the receiving host.
 //!
-//! A move copies devices, setuid files and file capabilities, because applications have them in their volumes. In a pod,
-//! the device cgroup and the container's capabilities confine them. Nothing confines a user of the host, so the source
-//! node may send them only into a directory that such a user cannot reach.
+//! A move or restore copies devices, setuid files and file capabilities, because applications have them in their volumes.
+//! In a pod, the device cgroup and the container's capabilities confine them. Nothing confines a user of the host, so
+//! those of another node may only go into a directory that such a user cannot reach. A node gets its own files back as
+//! they were.
 //!
 //! `trusted.*` attributes are always copied. A container engine in a pod needs them for its overlay layers, and only a
 //! process with CAP_SYS_ADMIN can read them.
@@ -31,8 +32,8 @@ pub(crate) fn reject(entry: &Entry, parent: &Path) -> io::Result<()> {
         _ => return Ok(()),
     };
     Err(io::Error::other(format!(
-        "{:?} {what}, and other users of this host can reach {}: choose a --storage-path that belongs to root and has \
-         mode 0700, or does not exist yet",
+        "{:?} {what}, and other users of this host can reach {}: give that directory to root with mode 0700, or choose \
+         another --storage-path for a move",
         entry.path,
         parent.display()
     )))
@@ -42,27 +43,51 @@ pub(crate) fn reject(entry: &Entry, parent: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::testing::{list, request, serve, work_dir};
-    use crate::{Operation, Writer};
+    use crate::{Operation, Request, Writer};
     use std::fs::{Permissions, set_permissions};
     use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::net::UnixStream;
 
     /// Sends one entry into a directory with this mode, and returns the entry that arrived.
     fn receive(operation: Operation, mode: u32, change: impl FnOnce(Entry) -> Entry) -> io::Result<Entry> {
+        receive_from(Writer::new, operation, mode, false, change)
+    }
+
+    /// With `in_place`, that directory is the volume itself.
+    fn receive_from(
+        start: fn(UnixStream, &Request) -> io::Result<Writer>,
+        operation: Operation,
+        mode: u32,
+        in_place: bool,
+        change: impl FnOnce(Entry) -> Entry,
+    ) -> io::Result<Entry> {
         // The parents of the usual temporary directory may be private.
         let top = tempfile::tempdir_in("/tmp").unwrap();
         set_permissions(top.path(), Permissions::from_mode(mode)).unwrap();
         let (root, work) = (list(top.path()).remove(0), work_dir(top.path()));
         let path = work.path.clone();
+        let volume = if in_place { top.path().to_owned() } else { top.path().join("volume") };
         let connection = serve(move |session| {
-            let totals = session.receive_files(&work, &request(operation))?;
+            let totals = session.receive_files(&work, &Request { path: volume, ..request(operation) })?;
             session.reply(&totals)
         });
-        let mut writer = Writer::new(connection, &request(operation))?;
+        let mut writer = start(connection, &request(operation))?;
         writer.add(&root, &mut io::empty())?;
         let file = Entry { path: "file".into(), kind: Kind::File, links: 1, mode: 0o755, ..root };
         writer.add(&change(file), &mut io::empty())?;
         writer.commit()?;
         Ok(list(&path).remove(1))
+    }
+
+    #[test]
+    fn a_restore_puts_privileged_files_of_another_node_only_into_a_private_directory() {
+        let restore = |mode, in_place| {
+            receive_from(Writer::foreign, Operation::Write, mode, in_place, |file| Entry { mode: 0o4755, ..file })
+        };
+        assert_eq!(restore(0o700, false).unwrap().mode, 0o4755);
+        for error in [restore(0o755, false), restore(0o700, true)].map(Result::unwrap_err) {
+            assert!(error.to_string().contains("other users of this host"), "{error}");
+        }
     }
 
     #[test]

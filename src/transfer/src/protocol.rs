@@ -40,6 +40,16 @@ pub struct Request {
     pub capacity: u64,
 }
 
+/// A [`Request`] on the wire. A node ignores fields that it does not know.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WireRequest {
+    #[serde(flatten)]
+    pub(crate) request: Request,
+    /// The files of an [`Operation::Write`] were read on another node.
+    #[serde(default)]
+    pub(crate) foreign: bool,
+}
+
 /// What the node is asked to do with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -187,7 +197,11 @@ pub(crate) fn parse<T: DeserializeOwned>(expected: Tag, (tag, payload): Frame) -
 }
 
 /// Sends a request and returns the node's reply. It also sets the connection's timeouts.
-pub fn call<T: DeserializeOwned>(mut connection: &UnixStream, request: &Request) -> io::Result<T> {
+pub fn call<T: DeserializeOwned>(connection: &UnixStream, request: &Request) -> io::Result<T> {
+    exchange(connection, request)
+}
+
+pub(crate) fn exchange<T: DeserializeOwned>(mut connection: &UnixStream, request: &impl Serialize) -> io::Result<T> {
     connection.set_read_timeout(Some(TIMEOUT))?;
     connection.set_write_timeout(Some(TIMEOUT))?;
     send(&mut connection, Tag::Request, &serde_json::to_vec(request)?)?;

@@ -14,7 +14,7 @@ use crate::consistency::{ConsistentView, RECENT_SECONDS, Workload, changed, read
 use crate::entry::{Entry, Kind, Totals, take_number};
 use crate::files::{Piece, WorkDir, failed, open_file, open_root};
 use crate::privileged_files;
-use crate::protocol::{self, Operation, Request, Tag, unexpected};
+use crate::protocol::{self, Operation, Request, Tag, WireRequest, unexpected};
 use crate::walk::Walk;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -28,19 +28,22 @@ pub struct Session {
     input: BufReader<UnixStream>,
     output: BufWriter<UnixStream>,
     pub(crate) recent_seconds: i64,
+    /// The client sends files that were read on another node.
+    is_foreign: bool,
 }
 
 impl Session {
     pub fn new(connection: UnixStream) -> io::Result<Session> {
         let input = BufReader::with_capacity(BUFFER_BYTES, connection.try_clone()?);
         let output = BufWriter::with_capacity(BUFFER_BYTES, connection);
-        Ok(Session { input, output, recent_seconds: RECENT_SECONDS })
+        Ok(Session { input, output, recent_seconds: RECENT_SECONDS, is_foreign: false })
     }
 
     /// Waits for the client's request.
     pub fn request(&mut self) -> io::Result<Request> {
         self.input.get_ref().set_read_timeout(Some(CLIENT_TIMEOUT))?;
-        let request = protocol::parse(Tag::Request, protocol::receive(&mut self.input)?)?;
+        let WireRequest { request, foreign } = protocol::parse(Tag::Request, protocol::receive(&mut self.input)?)?;
+        self.is_foreign = foreign || request.operation == Operation::Import;
         self.input.get_ref().set_read_timeout(None)?;
         Ok(request)
     }
@@ -128,20 +131,21 @@ impl Session {
     /// into place and replies with the totals.
     pub fn receive_files(&mut self, work: &WorkDir, request: &Request) -> io::Result<Totals> {
         if request.capacity == 0 {
-            return self.build(work, request.operation);
+            return self.build(work, &request.path);
         }
         // Assign the quota project while the directory is empty, so that all files count. The limit comes last, because
         // a full volume may need a few more blocks here. The first pod sets the exact limit and reports any failure.
         drop(project_quota::limit(&work.path, &request.volume, 0));
-        let totals = self.build(work, request.operation)?;
+        let totals = self.build(work, &request.path)?;
         let bytes = request.capacity.saturating_add(request.capacity / 16).saturating_add(1 << 20);
         drop(project_quota::limit(&work.path, &request.volume, bytes));
         Ok(totals)
     }
 
-    fn build(&mut self, work: &WorkDir, operation: Operation) -> io::Result<Totals> {
-        let parent = work.path.parent().unwrap_or(&work.path);
-        let is_exposed = operation == Operation::Import && !privileged_files::is_private(parent)?;
+    fn build(&mut self, work: &WorkDir, volume: &Path) -> io::Result<Totals> {
+        // `work` may be inside the volume, whose own mode is about to be replaced.
+        let parent = work.path.ancestors().skip(1).find(|dir| *dir != volume).unwrap_or(&work.path);
+        let is_exposed = self.is_foreign && !privileged_files::is_private(parent)?;
         let mut builder = TreeBuilder::new(work)?;
         self.reply(&())?;
         loop {

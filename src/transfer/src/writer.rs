@@ -11,7 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::entry::{Entry, Kind, Totals};
 use crate::files::{WorkDir, failed, is_zero};
-use crate::protocol::{self, CHUNK_BYTES, Operation, Request, Tag, unexpected};
+use crate::protocol::{self, CHUNK_BYTES, Operation, Request, Tag, WireRequest, unexpected};
 use crate::session::Session;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -28,7 +28,17 @@ pub struct Writer {
 impl Writer {
     /// Sends `request`, which must be for [`crate::Operation::Write`] or [`crate::Operation::Import`].
     pub fn new(connection: UnixStream, request: &Request) -> io::Result<Writer> {
-        protocol::call::<()>(&connection, request)?;
+        Self::start(connection, request, false)
+    }
+
+    /// Like [`Writer::new`], for files that were read on another node. The node checks them like those of a move.
+    #[doc(hidden)]
+    pub fn foreign(connection: UnixStream, request: &Request) -> io::Result<Writer> {
+        Self::start(connection, request, true)
+    }
+
+    fn start(connection: UnixStream, request: &Request, foreign: bool) -> io::Result<Writer> {
+        protocol::exchange::<()>(&connection, &WireRequest { request: request.clone(), foreign })?;
         Ok(Writer { output: BufWriter::with_capacity(BUFFER_BYTES, connection), unchecked_bytes: 0 })
     }
 
