@@ -11,6 +11,7 @@ pub(crate) mod inventory;
 pub(crate) mod maintenance;
 mod quiesce;
 pub(crate) mod snapshots;
+mod static_paths;
 mod transfer_slots;
 pub(crate) mod transfers;
 mod work_queue;

@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use transfer::{Operation, PodReference, Request, Session, WorkDir, freezer, replace_directory, without_hook_output};
 
 use super::quiesce::{Hook, VolumePods};
+use super::static_paths::StaticDir;
 use super::transfer_slots::{Slot, TransferSlots};
 use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
 use crate::pods::probes::freezes::PodFreezes;
@@ -191,7 +192,7 @@ impl Handler<'_> {
     fn read(&self, session: &mut Session, slot: Arc<Slot>) -> io::Result<()> {
         let Handler { context, request } = *self;
         let (dir, work_parent) = if self.is_static_on_this_node()? {
-            let dir = self.static_dir()?;
+            let dir = self.static_dir()?.for_reading();
             // The parent of a mount point may be read-only, and allows no reflinks.
             let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
             let parent = dir.parent().filter(|parent| device(parent) == device(&dir));
@@ -227,16 +228,13 @@ impl Handler<'_> {
     }
 
     /// The directory that pods get for a static volume. Its path may contain symbolic links.
-    fn static_dir(&self) -> io::Result<PathBuf> {
-        let path = &self.request.path;
-        transfer::ensure_mounted(path)?;
-        let dir = path.canonicalize().map_err(|error| {
-            io::Error::other(format!("cannot open {}: {error}: mount its disk, or create it", path.display()))
-        })?;
-        if self.context.config.root.starts_with(&dir) {
-            return Err(io::Error::other(format!("{} contains rk's data directory", path.display())));
-        }
-        Ok(dir)
+    fn static_dir(&self) -> io::Result<StaticDir> {
+        let Handler { context, request } = *self;
+        transfer::ensure_mounted(&request.path)?;
+        let mut others = known_dirs(&context.local);
+        // The volume itself, during maintenance. `lock_unused` rejects a second volume with the same path.
+        others.remove(&request.path);
+        StaticDir::resolve(&request.path, &others, &context.config.root)
     }
 
     fn pods(&self) -> Vec<PodReference> {
@@ -284,11 +282,8 @@ impl Handler<'_> {
                 "a snapshot or clone of the volume is not complete: finish or delete it first",
             ));
         }
-        // The directory of a static volume stays, so it may be anywhere, and may be a mount point.
-        let kept = self.is_static().then(|| dir.canonicalize().unwrap_or_else(|_| dir.clone()));
-        if kept.as_ref().is_some_and(|kept| self.context.config.root.starts_with(kept)) {
-            return Err(io::Error::other(format!("{} contains rk's data directory", dir.display())));
-        }
+        // The directory of a static volume stays, so it may be a mount point.
+        let kept = self.is_static().then(|| self.static_dir()?.for_writing()).transpose()?;
         let mounts = mountinfo::mounts_below(&kept.clone().map_or_else(|| self.removable_path(), Ok)?)?;
         if let Some(point) = mounts.iter().find(|point| Some(*point) != kept.as_ref()) {
             return Err(io::Error::other(format!("{} is a mount point: unmount it first", point.display())));
@@ -373,9 +368,9 @@ impl Handler<'_> {
 
     /// Receives files for a static volume. Its previous files are deleted only after all new ones are on its disk.
     fn receive_in_place(&self, session: &mut Session) -> io::Result<()> {
-        let (volume, dir) = (&self.request.volume, self.static_dir()?);
+        let (volume, dir) = (&self.request.volume, self.static_dir()?.for_writing()?);
         // rk sets no quota on a static volume.
-        let request = Request { capacity: 0, ..self.request.clone() };
+        let request = Request { capacity: 0, path: dir.clone(), ..self.request.clone() };
         let totals = self.with_work_dir_in(&dir, |work| {
             let totals = session.receive_files(work, &request)?;
             transfer::replace_contents(&work.path, &dir).map(|()| totals)
