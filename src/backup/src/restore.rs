@@ -17,6 +17,7 @@ mod saved_objects;
 mod selection;
 mod source;
 mod storage_dirs;
+mod target_checks;
 #[cfg(test)]
 pub(crate) mod testing;
 mod whole_cluster;

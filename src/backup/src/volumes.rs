@@ -157,6 +157,11 @@ impl Cluster {
         self.session(volume, Operation::Write, transfer::Writer::new).await
     }
 
+    /// Like [`Self::writer`], for files that were read on another node.
+    pub(crate) async fn foreign_writer(&self, volume: &Volume) -> anyhow::Result<transfer::Writer> {
+        self.session(volume, Operation::Write, transfer::Writer::foreign).await
+    }
+
     async fn call<T: DeserializeOwned + Send + 'static>(
         &self,
         volume: &Volume,

@@ -205,6 +205,12 @@ spec: {{accessModes: [ReadWriteOnce], storageClassName: manual, resources: {{req
         kubectl.ok_with(&APPLY, &manifests);
     });
     assert_eq!(exec(cluster, "db-0", "ls /data"), "stale\n");
+    let inner = serde_json::json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "inner"},
+        "spec": {"capacity": {"storage": "1Mi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": disk.join("stale")}}});
+    cluster.kubectl(|kubectl| kubectl.ok_with(&["create", "-f", "-"], &inner.to_string()));
+    let error = fails(backup(&cluster.server, &["restore", "latest", "--volume=shop/data-db-0"]));
+    assert!(error.contains("is in use by volume inner") && disk.join("stale").exists(), "{error}");
+    cluster.kubectl(|kubectl| kubectl.ok(&["delete", "pv/inner"]));
     ok(backup(&cluster.server, &["restore", "latest", "--volume=shop/data-db-0"]));
     assert_restored(cluster, "db-0", files);
     assert_eq!(fs::metadata(&disk).expect("read the directory").ino(), inode);

@@ -196,12 +196,26 @@ impl Model {
             let owner = json!({"namespace": namespace, "name": name, "uid": volume.name});
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": owner,
                 "spec": {"volumeName": volume.name}});
-            let volume = json!({"metadata": {"name": volume.name}, "spec": {"claimRef": owner}});
+            let volume =
+                json!({"metadata": {"name": volume.name}, "spec": {"claimRef": owner, "local": {"path": "/data"}}});
             for (path, object) in [(&*format!("namespaces/{namespace}.jsonl"), claim), (empty[3], volume)] {
                 contents.get_mut(path).unwrap().push_str(&format!("{object}\n"));
             }
         }
         files(self.step, contents.into_iter().collect())
+    }
+
+    /// The newest backup has the PVC of such a volume, but no record of it. The PVC must not come back empty unnoticed.
+    fn check_deleted_during_backup(&self) {
+        for (claim, live) in self.nodes.0.iter().filter(|(_, live)| live.fault == Some(Fault::DeletedDuringBackup)) {
+            let repository = Repository::load(Arc::new((self.open)(Access::Read))).unwrap();
+            let (namespace, _) = claim.split_once('/').unwrap();
+            let (with_data, problems) = crate::restore::testing::latest_namespace(&repository, namespace).unwrap();
+            let was_saved = self.good.get(claim).is_some_and(|copy| copy.volume == live.volume.name);
+            let is_reported = problems.iter().any(|problem| problem.contains(&format!("no data for volume {claim}:")));
+            let has_data = with_data.iter().any(|restored| restored == claim);
+            assert_eq!((has_data, is_reported), (was_saved, !was_saved), "step {}, PVC {claim}", self.step);
+        }
     }
 
     fn back_up(&mut self, is_killed: bool) {
@@ -227,6 +241,7 @@ impl Model {
             return;
         }
         let outcome = create::finish(&mut archiver, template, &records, self.cluster_files(&records)).unwrap();
+        self.check_deleted_during_backup();
         self.nodes.0.retain(|_, live| live.fault != Some(Fault::DeletedDuringBackup));
         assert_eq!(outcome.problem.is_some(), self.nodes.0.values().any(|live| live.fault.is_some()));
         for (claim, live) in &mut self.nodes.0 {

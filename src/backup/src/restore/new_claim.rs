@@ -7,11 +7,13 @@ use crate::import::ImportItem;
 use crate::volumes::Volume;
 use anyhow::{Context, ensure};
 use client::Api;
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use objects::local_volumes::{self, FINALIZER, NODE, PROVISIONED_BY, PROVISIONER};
 use objects::names::{dns1123_label, dns1123_subdomain};
 use serde_json::{Value, json};
 use std::path::Path;
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// `target` is `NAME` or `NAMESPACE/NAME`. `volumes` are the cluster's.
 pub(super) async fn redirect(
@@ -50,8 +52,12 @@ pub(super) async fn redirect(
     if volumes.iter().any(|volume| Path::new(&volume.path).parent() == Some(&parent)) {
         storage.0.push(parent.clone());
     }
-    let node = saved.data.as_ref().map_or("", |copy| copy.record.node.as_str());
-    let volume = new_volume(&saved.volume, &volume_name, node, &parent.join(&volume_name));
+    // A provisioned volume may have moved since its data was saved.
+    let saved_on = saved.data.as_ref().map_or("", |copy| copy.record.node.as_str());
+    let node = original.as_ref().map_or(saved_on, |original| original.node.as_str());
+    let labels = Api::<Node>::all(client.clone()).get_opt(node).await?.and_then(|found| found.metadata.labels);
+    let hostname = labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).map_or(node, String::as_str);
+    let volume = new_volume(&saved.volume, &volume_name, node, hostname, &parent.join(&volume_name));
     let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "metadata": {"namespace": namespace, "name": name},
         "spec": {"volumeName": volume_name, "resources": {"requests": volume["spec"]["capacity"]},
@@ -71,14 +77,17 @@ fn random_name() -> String {
     format!("pvc-{}", [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..32]].join("-"))
 }
 
-/// A volume of the built-in provisioner, with the size, class and node of `saved`.
-fn new_volume(saved: &PersistentVolume, name: &str, node: &str, path: &Path) -> Value {
+/// A volume of the built-in provisioner, with the size and class of `saved`. Its data and its pods go to `node`, which
+/// has the label `hostname`.
+fn new_volume(saved: &PersistentVolume, name: &str, node: &str, hostname: &str, path: &Path) -> Value {
     let spec = saved.spec.clone().unwrap_or_default();
     let policy = spec.persistent_volume_reclaim_policy.filter(|_| local_volumes::is_local(saved));
+    let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]});
+    let affinity = spec.node_affinity.map(|_| json!({"required": {"nodeSelectorTerms": [term]}}));
     let mut volume = json!({
         "metadata": {"name": name, "labels": {NODE: node}, "annotations": {PROVISIONED_BY: PROVISIONER},
             "finalizers": [FINALIZER]},
-        "spec": {"accessModes": spec.access_modes, "capacity": spec.capacity, "nodeAffinity": spec.node_affinity,
+        "spec": {"accessModes": spec.access_modes, "capacity": spec.capacity, "nodeAffinity": affinity,
             "storageClassName": spec.storage_class_name,
             "persistentVolumeReclaimPolicy": policy.as_deref().unwrap_or("Delete")}});
     match spec.local {
@@ -98,7 +107,9 @@ mod tests {
             "persistentVolumeReclaimPolicy": "Retain", "claimRef": {"namespace": "shop", "name": "data"}});
         let (saved, name) = (serde_json::from_value(json!({"spec": spec})).unwrap(), random_name());
         let path = Path::new("/root/storage").join(&name);
-        let new = new_volume(&saved, &name, "edge", &path);
+        let new = new_volume(&saved, &name, "edge", "edge-host", &path);
+        let term = &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
+        assert_eq!(term["matchExpressions"][0]["values"], json!(["edge-host"]), "pods must run where the data is");
         assert_eq!(new["spec"]["persistentVolumeReclaimPolicy"], "Delete");
         let volume = Volume::from_object(&serde_json::from_value(new).unwrap()).unwrap();
         assert_eq!((volume.node.as_str(), volume.capacity, volume.claim, volume.shared), ("edge", 1024, None, false));

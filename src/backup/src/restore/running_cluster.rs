@@ -7,6 +7,7 @@
 use super::selection::{self, SavedClaim, Selection};
 use super::source::{Backups, Source};
 use super::storage_dirs::StorageDirs;
+use super::target_checks::{check_static_node, check_unused, objects_on, volumes_on};
 use super::{Deadline, RestoreOptions, blocking, new_claim, report};
 use crate::import::Importer;
 use crate::repository::{self, RepositoryOptions};
@@ -16,7 +17,7 @@ use crate::volumes::{Cluster, Volume};
 use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use objects::local_volumes::{MAINTENANCE, SIZE, is_local};
 use serde_json::json;
 use std::path::Path;
@@ -61,10 +62,11 @@ pub(super) async fn restore(
 
     // A failure in one namespace must not keep the applications of the others down.
     let (mut losses, mut problems, mut checked) = (Vec::new(), Vec::new(), Vec::new());
+    let mut occupied = volumes.clone();
     for mut selection in selections {
         skip_moved_volumes(&mut selection, &options, &volumes);
         set_aside_static_volumes(&mut selection, &options);
-        match Box::pin(restore.check(&selection, &volumes)).await {
+        match Box::pin(restore.check(&selection, &mut occupied)).await {
             Ok(found) => {
                 losses.extend(found);
                 checked.push(selection);
@@ -171,8 +173,9 @@ impl Restore {
         }
     }
 
-    /// Checks what can be checked without a change. Returns the volumes whose current data will be lost.
-    async fn check(&self, selection: &Selection, others: &[Volume]) -> anyhow::Result<Vec<String>> {
+    /// Checks what can be checked without a change. Returns the volumes whose current data will be lost. Adds the
+    /// selected volumes to `occupied`, so that they cannot overlap each other.
+    async fn check(&self, selection: &Selection, occupied: &mut Vec<Volume>) -> anyhow::Result<Vec<String>> {
         let namespaces: Api<Namespace> = Api::all(self.cluster.client().clone());
         let (name, deadline) = (&selection.namespace, Deadline::after(TIMEOUT));
         while namespaces.get_opt(name).await?.is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
@@ -188,22 +191,30 @@ impl Restore {
                 None => self.current_volume(saved, uid(claim.as_ref())).await?,
             };
             let object = current.as_ref().unwrap_or(&saved.volume);
-            let volume = self.cluster.writable(object).await;
-            let volume =
-                volume.with_context(|| format!("PVC {saved} is not bound to a local volume: delete it first"))?;
-            ensure!(
-                is_local(object) || (!volume.node.is_empty() && self.target_node(&volume).is_none()),
-                "PersistentVolume {} of {saved} is static, so rk can restore it only on the node that its node \
-                 affinity selects: join that node, bind the PVC to another PersistentVolume, or use --into with --node",
-                volume.name
-            );
+            let volume = self.cluster.writable(object).await.with_context(|| {
+                if object.spec.as_ref().is_some_and(|spec| spec.local.is_some()) {
+                    format!("PVC {saved} has data in backup {}", copy.backup)
+                } else {
+                    format!("PVC {saved} is not bound to a local volume: delete it first")
+                }
+            })?;
+            if !is_local(object) {
+                check_static_node(&volume, &copy.record.node, self.node.as_deref())?;
+            }
             let node = self.target_node(&volume).unwrap_or(&volume.node);
-            self.check_node(node, saved).await?;
+            let node_object = self.ready_node(node, saved).await?;
             if current.is_none() {
                 self.storage.containing(&volume.name, Path::new(&volume.path))?;
             }
-            if current.is_none() || node != volume.node {
-                check_unused(&volume, node, others)?;
+            let is_new_here = current.is_none() || node != volume.node;
+            if is_new_here || !is_local(object) {
+                check_unused(&volume, volumes_on(occupied, node))?;
+                occupied.push(Volume { node: node.to_owned(), ..volume.clone() });
+            }
+            if !is_local(object) {
+                Box::pin(self.check_static(&volume, &node_object, current.is_some())).await?;
+            }
+            if is_new_here {
                 losses.push(format!("{saved}: the directory {} on node {node}, if it exists, {with}", volume.path));
             }
             if current.is_some() && volume.created {
@@ -215,19 +226,28 @@ impl Restore {
         Ok(losses)
     }
 
+    /// Checks that no PersistentVolume overlaps a static volume, and that its node accepts it.
+    async fn check_static(&self, volume: &Volume, node: &Node, exists: bool) -> anyhow::Result<()> {
+        let objects = self.volumes().list(&ListParams::default()).await.context("list the PersistentVolumes")?;
+        check_unused(volume, objects_on(&objects, node))?;
+        // Without a PVC, the session involves no pods. It ends before it reads a file.
+        let opened = Box::pin(self.cluster.reader(&Volume { claim: None, ..volume.clone() })).await;
+        check_probe(volume, opened.map(drop), exists)
+    }
+
     /// The node to which a volume must move, if any.
     fn target_node(&self, volume: &Volume) -> Option<&str> {
         self.node.as_deref().filter(|node| !volume.shared && *node != volume.node)
     }
 
-    async fn check_node(&self, name: &str, saved: &SavedClaim) -> anyhow::Result<()> {
+    async fn ready_node(&self, name: &str, saved: &SavedClaim) -> anyhow::Result<Node> {
         let node = Api::<Node>::all(self.cluster.client().clone()).get_opt(name).await?;
-        ensure!(
-            node.is_some_and(|node| objects::nodes::is_ready(&node)),
-            "cannot restore volume {saved}, because node {name} is missing or not Ready: start that node, or choose \
-             another with --node"
-        );
-        Ok(())
+        node.filter(objects::nodes::is_ready).with_context(|| {
+            format!(
+                "cannot restore volume {saved}, because node {name} is missing or not Ready: start that node, or \
+                 choose another with --node"
+            )
+        })
     }
 
     /// Returns what could not be restored.
@@ -328,11 +348,19 @@ impl Restore {
     }
 
     async fn write(&self, saved: &SavedClaim, volume: &mut Volume) -> anyhow::Result<()> {
+        let (source, copy) = (self.source.clone(), saved.data.clone().context("the backup has no such volume")?);
+        // The labels of the nodes may have changed since the first check.
+        if !is_local(&self.volumes().get(&volume.name).await?) {
+            check_static_node(volume, &copy.record.node, self.node.as_deref())?;
+        }
         if let Some(node) = self.target_node(volume) {
             *volume = Box::pin(self.cluster.reassign(volume, node)).await?;
         }
-        let writer = Box::pin(self.cluster.writer(volume)).await?;
-        let (source, copy) = (self.source.clone(), saved.data.clone().context("the backup has no such volume")?);
+        let writer = if volume.node == copy.record.node {
+            Box::pin(self.cluster.writer(volume)).await?
+        } else {
+            Box::pin(self.cluster.foreign_writer(volume)).await?
+        };
         blocking(move || source.write_volume(&copy, writer)).await?;
         if !volume.created {
             // Without this annotation, the volume counts as empty until its first pod starts.
@@ -357,17 +385,18 @@ fn is_deleted_with_claim(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }
 
-/// Fails if the directory of a volume that is about to be created on `node` overlaps that of an existing volume.
-fn check_unused(volume: &Volume, node: &str, others: &[Volume]) -> anyhow::Result<()> {
-    let path = Path::new(&volume.path);
-    let overlaps = |other: &&Volume| {
-        let is_same_disk = other.node == node || other.shared;
-        let is_nested = path.starts_with(&other.path) || Path::new(&other.path).starts_with(path);
-        other.name != volume.name && is_same_disk && is_nested
-    };
-    match others.iter().find(overlaps) {
-        Some(other) => bail!("the directory {} of volume {volume} is in use by volume {}", volume.path, other.name),
-        None => Ok(()),
+/// Judges a node's response to a request to read a static volume. `exists` is whether the PersistentVolume exists yet.
+fn check_probe(volume: &Volume, response: anyhow::Result<()>, exists: bool) -> anyhow::Result<()> {
+    match response {
+        // Only a node that knows no static volumes looks for this one among its provisioned volumes.
+        Err(error) if error.root_cause().to_string().contains("the node has no local volume") => {
+            bail!(
+                "the version of rk on node {} cannot restore the static volume {volume}: upgrade the node",
+                volume.node
+            )
+        }
+        Err(error) if exists => Err(error.context(format!("cannot restore volume {volume}"))),
+        _ => Ok(()),
     }
 }
 
@@ -402,6 +431,10 @@ fn availability(volume: &PersistentVolume, saved: &SavedClaim, uid: Option<&str>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::repository::manifest::VolumeRecord;
+    use crate::restore::source::VolumeCopy;
+    use crate::volumes::inventory::Listed;
+    use objects::local_volumes::{PROVISIONED_BY, PROVISIONER};
 
     #[test]
     fn a_volume_is_reused_only_if_it_stays_and_has_no_other_owner() {
@@ -421,22 +454,53 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_volume_cannot_take_the_directory_of_another() {
-        let volume = |name: &str, path: &str| Volume {
-            name: name.to_owned(),
-            claim: None,
-            node: "a".to_owned(),
-            path: path.to_owned(),
-            capacity: 1,
-            created: true,
-            shared: false,
-            maintenance: None,
+    fn a_node_that_knows_no_static_volumes_must_be_upgraded() {
+        let volume = Listed::new(&PersistentVolume::default(), &[]).volume;
+        let check = |message: &'static str, exists| {
+            let response = Err(anyhow::anyhow!(message).context("node edge"));
+            check_probe(&volume, response, exists).map_err(|error| format!("{error:#}"))
         };
-        let others = [volume("other", "/v/shop/data")];
-        for path in ["/v/shop", "/v/shop/data", "/v/shop/data/inner"] {
-            assert!(check_unused(&volume("new", path), "a", &others).is_err(), "{path}");
-            check_unused(&volume("new", path), "b", &others).unwrap();
+        for exists in [true, false] {
+            assert!(check("the node has no local volume a in /mnt", exists).unwrap_err().ends_with("upgrade the node"));
         }
-        check_unused(&volume("new", "/v/shop/data2"), "a", &others).unwrap();
+        assert!(check("cannot open /mnt", true).unwrap_err().ends_with("cannot open /mnt"));
+        check("cannot get PersistentVolume a", false).unwrap();
+    }
+
+    #[test]
+    fn only_static_volumes_that_would_have_to_move_are_set_aside() {
+        let claim = |name: &str, provisioner: &str, node: &str| {
+            let volume = json!({"metadata": {"annotations": {PROVISIONED_BY: provisioner}}});
+            let record = VolumeRecord { node: node.to_owned(), ..VolumeRecord::default() };
+            SavedClaim {
+                namespace: "shop".to_owned(),
+                name: name.to_owned(),
+                volume: serde_json::from_value(volume).unwrap(),
+                data: Some(VolumeCopy { record, backup: String::new(), time: jiff::Timestamp::UNIX_EPOCH }),
+            }
+        };
+        let run = |is_whole, volumes_of: Option<&str>, node: Option<&str>| {
+            let claims = vec![
+                claim("provisioned", PROVISIONER, "old"),
+                claim("stuck", "", "old"),
+                claim("named", "", "old"),
+                claim("there", "", "new"),
+            ];
+            let (namespace, backup, objects, problems) = Default::default();
+            let mut selection = Selection { namespace, is_whole, original: None, backup, objects, claims, problems };
+            let (volumes_of, node) = (volumes_of.map(str::to_owned), node.map(str::to_owned));
+            let volumes = vec!["shop/named".to_owned()];
+            let options = RestoreOptions { volumes_of, node, volumes, ..RestoreOptions::default() };
+            set_aside_static_volumes(&mut selection, &options);
+            (selection.claims.into_iter().map(|claim| claim.name).collect::<Vec<_>>(), selection.problems)
+        };
+        let (kept, problems) = run(false, Some("old"), Some("new"));
+        assert_eq!(kept, ["provisioned", "named", "there"]);
+        assert!(matches!(&problems[..], [problem] if problem.contains("--volume shop/stuck --into")), "{problems:?}");
+        for (kept, problems) in
+            [run(true, Some("old"), Some("new")), run(false, None, Some("new")), run(false, Some("old"), None)]
+        {
+            assert_eq!((kept.len(), problems.len()), (4, 0));
+        }
     }
 }

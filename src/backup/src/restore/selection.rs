@@ -8,6 +8,7 @@ use crate::json_objects::{is_deleted, text};
 use crate::repository::manifest::{Manifest, NAMESPACES, PERSISTENT_VOLUMES, VolumeRecord};
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
+use objects::local_volumes::{SIZE, is_local, non_empty_value};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,6 +28,19 @@ pub(super) struct SavedClaim {
 impl SavedClaim {
     pub(super) fn volume_name(&self) -> &str {
         self.volume.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the volume had data on a node. A provisioned volume has none before its first pod.
+    fn has_local_data(&self) -> bool {
+        if is_local(&self.volume) {
+            return non_empty_value(&self.volume.metadata, SIZE).is_some();
+        }
+        self.volume.spec.as_ref().is_some_and(|spec| spec.local.is_some())
+    }
+
+    fn empty_record(&self) -> VolumeRecord {
+        let (namespace, claim) = (Some(self.namespace.clone()), Some(self.name.clone()));
+        VolumeRecord { name: self.volume_name().to_owned(), namespace, claim, ..VolumeRecord::default() }
     }
 }
 
@@ -108,11 +122,11 @@ pub(super) fn select(backups: &Backups, newest: &Source, options: &RestoreOption
         if !source.manifest.unlisted.is_empty() {
             report(&format!("the backup could not list these resources: {}", source.manifest.unlisted.join(", ")));
         }
-        parts.push(read_part(&source, namespace, Part::Whole, &mut objects)?);
+        parts.push(read_part(backups, &source, namespace, Part::Whole, &mut objects)?);
     }
     if let Some(node) = &options.volumes_of {
         for namespace in namespaces_of_node(newest, node)? {
-            parts.push(read_part(newest, namespace, Part::VolumesOf(node), &mut objects)?);
+            parts.push(read_part(backups, newest, namespace, Part::VolumesOf(node), &mut objects)?);
         }
     }
     let mut selections = BTreeMap::<String, Selection>::new();
@@ -143,7 +157,7 @@ pub(super) fn find_volume(
     };
     for source in backups.matching(&has_record)? {
         // A released volume still names its former PVC, so only the objects show which volume the PVC had.
-        let part = read_part(&source?, namespace, Part::Claim(name), objects)?;
+        let part = read_part(backups, &source?, namespace, Part::Claim(name), objects)?;
         if part.claims.iter().any(|claim| claim.data.is_some()) {
             return Ok(part);
         }
@@ -199,7 +213,13 @@ fn namespaces_of_node<'s>(source: &'s Source, node: &str) -> anyhow::Result<BTre
     Ok(namespaces)
 }
 
-fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Objects) -> anyhow::Result<Selection> {
+fn read_part(
+    backups: &Backups,
+    source: &Source,
+    namespace: &str,
+    part: Part<'_>,
+    objects: &mut Objects,
+) -> anyhow::Result<Selection> {
     let is_whole = matches!(part, Part::Whole);
     let is_selected = |record: &&VolumeRecord| match part {
         _ if record.namespace.as_deref() != Some(namespace) => false,
@@ -220,12 +240,24 @@ fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Obj
     let mut volumes = Objects::default();
     let is_candidate = |volume: &Value| text(volume, "/spec/claimRef/namespace") == namespace;
     source.read_objects(PERSISTENT_VOLUMES, &mut volumes, &is_candidate)?;
-    let claims = saved_claims(&items, &volumes.list, &|volume| source.copy(volume).cloned())?;
+    let mut claims = saved_claims(&items, &volumes.list, &|volume| source.copy(volume).cloned())?;
+    // A volume has no record if it was deleted during the backup, or if backups can no longer read it.
+    let unrecorded: Vec<_> = claims
+        .iter()
+        .filter(|claim| claim.has_local_data() && records.iter().all(|record| record.name != claim.volume_name()))
+        .map(SavedClaim::empty_record)
+        .collect();
+    if !unrecorded.is_empty() {
+        let mut copies = backups.older_copies(source, &unrecorded)?;
+        for claim in claims.iter_mut().filter(|claim| claim.data.is_none()) {
+            claim.data = copies.remove(claim.volume_name());
+        }
+    }
     if !is_whole {
         let is_bound = |name: &str| claims.iter().any(|claim| claim.name == name);
         items.retain(|item| !is_claim(&item.object) || is_bound(text(&item.object, "/metadata/name")));
     }
-    let problem = |record: &&VolumeRecord| match claims.iter().find(|claim| claim.volume_name() == record.name) {
+    let problem = |record: &VolumeRecord| match claims.iter().find(|claim| claim.volume_name() == record.name) {
         Some(claim) if claim.data.is_some() => None,
         Some(claim) => Some(format!("the backup has no data for volume {claim}: use --volume with another backup")),
         None if matches!(part, Part::Claim(_)) => None,
@@ -234,7 +266,7 @@ fn read_part(source: &Source, namespace: &str, part: Part<'_>, objects: &mut Obj
             None
         }
     };
-    let problems = records.iter().filter_map(problem).collect();
+    let problems = records.into_iter().chain(&unrecorded).filter_map(problem).collect();
     let is_mixed = claims.iter().filter_map(|claim| claim.data.as_ref()).any(|copy| copy.backup != source.short_id);
     let backup = if is_mixed { LATEST } else { &source.short_id }.to_owned();
     Ok(Selection {

@@ -26,6 +26,7 @@ const SPECIAL_BITS: [(u32, u32); 3] = [(1 << 23, 0o4000), (1 << 22, 0o2000), (1 
 
 pub(super) const LATEST: &str = "latest";
 
+type Copies = BTreeMap<String, VolumeCopy>;
 type History<'a> = Box<dyn Iterator<Item = anyhow::Result<(Backup, Manifest)>> + 'a>;
 
 /// The backups that an ID or `latest` selects.
@@ -72,16 +73,26 @@ impl Backups {
 
     /// `index` is the position of `backup` in the history.
     fn load(&self, index: usize, backup: &Backup, mut manifest: Manifest) -> anyhow::Result<Source> {
-        let older = self.history()?.skip(index + 1);
-        let older = older.map(|found| found.map(|(backup, manifest)| (backup, manifest.volumes)));
-        let copies = newest_copies(backup, &manifest.volumes, older)
-            .context("cannot find the newest data of a volume: pass a backup ID instead of \"latest\"")?;
+        let copies = self.copies(index, backup, &manifest.volumes)?;
         // A static volume has no node after its Node is deleted.
         for record in manifest.volumes.iter_mut().filter(|record| record.node.is_empty()) {
             record.node = copies.get(&record.name).map(|copy| copy.record.node.clone()).unwrap_or_default();
         }
         let (id, short_id, time) = (backup.id.clone(), backup.short_id().to_owned(), backup.time);
-        Ok(Source { repository: self.repository.clone(), id, short_id, time, manifest, copies })
+        let (repository, position) = (self.repository.clone(), (index, backup.clone()));
+        Ok(Source { repository, position, id, short_id, time, manifest, copies })
+    }
+
+    /// The newest copies of volumes that `source` has no record of, by name.
+    pub(super) fn older_copies(&self, source: &Source, wanted: &[VolumeRecord]) -> anyhow::Result<Copies> {
+        self.copies(source.position.0, &source.position.1, wanted)
+    }
+
+    fn copies(&self, index: usize, backup: &Backup, records: &[VolumeRecord]) -> anyhow::Result<Copies> {
+        let older = self.history()?.skip(index + 1);
+        let older = older.map(|found| found.map(|(backup, manifest)| (backup, manifest.volumes)));
+        newest_copies(backup, records, older)
+            .context("cannot find the newest data of a volume: pass a backup ID instead of \"latest\"")
     }
 }
 
@@ -99,7 +110,7 @@ fn newest_copies(
     backup: &Backup,
     records: &[VolumeRecord],
     mut older: impl Iterator<Item = anyhow::Result<(Backup, Vec<VolumeRecord>)>>,
-) -> anyhow::Result<BTreeMap<String, VolumeCopy>> {
+) -> anyhow::Result<Copies> {
     // A retained PersistentVolume can be bound to another PVC later, which must not get the previous owner's data.
     let key = |record: &VolumeRecord| (record.name.clone(), record.namespace.clone(), record.claim.clone());
     let mut missing: BTreeSet<_> = records.iter().map(key).collect();
@@ -127,11 +138,13 @@ impl VolumeCopy {
 /// One backup.
 pub(super) struct Source {
     repository: Repository,
+    /// The backup, with its index in the history.
+    position: (usize, Backup),
     pub(super) id: String,
     pub(super) short_id: String,
     pub(super) time: Timestamp,
     pub(super) manifest: Manifest,
-    copies: BTreeMap<String, VolumeCopy>,
+    copies: Copies,
 }
 
 impl Source {

@@ -1,6 +1,7 @@
 //! Reads what a restore would write, for tests without a cluster.
 
-use super::selection::find_volume;
+use super::RestoreOptions;
+use super::selection::{find_volume, select};
 use super::source::{Backups, LATEST, Objects};
 use crate::repository::Repository;
 use anyhow::Context;
@@ -17,4 +18,13 @@ pub(crate) fn latest_data(repository: &Repository, claim: &str) -> anyhow::Resul
         repository.reader(&file?.1).read_to_string(&mut data)?;
     }
     Ok(data)
+}
+
+/// The PVCs that get data from `rk backup restore latest --namespace NAMESPACE`, and the problems that it reports.
+pub(crate) fn latest_namespace(repository: &Repository, namespace: &str) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+    let backups = Backups::new(repository.clone(), LATEST, None)?;
+    let options = RestoreOptions { namespaces: vec![namespace.to_owned()], ..RestoreOptions::default() };
+    let selection = select(&backups, &backups.newest()?, &options)?.pop().context("nothing is selected")?;
+    let with_data = selection.claims.iter().filter(|claim| claim.data.is_some());
+    Ok((with_data.map(ToString::to_string).collect(), selection.problems))
 }
