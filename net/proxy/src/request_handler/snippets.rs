@@ -482,10 +482,8 @@ mod tests {
 
     #[test]
     fn encodes_rewritten_paths_like_nginx() {
-        assert_eq!(
-        assert_eq!(super::encode_like_nginx("/a%24%2b%3Bb%20%3F%2524%C3%BC\\%é%"), "/a$+;b%20%3F%2524%C3%BC%5C%%C3%A9%");
-            "/a$+;b%20%3F%2524%C3%BC%5C%é%"
-        );
+        let encoded = super::encode_like_nginx("/a%24%2b%3Bb%20%3F%2524%C3%BC\\%é%");
+        assert_eq!(encoded, "/a$+;b%20%3F%2524%C3%BC%5C%%C3%A9%");
     }
 
     #[test]
