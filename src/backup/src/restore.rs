@@ -11,6 +11,7 @@ mod configuration;
 mod contents;
 mod new_claim;
 mod pending;
+mod replaced_disks;
 mod route_order;
 mod running_cluster;
 mod saved_objects;

@@ -8,7 +8,7 @@ use crate::volumes::Volume;
 use anyhow::{Context, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
-use objects::local_volumes::{self, FINALIZER, NODE, PROVISIONED_BY, PROVISIONER};
+use objects::local_volumes::{FINALIZER, NODE, PROVISIONED_BY, PROVISIONER};
 use objects::names::{dns1123_label, dns1123_subdomain};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -81,7 +81,7 @@ fn random_name() -> String {
 /// has the label `hostname`.
 fn new_volume(saved: &PersistentVolume, name: &str, node: &str, hostname: &str, path: &Path) -> Value {
     let spec = saved.spec.clone().unwrap_or_default();
-    let policy = spec.persistent_volume_reclaim_policy.filter(|_| local_volumes::is_local(saved));
+    let policy = spec.persistent_volume_reclaim_policy.filter(|policy| policy == "Retain");
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]});
     let affinity = spec.node_affinity.map(|_| json!({"required": {"nodeSelectorTerms": [term]}}));
     let mut volume = json!({
@@ -110,9 +110,9 @@ mod tests {
         let new = new_volume(&saved, &name, "edge", "edge-host", &path);
         let term = &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
         assert_eq!(term["matchExpressions"][0]["values"], json!(["edge-host"]), "pods must run where the data is");
-        assert_eq!(new["spec"]["persistentVolumeReclaimPolicy"], "Delete");
+        assert_eq!(new["spec"]["persistentVolumeReclaimPolicy"], "Retain");
         let volume = Volume::from_object(&serde_json::from_value(new).unwrap()).unwrap();
         assert_eq!((volume.node.as_str(), volume.capacity, volume.claim, volume.shared), ("edge", 1024, None, false));
-        assert!(Path::new(&volume.path) == path && local_volumes::may_remove(&path));
+        assert!(Path::new(&volume.path) == path && objects::local_volumes::may_remove(&path));
     }
 }

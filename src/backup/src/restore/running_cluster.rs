@@ -46,9 +46,11 @@ pub(super) async fn restore(
     let id = Box::pin(repository::cluster_id(cluster.client())).await.context(needs_cluster)?;
     let backups = Backups::open(repository, options.backup.clone(), Some(id)).await?;
     let wanted = options.clone();
+    let nodes = Api::<Node>::all(cluster.client().clone()).list(&kube::api::ListParams::default()).await?;
     let (source, mut selections) = blocking(move || {
         let newest = backups.newest()?;
         let selections = selection::select(&backups, &newest, &wanted)?;
+        super::replaced_disks::warn(&backups, &selections, &nodes);
         Ok((Arc::new(newest), selections))
     })
     .await?;
@@ -124,7 +126,10 @@ fn set_aside_static_volumes(selection: &mut Selection, options: &RestoreOptions)
         is_elsewhere && !is_local(&saved.volume) && !options.volumes.contains(&saved.to_string())
     };
     selection.problems.extend(selection.claims.extract_if(.., is_stuck).map(|saved| {
-        format!("volume {saved} is static and cannot move: use --volume {saved} --into NEW-PVC --node {node}")
+        format!(
+            "volume {saved} is static and cannot move: bind its PVC to a PersistentVolume on node {node}, and then use \
+             --volume {saved} --node {node}"
+        )
     }));
 }
 
@@ -496,7 +501,10 @@ mod tests {
         };
         let (kept, problems) = run(false, Some("old"), Some("new"));
         assert_eq!(kept, ["provisioned", "named", "there"]);
-        assert!(matches!(&problems[..], [problem] if problem.contains("--volume shop/stuck --into")), "{problems:?}");
+        assert!(
+            matches!(&problems[..], [problem] if problem.contains("--volume shop/stuck --node new")),
+            "{problems:?}"
+        );
         for (kept, problems) in
             [run(true, Some("old"), Some("new")), run(false, None, Some("new")), run(false, Some("old"), None)]
         {

@@ -49,7 +49,7 @@ impl Backups {
     }
 
     /// Newest first. Each manifest is read when the iterator reaches it.
-    fn history(&self) -> anyhow::Result<History<'_>> {
+    pub(super) fn history(&self) -> anyhow::Result<History<'_>> {
         if self.is_latest {
             return Ok(Box::new(self.repository.history(&self.newest.cluster)?));
         }
