@@ -3,12 +3,23 @@
 //! A cost is the length of an input times the weight of a pattern, and is charged before the search. A request may spend
 //! [`INLINE_COST`] on the threads that serve all connections. A step that needs more is abandoned, and is repeated in
 //! the [queue](crate::match_queue) of its namespace. There the request may spend [`MAX_COST`], or is rejected.
+//!
+//! Many requests just below that limit would delay others too. So a thread that spends more than a tenth of its time on
+//! slow steps allows only [`CHEAP_COST`].
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 /// At worst, this takes about as long as a TLS handshake, which any client can cause.
 const INLINE_COST: usize = 1 << 19;
+/// At worst, this takes about [`ORDINARY_STEP`].
+const CHEAP_COST: usize = 1 << 15;
+/// Costs are worst cases. With ordinary patterns, a step takes less than this, and does not make its thread busy.
+const ORDINARY_STEP: Duration = Duration::from_micros(10);
+/// A thread gets one part in this many of its time for slow steps, and may use that of [`BURST`] in advance.
+const SLOW_SHARE: u32 = 10;
+const BURST: Duration = Duration::from_millis(20);
 /// At worst, this takes about 0.1 seconds.
 const MAX_COST: usize = 1 << 28;
 /// The limit on all text that snippets produce.
@@ -29,6 +40,19 @@ thread_local! {
     static METER: Cell<Meter> = const { Cell::new(Meter::Off) };
     /// The namespace of the route at which the step exceeded the budget.
     static NAMESPACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    /// The time until which this thread has used up its share for slow steps.
+    static USED_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+fn is_thread_busy(now: Instant) -> bool {
+    USED_UNTIL.get().is_some_and(|until| until > now + BURST)
+}
+
+fn record_step(began: Instant, duration: Duration, cost: usize) {
+    // Time in which the thread was preempted must not count.
+    let worst_case = ORDINARY_STEP * u32::try_from(cost / CHEAP_COST + 1).unwrap_or(u32::MAX);
+    let slow = duration.min(worst_case).saturating_sub(ORDINARY_STEP);
+    USED_UNTIL.set(Some(USED_UNTIL.get().map_or(began, |until| until.max(began)) + slow * SLOW_SHARE));
 }
 
 /// The request exceeds the match budget.
@@ -99,12 +123,19 @@ impl Default for RequestBudget {
 impl RequestBudget {
     /// Runs a step that matches patterns. It must change nothing if a charge fails, because it may be repeated.
     pub(crate) fn run<T>(&self, step: impl FnOnce() -> T) -> Result<T, Exceeded> {
-        let budget = if self.has_turn() { &self.queued } else { &self.inline };
-        METER.set(Meter::Remaining(budget.load(Ordering::Relaxed)));
+        let (has_turn, began) = (self.has_turn(), Instant::now());
+        let budget = if has_turn { &self.queued } else { &self.inline };
+        let withheld = if !has_turn && is_thread_busy(began) { INLINE_COST - CHEAP_COST } else { 0 };
+        let allowed = budget.load(Ordering::Relaxed).saturating_sub(withheld);
+        METER.set(Meter::Remaining(allowed));
         let result = step();
         let meter = METER.replace(Meter::Off);
         if let Meter::Remaining(left) | Meter::Exceeded(left) = meter {
-            budget.store(left, Ordering::Relaxed);
+            let cost = allowed - left;
+            budget.fetch_sub(cost, Ordering::Relaxed);
+            if !has_turn && cost >= CHEAP_COST {
+                record_step(began, began.elapsed(), cost);
+            }
         }
         if matches!(meter, Meter::Exceeded(_)) { Err(Exceeded { namespace: NAMESPACE.take() }) } else { Ok(result) }
     }
@@ -126,6 +157,24 @@ impl RequestBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_slow_steps_make_a_thread_queue_expensive_requests() {
+        let fits = |cost| RequestBudget::default().run(|| MatchBudget::default().charge(0, cost)).is_ok();
+        // In the future, so that the thread does not recover during the test.
+        let (now, second) = (Instant::now() + Duration::from_secs(3600), Duration::from_secs(1));
+        for _ in 0..10_000 {
+            record_step(now, ORDINARY_STEP, INLINE_COST);
+        }
+        record_step(now, second, INLINE_COST);
+        assert!(!is_thread_busy(now), "one preempted step is no load");
+        for _ in 0..100 {
+            record_step(now, 10 * ORDINARY_STEP, INLINE_COST);
+        }
+        assert!(is_thread_busy(now) && !is_thread_busy(now + second));
+        assert_eq!([CHEAP_COST, CHEAP_COST + 1].map(fits), [true, false]);
+        USED_UNTIL.take();
+    }
 
     #[test]
     fn all_steps_of_a_request_share_its_budget() {
