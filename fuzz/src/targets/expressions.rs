@@ -1,7 +1,8 @@
 //! Fuzzes CEL expressions on arbitrary JSON. Any expression that compiles must return a value or an error within its
 //! budget.
 
-use expressions::{Budget, Environment, Type, Value, limits};
+use expressions::internal::Value;
+use expressions::{Budget, Environment, Type, limits};
 
 pub(super) fn run([text, object]: [&str; 2]) -> bool {
     let environment = Environment::new().mixed().objects().variable("object", Type::DYN);
@@ -14,5 +15,5 @@ pub(super) fn run([text, object]: [&str; 2]) -> bool {
     };
     let object = serde_json::from_str(object).unwrap_or_default();
     let mut budget = Budget::new(limits::REQUEST);
-    program.evaluate(&[("object", Value::json(&object))], &mut budget).is_ok_and(|value| value.to_json().is_ok())
+    program.run(&[("object", Value::json(&object))], &mut budget).is_ok_and(|value| value.to_json().is_ok())
 }

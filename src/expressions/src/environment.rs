@@ -102,7 +102,7 @@ impl<'a, const N: usize> Inputs<'a> for [(&str, Value<'a>); N] {
     }
 }
 
-fn lookup<'a>(values: &[(&str, Value<'a>)], name: &str) -> Result<Value<'a>, Error> {
+pub(crate) fn lookup<V: Clone>(values: &[(&str, V)], name: &str) -> Result<V, Error> {
     let found = values.iter().find(|(known, _)| *known == name);
     found.map(|(_, value)| value.clone()).ok_or_else(|| Error::new(format!("no such attribute(s): {name}")))
 }
@@ -135,7 +135,8 @@ impl Program {
     }
 
     /// Evaluates the program, spending at most [`crate::limits::EVALUATION`] of the budget.
-    pub fn evaluate<'a>(&self, inputs: &dyn Inputs<'a>, budget: &mut Budget) -> Result<Value<'a>, Error> {
+    #[doc(hidden)]
+    pub fn run<'a>(&self, inputs: &dyn Inputs<'a>, budget: &mut Budget) -> Result<Value<'a>, Error> {
         let spent = budget.spent();
         let outer = budget.begin(crate::limits::EVALUATION);
         let result = Evaluation::new(inputs, budget).run(&self.root);

@@ -31,6 +31,7 @@
 
 mod budget;
 mod check;
+mod compat;
 mod cost;
 mod environment;
 mod error;
@@ -46,11 +47,20 @@ mod types;
 mod value;
 
 pub use budget::Budget;
-pub use environment::{Environment, Inputs, Program};
+pub use compat::{Inputs, List, Map, Value};
+pub use environment::{Environment, Program};
 pub use error::{CompileError, Error, Issue, Position};
 pub use field_escaping::{escape, unescape};
 pub use library::time::is_duration;
 pub use library::{Access, Authorizer, Decision, Opaque, Pattern, Quantity, Subject};
 pub use schema::Occurrence;
 pub use types::{Field, ListKind, ListType, MapType, ObjectType, Type, UNBOUNDED};
-pub use value::{Entries, List, Map, Text, Value};
+pub use value::{Entries, Text};
+
+/// The successors of released items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::environment::Inputs;
+    pub use crate::library::time::Timestamp;
+    pub use crate::value::{List, Map, Value};
+}

@@ -6,7 +6,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use base64::Engine as _;
-use jiff::civil::DateTime;
 use serde_json::Value as Json;
 use serde_json::map::Map as JsonMap;
 
@@ -33,8 +32,7 @@ pub enum Value<'a> {
     Double(f64),
     String(Text<'a>),
     Bytes(Arc<[u8]>),
-    /// In UTC, from year 1 to the end of year 9999.
-    Timestamp(DateTime),
+    Timestamp(time::Timestamp),
     /// In nanoseconds.
     Duration(i64),
     List(List<'a>),
@@ -244,7 +242,7 @@ impl<'a> Value<'a> {
             (Self::Bool(a), Self::Bool(b)) => a == b,
             (Self::String(a), Self::String(b)) => **a == **b,
             (Self::Bytes(a), Self::Bytes(b)) => a == b,
-            (Self::Timestamp(a), Self::Timestamp(b)) => a == b,
+            (Self::Timestamp(a), Self::Timestamp(b)) => a.utc == b.utc,
             (Self::Duration(a), Self::Duration(b)) => a == b,
             (Self::Type(a), Self::Type(b)) => **a == **b,
             (Self::Opaque(a), Self::Opaque(b)) => a.equals(b),

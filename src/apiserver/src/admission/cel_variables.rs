@@ -1,6 +1,7 @@
 //! The CEL variables of admission policies and match conditions, including `authorizer`.
 
-use expressions::{Authorizer, Budget, Decision as Decided, Error, Inputs, Subject, Value as Cel};
+use expressions::internal::{Inputs, Value as Cel};
+use expressions::{Authorizer, Budget, Decision as Decided, Error, Subject};
 use futures::FutureExt;
 use serde_json::Value;
 

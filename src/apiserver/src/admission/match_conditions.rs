@@ -48,7 +48,7 @@ impl MatchConditions {
         let mut failures = Vec::new();
         for (expression, program) in &self.compiled {
             let holds = program.as_ref().map_err(Clone::clone).and_then(|program| {
-                program.evaluate(variables, &mut budget).map(|value| value.as_bool()).map_err(|error| error.to_string())
+                program.run(variables, &mut budget).map(|value| value.as_bool()).map_err(|error| error.to_string())
             });
             match holds {
                 Ok(Some(true)) => {}

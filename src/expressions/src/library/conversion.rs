@@ -49,7 +49,7 @@ fn int<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
         }
         Value::Double(_) => return Err(overflow_error("integer")),
         Value::String(text) => text.parse().map_err(|_| parse_error(text, "int"))?,
-        Value::Timestamp(at) => time::seconds(*at),
+        Value::Timestamp(at) => time::seconds(at.utc),
         Value::Duration(nanoseconds) => *nanoseconds,
         _ => return Err(Error::no_overload()),
     }))

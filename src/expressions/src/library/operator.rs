@@ -133,7 +133,7 @@ fn subtract<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
         [Value::Double(a), Value::Double(b)] => Value::Double(a - b),
         [Value::Duration(a), Value::Duration(b)] => Value::Duration(a.checked_sub(*b).ok_or_else(overflow)?),
         [Value::Timestamp(a), Value::Timestamp(b)] => {
-            Value::Duration(a.duration_since(*b).as_nanos().try_into().map_err(|_| overflow())?)
+            Value::Duration(a.utc.duration_since(b.utc).as_nanos().try_into().map_err(|_| overflow())?)
         }
         [Value::Timestamp(at), Value::Duration(by)] => {
             time::add_nanoseconds(*at, by.checked_neg().ok_or_else(overflow)?)?
@@ -196,7 +196,7 @@ pub(super) fn order(a: &Value, b: &Value) -> Result<Option<Ordering>, Error> {
         (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
         (Value::String(a), Value::String(b)) => (**a).cmp(&**b),
         (Value::Bytes(a), Value::Bytes(b)) => a.cmp(b),
-        (Value::Timestamp(a), Value::Timestamp(b)) => a.cmp(b),
+        (Value::Timestamp(a), Value::Timestamp(b)) => a.utc.cmp(&b.utc),
         (Value::Duration(a), Value::Duration(b)) => a.cmp(b),
         (a, b) if number(a) && number(b) => return Ok(compare(a, b)),
         _ => return Err(Error::no_overload()),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
 
 use super::{Function, row, text};
 use crate::budget::Budget;
@@ -36,6 +36,20 @@ pub(super) const TABLE: &[Function] = &[
     row("getMilliseconds", BOTH, CostRule::Fixed(1), |_, args| either(args, 1_000_000, |at| at.millisecond().into())),
 ];
 
+/// A time from year 1 to the end of year 9999.
+#[derive(Clone, Copy, Debug)]
+pub struct Timestamp {
+    pub(crate) utc: DateTime,
+    /// The UTC offset in seconds that the time was written with. As in Go, it affects only the conversion to text.
+    pub(crate) offset: i64,
+}
+
+impl Timestamp {
+    pub const fn in_utc(utc: DateTime) -> Self {
+        Self { utc, offset: 0 }
+    }
+}
+
 /// Parses a strict RFC 3339 timestamp with date, time and offset.
 pub(crate) fn timestamp(text: &str) -> Option<Value<'static>> {
     let (local, offset) = match text.strip_suffix('Z') {
@@ -50,16 +64,16 @@ pub(crate) fn timestamp(text: &str) -> Option<Value<'static>> {
     if !shaped || !bytes.iter().all(|byte| byte.is_ascii_digit() || b"-T:.".contains(byte)) {
         return None;
     }
-    later(local.parse().ok()?, SignedDuration::from_secs(-offset)).ok()
+    later(Timestamp { utc: local.parse().ok()?, offset }, SignedDuration::from_secs(-offset)).ok()
 }
 
-fn later<'a>(at: DateTime, by: SignedDuration) -> Result<Value<'a>, Error> {
-    let at = at.checked_add(by).ok().filter(|at| at.year() > 0);
-    at.map(Value::Timestamp).ok_or_else(|| Error::new("timestamp overflow"))
+fn later<'a>(at: Timestamp, by: SignedDuration) -> Result<Value<'a>, Error> {
+    let utc = at.utc.checked_add(by).ok().filter(|utc| utc.year() > 0);
+    utc.map(|utc| Value::Timestamp(Timestamp { utc, ..at })).ok_or_else(|| Error::new("timestamp overflow"))
 }
 
-/// Adds nanoseconds to a timestamp.
-pub(super) fn add_nanoseconds<'a>(at: DateTime, by: i64) -> Result<Value<'a>, Error> {
+/// Adds nanoseconds to a timestamp, which keeps its offset.
+pub(super) fn add_nanoseconds<'a>(at: Timestamp, by: i64) -> Result<Value<'a>, Error> {
     later(at, SignedDuration::from_nanos(by))
 }
 
@@ -69,14 +83,21 @@ pub(super) fn seconds(at: DateTime) -> i64 {
     since.as_secs() - i64::from(since.subsec_nanos() < 0)
 }
 
-pub(crate) fn timestamp_text(at: DateTime) -> String {
-    format!("{at}Z")
+/// Formats the local time with its offset, or UTC if the local time is after year 9999.
+pub(crate) fn timestamp_text(Timestamp { utc, offset }: Timestamp) -> String {
+    match utc.checked_add(SignedDuration::from_secs(offset)) {
+        Ok(local) if offset != 0 => {
+            let (sign, minutes) = (if offset < 0 { '-' } else { '+' }, offset.abs() / 60);
+            format!("{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60)
+        }
+        _ => format!("{utc}Z"),
+    }
 }
 
 fn to_timestamp<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     match &args[0] {
         Value::Timestamp(at) => Ok(Value::Timestamp(*at)),
-        Value::Int(seconds) => later(EPOCH, SignedDuration::from_secs(*seconds)),
+        Value::Int(seconds) => later(Timestamp::in_utc(EPOCH), SignedDuration::from_secs(*seconds)),
         Value::String(text) => timestamp(text).ok_or_else(|| Error::new(format!("invalid timestamp {:?}", &**text))),
         _ => Err(Error::no_overload()),
     }
@@ -209,12 +230,12 @@ fn offset(at: DateTime, zone: &str) -> Result<i64, Error> {
     }
     let zone = time_zone(zone).ok_or_else(|| Error::new(format!("unknown time zone {zone}")))?;
     // Clamp timestamps on the last representable day, which has no different zone rules.
-    let at = Timestamp::from_second(seconds(at)).unwrap_or(Timestamp::MAX);
+    let at = jiff::Timestamp::from_second(seconds(at)).unwrap_or(jiff::Timestamp::MAX);
     Ok(zone.to_offset(at).seconds().into())
 }
 
 fn date<'a>(args: &[Value<'a>], part: fn(DateTime) -> i64) -> Result<Value<'a>, Error> {
-    let Value::Timestamp(at) = &args[0] else { return Err(Error::no_overload()) };
+    let Value::Timestamp(Timestamp { utc: at, .. }) = &args[0] else { return Err(Error::no_overload()) };
     let ahead = args.get(1).map_or(Ok(0), |zone| offset(*at, text(zone)?))?;
     let local = at.checked_add(SignedDuration::from_secs(ahead)).map_err(|_| Error::new("timestamp overflow"))?;
     Ok(Value::Int(part(local)))

@@ -1,6 +1,7 @@
 //! Tests that evaluation time and memory are bounded for any input.
 
-use expressions::{Budget, Environment, Error, Inputs, Program, Type, Value, limits};
+use expressions::internal::{Inputs, Value};
+use expressions::{Budget, Environment, Error, Program, Type, limits};
 use serde_json::{Value as Json, json};
 
 fn compile(expression: &str) -> Program {
@@ -32,7 +33,7 @@ fn cancels_expensive_expressions() {
         "'%s%s'.format([list.map(x, text), 1]).size() > 0",
     ] {
         let inputs = [("list", Value::json(&list)), ("text", Value::json(&text))];
-        let error = compile(expression).evaluate(&inputs, &mut Budget::new(limits::REQUEST)).unwrap_err();
+        let error = compile(expression).run(&inputs, &mut Budget::new(limits::REQUEST)).unwrap_err();
         assert!(error.is_exhausted(), "{expression}: {error}");
         assert_eq!(error.to_string(), "operation cancelled: actual cost limit exceeded");
     }
@@ -42,7 +43,7 @@ fn cancels_expensive_expressions() {
 fn rejects_results_that_expand_too_much() {
     let (list, text): (Json, _) = ((0..20_000).collect::<Vec<_>>().into(), json!(["a".repeat(1 << 20)]));
     let inputs = [("list", Value::json(&list)), ("text", Value::json(&text))];
-    let value = compile("list.map(x, text)").evaluate(&inputs, &mut Budget::new(limits::REQUEST)).unwrap();
+    let value = compile("list.map(x, text)").run(&inputs, &mut Budget::new(limits::REQUEST)).unwrap();
     assert_eq!(value.to_json().unwrap_err().to_string(), "value is too large");
 }
 
@@ -54,7 +55,7 @@ fn compile_time_is_linear_in_source_length() {
     compile(&format!("cel.bind(v0, 1, {maps}v59 == v59{})", ")".repeat(59)));
     let many = "'a'.matches('(a{50}){50}') || ".repeat(1000);
     let program = compile(&format!("{many}true"));
-    assert_eq!(program.evaluate(&[], &mut Budget::new(limits::REQUEST)).map(|value| value.as_bool()), Ok(Some(true)));
+    assert_eq!(program.run(&[], &mut Budget::new(limits::REQUEST)).map(|value| value.as_bool()), Ok(Some(true)));
 }
 
 #[test]
@@ -63,10 +64,10 @@ fn evaluations_share_their_budget() {
     let inputs = [("list", Value::json(&list)), ("text", Value::Null)];
     let program = compile("list.exists(x, x > 5)");
     let mut budget = Budget::new(1000);
-    assert!(program.evaluate(&inputs, &mut budget).is_ok());
+    assert!(program.run(&inputs, &mut budget).is_ok());
     let one = budget.spent();
     assert!((10..100).contains(&one), "{one}");
-    let more = (0..1000).take_while(|_| program.evaluate(&inputs, &mut budget).is_ok()).count();
+    let more = (0..1000).take_while(|_| program.run(&inputs, &mut budget).is_ok()).count();
     assert_eq!(more as u64, 1000 / one - 1);
 }
 
@@ -76,7 +77,7 @@ struct Composed<'p>(&'p Program);
 impl<'a> Inputs<'a> for Composed<'_> {
     fn value(&self, name: &str, budget: &mut Budget) -> Result<Value<'a>, Error> {
         match name {
-            "variables.five" => self.0.evaluate(&[], budget),
+            "variables.five" => self.0.run(&[], budget),
             _ => Err(Error::new("not asked for")),
         }
     }
@@ -89,7 +90,7 @@ fn evaluates_composed_variables_lazily() {
         Environment::new().variable("variables.five", five.result_type().clone()).variable("other", Type::Int);
     let program = environment.compile("variables.five == 5 || other == 1").unwrap();
     let mut budget = Budget::new(limits::REQUEST);
-    assert_eq!(program.evaluate(&Composed(&five), &mut budget).unwrap().as_bool(), Some(true));
+    assert_eq!(program.run(&Composed(&five), &mut budget).unwrap().as_bool(), Some(true));
     assert!(environment.compile("variables.six == 6").is_err());
 }
 
@@ -99,7 +100,7 @@ struct Chain(Vec<Program>);
 impl<'a> Inputs<'a> for Chain {
     fn value(&self, name: &str, budget: &mut Budget) -> Result<Value<'a>, Error> {
         let place: usize = name.trim_start_matches("variables.v").parse().unwrap();
-        self.0[place].evaluate(self, budget)
+        self.0[place].run(self, budget)
     }
 }
 
@@ -117,7 +118,7 @@ fn limits_chains_of_variables() {
     }
     let run = |text: &str| {
         let program = environment.compile(text).unwrap();
-        program.evaluate(&chain, &mut Budget::new(limits::REQUEST)).map(|value| value.to_json().unwrap())
+        program.run(&chain, &mut Budget::new(limits::REQUEST)).map(|value| value.to_json().unwrap())
     };
     assert_eq!(run("variables.v30"), Ok(json!(93)));
     assert_eq!(run("variables.v999").unwrap_err().to_string(), "variables refer to each other too deeply");
@@ -132,13 +133,13 @@ fn variables_have_their_own_cost_limit() {
     struct Large<'p>(&'p Program, &'p Json);
     impl<'p> Inputs<'p> for Large<'p> {
         fn value(&self, name: &str, budget: &mut Budget) -> Result<Value<'p>, Error> {
-            if name == "list" { Ok(Value::json(self.1)) } else { self.0.evaluate(self, budget) }
+            if name == "list" { Ok(Value::json(self.1)) } else { self.0.run(self, budget) }
         }
     }
     let all = Environment::new().variable("variables.large", Type::Bool);
     let all = all.compile("variables.large && variables.large && variables.large").unwrap();
     let mut budget = Budget::new(limits::REQUEST);
-    assert_eq!(all.evaluate(&Large(&large, &list), &mut budget).map(|value| value.as_bool()), Ok(Some(true)));
+    assert_eq!(all.run(&Large(&large, &list), &mut budget).map(|value| value.as_bool()), Ok(Some(true)));
     assert!(budget.spent() > limits::EVALUATION);
 }
 
@@ -149,7 +150,7 @@ fn programs_are_shared_among_threads() {
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let result = program.evaluate(&[("list", Value::json(&list))], &mut Budget::new(100));
+                let result = program.run(&[("list", Value::json(&list))], &mut Budget::new(100));
                 assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)));
             });
         }

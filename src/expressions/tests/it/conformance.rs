@@ -1,7 +1,9 @@
 //! The CEL conformance cases from `tests/simple/testdata` of <https://github.com/google/cel-spec> (Copyright Google
 //! LLC, Apache License 2.0), one JSON object per line. Cases with protocol buffer messages or containers are omitted.
 
-use expressions::{Budget, Environment, Text, Type, Value, limits};
+use expressions::internal::Timestamp;
+use expressions::internal::Value;
+use expressions::{Budget, Environment, Text, Type, limits};
 use serde_json::{Value as Json, json};
 
 /// Cases that Kubernetes handles differently or does not support.
@@ -41,7 +43,7 @@ fn value(expected: &Json) -> Value<'static> {
         "timestamp" => {
             let since = jiff::SignedDuration::from_secs(value[0].as_i64().unwrap());
             let part = jiff::SignedDuration::from_nanos(value[1].as_i64().unwrap());
-            Value::Timestamp(EPOCH.checked_add(since).unwrap().checked_add(part).unwrap())
+            Value::Timestamp(Timestamp::in_utc(EPOCH.checked_add(since).unwrap().checked_add(part).unwrap()))
         }
         "list" => value.as_array().unwrap().iter().map(self::value).collect::<Vec<_>>().into(),
         "map" => {
@@ -104,7 +106,7 @@ fn run(case: &Json) -> Result<(), String> {
         Err(_) if expected_error || case["unchecked"] == true => return Ok(()),
         Err(error) => return Err(error.to_string()),
     };
-    match program.evaluate(&inputs, &mut Budget::new(limits::REQUEST)) {
+    match program.run(&inputs, &mut Budget::new(limits::REQUEST)) {
         Ok(found) if expected_error => Err(format!("no error but {found:?}")),
         Ok(found) if same(&found, &case["value"]) => Ok(()),
         Ok(found) => Err(format!("{found:?}")),

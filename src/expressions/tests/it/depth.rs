@@ -1,6 +1,7 @@
 //! Tests that deeply nested expressions do not overflow a small stack.
 
-use expressions::{Budget, Environment, Type, Value, limits};
+use expressions::internal::Value;
+use expressions::{Budget, Environment, Type, limits};
 
 /// The default stack size of a thread.
 const STACK: usize = 2 << 20;
@@ -38,7 +39,7 @@ fn nested_expressions_are_refused_or_evaluated() {
                 match environment.compile(&text) {
                     Ok(program) => {
                         accepted = depth;
-                        program.evaluate(&[("object", Value::Null)], &mut Budget::new(limits::REQUEST)).ok();
+                        program.run(&[("object", Value::Null)], &mut Budget::new(limits::REQUEST)).ok();
                     }
                     Err(error) => {
                         let error = error.issues[0].message.clone();

@@ -1,6 +1,7 @@
 //! Tests of the Kubernetes CEL libraries with upstream's cases: results, errors and costs.
 
-use expressions::{Access, Authorizer, Budget, Decision, Environment, Error, Subject, Type, Value, limits};
+use expressions::internal::Value;
+use expressions::{Access, Authorizer, Budget, Decision, Environment, Error, Subject, Type, limits};
 use serde_json::{Value as Json, json};
 
 struct FakeAuthorizer;
@@ -36,7 +37,7 @@ fn run(expression: &str) -> Result<(String, u64), String> {
         ("object", Value::json(&object)),
     ];
     let mut budget = Budget::new(limits::REQUEST);
-    let result = program.evaluate(&inputs, &mut budget).map_err(|error| error.to_string())?;
+    let result = program.run(&inputs, &mut budget).map_err(|error| error.to_string())?;
     assert!(
         program.cost() >= budget.spent() || expression.contains("object"),
         "{expression}: {} < {}",
@@ -141,13 +142,13 @@ fn rules_use_the_custom_resource_schema() {
         let program = environment.compile(rule).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(program.mentions("oldSelf"), rule.contains("oldSelf"));
         let inputs = [("self", Value::json(&new)), ("oldSelf", Value::json(&old))];
-        let result = program.evaluate(&inputs, &mut Budget::new(limits::REQUEST));
+        let result = program.run(&inputs, &mut Budget::new(limits::REQUEST));
         assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)), "{rule}");
     }
     // A null field counts as absent.
     let (null, mut budget) = (json!({"my-field": null, "port": null}), Budget::new(limits::REQUEST));
     let absent = environment.compile("!has(self.my__dash__field) && !self.?port.hasValue()").unwrap();
-    let result = absent.evaluate(&[("self", Value::json(&null)), ("oldSelf", Value::Null)], &mut budget);
+    let result = absent.run(&[("self", Value::json(&null)), ("oldSelf", Value::Null)], &mut budget);
     assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)));
     let error = environment.compile("self.my == 1").unwrap_err().to_string();
     assert_eq!(error, "ERROR: <input>:1:5: undefined field 'my'\n | self.my == 1\n | ....^");
@@ -163,7 +164,7 @@ fn rules_apply_to_scalar_values() {
     ] {
         let environment = Environment::new().variable("self", Type::from_schema(&schema, false).unwrap());
         let program = environment.compile(rule).unwrap_or_else(|error| panic!("{error}"));
-        let result = program.evaluate(&[("self", Value::json(&value))], &mut Budget::new(limits::REQUEST));
+        let result = program.run(&[("self", Value::json(&value))], &mut Budget::new(limits::REQUEST));
         assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)), "{rule}");
     }
 }
@@ -219,7 +220,7 @@ fn policies_construct_objects_and_patches() {
     let make = |expression: &str| {
         let program = environment.compile(expression).unwrap_or_else(|error| panic!("{error}"));
         let object = object();
-        let result = program.evaluate(&[("object", Value::json(&object))], &mut Budget::new(limits::REQUEST))?;
+        let result = program.run(&[("object", Value::json(&object))], &mut Budget::new(limits::REQUEST))?;
         result.to_json()
     };
     assert_eq!(
@@ -263,7 +264,7 @@ fn device_attributes_default_for_unknown_domains() {
         "cel.bind(own, device.attributes['a.example.com'], own.model == 'x')",
     ] {
         let program = environment.compile(selector).unwrap_or_else(|error| panic!("{error}"));
-        let result = program.evaluate(&[("device", device.clone())], &mut Budget::new(limits::REQUEST));
+        let result = program.run(&[("device", device.clone())], &mut Budget::new(limits::REQUEST));
         assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)), "{selector}");
     }
 }
@@ -272,7 +273,7 @@ fn device_attributes_default_for_unknown_domains() {
 fn errors_include_the_position() {
     let program = environment().compile("true &&\n  object.spec.none > 1").unwrap();
     let object = object();
-    let error: Error = program.evaluate(&[("object", Value::json(&object))], &mut Budget::new(1000)).unwrap_err();
+    let error: Error = program.run(&[("object", Value::json(&object))], &mut Budget::new(1000)).unwrap_err();
     assert_eq!(error.to_string(), "no such key: none");
     assert_eq!(error.position.map(|position| (position.line, position.column)), Some((2, 14)));
 }

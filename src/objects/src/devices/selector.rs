@@ -4,7 +4,8 @@
 
 use std::sync::{Arc, LazyLock};
 
-use expressions::{Environment, MapType, Program, Type, Value, limits};
+use expressions::internal::Value;
+use expressions::{Environment, MapType, Program, Type, limits};
 use k8s_openapi::api::resource::v1::{Device, DeviceAttribute};
 
 use super::qualified;
@@ -58,7 +59,7 @@ impl Selector {
     /// # Errors
     /// When the expression fails on this device, such as for an attribute that it lacks.
     pub fn matches(&self, view: &View<'_>, budget: &mut Budget) -> Result<bool, String> {
-        let result = self.0.evaluate(&[("device", view.0.clone())], budget).map_err(|error| error.to_string())?;
+        let result = self.0.run(&[("device", view.0.clone())], budget).map_err(|error| error.to_string())?;
         result.as_bool().ok_or_else(|| "the expression did not evaluate to a bool".to_owned())
     }
 }

@@ -1,7 +1,8 @@
 //! The `matchConditions` of an authorization webhook: CEL expressions over the request. The webhook is called only if
 //! all are true.
 
-use expressions::{Budget, Environment, Field, ObjectType, Program, Type, Value as Cel, limits};
+use expressions::internal::Value as Cel;
+use expressions::{Budget, Environment, Field, ObjectType, Program, Type, limits};
 use objects::field::{Errors, Path};
 use serde_json::Value;
 
@@ -48,7 +49,7 @@ impl AuthzMatchConditions {
         let mut budget = Budget::new(limits::MATCH_CONDITIONS);
         let mut failure = Ok(true);
         for program in &self.0 {
-            match program.evaluate(&[("request", Cel::json(spec))], &mut budget) {
+            match program.run(&[("request", Cel::json(spec))], &mut budget) {
                 Ok(value) if value.as_bool() == Some(true) => {}
                 Ok(_) => return Ok(false),
                 Err(error) => {

@@ -1,6 +1,7 @@
 //! Evaluates MutatingAdmissionPolicies, with apply configurations or JSON patches.
 
-use expressions::{Budget, Program, Value as Cel, limits};
+use expressions::internal::Value as Cel;
+use expressions::{Budget, Program, limits};
 use objects::{
     apply::overlay,
     patch::{PatchError, json_patch, parse_json_patch},
@@ -83,7 +84,7 @@ fn evaluate(program: &Compiled, variables: &PolicyVariables<'_, '_>) -> Result<V
     let program: &Program = program.as_ref().map_err(|why| format!("compilation error: {why}"))?;
     let mut budget = Budget::new(limits::REQUEST);
     let failed = |error| format!("expression '{}' resulted in error: {error}", program.source());
-    let value: Cel<'_> = program.evaluate(variables, &mut budget).map_err(failed)?;
+    let value: Cel<'_> = program.run(variables, &mut budget).map_err(failed)?;
     value.to_json().map_err(failed)
 }
 

@@ -115,12 +115,12 @@ fn failure(source: &str, error: &Error) -> String {
 impl CompiledValidation {
     fn is_satisfied(&self, variables: &PolicyVariables<'_, '_>, budget: &mut Budget) -> Result<bool, String> {
         let program = self.program.as_ref().map_err(|why| format!("compilation error: {why}"))?;
-        let value = program.evaluate(variables, budget).map_err(|error| failure(program.source(), &error))?;
+        let value = program.run(variables, budget).map_err(|error| failure(program.source(), &error))?;
         Ok(value.as_bool() == Some(true))
     }
 
     fn message(&self, variables: &PolicyVariables<'_, '_>, budget: &mut Budget) -> String {
-        let computed = self.message_expression.as_ref().and_then(|program| program.evaluate(variables, budget).ok());
+        let computed = self.message_expression.as_ref().and_then(|program| program.run(variables, budget).ok());
         let computed = computed.as_ref().and_then(|computed| computed.as_str()).map(str::trim);
         let computed = computed
             .filter(|computed| !computed.is_empty() && computed.len() <= MAX_MESSAGE_BYTES && !computed.contains('\n'));
@@ -141,7 +141,7 @@ fn annotate(
     let mut budget = Budget::new(limits::REQUEST);
     for (key, program) in &policy.annotations {
         let value = match program {
-            Ok(program) => program.evaluate(variables, &mut budget).map_err(|error| failure(program.source(), &error)),
+            Ok(program) => program.run(variables, &mut budget).map_err(|error| failure(program.source(), &error)),
             Err(why) => Err(format!("compilation error: {why}")),
         };
         match value {

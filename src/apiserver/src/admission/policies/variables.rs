@@ -2,7 +2,8 @@
 
 use std::{cell::RefCell, collections::HashMap};
 
-use expressions::{Budget, Error, Inputs, Value as Cel};
+use expressions::internal::{Inputs, Value as Cel};
+use expressions::{Budget, Error};
 use objects::status::quote;
 
 use super::policy_cache::Compiled;
@@ -27,9 +28,7 @@ impl<'p, 'f> PolicyVariables<'p, 'f> {
             Error::new(format!("composited variable {} fails to {what}: {why}", quote(name)))
         };
         let program = program.as_ref().map_err(|why| failed("compile", why))?;
-        program
-            .evaluate(self, budget)
-            .map_err(|error| if error.is_exhausted() { error } else { failed("evaluate", &error) })
+        program.run(self, budget).map_err(|error| if error.is_exhausted() { error } else { failed("evaluate", &error) })
     }
 }
 

@@ -4,7 +4,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use expressions::{Budget, Error, Value as Cel, limits};
+use expressions::internal::Value as Cel;
+use expressions::{Budget, Error, limits};
 use serde_json::Value;
 
 use super::{Rule, Rules};
@@ -147,7 +148,7 @@ impl Run {
         variables: &[(&str, Cel<'_>); 2],
         path: &Path<'_>,
     ) -> Errors {
-        let verdict = rule.program.as_ref().map(|program| program.evaluate(variables, &mut self.budget));
+        let verdict = rule.program.as_ref().map(|program| program.run(variables, &mut self.budget));
         let mut errors = Errors::default();
         if let Ok(Ok(verdict)) = &verdict
             && verdict.as_bool() == Some(true)
@@ -201,7 +202,7 @@ impl Run {
         let usual =
             || if rule.message.is_empty() { format!("failed rule: {}", rule.source) } else { rule.message.clone() };
         let Some(expression) = &rule.message_expression else { return usual() };
-        match expression.evaluate(variables, &mut self.budget) {
+        match expression.run(variables, &mut self.budget) {
             Ok(made) => {
                 let made =
                     made.as_str().map(str::trim).filter(|made| !made.is_empty() && made.len() <= MAX_MESSAGE_LEN);

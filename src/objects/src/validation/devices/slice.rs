@@ -238,7 +238,7 @@ fn text(errors: &mut Errors, path: &Path<'_>, value: &str) {
 }
 
 fn version(errors: &mut Errors, path: &Path<'_>, value: &str) {
-    if expressions::Value::semver(value).is_err() {
+    if expressions::internal::Value::semver(value).is_err() {
         errors.invalid(path, value, "must be a string compatible with semver.org spec 2.0.0");
     }
     text(errors, path, value);

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use expressions::{Budget, Environment, List, Program, Type, Value as Cel, limits};
+use expressions::internal::{List, Value as Cel};
+use expressions::{Budget, Environment, Program, Type, limits};
 use objects::{
     field::{Errors, Path},
     names,
@@ -223,7 +224,7 @@ fn mentions(source: &str, claim: &str) -> bool {
 }
 
 fn evaluate<'v>(program: &Program, name: &str, value: &'v Value) -> Result<Cel<'v>, ClaimError> {
-    let result = program.evaluate(&[(name, Cel::json(value))], &mut Budget::new(limits::EVALUATION));
+    let result = program.run(&[(name, Cel::json(value))], &mut Budget::new(limits::EVALUATION));
     result.map_err(|error| {
         ClaimError::Expression(format!("expression '{}' resulted in error: {error}", program.source()))
     })
