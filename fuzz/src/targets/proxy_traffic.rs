@@ -6,7 +6,8 @@ use std::sync::{Arc, LazyLock};
 
 use percent_encoding::percent_decode;
 use proxy::extension::patterns_without_lookahead;
-use proxy::{Conditions, Options, PathRule, Protocol, Proxy, ProxyListener, Redirect, RewriteStep, Route, Table};
+use proxy::internal::{Options, Route, Table};
+use proxy::{Conditions, PathRule, Protocol, Proxy, ProxyListener, Redirect, RewriteStep};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -63,7 +64,7 @@ pub(super) fn patterns([pattern, template, target]: [&str; 3]) -> bool {
     let step = RewriteStep::ReplacePattern { pattern: pattern.to_owned(), to: template.to_owned() };
     let all = [
         Options { rewrite: Some(template.to_owned()), ..Options::default() },
-        Options { steps: vec![step], ..Options::default() },
+        Options { rewrite_steps: vec![step], ..Options::default() },
         Options { redirect: Some(Redirect { to: template.to_owned(), status: 302 }), ..Options::default() },
     ];
     let mut is_forwarded = false;
@@ -103,7 +104,7 @@ fn exchange(routes: Vec<Route>, target: &[u8], host: &[u8], response: &[u8]) -> 
         // A new endpoint has no pooled connections and no failures.
         let backend = TcpListener::bind(backend_address()).await.expect("listen");
         let endpoints = vec![backend.local_addr().expect("read the address")];
-        proxy.set(Table { routes, backends: [("web".to_owned(), endpoints)].into(), ..Table::default() });
+        proxy.set_table(Table { routes, backends: [("web".to_owned(), endpoints)].into(), ..Table::default() });
         let (mut forwarded, mut received) = (Vec::new(), Vec::new());
         let mut client = TcpStream::connect(listener.address()).await.expect("connect");
         client.write_all(&request.concat()).await.expect("send the request");

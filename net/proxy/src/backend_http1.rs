@@ -5,7 +5,6 @@
 //!
 //! Invariant: a connection is reused only if the request and the response both ended exactly where their framing says.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod request_writer;
 mod response_body;

@@ -488,7 +488,7 @@ mod loopback_tests {
             sign_in: None,
             speaks: false,
         };
-        for options in [Options::default(), Options { inquiry: Some(auth), ..Options::default() }] {
+        for options in [Options::default(), Options { external_auth: Some(auth), ..Options::default() }] {
             let (proxy, listener, mut arrivals) = proxy_with(options, Proxies::default()).await;
             let (refusal, held) = saturate(&listener, &mut arrivals, |_| get("/hang")).await;
             assert_eq!(refusal, "429");
@@ -533,7 +533,7 @@ mod loopback_tests {
             stream.write_all(b"!").await.unwrap();
             stream.read_u8().await.ok();
         });
-        proxy.set(Table { tunnels, ..table(&[greeting.await], Protocol::Http, Options::default()) });
+        proxy.set_table(Table { tunnels, ..table(&[greeting.await], Protocol::Http, Options::default()) });
         let mut held = Vec::new();
         for _ in 0..100 {
             let mut stream = connect_from(1, &listener).await;

@@ -541,11 +541,11 @@ mod loopback_tests {
         };
         let (outer, listener) = proxy(believing(&known)).await;
         for (authority, wanted) in [(&known, "200"), (&stranger, "502"), (&known, "200")] {
-            outer.set(believing(authority));
+            outer.set_table(believing(authority));
             assert_eq!(code(&exchange(&listener, &get("/")).await), wanted);
         }
         let trusts = outer.shared.live.load().backend_tls_ids();
-        outer.set(believing(&known));
+        outer.set_table(believing(&known));
         assert_eq!(outer.shared.live.load().backend_tls_ids(), trusts, "what has not changed is not made again");
     }
 
@@ -640,7 +640,7 @@ mod loopback_tests {
         assert_eq!(code(&ask("open.example", "shop.example").await), "421");
         assert_eq!(code(&exchange(&plain, &get("/")).await), "400", "without TLS nobody shows anything");
         table.clients.clear();
-        proxy.set(table);
+        proxy.set_table(table);
         assert_eq!(code(&ask("open.example", "shop.example").await), "400", "nobody can look at it");
     }
 
@@ -674,7 +674,7 @@ mod loopback_tests {
             [(ClientAuthMode::Connection, "-"), (ClientAuthMode::Answer, "400"), (ClientAuthMode::Optional, "400")]
         {
             let wanting = ClientAuthConfig { revoked: revoked.clone(), ..clients(&known, demand) };
-            proxy.set(guarded(&[backend(false).await], wanting, &server));
+            proxy.set_table(guarded(&[backend(false).await], wanting, &server));
             for (own, wanted) in [(&former, wanted), (&other, "200")] {
                 let answer = ask(&listener, "shop.example", "shop.example", &known.pem(), Some(own)).await;
                 let answer = answer.unwrap_or_else(|_| "HTTP/1.1 -  ".to_owned());
@@ -704,7 +704,7 @@ mod loopback_tests {
         let ok = |is_own| ("200".to_owned(), is_own);
         assert_eq!([served(here).await, served(there).await, served(apart).await], [ok(false), ok(false), ok(true)]);
         table.routes.pop();
-        proxy.set(table);
+        proxy.set_table(table);
         assert_eq!(served(apart).await.0, "404", "others have nothing to say there");
     }
 
@@ -788,7 +788,7 @@ mod loopback_tests {
         };
         assert!(comes_in(Some(&anna)).await && !comes_in(None).await);
         table.tunnels[0].gate.as_mut().unwrap().allow = vec!["192.0.2.0/24".parse().unwrap()];
-        proxy.set(table);
+        proxy.set_table(table);
         assert!(!comes_in(Some(&anna)).await, "the address is not on the list");
     }
 }

@@ -1,4 +1,10 @@
-//! Deprecated names from earlier releases. The modules that had them re-export them. New code must not use them.
+//! Names and types of earlier releases. The modules that had them re-export them. New code must not use them.
+
+mod options;
+mod table;
+
+pub use self::options::Options;
+pub use self::table::{Route, Table, patterns_of};
 
 /// Former names of methods and associated constants.
 mod methods {

@@ -7,7 +7,6 @@
 //!
 //! hyper does not reveal a body's stream ID, so the frames are charged to the connection and not to a request.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 use std::io;

@@ -118,12 +118,13 @@ pub(crate) fn refuse(options: &Options, request: &RequestInfo<'_>) -> Option<Loc
         };
         return Some(LocalResponse::redirect(redirect.status, place));
     }
-    if let Some(place) = &options.elsewhere {
+    if let Some(place) = &options.url_redirect {
         return Some(LocalResponse::redirect(place.status, location(place, request)));
     }
-    if options.secure && !is_secure(request.visitor, request.headers) {
+    if options.https_redirect && !is_secure(request.visitor, request.headers) {
         let host = request.host.strip_suffix(":80").unwrap_or(request.host);
-        let status = options.lasting.map_or(308, |lasting| redirect_status(lasting, request.method));
+        let status =
+            options.https_redirect_is_permanent.map_or(308, |lasting| redirect_status(lasting, request.method));
         return Some(LocalResponse::redirect(status, Expansion::value().finish(["https://", host, request.target])));
     }
     if let Some(root) = options.app_root.as_deref().filter(|_| request.path == "/") {
@@ -132,7 +133,7 @@ pub(crate) fn refuse(options: &Options, request: &RequestInfo<'_>) -> Option<Loc
         return Some(LocalResponse::redirect(302, Expansion::value().finish(origin.into_iter().chain([root]))));
     }
     if !is_ip_allowed(options, request) {
-        let is_shut = options.allowed() == [NO_CLIENTS];
+        let is_shut = options.allow == [NO_CLIENTS];
         let text = if is_shut { DENY_ALL_MESSAGE } else { "access denied for this client IP\n" };
         return Some(LocalResponse::new(StatusCode::FORBIDDEN, text));
     }
@@ -146,7 +147,7 @@ pub(crate) fn refuse(options: &Options, request: &RequestInfo<'_>) -> Option<Loc
 
 /// Applies the IP allow and deny lists. Without lists, the client IP is not determined.
 fn is_ip_allowed(options: &Options, request: &RequestInfo<'_>) -> bool {
-    let allowed = options.allowed();
+    let allowed = &options.allow;
     if allowed.is_empty() && options.deny.is_empty() {
         return true;
     }
@@ -300,7 +301,7 @@ mod tests {
 
     #[test]
     fn redirects_http_to_https() {
-        let options = Options { secure: true, ..Options::default() };
+        let options = Options { https_redirect: true, ..Options::default() };
         let none = HeaderMap::new();
         let plain = visitor([192, 0, 2, 1], false);
         let told = ask(&options, Method::POST, &none, "/cart", &plain).unwrap();
@@ -342,12 +343,12 @@ mod tests {
         ] {
             let (scheme, host) = (scheme.map(str::to_owned), host.map(str::to_owned));
             let options =
-                Options { elsewhere: Some(UrlRedirect { scheme, host, port, status: 302 }), ..Options::default() };
+                Options { url_redirect: Some(UrlRedirect { scheme, host, port, status: 302 }), ..Options::default() };
             let told = ask(&options, Method::GET, &none, "/", &plain).unwrap();
             assert_eq!(told.headers, [(header::LOCATION, value(wanted))]);
         }
         let elsewhere = UrlRedirect { scheme: None, host: Some("b".to_owned()), port: None, status: 302 };
-        let options = Options { elsewhere: Some(elsewhere), ..Options::default() };
+        let options = Options { url_redirect: Some(elsewhere), ..Options::default() };
         let told = ask(&options, Method::GET, &none, "/", &ClientConnection { port: Some(8080), ..plain }).unwrap();
         assert_eq!(told.headers, [(header::LOCATION, value("http://b:8080/moved"))]);
     }
@@ -357,7 +358,7 @@ mod tests {
         let allow = vec!["192.0.2.0/24".parse().unwrap()];
         let deny = vec!["192.0.2.66/32".parse().unwrap()];
         let options = Options { allow, deny, ..Options::default() };
-        for options in [options.clone(), options.guarded()] {
+        for options in [options.clone(), crate::compat::Options::from(options).into()] {
             let status = |address| {
                 let refusal = ask(&options, Method::GET, &HeaderMap::new(), "/", &visitor(address, true));
                 refusal.map(|refusal| refusal.status)
@@ -365,7 +366,7 @@ mod tests {
             assert_eq!(status([192, 0, 2, 1]), None);
             assert_eq!(status([198, 51, 100, 1]), Some(StatusCode::FORBIDDEN));
             assert_eq!(status([192, 0, 2, 66]), Some(StatusCode::FORBIDDEN));
-            assert!(cidrs_contain(options.allowed(), "[::ffff:192.0.2.9]:1".parse().unwrap()));
+            assert!(cidrs_contain(&options.allow, "[::ffff:192.0.2.9]:1".parse().unwrap()));
         }
     }
 
@@ -394,14 +395,14 @@ mod tests {
             sign_in: None,
             speaks: false,
         };
-        let options = Options { inquiry: Some(inquiry), ..Options::default() }.guarded();
-        assert_eq!((&options.allow[..], options.allowed().len()), (&[crate::table::NO_CLIENTS][..], 0));
-        let earlier = Options { inquiry: None, among: None, ..options.clone() };
+        let sent = crate::compat::Options::from(Options { external_auth: Some(inquiry), ..Options::default() });
+        // These are the fields that older nodes do not read.
+        let on_older_node = crate::compat::Options { inquiry: None, among: None, ..sent.clone() };
         let anybody = visitor([192, 0, 2, 1], true);
-        assert!(ask(&earlier, Method::GET, &HeaderMap::new(), "/", &anybody).is_some());
-        assert!(ask(&options, Method::GET, &HeaderMap::new(), "/", &anybody).is_none());
-        assert_eq!(options.clone().guarded(), options);
-        assert_eq!(Options::default().guarded(), Options::default());
+        assert!(ask(&on_older_node.into(), Method::GET, &HeaderMap::new(), "/", &anybody).is_some());
+        assert!(ask(&sent.clone().into(), Method::GET, &HeaderMap::new(), "/", &anybody).is_none());
+        assert_eq!(sent.clone().guarded(), sent);
+        assert_eq!(crate::compat::Options::default().allow, []);
     }
 
     #[test]

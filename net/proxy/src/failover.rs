@@ -173,7 +173,7 @@ mod tests {
         while proxy.shared.budget.usage().0 < crate::budget::cost::REQUEST {
             tokio::task::yield_now().await;
         }
-        proxy.set(routes(&[alive]));
+        proxy.set_table(routes(&[alive]));
         response(client).await;
     }
 
@@ -184,7 +184,7 @@ mod tests {
         let (mut first, mut second) = (in_flight(&listener, &old).await, in_flight(&listener, &old).await);
         first.1.write_all(KEEP_ALIVE).await.unwrap();
         response(first.0).await;
-        proxy.set(routes(&[new]));
+        proxy.set_table(routes(&[new]));
         assert!(response(send(&listener, &get("/")).await).await.contains("x-seen"));
         second.1.write_all(KEEP_ALIVE).await.unwrap();
         assert!(response(second.0).await.ends_with("old"));
@@ -210,7 +210,7 @@ mod tests {
         while proxy.shared.budget.usage().0 + crate::budget::cost::HTTP1 * 3 > before {
             tokio::task::yield_now().await;
         }
-        proxy.set(routes(&[new]));
+        proxy.set_table(routes(&[new]));
         for client in [acknowledged.0, unacknowledged] {
             assert!(response(client).await.contains("x-seen"));
         }

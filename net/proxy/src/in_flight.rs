@@ -290,7 +290,7 @@ mod tests {
     async fn an_oversized_expansion_is_answered_with_414() {
         let rewrite = Options { rewrite: Some(format!("/{}", "$1".repeat(130_000))), ..Options::default() };
         let elsewhere = UrlRedirect { status: 302, scheme: None, host: None, port: None };
-        let rewritten_redirect = Options { elsewhere: Some(elsewhere), ..rewrite.clone() };
+        let rewritten_redirect = Options { url_redirect: Some(elsewhere), ..rewrite.clone() };
         let redirect = Redirect { status: 302, to: "$request_uri".repeat(16) };
         let redirect = Options { redirect: Some(redirect), ..Options::default() };
         for options in [rewrite, rewritten_redirect, redirect] {
@@ -355,7 +355,7 @@ mod tests {
         });
         let mut proxy = Proxy::new(&client_config(&[])).unwrap().with_memory_budget(budget);
         Arc::get_mut(&mut proxy.shared).unwrap().unread_deadline = deadline;
-        proxy.set(table(&[backend.await], Protocol::Http, Options::default()));
+        proxy.set_table(table(&[backend.await], Protocol::Http, Options::default()));
         let listener = proxy.open(LOOPBACK.into(), false).await.unwrap();
         (proxy, listener, receiver)
     }

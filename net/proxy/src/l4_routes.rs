@@ -420,7 +420,7 @@ mod loopback_tests {
         let mut routes = table(&[], Protocol::Http, Options::default()).routes;
         routes[0].host = Some("other.example".to_owned());
         routes[0].path = PathRule::Exact("/only".to_owned());
-        proxy.set(Table { routes, tunnels: vec![tunnel], backends, certificates: vec![own], ..Table::default() });
+        proxy.set_table(Table { routes, tunnels: vec![tunnel], backends, certificates: vec![own], ..Table::default() });
         let listener = proxy.open(LOOPBACK.into(), true).await.unwrap();
         (proxy, listener)
     }
@@ -474,7 +474,7 @@ mod loopback_tests {
         };
         for routes in [Vec::new(), table(&[], Protocol::Http, Options::default()).routes] {
             let (tunnels, certificates) = (vec![tunnel.clone()], vec![own.clone()]);
-            proxy.set(Table { routes, tunnels, certificates, ..Table::default() });
+            proxy.set_table(Table { routes, tunnels, certificates, ..Table::default() });
             assert!(!connect().await, "what there is has other hosts");
         }
     }
@@ -515,8 +515,12 @@ mod loopback_tests {
             let _stream = stream;
             std::future::pending().await
         });
-        let (_proxy, listener) =
-            proxy(table(&[silent.await], Protocol::Http, Options { within: Some(20), ..Options::default() })).await;
+        let (_proxy, listener) = proxy(table(
+            &[silent.await],
+            Protocol::Http,
+            Options { response_timeout_ms: Some(20), ..Options::default() },
+        ))
+        .await;
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 504"));
     }
 }

@@ -1,5 +1,5 @@
 //! The HTTP reverse proxy for Ingress and Gateway API. It terminates TLS, matches each request to a route and forwards
-//! it to an endpoint. Routes arrive as plain data in a [`Table`], which is replaced atomically.
+//! it to an endpoint. Routes arrive as plain data in a `Table`, which is replaced atomically.
 //!
 //! `listener` accepts connections and `serve` serves them. `client_hello` reads the SNI name to select TLS passthrough
 //! (`l4_routes`) or client certificate authentication. `request_handler` processes each request with `router` and
@@ -10,7 +10,6 @@
 //! `match_budget`.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 
@@ -84,6 +83,7 @@ pub use acme_tls_alpn::is_acme_challenge_path;
 pub use budget::MEMORY_BUDGET;
 pub use ca_bundle::has_ca_certificate;
 pub use certificates::CertificateError;
+pub use compat::{Options, Route, Table, patterns_of};
 #[doc(hidden)]
 pub use host_ownership::ROUTE_NAMESPACES_ONLY;
 pub use htpasswd::is_supported_password_hash;
@@ -92,17 +92,24 @@ pub use match_conditions::{CLIENT, HOST};
 #[doc(hidden)]
 pub use path::configured::decode_path_rule;
 pub use path_rewrite::RewriteStep;
-pub use patterns::{check_pattern, literal, patterns_of, size_of_pattern, weigh_pattern};
+pub use patterns::{check_pattern, literal, size_of_pattern, weigh_pattern};
 #[doc(hidden)]
 pub use router::blocking::{blocking_pattern, blocking_route, is_blocking_path};
 pub use router::{ELEMENT_END, WITHIN_ELEMENT};
 pub use table::{
     Affinity, AltName, BackendTlsConfig, BasicAuthConfig, Canary, Certificate, ClientAuthConfig, ClientAuthMode,
     Conditions, Cors, ErrorPagesConfig, ExternalAuthConfig, HeaderEdits, L4Protocol, Limit, Mirror, NO_CLIENTS,
-    Options, PathRule, Protocol, Proxies, Redirect, RegexRedirect, Retry, Route, SubjectFilter, Table,
-    TlsProtocolConfig, Tunnel, TunnelAccess, UrlRedirect, Value,
+    PathRule, Protocol, Proxies, Redirect, RegexRedirect, Retry, SubjectFilter, TlsProtocolConfig, Tunnel,
+    TunnelAccess, UrlRedirect, Value,
 };
 pub use variables::has_known_variables;
+
+/// The successors of released items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::patterns::route_patterns;
+    pub use crate::table::{Options, Route, Table};
+}
 
 use self::active_config::{ActiveConfig, CompileContext};
 use self::basic_auth::BasicAuthenticator;
@@ -173,7 +180,8 @@ impl Proxy {
     }
 
     /// Replaces the routing table. Requests in flight continue, but none is sent to an endpoint that was removed.
-    pub fn set(&self, table: Table) {
+    #[doc(hidden)]
+    pub fn set_table(&self, table: table::Table) {
         let _updating = connection_usage::lock(&self.updating);
         let owners: HashSet<String> = table.routes.iter().map(|route| route.owner.clone()).collect();
         let before = self.shared.live.load_full();
@@ -275,6 +283,7 @@ mod tests {
     pub(super) use tokio_rustls::TlsConnector;
 
     pub(super) use super::*;
+    pub(super) use crate::table::{Options, Route, Table};
 
     pub(super) const LOOPBACK: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
 
@@ -376,7 +385,7 @@ mod tests {
 
     pub(super) async fn proxy(table: Table) -> (Proxy, ProxyListener) {
         let proxy = Proxy::new(&client_config(&[])).unwrap();
-        proxy.set(table);
+        proxy.set_table(table);
         let listener = proxy.open(LOOPBACK.into(), false).await.unwrap();
         (proxy, listener)
     }
@@ -411,7 +420,7 @@ mod tests {
         assert_eq!((found(&shared).await, found(&apart).await), (true, false));
         let mut own = table;
         own.routes[0].conditions.port = Some(apart.address().port());
-        proxy.set(own);
+        proxy.set_table(own);
         assert_eq!((found(&shared).await, found(&apart).await), (false, true));
     }
 
@@ -427,7 +436,7 @@ mod tests {
         assert!(lost.starts_with("HTTP/1.1 404") && !lost.contains("shop"), "{lost}");
         assert!(proxy.metrics().contains("ingress=\"web\",code=\"200\"} 1"));
         let answers = [("/.well-known/acme-challenge/a".to_owned(), "a.b".to_owned())].into();
-        proxy.set(Table { answers, ..Table::default() });
+        proxy.set_table(Table { answers, ..Table::default() });
         assert!(exchange(&listener, &get("/.well-known/acme-challenge/a")).await.ends_with("\r\n\r\na.b"));
         drop(listener);
     }
@@ -479,16 +488,16 @@ mod tests {
         for _ in 0..4 {
             assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 200"));
         }
-        proxy.set(table(&[dead], Protocol::Http, Options::default()));
+        proxy.set_table(table(&[dead], Protocol::Http, Options::default()));
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 502"));
-        proxy.set(table(&[], Protocol::Http, Options::default()));
+        proxy.set_table(table(&[], Protocol::Http, Options::default()));
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 503"));
         let silent = raw(|stream| async move {
             let _stream = stream;
             std::future::pending().await
         });
         let hurried = Options { read_timeout: 1, ..Options::default() };
-        proxy.set(table(&[silent.await], Protocol::Http, hurried));
+        proxy.set_table(table(&[silent.await], Protocol::Http, hurried));
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 504"));
     }
 
@@ -539,7 +548,7 @@ mod tests {
     #[tokio::test]
     async fn enforces_rate_limit() {
         let limits = vec![Limit { requests: 1, seconds: 3600, burst: 1, status: 429 }];
-        let options = Options { limits, ..Options::default() };
+        let options = Options { rate_limits: limits, ..Options::default() };
         let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
         for wanted in [200, 200, 429, 429] {
             let answer = exchange(&listener, &get("/")).await;
@@ -639,7 +648,7 @@ mod tests {
             (status, response.into_body().collect().await.unwrap().to_bytes().len())
         };
         assert_eq!(send(20 << 20).await, (StatusCode::OK, 20 << 20));
-        proxy.set(table(&[address], Protocol::Http, Options { max_body: Some(10), ..Options::default() }));
+        proxy.set_table(table(&[address], Protocol::Http, Options { max_body: Some(10), ..Options::default() }));
         assert_eq!(send(10).await, (StatusCode::OK, 10));
         assert_eq!(send(11).await.0, StatusCode::PAYLOAD_TOO_LARGE);
         // Like most clients, this one reads only after sending everything.

@@ -117,7 +117,7 @@ mod tests {
         let mut options = Options::default();
         options.response_headers.set.push(("x-proxy".to_owned(), name.to_owned()));
         let proxy = Proxy::new(&client_config(&[])).unwrap();
-        proxy.set(table(&[backend], Protocol::Http, options));
+        proxy.set_table(table(&[backend], Protocol::Http, options));
         let listener = proxy.serve(socket.try_clone().unwrap(), false, false).unwrap();
         (proxy, listener)
     }
@@ -220,7 +220,7 @@ mod tests {
         let proxy = Proxy::new(&client_config(&[])).unwrap();
         let (https, tcp) = (proxy.serve(socket(), true, false).unwrap(), proxy.serve(socket(), false, true).unwrap());
         let (port, backends) = (Some(tcp.address().port()), vec![("web".to_owned(), 1)]);
-        proxy.set(Table {
+        proxy.set_table(Table {
             certificates: vec![certificate],
             tunnels: vec![Tunnel { port, bare: Some(L4Protocol::Tcp), backends, ..Tunnel::default() }],
             ..table(&[backend(false).await], Protocol::Http, Options::default())
@@ -304,7 +304,7 @@ mod tests {
             let proxy = Proxy::new(&client_config(&[])).unwrap();
             let tunnel = Tunnel { port, bare: Some(L4Protocol::Udp), backends: backends.clone(), ..Tunnel::default() };
             let table = table(&[server.local_addr().unwrap()], Protocol::Http, Options::default());
-            proxy.set(Table { tunnels: vec![tunnel], ..table });
+            proxy.set_table(Table { tunnels: vec![tunnel], ..table });
             let listener = proxy.serve_datagrams(socket.try_clone().unwrap(), None).unwrap();
             (proxy, listener)
         });

@@ -8,7 +8,6 @@
 
 pub(crate) mod configured;
 mod decoding;
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 use std::borrow::Cow;

@@ -1,7 +1,6 @@
 //! Compiles user-supplied regular expressions for a table. Each comes with its weight, which is the cost of matching one
 //! byte against it.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 pub(crate) mod lookahead;
 pub(crate) mod regex;
@@ -141,20 +140,25 @@ pub fn literal(text: &str) -> String {
     regex_lite::escape(text)
 }
 
-/// All regular expressions of a route.
-pub fn patterns_of(route: &Route) -> impl Iterator<Item = &String> {
-    let Conditions { headers, query, .. } = &route.conditions;
-    let values = headers.iter().chain(query).filter_map(|(_, value)| match value {
+/// The regular expressions of a route, without those of its nginx and Traefik settings.
+pub fn route_patterns(route: &Route) -> impl Iterator<Item = &String> {
+    let options = &route.options;
+    let redirects = options.regex_redirects.iter().map(|one| &one.pattern);
+    let steps = options.rewrite_steps.iter().flat_map(RewriteStep::patterns);
+    match_patterns(&route.path, &route.conditions).chain(redirects).chain(&options.blocked_paths).chain(steps)
+}
+
+/// The regular expressions that select a route's requests.
+pub(crate) fn match_patterns<'a>(path: &'a PathRule, conditions: &'a Conditions) -> impl Iterator<Item = &'a String> {
+    let values = conditions.headers.iter().chain(&conditions.query).filter_map(|(_, value)| match value {
         Value::Pattern(pattern) => Some(pattern),
         Value::Exact(_) => None,
     });
-    let path = match &route.path {
+    let path = match path {
         PathRule::Pattern(pattern) => Some(pattern),
         _ => None,
     };
-    let moves = route.options.moves.iter().map(|one| &one.pattern);
-    let steps = route.options.steps.iter().flat_map(RewriteStep::patterns);
-    path.into_iter().chain(values).chain(moves).chain(&route.options.closed).chain(steps)
+    path.into_iter().chain(values)
 }
 
 /// The compiled size in bytes, within a factor of two. A short pattern can compile to a large program.

@@ -38,11 +38,11 @@ impl RateLimiter {
         now: u64,
     ) -> Option<&'o Limit> {
         let client = client_address(visitor, headers);
-        if cidrs_contain(&options.unlimited, client) {
+        if cidrs_contain(&options.rate_limit_exemptions, client) {
             return None;
         }
         let client = client_network(client.ip().to_canonical());
-        options.limits.iter().enumerate().find_map(|(at, limit)| {
+        options.rate_limits.iter().enumerate().find_map(|(at, limit)| {
             let mut hasher = DefaultHasher::new();
             (owner, at, client).hash(&mut hasher);
             (!self.admits(hasher.finish(), limit, now)).then_some(limit)
@@ -93,7 +93,7 @@ mod tests {
     fn limits_each_client_separately() {
         let limit = Limit { requests: 2, seconds: 1, burst: 3, status: 503 };
         let unlimited = vec!["192.0.2.9/32".parse().unwrap()];
-        let options = Options { limits: vec![limit], unlimited, ..Options::default() };
+        let options = Options { rate_limits: vec![limit], rate_limit_exemptions: unlimited, ..Options::default() };
         let (limits, none) = (RateLimiter::default(), HeaderMap::new());
         let count = |address: &str, now: u64| {
             let visitor = visitor(address);

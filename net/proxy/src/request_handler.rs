@@ -221,7 +221,7 @@ fn route_cost(live: &ActiveConfig, RouteMatch { entry, target_entry, .. }: &Rout
         // The stream's flow-control window, but no connection of its own.
         Protocol::H2c | Protocol::H2 => cost::BACKEND_BUFFER,
     };
-    backend + entry.route.options.inquiry.as_ref().map_or(0, |_| external_auth::MAX_BODY_BYTES)
+    backend + entry.route.options.external_auth.as_ref().map_or(0, |_| external_auth::MAX_BODY_BYTES)
 }
 
 impl ProxyState {
@@ -335,7 +335,7 @@ impl ProxyState {
             None => Cow::Borrowed(target.path.as_str()),
         };
         let rewrite = || {
-            options.elsewhere.as_ref().map_or(Ok(None), |_| Ok(entry.rewritten(&path::merge_slashes(&target.path))?))
+            options.url_redirect.as_ref().map_or(Ok(None), |_| Ok(entry.rewritten(&path::merge_slashes(&target.path))?))
         };
         let moved = match self.matching(in_flight, entry.route.namespace(), rewrite).await.flatten() {
             Ok(moved) => moved.map(|path| target.with_query(&path)),
@@ -366,7 +366,7 @@ impl ProxyState {
         }
         let order = ErrorPageRequest::new(entry, &request_info);
         in_flight.hold(fields_size(&told) + order.as_ref().map_or(0, ErrorPageRequest::size));
-        if options.sign_in.is_some() || options.inquiry.is_some() {
+        if options.basic_auth.is_some() || options.external_auth.is_some() {
             match Box::pin(self.authenticate(live, entry, &request_info, in_flight)).await {
                 Ok(None) => {}
                 Ok(Some(mut consent)) => {
@@ -376,7 +376,7 @@ impl ProxyState {
                         Err(busy @ ProxyFailure::MatchQueueBusy) => return text_response(busy.into()),
                         _ => return text_response(ProxyFailure::RequestHeadersTooLarge.into()),
                     }
-                    told.extend(consent.cookies(&entry.extension.traefik.auth_cookies));
+                    told.extend(consent.cookies(&entry.route.options.traefik.auth_cookies));
                     request.extensions_mut().insert(consent);
                 }
                 Err(answer) => {
@@ -402,7 +402,7 @@ impl ProxyState {
             visitor,
             (Arc::clone(in_flight), ticket)
         ));
-        let answered = match options.within.map(|most| Duration::from_millis(u64::from(most))) {
+        let answered = match options.response_timeout_ms.map(|most| Duration::from_millis(u64::from(most))) {
             Some(most) => timeout(most, answer).await.unwrap_or(Err(ProxyFailure::Timeout)),
             None => answer.await,
         };
@@ -465,7 +465,7 @@ impl ProxyState {
         let client_ip = early_response::client_address(visitor, &head.headers).ip();
         let client_size = headers::size(&head.headers);
         headers::forward(&mut head.headers, visitor, &target.host);
-        if entry.extension.traefik.forwarded_headers {
+        if entry.route.options.traefik.forwarded_headers {
             traefik_headers::forward(&mut head.headers, visitor);
         }
         if entry.route.conditions.clients.is_some() {
@@ -483,7 +483,7 @@ impl ProxyState {
             .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
         let rewritten = snippets::apply_to_request(&mut head, target)?;
         head.extensions.clear();
-        if target_entry.extension.traefik.endpoint_as_host {
+        if target_entry.route.options.traefik.endpoint_as_host {
             head.extensions.insert(traefik_headers::EndpointAsHost);
         }
         let incoming = incoming.filter(|body| !body.is_end_stream());
@@ -788,7 +788,7 @@ mod tests {
         client.write_all(get("/").as_bytes()).await.unwrap();
         let first = arrivals.recv().await.unwrap();
         let options = Options { read_timeout: u32::MAX, ..Options::default() };
-        proxy.set(table(&[first.local_addr().unwrap()], Protocol::Http, options));
+        proxy.set_table(table(&[first.local_addr().unwrap()], Protocol::Http, options));
         let mut requests = Vec::new();
         for request in [get("/"), get("/").replace("close", "close\r\nContent-Length: 9") + "a"] {
             let mut client = TcpStream::connect(listener.address()).await.unwrap();

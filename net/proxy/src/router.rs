@@ -18,13 +18,12 @@ use std::sync::Arc;
 use self::exclusions::Exclusions;
 use self::route_list::RouteList;
 use super::expansion::Expansion;
-use super::extension::Extension;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, ROUTE_NAMESPACES_ONLY};
 use super::match_budget::{self, MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
 use super::path_rewrite::{CompiledStep, RewrittenPath};
 use super::patterns::{Regex, RegexCache, RegexCompiler, SnippetPatterns, lookahead::Pattern};
-use super::table::{Canary, Conditions, PathRule, Route};
+use super::table::{Canary, Conditions, Options, PathRule, Route};
 use super::{path, patterns};
 
 /// Suffix for a pattern that must match whole path segments. It does not count toward the pattern's length in route
@@ -40,7 +39,6 @@ const ROUTE_WEIGHT: usize = 64;
 
 pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
-    pub(crate) extension: Extension,
     pub(crate) snippet_patterns: SnippetPatterns,
     pattern: Option<Pattern>,
     /// The pattern's weight.
@@ -74,7 +72,7 @@ pub(crate) struct Router {
 impl CompiledRoute {
     /// A route with a refused pattern is left out, unless it restricts access.
     fn new(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
-        let protected = route.options.is_guarding().then(|| route.clone());
+        let protected = route.options.restricts_access().then(|| route.clone());
         Self::compile(route, canaries, compiler)
             .or_else(|| Self::compile(blocking::blocking_route(&protected?), Vec::new(), compiler))
     }
@@ -84,22 +82,22 @@ impl CompiledRoute {
             PathRule::Pattern(pattern) => compiler.route_path(pattern).map(|(regex, size)| (Some(regex), size))?,
             _ => (None, 0),
         };
-        let extension = route.options.extension();
-        let checks = Checks::new(&route.conditions, compiler)?.for_traefik(extension.traefik.rule.is_some());
+        let Options { nginx, traefik, .. } = &*route.options;
+        let checks = Checks::new(&route.conditions, compiler)?.for_traefik(traefik.rule.is_some());
         let compiled = |pattern: &String| compiler.anywhere(pattern);
-        let moves = route.options.moves.iter().map(|one| compiled(&one.pattern)).collect::<Option<Vec<_>>>()?;
-        let closed = route.options.blocked_paths().map(compiled).collect::<Option<Vec<_>>>()?;
-        let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
+        let moves =
+            route.options.regex_redirects.iter().map(|one| compiled(&one.pattern)).collect::<Option<Vec<_>>>()?;
+        let closed = route.options.blocked_paths.iter().map(compiled).collect::<Option<Vec<_>>>()?;
+        let steps = route.options.rewrite_steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
         let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
-        let unless = extension.traefik.rule.as_ref().map(|rule| rule.unless.as_slice());
+        let unless = traefik.rule.as_ref().map(|rule| rule.unless.as_slice());
         let exclusions = Exclusions::new(unless.unwrap_or_default(), compiler)?;
-        let auth_headers = match &extension.traefik.auth_headers_pattern {
+        let auth_headers = match &traefik.auth_headers_pattern {
             Some(pattern) => Some(compiled(pattern)?),
             None => None,
         };
-        let snippet_patterns = compiler.snippets(&extension.nginx)?;
+        let snippet_patterns = compiler.snippets(nginx)?;
         Some(Self {
-            extension,
             snippet_patterns,
             route,
             pattern,
@@ -115,7 +113,7 @@ impl CompiledRoute {
     }
 
     fn priority(&self) -> Option<i64> {
-        self.extension.traefik.rule.as_ref().map(|rule| rule.priority)
+        self.route.options.traefik.rule.as_ref().map(|rule| rule.priority)
     }
 
     /// Whether this route takes a request from `other`, which matches it too and comes first in route precedence.
@@ -128,7 +126,8 @@ impl CompiledRoute {
     /// Whether neither rule sets a priority, and only a path prefix limits this one on the same host. In Traefik,
     /// ``Host(`a`) || Host(`www.a`)`` can disable the password of `/admin` only because its text is longer.
     fn shadows_by_length(&self, other: &Self) -> bool {
-        let is_default = |one: &Self| one.extension.traefik.rule.as_ref().is_some_and(|rule| rule.is_default_priority);
+        let is_default =
+            |one: &Self| one.route.options.traefik.rule.as_ref().is_some_and(|rule| rule.is_default_priority);
         let Conditions { method, headers, query, .. } = &self.route.conditions;
         let is_conditional =
             method.is_some() || !headers.is_empty() || !query.is_empty() || !self.exclusions.is_empty();
@@ -136,15 +135,15 @@ impl CompiledRoute {
         is_default(self) && is_default(other) && self.route.host == other.route.host && is_prefix && !is_conditional
     }
 
-    /// Unlike [`crate::Options::is_guarding`], this leaves out the blocked paths that are only for older nodes.
+    /// Unlike [`Options::restricts_access`], this leaves out the blocked paths that are only for older nodes.
     fn restricts_access(&self) -> bool {
         let options = &self.route.options;
-        let has_ip_lists = !options.allowed().is_empty() || !self.extension.traefik.ip_allow_lists.is_empty();
+        let has_ip_lists = !options.allow.is_empty() || !self.route.options.traefik.ip_allow_lists.is_empty();
         has_ip_lists
             || !options.deny.is_empty()
             || !self.closed.is_empty()
-            || options.sign_in.is_some()
-            || options.inquiry.is_some()
+            || options.basic_auth.is_some()
+            || options.external_auth.is_some()
     }
 
     /// Whether a negation in the route's rule matches the request.
@@ -154,7 +153,7 @@ impl CompiledRoute {
 
     fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
         let path = request.path;
-        let prefix = self.extension.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_deref());
+        let prefix = self.route.options.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_deref());
         let fits = match (prefix, &self.route.path) {
             (Some(prefix), _) => path.starts_with(prefix),
             (None, PathRule::Exact(exact)) => exact == path,
@@ -211,14 +210,15 @@ impl CompiledRoute {
         if self.steps.is_empty() {
             return Ok(self.rewritten(path)?.map(RewrittenPath::from));
         }
-        RewrittenPath::from(path.to_owned()).apply_steps(&self.route.options.steps, &self.steps).map(Some)
+        RewrittenPath::from(path.to_owned()).apply_steps(&self.route.options.rewrite_steps, &self.steps).map(Some)
     }
 
     /// Whether this route restricts access in a way that `other` does not.
     pub(crate) fn is_stricter_than(&self, other: &Self) -> bool {
         let (own, other) = (&self.route, &other.route);
         let options = &own.options;
-        let restricts = options.is_guarding() || !options.limits.is_empty() || options.at_once.is_some();
+        let restricts =
+            options.restricts_access() || !options.rate_limits.is_empty() || options.max_concurrent_requests.is_some();
         (restricts && *options != other.options)
             || (own.conditions.clients.is_some() && own.conditions.clients != other.conditions.clients)
     }
@@ -237,7 +237,7 @@ impl CompiledRoute {
     /// The redirect URL, if any, and whether the redirect is permanent.
     pub(crate) fn redirect_for(&self, address: &str) -> Result<Option<(String, bool)>, TooLong> {
         let mut work = MatchBudget::default();
-        for (pattern, wanted) in self.moves.iter().zip(&self.route.options.moves) {
+        for (pattern, wanted) in self.moves.iter().zip(&self.route.options.regex_redirects) {
             let place = patterns::replace_all(pattern, &wanted.to, address, &mut work)?;
             if place != address {
                 return Ok(Some((place, wanted.permanent)));
@@ -315,7 +315,7 @@ impl Router {
         for route in mains {
             let place =
                 (route.namespace().to_owned(), route.host.clone(), route.path.clone(), route.conditions.clone());
-            if taken.insert((place, route.options.extension().traefik.rule)) {
+            if taken.insert((place, route.options.traefik.rule.clone())) {
                 let own = CanaryKey::narrow(&route).into_iter().chain([CanaryKey::wide(&route)]);
                 let own = own.filter_map(|family| families.get(&family).cloned()).collect();
                 let list = router.routes_for_host(route.host.as_deref());
@@ -785,7 +785,7 @@ mod tests {
     fn traefik_route(host: &str, path: &str, priority: i64, unless: Vec<Exclusion>, backend: &str) -> Route {
         let mut options = Options::default();
         let rule = RouterRule { priority, prefix: Some(path.to_owned()), unless, ..RouterRule::default() };
-        options.update_extension(|extension| extension.traefik.rule = Some(rule));
+        options.traefik.rule = Some(rule);
         Route { options: Arc::new(options), ..route(host, prefix(path), backend) }
     }
 
@@ -819,9 +819,8 @@ mod tests {
             let mut admin = traefik_route("a", "/admin", 35, Vec::new(), "admin");
             let mut root = traefik_route("a", "/", 60, Vec::new(), "root");
             for (route, is_default) in [(&mut admin, true), (&mut root, is_default)] {
-                Arc::make_mut(&mut route.options).update_extension(|extension| {
-                    extension.traefik.rule.as_mut().unwrap().is_default_priority = is_default;
-                });
+                let options = Arc::make_mut(&mut route.options);
+                options.traefik.rule.as_mut().unwrap().is_default_priority = is_default;
             }
             if is_restricted {
                 Arc::make_mut(&mut admin.options).allow = vec!["10.0.0.0/8".parse().unwrap()];

@@ -1,6 +1,7 @@
 //! The proxy's configuration: routes, backends and certificates as plain, serializable data that servers send to nodes.
 
 mod client_tls;
+mod options;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,9 +10,8 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
-use super::path_rewrite::RewriteStep;
-
 pub use self::client_tls::{ClientAuthConfig, ClientAuthMode, SubjectFilter, TlsProtocolConfig};
+pub use self::options::Options;
 
 /// The proxy's whole configuration. If two routes conflict, the first wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,135 +210,8 @@ pub enum Protocol {
     H2,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Options {
-    /// The rewrite template. `$1` is the pattern's first capture group, or the path after the prefix.
-    pub rewrite: Option<String>,
-    /// Rewrite steps. If there are any, `rewrite` is only used by older nodes.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub steps: Vec<RewriteStep>,
-    /// Overrides the `Host` header sent to the backend.
-    pub host: Option<String>,
-    /// Modifiers for request and response headers.
-    pub request_headers: HeaderEdits,
-    pub response_headers: HeaderEdits,
-    /// A redirect whose URL is derived from the request.
-    pub elsewhere: Option<UrlRedirect>,
-    /// Redirect HTTP requests to HTTPS.
-    pub secure: bool,
-    /// Whether that redirect is permanent. `None` uses one status for all methods, as nginx does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lasting: Option<bool>,
-    pub redirect: Option<Redirect>,
-    /// The redirect target for `/`.
-    pub app_root: Option<String>,
-    /// Maximum request body size in bytes.
-    pub max_body: Option<u64>,
-    /// The connect timeout in seconds.
-    pub connect_timeout: u32,
-    /// Seconds without progress allowed before the response headers.
-    pub read_timeout: u32,
-    /// Seconds without progress allowed during the response body.
-    pub idle_timeout: u32,
-    /// Milliseconds allowed until the response headers, even while the request is still being sent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub within: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<Retry>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub mirrors: Vec<Mirror>,
-    /// Allowed client CIDRs. Empty allows all.
-    pub allow: Vec<IpNet>,
-    /// Replaces `allow` on routes with restrictions that older releases do not support. Their nodes read `allow`, which
-    /// then matches no client ([`Options::guarded`]).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub among: Option<Vec<IpNet>>,
-    /// Denied client CIDRs. They take precedence over `allow`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub deny: Vec<IpNet>,
-    /// Rate limits per client, except for clients in `unlimited`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub limits: Vec<Limit>,
-    /// Maximum concurrent requests per client, with the same exceptions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub at_once: Option<u32>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unlimited: Vec<IpNet>,
-    pub sign_in: Option<BasicAuthConfig>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub inquiry: Option<ExternalAuthConfig>,
-    pub affinity: Option<Affinity>,
-    pub cors: Option<Cors>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pages: Option<ErrorPagesConfig>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moves: Vec<RegexRedirect>,
-    /// Unanchored regular expressions for paths that are blocked.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub closed: Vec<String>,
-}
-
 /// A CIDR that matches no client.
 pub const NO_CLIENTS: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32));
-
-impl Options {
-    /// Allowed client CIDRs. Empty allows all.
-    pub(crate) fn allowed(&self) -> &[IpNet] {
-        self.among.as_deref().unwrap_or(&self.allow)
-    }
-
-    /// Whether the route has any access restriction.
-    pub fn is_guarding(&self) -> bool {
-        let is_listed = !(self.allowed().is_empty() && self.deny.is_empty() && self.closed.is_empty());
-        is_listed || self.sign_in.is_some() || self.inquiry.is_some()
-    }
-
-    /// Makes older nodes deny all requests if the route has restrictions that they cannot enforce.
-    pub fn guarded(mut self) -> Self {
-        if self.among.is_none() && (self.inquiry.is_some() || !self.deny.is_empty()) {
-            self.among = Some(std::mem::replace(&mut self.allow, vec![NO_CLIENTS]));
-        }
-        self
-    }
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            rewrite: None,
-            steps: Vec::new(),
-            host: None,
-            request_headers: HeaderEdits::default(),
-            response_headers: HeaderEdits::default(),
-            elsewhere: None,
-            secure: false,
-            lasting: None,
-            redirect: None,
-            app_root: None,
-            max_body: None,
-            connect_timeout: 5,
-            read_timeout: 60,
-            idle_timeout: 3600,
-            within: None,
-            retry: None,
-            mirrors: Vec::new(),
-            allow: Vec::new(),
-            among: None,
-            deny: Vec::new(),
-            limits: Vec::new(),
-            at_once: None,
-            unlimited: Vec::new(),
-            sign_in: None,
-            inquiry: None,
-            affinity: None,
-            cors: None,
-            pages: None,
-            moves: Vec::new(),
-            closed: Vec::new(),
-        }
-    }
-}
 
 /// A rate limit of `requests` per `seconds`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -567,7 +440,10 @@ mod tests {
             "clients": {"mtls": clients}, "apart": ["192.0.2.1"], "answers": {"/a": "b"}, "proofs": {"a": "b"},
             "proxies": {"trusted": ["10.0.0.0/8"], "announcing": ["10.1.0.0/16"]},
         });
+        let released: crate::compat::Table = serde_json::from_value(full.clone()).unwrap();
         let table: Table = serde_json::from_value(full.clone()).unwrap();
+        assert_eq!(serde_json::to_value(&released).unwrap(), full);
+        assert_eq!((released.clone().into(), table.clone().into()), (table.clone(), released));
         assert_eq!(serde_json::to_value(&table).unwrap(), full);
         let sparse = crate::tests::table(&[], Protocol::Http, Options::default());
         for table in [table, Table { tunnels: vec![Tunnel::default()], ..sparse }] {

@@ -3,7 +3,6 @@
 //! Browsers and devices send `"`, `<`, `>`, backticks and Latin-1 unescaped, and nginx and Traefik accept them. hyper
 //! has no setting for this. Only a target that hyper would reject is changed. Bodies and message boundaries never are.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod hpack;

@@ -171,7 +171,7 @@ mod tests {
         let listener = proxy.open_dedicated(LOOPBACK.into(), false).await.unwrap();
         let tunnels = vec![tunnel(L4Protocol::Tcp, listener.address().port())];
         let backends = [("db".to_owned(), vec![greeting.await])].into();
-        proxy.set(Table { tunnels, backends, ..Table::default() });
+        proxy.set_table(Table { tunnels, backends, ..Table::default() });
         // The server speaks first, as databases do.
         let mut stream = TcpStream::connect(listener.address()).await.unwrap();
         let mut answer = [0; 7];
@@ -196,7 +196,7 @@ mod tests {
         let (proxy, _listener) = proxy(Table::default()).await;
         let listener = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
         let tunnels = vec![tunnel(L4Protocol::Udp, listener.address().port())];
-        proxy.set(Table { tunnels, backends: [("db".to_owned(), vec![address])].into(), ..Table::default() });
+        proxy.set_table(Table { tunnels, backends: [("db".to_owned(), vec![address])].into(), ..Table::default() });
         let ask = async |text: &str| {
             let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
             client.connect(listener.address()).await.unwrap();
@@ -218,7 +218,7 @@ mod tests {
         let listener = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
         let port = listener.address().port();
         let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
-        proxy.set(Table { tunnels: vec![tunnel(L4Protocol::Udp, port)], backends, ..Table::default() });
+        proxy.set_table(Table { tunnels: vec![tunnel(L4Protocol::Udp, port)], backends, ..Table::default() });
         let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
         client.send_to(b"anna", listener.address()).await.unwrap();
         server.recv_from(&mut [0; 4]).await.unwrap();
@@ -239,7 +239,7 @@ mod tests {
         let (listener, client) = (proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap(), bind().await.unwrap());
         for server in [bind().await.unwrap(), bind().await.unwrap()] {
             let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
-            proxy.set(Table {
+            proxy.set_table(Table {
                 tunnels: vec![tunnel(L4Protocol::Udp, listener.address().port())],
                 backends,
                 ..Table::default()
@@ -263,7 +263,7 @@ mod tests {
             Tunnel { addresses: Some(vec![led.ip()]), ..tunnel(L4Protocol::Udp, 53) },
         ];
         let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
-        proxy.set(Table { tunnels, backends, apart: [led.ip()].into(), ..Table::default() });
+        proxy.set_table(Table { tunnels, backends, apart: [led.ip()].into(), ..Table::default() });
         let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
         client.send_to(b"anna", listener.address()).await.unwrap();
         let mut bytes = [0; 4];

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use proxy::extension::has_defined_variables;
+use proxy::internal::Options;
 use proxy::{
-    Affinity, BasicAuthConfig, Canary, ClientAuthMode, Cors, NO_CLIENTS, Options, Protocol, Redirect,
-    has_known_variables,
+    Affinity, BasicAuthConfig, Canary, ClientAuthMode, Cors, NO_CLIENTS, Protocol, Redirect, has_known_variables,
 };
 
 pub(super) use self::aliases::{additional_hosts, aliases, counterpart};
@@ -286,7 +286,7 @@ impl ParsedAnnotations {
 
     /// Whether any setting restricts access.
     pub(super) fn restricts_access(&self) -> bool {
-        self.options.is_guarding()
+        self.options.restricts_access()
     }
 
     /// Denies all requests.
@@ -336,7 +336,7 @@ impl ParsedAnnotations {
                 let Some((headers, ignored)) = snippet::auth_headers(value) else { return Outcome::Invalid };
                 if !headers.is_empty() {
                     // Older nodes would send the client's values of these headers.
-                    options.require_extension();
+                    options.extension_restricts_access = true;
                 }
                 parts.auth.request_headers.extend(headers);
                 self.report_directives(name, &ignored);
@@ -359,8 +359,8 @@ impl ParsedAnnotations {
         let options = &mut self.options;
         options.cors = parts.with_cors.then_some(parts.cors);
         options.affinity = parts.with_affinity.then_some(parts.affinity);
-        options.sign_in = parts.with_basic_auth.then_some(parts.basic_auth);
-        if options.sign_in.is_some() {
+        options.basic_auth = parts.with_basic_auth.then_some(parts.basic_auth);
+        if options.basic_auth.is_some() {
             // The credentials are for the proxy, so do not forward them to the backend.
             options.request_headers.remove.push("Authorization".to_owned());
         }
@@ -563,16 +563,16 @@ mod tests {
         assert_eq!((options.max_body, options.read_timeout, options.idle_timeout), (Some(8 << 20), 3600, 3600));
         assert_eq!((options.allow.len(), options.deny.len()), (2, 1));
         assert_eq!(options.host.as_deref(), Some("web.internal"));
-        assert_eq!(options.limits, [Limit { requests: 30, seconds: 60, burst: 150, status: 503 }]);
+        assert_eq!(options.rate_limits, [Limit { requests: 30, seconds: 60, burst: 150, status: 503 }]);
         assert_eq!(options.request_headers.set, [("X-Forwarded-Prefix".to_owned(), "/shop".to_owned())]);
         assert_eq!(options.affinity.as_ref().unwrap().cookie, "route");
         assert_eq!(options.redirect, Some(Redirect { to: "https://new.example".to_owned(), status: 308 }));
         assert_eq!((parsed.redirect, parsed.protocol), (false, Some(Protocol::H2c)));
         assert_eq!(parsed.canary.as_ref().unwrap().weight, 30);
-        assert!(options.cors.is_none() && options.sign_in.is_none());
+        assert!(options.cors.is_none() && options.basic_auth.is_none());
         let pages = &parsed.pages;
         assert_eq!(
-            (options.at_once, &pages.codes[..], pages.fallback.as_deref()),
+            (options.max_concurrent_requests, &pages.codes[..], pages.fallback.as_deref()),
             (Some(9), &[404, 503][..], Some("pages"))
         );
         assert!(parsed.unknown.is_empty() && parsed.invalid.is_empty(), "{parsed:?}");
@@ -618,7 +618,7 @@ mod tests {
         assert!(parsed.invalid.is_empty() && parsed.options.allow.is_empty());
         assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["X-User", "X-Email"]);
         let parsed = read(&[("auth-type", "digest")]);
-        assert!(parsed.options.sign_in.unwrap().users.is_empty());
+        assert!(parsed.options.basic_auth.unwrap().users.is_empty());
     }
 
     #[test]
@@ -634,8 +634,8 @@ mod tests {
             parsed.unknown.is_empty() && parsed.invalid.is_empty() && parsed.options.allow.is_empty(),
             "{parsed:?}"
         );
-        assert_eq!(parsed.options.closed.len(), 1, "older nodes deny all requests");
-        assert_eq!(parsed.options.extension().nginx.auth_headers.len(), 2);
+        assert_eq!(parsed.options.blocked_paths.len(), 1, "older nodes deny all requests");
+        assert_eq!(parsed.options.nginx.auth_headers.len(), 2);
         assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["x-auth-user"]);
         let parsed = read(&[("configuration-snippet", snippet)]);
         assert_eq!(parsed.options.request_headers.remove, ["X-User"]);

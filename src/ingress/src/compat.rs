@@ -1,7 +1,11 @@
-//! Deprecated names from earlier releases. The modules that had them re-export them. New code must not use them.
+//! Names and types of earlier releases. The modules that had them re-export them. New code must not use them.
+
+mod compile;
+pub mod table_delta;
 
 /// Former items of [`crate::compile`].
 pub(crate) mod in_compile {
+    pub use super::compile::{Compiled, compile};
     #[deprecated(note = "use `ingress::compile::AcmeCertificate`")]
     pub use crate::compile::AcmeCertificate as Wanted;
     #[deprecated(note = "use `ingress::compile::AcmeIssuer`")]
@@ -20,16 +24,6 @@ pub(crate) mod in_gateways {
     pub use crate::gateways::gateway_service_name as entrance;
     #[deprecated(note = "use `ingress::gateways::requested_addresses`")]
     pub use crate::gateways::requested_addresses as wishes;
-}
-
-/// Former items of [`crate::table_delta`].
-pub(crate) mod in_table_delta {
-    #[deprecated(note = "use `ingress::table_delta::ListenPorts`")]
-    pub use crate::table_delta::ListenPorts as Doors;
-    #[deprecated(note = "use `ingress::table_delta::TableEntries`")]
-    pub use crate::table_delta::TableEntries as Pieces;
-    #[deprecated(note = "use `ingress::table_delta::TableEntry`")]
-    pub use crate::table_delta::TableEntry as Piece;
 }
 
 /// Former names of methods and associated constants.

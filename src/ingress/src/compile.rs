@@ -28,7 +28,8 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::ReferenceGrant;
-use proxy::{Conditions, Options, PathRule, Protocol, Proxies, Route, UrlRedirect, is_acme_challenge_path};
+use proxy::internal::{Options, Route};
+use proxy::{Conditions, PathRule, Protocol, Proxies, UrlRedirect, is_acme_challenge_path};
 use serde::Serialize;
 
 use self::conflicts::PathOwners;
@@ -40,7 +41,7 @@ use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor
 use super::classes::{self, Flavor};
 use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
-use super::table_delta::{TableEntries, TableEntry};
+use super::table_entries::{TableEntries, TableEntry};
 use super::traefik::{Traefik, with_legacy_rewrite};
 use objects::endpoints::{SlicesByService, address, is_ready, is_serving_and_terminating};
 
@@ -105,11 +106,11 @@ pub struct AcmeIssuer {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compiled {
-    pub pieces: TableEntries,
-    pub problems: BTreeSet<Problem>,
-    pub wanted: Vec<AcmeCertificate>,
-    pub authority: Option<AcmeIssuer>,
+pub(crate) struct CompileOutput {
+    pub(crate) pieces: TableEntries,
+    pub(crate) problems: BTreeSet<Problem>,
+    pub(crate) wanted: Vec<AcmeCertificate>,
+    pub(crate) authority: Option<AcmeIssuer>,
 }
 
 /// The ACME issuer configured on an rk IngressClass.
@@ -122,9 +123,9 @@ fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
 }
 
 /// `ingresses` must contain only the Ingresses that rk serves.
-pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
+pub(crate) fn compile_ingresses(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> CompileOutput {
     let (authority, pieces) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));
-    let mut output = Compiled { authority, pieces, ..Compiled::default() };
+    let mut output = CompileOutput { authority, pieces, ..CompileOutput::default() };
     let settings = Settings::new(inputs, &mut output.problems);
     if settings.proxies != Proxies::default() {
         output.pieces.insert("proxies".to_owned(), TableEntry::Proxies(settings.proxies.clone()));
@@ -171,7 +172,7 @@ struct Compiler<'a> {
     inputs: &'a CompileInputs<'a>,
     settings: Settings,
     nginx_hosts: SharedHostSettings,
-    output: Compiled,
+    output: CompileOutput,
     path_owners: PathOwners,
     /// The objects with passthrough routes, by the keys of their table entries.
     passthrough_owners: BTreeMap<String, Problem>,
@@ -317,7 +318,7 @@ impl Compiler<'_> {
             path,
             backend: String::new(),
             protocol: Protocol::default(),
-            options: Arc::new(Options { elsewhere, ..Options::default() }),
+            options: Arc::new(Options { url_redirect: elsewhere, ..Options::default() }),
             canary: None,
             conditions: Conditions::default(),
             part: None,
@@ -373,8 +374,9 @@ impl Compiler<'_> {
         (path, text): (PathRule, &str),
         backend: &IngressBackend,
     ) -> Option<Route> {
-        // The extension, which is among the mirrors, is parsed for each path, even if the path is taken.
-        if !self.charge_read(subject, &(backend, &subject.parsed.options.mirrors)) {
+        // These settings can be large, and are copied for each path.
+        let Options { mirrors, nginx, traefik, .. } = &subject.parsed.options;
+        if !self.charge_read(subject, &(backend, mirrors, nginx, traefik)) {
             return None;
         }
         let owner = format!("{}/{}", subject.namespace, subject.name);
@@ -386,15 +388,15 @@ impl Compiler<'_> {
         let found = self.backend(subject, backend);
         let (backend, own) = self.or_fallback(subject, found);
         let mut options = parsed.options.clone();
-        if let Some(pages) = &mut options.pages {
+        if let Some(pages) = &mut options.error_pages {
             pages.told.extend(service);
         }
-        options.secure = parsed.force_redirect || (parsed.redirect && has_tls(spec, host.as_deref()));
+        options.https_redirect = parsed.force_redirect || (parsed.redirect && has_tls(spec, host.as_deref()));
         if is_acme_challenge_path(&path) {
             // cert-manager may add its challenge path to the Ingress that needs the certificate.
-            (options.sign_in, options.inquiry, options.secure) = (None, None, false);
+            (options.basic_auth, options.external_auth, options.https_redirect) = (None, None, false);
         }
-        if options.steps.is_empty() {
+        if options.rewrite_steps.is_empty() {
             nginx::apply_rewrite_target(&mut options, subject.flavor, &path, text);
         }
         let mut route = with_legacy_rewrite(Route {
@@ -403,7 +405,7 @@ impl Compiler<'_> {
             path,
             backend,
             protocol: parsed.protocol.unwrap_or(own),
-            options: Arc::new(options.guarded()),
+            options: Arc::new(options),
             canary: parsed.canary.clone(),
             conditions: Conditions { secure: parsed.secure, ..Conditions::default() },
             part: None,
@@ -558,6 +560,11 @@ mod tests {
     pub(super) use proxy::{ClientAuthMode, L4Protocol};
     pub(super) use serde_json::{Value, json};
 
+    /// The settings in their wire format.
+    pub(super) fn as_sent(options: &Options) -> proxy::Options {
+        options.clone().into()
+    }
+
     pub(super) fn ingress(name: &str, day: u8, annotations: Value, spec: Value) -> Arc<Ingress> {
         let made = format!("2026-01-{day:02}T00:00:00Z");
         let metadata =
@@ -576,11 +583,11 @@ mod tests {
 
     /// Compiles in a namespace that has the Service `web`, with one of two pods ready, and Secrets with a password and
     /// a CA.
-    pub(super) fn compiled(ingresses: &[Arc<Ingress>]) -> Compiled {
+    pub(super) fn compiled(ingresses: &[Arc<Ingress>]) -> CompileOutput {
         compiled_with(ingresses, &[])
     }
 
-    pub(super) fn compiled_with(ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> Compiled {
+    pub(super) fn compiled_with(ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> CompileOutput {
         compiled_beside(ingresses, classes, &Traefik::default())
     }
 
@@ -588,7 +595,7 @@ mod tests {
         ingresses: &[Arc<Ingress>],
         classes: &[Arc<IngressClass>],
         traefik: &Traefik,
-    ) -> Compiled {
+    ) -> CompileOutput {
         let ports = json!([{"name": "http", "port": 80, "appProtocol": "kubernetes.io/h2c"}]);
         let service = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {"ports": ports}});
         let service: Arc<Service> = Arc::new(serde_json::from_value(service).unwrap());
@@ -634,10 +641,10 @@ mod tests {
             hosts: &Hosts::new(ingresses, classes, &Gateways::default()).with_traefik(traefik),
             budgets: Budgets::default(),
         };
-        compile(ingresses, &around)
+        compile_ingresses(ingresses, &around)
     }
 
-    pub(super) fn reasons(compiled: &Compiled) -> Vec<(&str, &'static str)> {
+    pub(super) fn reasons(compiled: &CompileOutput) -> Vec<(&str, &'static str)> {
         compiled.problems.iter().map(|problem| (problem.name.as_str(), problem.reason)).collect()
     }
 
@@ -652,7 +659,7 @@ mod tests {
             panic!("{made:?}")
         };
         assert_eq!((routes[0].host.as_deref(), routes[0].protocol), (Some("shop.example"), Protocol::H2c));
-        assert!(!routes[0].options.secure);
+        assert!(!routes[0].options.https_redirect);
     }
 
     #[test]
@@ -686,7 +693,7 @@ mod tests {
         let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/older") else {
             panic!("{made:?}")
         };
-        assert!(routes.len() == 3 && routes[0].options.secure, "what has TLS is not served without");
+        assert!(routes.len() == 3 && routes[0].options.https_redirect, "what has TLS is not served without");
     }
 
     #[test]
@@ -700,7 +707,7 @@ mod tests {
             let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
-            let sign_in = routes[0].options.sign_in.as_ref().unwrap();
+            let sign_in = routes[0].options.basic_auth.as_ref().unwrap();
             assert_eq!((sign_in.users.len(), made.problems.len()), (users, problems), "{secret}");
             assert_eq!(secrets(&all).is_empty(), secret == "other/users");
         }
@@ -751,7 +758,7 @@ mod tests {
             hosts: &Hosts::default(),
             budgets: Budgets::default(),
         };
-        let made = compile(&all, &around);
+        let made = compile_ingresses(&all, &around);
         assert_eq!((made.problems.len(), made.wanted.len()), (0, 1));
         assert_eq!((made.wanted[0].secret.as_str(), &made.wanted[0].chain), ("cert", &None));
         assert_eq!(made.authority.unwrap().directory, "https://ca.example/directory");
@@ -775,7 +782,7 @@ mod tests {
             Arc::new(ingress)
         };
         let all = [of("thief", 2, "Shop.example", "/.well-known/acme-challenge"), of("shop", 1, "shop.example", "/")];
-        let served = |made: &Compiled| -> Vec<String> {
+        let served = |made: &CompileOutput| -> Vec<String> {
             let routes = made.pieces.values().filter_map(|piece| match piece {
                 TableEntry::Routes(routes) => Some(routes),
                 _ => None,
@@ -831,9 +838,9 @@ mod tests {
                 panic!("{made:?}")
             };
             let (options, told) = (&routes[0].options, reasons(&made).first().map(|(_, reason)| *reason));
-            let found = options.inquiry.as_ref().map(|inquiry| inquiry.backend.as_deref());
+            let found = options.external_auth.as_ref().map(|inquiry| inquiry.backend.as_deref());
             assert_eq!(found.ok_or(told.unwrap_or_default()), wanted, "{url}");
-            assert_eq!(options.allow, [proxy::NO_CLIENTS], "{url}: also where a node knows of no questions");
+            assert_eq!(as_sent(options).allow, [proxy::NO_CLIENTS], "{url}: also where a node knows of no questions");
         }
     }
 
@@ -848,7 +855,7 @@ mod tests {
         };
         let hosts: Vec<_> = routes.iter().filter_map(|route| route.host.as_deref()).collect();
         assert_eq!(hosts, ["a.example", "b.example", "www.a.example"]);
-        assert_eq!(routes[2].options.elsewhere.as_ref().unwrap().host.as_deref(), Some("a.example"));
+        assert_eq!(routes[2].options.url_redirect.as_ref().unwrap().host.as_deref(), Some("a.example"));
 
         let tunnels = "route/2026-01-01T00:00:00Z/shop/web/tunnels";
         let made = served(json!({key("ssl-passthrough"): "true"}));
@@ -869,9 +876,9 @@ mod tests {
             let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
-            let inquiry = routes[0].options.inquiry.as_ref().map(|inquiry| inquiry.backend.clone());
+            let inquiry = routes[0].options.external_auth.as_ref().map(|inquiry| inquiry.backend.clone());
             let reason = reasons(&made).first().map(|(_, reason)| *reason);
-            assert_eq!(routes[0].options.allow, [proxy::NO_CLIENTS], "so that earlier nodes let nobody in");
+            assert_eq!(as_sent(&routes[0].options).allow, [proxy::NO_CLIENTS], "so that earlier nodes let nobody in");
             (inquiry, reason)
         };
         let own = Some(Some("backend/shop/web/80".to_owned()));
@@ -914,7 +921,7 @@ mod tests {
         };
         for route in routes {
             assert_eq!(route.backend, "backend/shop/web/80");
-            let pages = route.options.pages.as_ref().unwrap();
+            let pages = route.options.error_pages.as_ref().unwrap();
             assert_eq!((&pages.codes[..], pages.backend.as_str()), (&[404][..], "backend/shop/web/80"));
         }
     }

@@ -20,12 +20,13 @@ use self::record_store::RecordStore;
 use self::report::StatusReporter;
 use crate::acme::CertificateRenewer;
 use crate::classes::{is_served, missing};
-use crate::compile::{Compiled, Problem, class_config_maps, config_maps, secrets};
+use crate::compile::{CompileOutput, Problem, class_config_maps, config_maps, secrets};
 use crate::gateways::{Gateways, ReservedPorts, StatusUpdate};
 use crate::hosts::records::{HostRecords, HostUse};
 use crate::traefik::Traefik;
 use bytes::Bytes;
 use client::{Informer, Informers, Subscription};
+use futures::future::BoxFuture;
 use futures::{Stream, stream};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube::Client;
@@ -50,7 +51,7 @@ struct RoutingState {
     /// Ingresses whose IngressClass does not exist.
     unknown_class: Vec<Arc<Ingress>>,
     /// Its entries move to the table for nodes before the state is published.
-    compiled: Compiled,
+    compiled: CompileOutput,
     /// The status of Gateways, GatewayClasses and routes.
     findings: Vec<StatusUpdate>,
     /// The Gateways of rk's class.
@@ -153,7 +154,11 @@ impl IngressServer {
     }
 
     /// Writes status, events and records until `stop`.
-    pub async fn report(self, client: Client, stop: CancellationToken) {
+    pub fn report(self, client: Client, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(self.report_until(client, stop))
+    }
+
+    async fn report_until(self, client: Client, stop: CancellationToken) {
         if self.enabled {
             let reporter = StatusReporter::new(client.clone(), self.informers.of(), self.pool.clone());
             let issuer = CertificateRenewer::new(client.clone());
@@ -279,7 +284,7 @@ async fn next_compilation(
 mod tests {
     use super::*;
     use crate::gateways::CONTROLLER;
-    use crate::table_delta::{Line, TableEntries, TableEntry};
+    use crate::table_entries::{Line, TableEntries, TableEntry};
     use client::testing::FakeApi;
     use k8s_openapi::api::core::v1::Service;
     use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -376,7 +381,7 @@ mod tests {
         let table = server.outputs().1.borrow().clone().unwrap();
         let entries: TableEntries =
             table.entries.iter().map(|(key, entry)| (key.clone(), TableEntry::clone(entry))).collect();
-        crate::table_delta::table(&entries).hosts["shop.example"].clone()
+        crate::table_entries::table(&entries).hosts["shop.example"].clone()
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! The harnesses of this crate's fuzz targets. Each returns whether the input was accepted.
 
-use proxy::Options;
+use proxy::internal::Options;
 
 use crate::annotations::snippet::{SnippetKind, SnippetParser};
 use crate::namespace_budgets::Budgets;

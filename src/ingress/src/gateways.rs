@@ -50,7 +50,7 @@ use super::compile::{CompileInputs, age};
 use super::hosts::listener_port;
 use super::namespace_budgets::TOO_LARGE;
 use super::reference_grants::permit;
-use super::table_delta::{TableEntries, TableEntry};
+use super::table_entries::{TableEntries, TableEntry};
 
 pub const CONTROLLER: &str = "rk.io/gateway";
 
@@ -231,7 +231,7 @@ impl Gateways {
     }
 
     /// Returns the table entries and status updates of rk's Gateways.
-    pub fn compile(&self, inputs: &CompileInputs<'_>) -> (TableEntries, Vec<StatusUpdate>) {
+    pub(crate) fn compile_routes(&self, inputs: &CompileInputs<'_>) -> (TableEntries, Vec<StatusUpdate>) {
         let mut pieces = TableEntries::new();
         let mut findings = self.accepted();
         let (gateways, mut owners) = (self.own(), Vec::new());
@@ -542,7 +542,8 @@ mod tests {
     pub(super) use k8s_openapi::api::networking::v1::Ingress;
     pub(super) use objects::endpoints::SlicesByService;
     pub(super) use objects::load_balancers::{CONDITION, REASON_POOL_ADDRESS};
-    pub(super) use proxy::{L4Protocol, PathRule, Protocol, Route, Tunnel};
+    pub(super) use proxy::internal::Route;
+    pub(super) use proxy::{L4Protocol, PathRule, Protocol, Tunnel};
     pub(super) use serde::de::DeserializeOwned;
 
     pub(super) fn object<T: DeserializeOwned>(value: Value) -> Arc<T> {
@@ -615,7 +616,7 @@ mod tests {
             traefik: &crate::traefik::Traefik::default(),
             budgets,
         };
-        gateways.compile(&around)
+        gateways.compile_routes(&around)
     }
 
     pub(super) fn authority() -> String {

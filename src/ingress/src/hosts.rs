@@ -26,7 +26,7 @@ use super::classes::is_own;
 use super::compile::age;
 use super::gateways::Gateways;
 use super::namespace_budgets::Budgets;
-use super::table_delta::{TableEntries, host_owner_entry};
+use super::table_entries::{TableEntries, host_owner_entry};
 use super::traefik::{SECURE_ENTRY_POINT, Traefik, hosts, matches_any_host};
 
 /// The IngressClass annotation that lists shared hosts, or `*` for all. A wildcard entry shares only the wildcard

@@ -2,15 +2,14 @@
 //! for the `proxy` crate, writes their status, and gets their certificates through ACME.
 //!
 //! ```text
-//! on servers:  controller (watches the API) ─► compile, gateways, traefik ─► table_delta ─┐ GET /rk/v1/ingress
-//! on nodes:                                                 proxy::Proxy ◄─ table_delta ◄─┘
+//! on servers:  controller (watches the API) ─► compile, gateways, traefik ─► table_entries ─┐ GET /rk/v1/ingress
+//! on nodes:                                                 proxy::Proxy ◄─ table_entries ◄─┘
 //! ```
 //!
 //! Servers do the translation, so a node receives only the certificates that it serves and no other Secret. Nodes use
-//! only [`table_delta`], the wire format. Only [`controller`] and `acme` do I/O.
+//! only [`table_entries`], the wire format. Only [`controller`] and `acme` do I/O.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 
@@ -24,6 +23,9 @@ pub mod gateways;
 pub mod hosts;
 pub mod namespace_budgets;
 mod reference_grants;
-pub mod table_delta;
+#[doc(hidden)]
+pub mod table_entries;
 pub mod traefik;
 pub mod warnings;
+
+pub use compat::table_delta;

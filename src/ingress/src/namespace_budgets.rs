@@ -9,7 +9,8 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io::{self, Write};
 
-use proxy::{Route, patterns_of, size_of_pattern, weigh_pattern};
+use proxy::internal::{Route, route_patterns};
+use proxy::{size_of_pattern, weigh_pattern};
 use serde::Serialize;
 
 /// The limit on a namespace's serialized size, which is enough for thousands of paths and certificates.
@@ -139,8 +140,8 @@ impl Budgets {
     pub(super) fn patterns(&self, route: &Route) -> usize {
         let budget = self.for_namespace(route.owner.split('/').next().unwrap_or_default());
         let mut sum = 0;
-        let nginx = route.options.extension().nginx;
-        for pattern in patterns_of(route).chain(nginx.snippet_patterns()) {
+        let nginx = &route.options.nginx;
+        for pattern in route_patterns(route).chain(nginx.snippet_patterns()) {
             if budget.check_remaining().is_err() {
                 // A size that never fits.
                 return MAX_TABLE_BYTES;

@@ -2,7 +2,6 @@
 //!
 //! As in Traefik, a route denies all requests while one of its Middlewares is missing or cannot be applied.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod access;

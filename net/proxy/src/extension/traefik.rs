@@ -35,7 +35,7 @@ pub struct TraefikSettings {
     pub auth_cookies: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub error_pages: Option<ErrorPageSettings>,
-    /// A client must pass all of these, in addition to [`crate::Options::allow`].
+    /// A client must pass all of these, in addition to `Options::allow`.
     #[serde(skip_serializing_if = "is_default")]
     pub ip_allow_lists: Vec<IpAllowList>,
     /// The allowed values of `Host`. Empty allows all.
@@ -46,7 +46,7 @@ pub struct TraefikSettings {
     pub rejected_encodings: Vec<String>,
 }
 
-/// The parts of a Traefik rule that a [`crate::Route`] cannot express.
+/// The parts of a Traefik rule that a route cannot express.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouterRule {

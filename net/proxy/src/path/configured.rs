@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::decoding::{decode, escaped_char};
 use super::{is_reserved, is_unreserved};
-use crate::extension::{Exclusion, Extension, LocationPath, SnippetBlock, SnippetStatement, SnippetTest};
+use crate::extension::{Exclusion, LocationPath, SnippetBlock, SnippetStatement, SnippetTest};
 use crate::path_rewrite::RewriteStep;
 use crate::table::{Options, PathRule, Route};
 use crate::variables;
@@ -74,25 +74,14 @@ fn decode_pattern(mut rest: &str, stays_encoded: fn(char) -> bool) -> String {
     text
 }
 
-/// Routes share their options, so these are copied only if they may change.
+/// Routes share their options, so these are replaced only if they change.
 fn decode_options(options: &mut Arc<Options>, decodes_prefix: bool) {
-    // The extension is stored as a mirror.
-    let mut texts = options.closed.iter().chain(options.mirrors.iter().map(|mirror| &mirror.backend));
-    if options.steps.is_empty() && !texts.any(|text| text.contains('%')) {
-        return;
-    }
-    let (mut closed, mut steps, before) = (options.closed.clone(), options.steps.clone(), options.extension());
-    let mut extension = before.clone();
-    closed.iter_mut().for_each(|text| *text = pattern(text));
-    steps.iter_mut().for_each(decode_step);
-    decode_extension(&mut extension, decodes_prefix);
-    if closed != options.closed || steps != options.steps {
-        let options = Arc::make_mut(options);
-        (options.closed, options.steps) = (closed, steps);
-    }
-    // An extension of a newer release reads as the default, and must not be replaced by it.
-    if extension != before {
-        Arc::make_mut(options).update_extension(|own| *own = extension);
+    let mut decoded = Options::clone(options);
+    decoded.blocked_paths.iter_mut().for_each(|text| *text = pattern(text));
+    decoded.rewrite_steps.iter_mut().for_each(decode_step);
+    decode_extension(&mut decoded, decodes_prefix);
+    if decoded != **options {
+        *options = Arc::new(decoded);
     }
 }
 
@@ -107,7 +96,7 @@ fn decode_step(step: &mut RewriteStep) {
     }
 }
 
-fn decode_extension(Extension { nginx, traefik }: &mut Extension, decodes_prefix: bool) {
+fn decode_extension(Options { nginx, traefik, .. }: &mut Options, decodes_prefix: bool) {
     if let Some(rule) = &mut traefik.rule {
         if decodes_prefix {
             rule.prefix = rule.prefix.as_deref().map(literal);
@@ -172,11 +161,11 @@ mod tests {
 
     fn protected() -> Options {
         let sign_in = Some(BasicAuthConfig { realm: "admin".to_owned(), users: Vec::new(), told: None });
-        Options { sign_in, ..Options::default() }
+        Options { basic_auth: sign_in, ..Options::default() }
     }
 
     fn with_rule(mut options: Options, rule: RouterRule) -> Options {
-        options.update_extension(|extension| extension.traefik.rule = Some(rule));
+        options.traefik.rule = Some(rule);
         options
     }
 
@@ -205,13 +194,17 @@ mod tests {
                     (PathRule::Pattern(pattern.clone()), protected(), "401"),
                     (prefix.clone(), protected(), "401"),
                     (prefix, with_rule(protected(), traefik_prefix), "401"),
-                    (PathRule::Rest, Options { closed: vec![format!("^{pattern}$")], ..Options::default() }, "403"),
+                    (
+                        PathRule::Rest,
+                        Options { blocked_paths: vec![format!("^{pattern}$")], ..Options::default() },
+                        "403",
+                    ),
                     (PathRule::Rest, with_rule(Options::default(), RouterRule { unless, ..Default::default() }), "404"),
                 ] {
                     let mut table = open.clone();
                     table.routes.retain(|_| path != PathRule::Rest);
                     table.routes.push(Route { path, options: Arc::new(options), ..open.routes[0].clone() });
-                    proxy.set(table.clone());
+                    proxy.set_table(table.clone());
                     for spelling in spellings {
                         assert_eq!(status(&listener, spelling).await, wanted, "{spelling} {:?}", table.routes);
                     }
@@ -249,7 +242,7 @@ mod tests {
     async fn rewrites_match_any_spelling_and_keep_the_rest_of_it() {
         let backend = reflecting().await;
         let rewrite = |to: &str| Options { rewrite: Some(to.to_owned()), ..Options::default() };
-        let step = |step| Options { steps: vec![step], ..Options::default() };
+        let step = |step| Options { rewrite_steps: vec![step], ..Options::default() };
         let replace = RewriteStep::ReplacePattern { pattern: "^/caf%C3%A9/(.*)".to_owned(), to: "/$1".to_owned() };
         let prefix = || PathRule::Prefix("/café".to_owned());
         for (path, options) in [

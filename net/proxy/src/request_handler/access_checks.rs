@@ -41,9 +41,9 @@ impl ProxyState {
             return Err(refusal);
         }
         let options = &entry.route.options;
-        let Some(most) = options.at_once else { return Ok(None) };
+        let Some(most) = options.max_concurrent_requests else { return Ok(None) };
         let client = early_response::client_address(request.visitor, request.headers);
-        if early_response::cidrs_contain(&options.unlimited, client) {
+        if early_response::cidrs_contain(&options.rate_limit_exemptions, client) {
             return Ok(None);
         }
         let who = (&entry.route.owner, client_network(client.ip().to_canonical()));
@@ -52,7 +52,7 @@ impl ProxyState {
     }
 
     fn check_rate_limits(&self, entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<LocalResponse> {
-        if entry.route.options.limits.is_empty() {
+        if entry.route.options.rate_limits.is_empty() {
             return None;
         }
         let now = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX / 2);
@@ -73,14 +73,14 @@ impl ProxyState {
         in_flight: &InFlight,
     ) -> Result<Option<AuthGrant>, Box<Response<Body>>> {
         let options = &entry.route.options;
-        if let Some(sign_in) = &options.sign_in {
+        if let Some(sign_in) = &options.basic_auth {
             let client = early_response::client_address(request.visitor, request.headers).ip().to_canonical();
             let who = (entry.route.namespace(), client);
             if let Some(refusal) = self.basic_auth.refuse(sign_in, request.headers, who).await {
                 return Err(Box::new(text_response(refusal)));
             }
         }
-        match &options.inquiry {
+        match &options.external_auth {
             Some(inquiry) => {
                 let grant = self.check_external_auth(live, entry, inquiry, request, in_flight).await?;
                 in_flight.release(MAX_BODY_BYTES);
@@ -94,7 +94,7 @@ impl ProxyState {
 /// Passes the authenticated user name to the backend, if configured. Removes that header from the client's request, in
 /// any spelling.
 pub(super) fn set_user_header(headers: &mut HeaderMap, options: &Options) {
-    let user_header = options.sign_in.as_ref().and_then(|sign_in| sign_in.told.as_ref()?.parse::<HeaderName>().ok());
+    let user_header = options.basic_auth.as_ref().and_then(|sign_in| sign_in.told.as_ref()?.parse::<HeaderName>().ok());
     let Some(user_header) = user_header.filter(|user_header| !is_framing(user_header)) else { return };
     let given = headers.get(header::AUTHORIZATION).and_then(|given| htpasswd::parse_credentials(given.to_str().ok()?));
     remove_headers(headers, std::iter::once(user_header.as_str()));
@@ -109,7 +109,7 @@ pub(super) fn refuse(live: &ActiveConfig, entry: &CompiledRoute, request: &Reque
     // A preflight response has no headers if the origin is not allowed.
     let is_forwarded = |response: &LocalResponse| {
         let is_other_preflight = response.status == StatusCode::NO_CONTENT && response.headers.is_empty();
-        is_other_preflight && entry.extension.nginx.forwards_other_preflights
+        is_other_preflight && entry.route.options.nginx.forwards_other_preflights
     };
     let refusal = refusal
         .or_else(|| early_response::refuse(&entry.route.options, request).filter(|response| !is_forwarded(response)));
@@ -132,7 +132,7 @@ pub(super) fn check_client_certificate(
 
 /// Denies the route's blocked paths.
 fn check_blocked_paths(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<LocalResponse> {
-    if entry.route.options.closed.is_empty() {
+    if entry.route.options.blocked_paths.is_empty() {
         return None;
     }
     let readings =
@@ -150,7 +150,7 @@ fn check_blocked_paths(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Opti
 
 /// Applies the redirects whose regular expressions match the whole URL.
 fn regex_redirect(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<LocalResponse> {
-    if entry.route.options.moves.is_empty() {
+    if entry.route.options.regex_redirects.is_empty() {
         return None;
     }
     match entry.redirect_for(&format!("{}://{}{}", request.scheme(), request.host, request.target)) {
@@ -170,7 +170,7 @@ mod tests {
         let users =
             vec![("anna".to_owned(), "$2y$05$abcdefghijklmnopqrstuupx2xBUC4954936wVIjyyPHmUBFu0wCW".to_owned())];
         let options = Options {
-            sign_in: Some(BasicAuthConfig { realm: "shop".to_owned(), users, told: None }),
+            basic_auth: Some(BasicAuthConfig { realm: "shop".to_owned(), users, told: None }),
             ..Options::default()
         };
         let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
@@ -190,7 +190,7 @@ mod tests {
         let (proxy, listener) = proxy(table.clone()).await;
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 403"));
         table.routes[0].options = Arc::default();
-        proxy.set(table);
+        proxy.set_table(table);
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 200"));
     }
 
@@ -201,7 +201,7 @@ mod tests {
             let arrived = arrived.clone();
             async move { arrived.send(stream).await.unwrap_or_default() }
         });
-        let options = Options { at_once: Some(1), ..Options::default() };
+        let options = Options { max_concurrent_requests: Some(1), ..Options::default() };
         let (_proxy, listener) = proxy(table(&[slow.await], Protocol::Http, options)).await;
         let request = get("/");
         let answer = async {
@@ -226,7 +226,7 @@ mod tests {
         let pages = |codes: &[u16], backend: &str| {
             let told = vec![("X-Namespace".to_owned(), "shop".to_owned())];
             let pages = ErrorPagesConfig { codes: codes.to_vec(), backend: backend.to_owned(), target: None, told };
-            Options { pages: Some(pages), ..Options::default() }
+            Options { error_pages: Some(pages), ..Options::default() }
         };
         let mut table = table(&[missing.await], Protocol::Http, pages(&[404, 503], "pages"));
         table.backends.insert("pages".to_owned(), vec![reflecting().await]);
@@ -238,14 +238,14 @@ mod tests {
             assert!(answer.contains(line), "{line} in {answer}");
         }
         let mut named = pages(&[404], "pages");
-        named.pages.as_mut().unwrap().target = Some("/{status}.html".to_owned());
+        named.error_pages.as_mut().unwrap().target = Some("/{status}.html".to_owned());
         table.routes[0].options = Arc::new(named);
-        proxy.set(table.clone());
+        proxy.set_table(table.clone());
         let answer = exchange(&listener, &get("/")).await;
         assert!(answer.starts_with("HTTP/1.1 404") && answer.contains("GET /404.html HTTP/1.1"), "{answer}");
         for options in [pages(&[500], "pages"), pages(&[404], "gone")] {
             table.routes[0].options = Arc::new(options);
-            proxy.set(table.clone());
+            proxy.set_table(table.clone());
             assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 404"), "there is no other page");
         }
     }
@@ -254,7 +254,7 @@ mod tests {
     async fn redirects_by_regex() {
         let moved = |pattern: &str, to: &str| {
             let (pattern, to) = (pattern.to_owned(), to.to_owned());
-            Options { moves: vec![RegexRedirect { pattern, to, permanent: true }], ..Options::default() }
+            Options { regex_redirects: vec![RegexRedirect { pattern, to, permanent: true }], ..Options::default() }
         };
         let options = moved("^http://shop.example/old/(.*)", "https://new.example/$1");
         let mut table = table(&[backend(false).await], Protocol::Http, options);
@@ -266,14 +266,14 @@ mod tests {
         );
         assert!(exchange(&listener, &get("/other")).await.starts_with("HTTP/1.1 200"));
         table.routes[0].options = Arc::new(moved("", &"x".repeat(4096)));
-        proxy.set(table);
+        proxy.set_table(table);
         assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 414"), "each letter would become thousands");
     }
 
     #[tokio::test]
     async fn denies_blocked_paths() {
         let closed = vec!["^/metrics".to_owned(), r"\.git/".to_owned()];
-        let options = Options { closed, ..Options::default() };
+        let options = Options { blocked_paths: closed, ..Options::default() };
         let (_proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
         for (path, wanted) in [
             ("/", 200),
@@ -305,12 +305,12 @@ mod tests {
     #[tokio::test]
     async fn rewrite_does_not_capture_other_routes() {
         let strip = Options {
-            steps: vec![RewriteStep::Strip(vec!["/api".to_owned(), "/public".to_owned()])],
+            rewrite_steps: vec![RewriteStep::Strip(vec!["/api".to_owned(), "/public".to_owned()])],
             ..Options::default()
         };
         let mut table = table(&[reflecting().await], Protocol::Http, strip);
         let closed = Options {
-            sign_in: Some(BasicAuthConfig { realm: "api".to_owned(), users: Vec::new(), told: None }),
+            basic_auth: Some(BasicAuthConfig { realm: "api".to_owned(), users: Vec::new(), told: None }),
             ..Options::default()
         };
         let api = PathRule::Prefix("/api".to_owned());
@@ -329,7 +329,8 @@ mod tests {
     async fn path_parameters_do_not_bypass_a_protected_route() {
         let mut table = table(&[reflecting().await], Protocol::Http, Options::default());
         let sign_in = Some(BasicAuthConfig { realm: "admin".to_owned(), users: Vec::new(), told: None });
-        let (open, protected) = (table.routes[0].options.clone(), Arc::new(Options { sign_in, ..Options::default() }));
+        let (open, protected) =
+            (table.routes[0].options.clone(), Arc::new(Options { basic_auth: sign_in, ..Options::default() }));
         let prefix = |path: &str| PathRule::Prefix(path.to_owned());
         for (path, options) in [
             (prefix("/admin"), &protected),
@@ -354,7 +355,7 @@ mod tests {
     async fn only_proxy_sets_user_header() {
         let users = vec![("anna".to_owned(), "{PLAIN}open sesame".to_owned())];
         let sign_in = BasicAuthConfig { realm: "shop".to_owned(), users, told: Some("X-User".to_owned()) };
-        let options = Options { sign_in: Some(sign_in), ..Options::default() };
+        let options = Options { basic_auth: Some(sign_in), ..Options::default() };
         let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
         let signed = "\r\nAuthorization: Basic YW5uYTpvcGVuIHNlc2FtZQ==\r\nX-User: eve\r\nX_User: eve\r\n\r\n";
         let answer = exchange(&listener, &get("/").replace("\r\n\r\n", signed)).await;
@@ -376,10 +377,11 @@ mod tests {
 
     #[tokio::test]
     async fn https_redirect_status_depends_on_method() {
-        let sent = |lasting| Options { secure: true, lasting, ..Options::default() };
+        let sent =
+            |lasting| Options { https_redirect: true, https_redirect_is_permanent: lasting, ..Options::default() };
         let (proxy, listener) = proxy(Table::default()).await;
         for (lasting, statuses) in [(None, [308, 308]), (Some(true), [301, 308]), (Some(false), [302, 307])] {
-            proxy.set(table(&[CLOSED], Protocol::Http, sent(lasting)));
+            proxy.set_table(table(&[CLOSED], Protocol::Http, sent(lasting)));
             for (method, status) in ["GET", "POST"].into_iter().zip(statuses) {
                 let answer = exchange(&listener, &get("/a?b").replace("GET", method)).await;
                 assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} {lasting:?}: {answer}");
@@ -399,8 +401,8 @@ mod tests {
             max_age: 5,
         };
         let sign_in = Some(BasicAuthConfig { realm: "shop".to_owned(), users: Vec::new(), told: None });
-        let mut options = Options { cors: Some(cors), sign_in, ..Options::default() };
-        options.update_extension(|extension| extension.nginx.forwards_other_preflights = true);
+        let mut options = Options { cors: Some(cors), basic_auth: sign_in, ..Options::default() };
+        options.nginx.forwards_other_preflights = true;
         let (_proxy, listener) = proxy(table(&[CLOSED], Protocol::Http, options)).await;
         for (origin, wanted) in [("https://a.example", 204), ("https://b.example", 401)] {
             let request =

@@ -24,7 +24,7 @@ pub(super) fn stricter_route<'a>(
     }
     let reading = MatchRequest { path: &path::merge_slashes(&path), ..request };
     let stricter = router.find_within(&reading, work)?.filter(|other| {
-        other.extension.traefik.rule.is_some() && other.is_stricter_than(entry) && !have_same_checks(entry, other)
+        other.route.options.traefik.rule.is_some() && other.is_stricter_than(entry) && !have_same_checks(entry, other)
     });
     match stricter {
         Some(other) if entry.is_stricter_than(other) => Err(ProxyFailure::Malformed),
@@ -36,10 +36,10 @@ pub(super) fn stricter_route<'a>(
 /// Rules with the same Middlewares still differ in their options, which include the rule.
 fn have_same_checks(one: &CompiledRoute, other: &CompiledRoute) -> bool {
     let [one, other] = [one, other].map(|entry| {
-        let (options, traefik) = (&entry.route.options, &entry.extension.traefik);
-        let addresses = (options.allowed(), &options.deny, &traefik.ip_allow_lists);
-        let identities = (&options.sign_in, &options.inquiry, &entry.route.conditions.clients);
-        (addresses, identities, &options.closed, &options.limits, options.at_once)
+        let (options, traefik) = (&entry.route.options, &entry.route.options.traefik);
+        let addresses = (&options.allow, &options.deny, &traefik.ip_allow_lists);
+        let identities = (&options.basic_auth, &options.external_auth, &entry.route.conditions.clients);
+        (addresses, identities, &options.blocked_paths, &options.rate_limits, options.max_concurrent_requests)
     });
     one == other
 }

@@ -40,7 +40,8 @@ pub(super) struct ErrorPageRequest<'o> {
 impl<'o> ErrorPageRequest<'o> {
     /// `None` if the route has no error pages.
     pub(super) fn new(entry: &'o CompiledRoute, original: &RequestInfo<'_>) -> Option<Self> {
-        let (pages, settings) = (entry.route.options.pages.as_ref()?, entry.extension.traefik.error_pages.as_ref());
+        let (pages, settings) =
+            (entry.route.options.error_pages.as_ref()?, entry.route.options.traefik.error_pages.as_ref());
         let told = pages.told.iter().filter_map(|(name, text)| Some((name.parse::<HeaderName>().ok()?, value(text))));
         let mut head: HeaderMap = told.collect();
         if settings.is_some() {
@@ -93,7 +94,7 @@ impl ProxyState {
         original: &RequestInfo<'_>,
         in_flight: &InFlight,
     ) -> Response<Body> {
-        let is_covered = entry.extension.traefik.error_pages.as_ref().is_some_and(|settings| match denial {
+        let is_covered = entry.route.options.traefik.error_pages.as_ref().is_some_and(|settings| match denial {
             Denial::Admission => settings.covers_admission,
             Denial::Authentication => settings.covers_authentication,
         });

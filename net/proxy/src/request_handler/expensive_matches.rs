@@ -86,15 +86,15 @@ mod tests {
         path.routes[0].path = PathRule::Pattern(pattern.clone());
         let mut snippet = Options::default();
         let rewrite = SnippetRewrite { pattern: pattern.clone(), to: "/b".to_owned(), flag: RewriteFlag::Break };
-        snippet.update_extension(|extension| extension.nginx.rewrite_target = Some(rewrite));
+        snippet.nginx.rewrite_target = Some(rewrite);
         let moves = vec![RegexRedirect { pattern: pattern.clone(), to: "/b".to_owned(), permanent: false }];
         let steps = vec![RewriteStep::ReplacePattern { pattern: pattern.clone(), to: "/b".to_owned() }];
         vec![
             (path, "200"),
             (with(snippet), "200"),
-            (with(Options { closed: vec![pattern], ..Options::default() }), "403"),
-            (with(Options { moves, ..Options::default() }), "302"),
-            (with(Options { steps, ..Options::default() }), "200"),
+            (with(Options { blocked_paths: vec![pattern], ..Options::default() }), "403"),
+            (with(Options { regex_redirects: moves, ..Options::default() }), "302"),
+            (with(Options { rewrite_steps: steps, ..Options::default() }), "200"),
         ]
     }
 

@@ -205,7 +205,7 @@ fn build_auth_request(
     let request = Request::builder().method(method).uri(target.with_query(&target.path)).body(body::empty());
     let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
-    super::snippets::set_auth_headers(request.headers_mut(), &protected.extension.nginx.auth_headers, original)?;
+    super::snippets::set_auth_headers(request.headers_mut(), &protected.route.options.nginx.auth_headers, original)?;
     let (backend, protocol, beyond) = match &auth.backend {
         Some(backend) => (
             backend.clone(),
@@ -299,9 +299,10 @@ fn route_to_service(
         visitor: &visitor,
     };
     let options = &way.entry.route.options;
-    let is_open =
-        options.inquiry.is_none() && options.sign_in.is_none() && refuse(live, &way.entry, &original).is_none();
-    (is_open && traefik_checks::refuse(&way.entry.extension.traefik, &original).is_none()).then_some(way)
+    let is_open = options.external_auth.is_none()
+        && options.basic_auth.is_none()
+        && refuse(live, &way.entry, &original).is_none();
+    (is_open && traefik_checks::refuse(&way.entry.route.options.traefik, &original).is_none()).then_some(way)
 }
 
 /// Whether `provider` may decide on the requests of `protected` when the client's text chooses the auth URL's host.
@@ -391,8 +392,11 @@ mod tests {
     }
 
     async fn table_with_auth(inquiry: ExternalAuthConfig) -> Table {
-        let mut table =
-            table(&[reflecting().await], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
+        let mut table = table(
+            &[reflecting().await],
+            Protocol::Http,
+            Options { external_auth: Some(inquiry), ..Options::default() },
+        );
         table.backends.insert("authn".to_owned(), vec![auth_service().await]);
         table
     }
@@ -417,24 +421,26 @@ mod tests {
             assert_eq!(answer.contains("www-authenticate: Bearer"), status == "401", "{answer}");
         }
         let sign_in = Some("https://sign.in/?rd=$scheme://$http_host$escaped_request_uri".to_owned());
-        proxy.set(table_with_auth(ExternalAuthConfig { sign_in, ..asked.clone() }).await);
+        proxy.set_table(table_with_auth(ExternalAuthConfig { sign_in, ..asked.clone() }).await);
         let answer = exchange(&listener, &from("dora")).await;
         let place = "location: https://sign.in/?rd=http://shop.example%2Fa%3Fb%3D1\r\n";
         assert!(answer.starts_with("HTTP/1.1 302") && answer.contains(place), "{answer}");
         assert!(answer.contains("set-cookie: csrf=1"), "{answer}");
-        proxy.set(table_with_auth(ExternalAuthConfig { speaks: true, ..asked.clone() }).await);
+        proxy.set_table(table_with_auth(ExternalAuthConfig { speaks: true, ..asked.clone() }).await);
         for (name, status) in [("anna", "200"), ("bert", "403"), ("carl", "503"), ("dora", "401")] {
             let answer = exchange(&listener, &from(name)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
             assert_eq!(answer.ends_with("\r\n\r\nno"), name != "anna", "{answer}");
         }
         for (heard, status) in [("COOKIE", "200"), ("Accept", "401")] {
-            proxy.set(table_with_auth(ExternalAuthConfig { heard: vec![heard.to_owned()], ..asked.clone() }).await);
+            proxy.set_table(
+                table_with_auth(ExternalAuthConfig { heard: vec![heard.to_owned()], ..asked.clone() }).await,
+            );
             let answer = exchange(&listener, &from("anna")).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "it hears {heard}: {answer}");
         }
         let gone = ExternalAuthConfig { backend: Some("gone".to_owned()), ..asked };
-        proxy.set(table_with_auth(gone).await);
+        proxy.set_table(table_with_auth(gone).await);
         assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 500"));
     }
 
@@ -487,7 +493,7 @@ mod tests {
         let (path, backend) = (PathRule::Prefix("/auth".to_owned()), "authn".to_owned());
         let options = Arc::new(Options::default());
         table.routes.push(Route { path, backend, options, ..table.routes[0].clone() });
-        proxy.set(table);
+        proxy.set_table(table);
         assert!(exchange(&listener, &from("anna")).await.starts_with("HTTP/1.1 200"));
         assert!(exchange(&listener, &from("dora")).await.starts_with("HTTP/1.1 401"));
     }
@@ -518,11 +524,10 @@ mod tests {
         let mut table = table_with_auth(auth).await;
         let (proxy, listener) = proxy(table.clone()).await;
         assert!(!exchange(&listener, &from("anna")).await.contains("set-cookie"));
-        Arc::make_mut(&mut table.routes[0].options).update_extension(|extension| {
-            extension.traefik.auth_headers_pattern = Some("^X-Use".to_owned());
-            extension.traefik.auth_cookies = vec!["session".to_owned()];
-        });
-        proxy.set(table);
+        let options = Arc::make_mut(&mut table.routes[0].options);
+        options.traefik.auth_headers_pattern = Some("^X-Use".to_owned());
+        options.traefik.auth_cookies = vec!["session".to_owned()];
+        proxy.set_table(table);
         let response = exchange(&listener, &from("anna").replace("X-User: root", "X-Use-Role: root")).await;
         assert!(response.contains("x-user: anna") && !response.contains("root"), "{response}");
         assert!(response.contains("set-cookie: session=anna2") && !response.contains("x-place"), "{response}");
@@ -537,13 +542,11 @@ mod tests {
             let options = Arc::make_mut(&mut table.routes[0].options);
             let target = Some("/{status}/{originalStatus}?back={url}".to_owned());
             let backend = "pages".to_owned();
-            options.pages = Some(ErrorPagesConfig { codes: vec![401], backend, target, told: Vec::new() });
-            options.update_extension(|extension| {
-                let settings = extension.traefik.error_pages.get_or_insert_default();
-                settings.covers_authentication = covers_authentication;
-                settings.status_rewrites = vec![(400, 499, 302)];
-            });
-            proxy.set(table.clone());
+            options.error_pages = Some(ErrorPagesConfig { codes: vec![401], backend, target, told: Vec::new() });
+            let settings = options.traefik.error_pages.get_or_insert_default();
+            settings.covers_authentication = covers_authentication;
+            settings.status_rewrites = vec![(400, 499, 302)];
+            proxy.set_table(table.clone());
             let response = exchange(&listener, &from("dora")).await;
             let has_page = response.contains("GET /302/401?back=http%3A%2F%2Fshop.example%2Fa%3Fb%3D1 ");
             assert!(response.starts_with(status) && has_page == covers_authentication, "{response}");

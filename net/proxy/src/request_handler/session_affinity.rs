@@ -20,7 +20,7 @@ impl Session {
             return Some(Self { id: id.to_owned(), cookie: None });
         }
         let id = format!("{:032x}", rand::random::<u128>());
-        let attributes = entry.extension.traefik.cookie_attributes.clone().unwrap_or_else(|| {
+        let attributes = entry.route.options.traefik.cookie_attributes.clone().unwrap_or_else(|| {
             let age = affinity.max_age.map(|age| format!("; Max-Age={age}")).unwrap_or_default();
             format!("; Path={}{age}; HttpOnly", affinity.path)
         });
@@ -32,7 +32,7 @@ impl Session {
 /// The random number that selects one of the route's weighted backends. If the route keeps clients on one backend, a
 /// cookie stores the number, and a new client also gets the `Set-Cookie` value.
 pub(super) fn weighted_choice(entry: &CompiledRoute, request: &HeaderMap) -> (u32, Option<HeaderValue>) {
-    let Some(cookie) = &entry.extension.traefik.weighted_cookie else { return (rand::random(), None) };
+    let Some(cookie) = &entry.route.options.traefik.weighted_cookie else { return (rand::random(), None) };
     if let Some(chance) = headers::cookie(request, &cookie.name).and_then(|text| text.parse().ok()) {
         return (chance, None);
     }

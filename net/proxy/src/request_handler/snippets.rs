@@ -70,7 +70,7 @@ pub(super) fn run<B>(
 ) -> Result<Changes, Box<Response<Body>>> {
     let entry = Arc::clone(&route_match.entry);
     // The access checks refuse a client without a required certificate.
-    if !entry.extension.nginx.has_snippets() || check_client_certificate(live, &entry, visitor).is_some() {
+    if !entry.route.options.nginx.has_snippets() || check_client_certificate(live, &entry, visitor).is_some() {
         return Ok(Changes::default());
     }
     let whole = target.with_query(&target.path);
@@ -79,7 +79,7 @@ pub(super) fn run<B>(
         Ok(Outcome::Forward(forward, new_route)) => {
             if let Some((new_route, new_target)) = new_route {
                 let route = &new_route.entry.route;
-                if route.owner != entry.route.owner && route.options.inquiry.is_some() {
+                if route.owner != entry.route.owner && route.options.external_auth.is_some() {
                     // The authentication service may decide by the path.
                     *target = new_target;
                 }
@@ -102,7 +102,7 @@ pub(super) fn allow<B>(
     request: &Request<B>,
     visitor: &ClientConnection,
 ) -> bool {
-    if !entry.extension.nginx.has_snippets() {
+    if !entry.route.options.nginx.has_snippets() {
         return true;
     }
     let whole = target.with_query(&target.path);
@@ -158,7 +158,7 @@ impl<'a, B> Evaluation<'a, B> {
         for _ in 0..=MAX_REROUTES {
             let entry = Arc::clone(new_route.as_ref().map_or(first, |(route, _)| &route.entry));
             let mut step = None;
-            if server.as_ref().is_none_or(|done| done.extension.nginx.server != entry.extension.nginx.server) {
+            if server.as_ref().is_none_or(|done| done.route.options.nginx.server != entry.route.options.nginx.server) {
                 server = Some(Arc::clone(&entry));
                 step = Interpreter::new(&entry, &self.info, &mut state, &mut self.work).run_server()?;
             }
@@ -359,11 +359,9 @@ mod tests {
         let block = SnippetBlock { access: vec![("0.0.0.0/0".parse().unwrap(), false)], ..SnippetBlock::default() };
         let private =
             SnippetLocation { path: LocationPath::Prefix("/private".to_owned()), block, restricts_access: true };
-        let mut options = Options { closed: vec!["^/data".to_owned()], ..Options::default() };
-        options.update_extension(|extension| {
-            extension.nginx.location.block.statements.push(SnippetStatement::Rewrite(rewrite));
-            extension.nginx.server.locations.push(private);
-        });
+        let mut options = Options { blocked_paths: vec!["^/data".to_owned()], ..Options::default() };
+        options.nginx.location.block.statements.push(SnippetStatement::Rewrite(rewrite));
+        options.nginx.server.locations.push(private);
         options
     }
 
@@ -373,7 +371,7 @@ mod tests {
         for flag in [RewriteFlag::Continue, RewriteFlag::Last, RewriteFlag::Break] {
             let mut table = table(&[backend], Protocol::Http, rewriting("^/files(.*)", "/$1", flag));
             let sign_in = Some(BasicAuthConfig { realm: "admin".to_owned(), users: Vec::new(), told: None });
-            let options = Arc::new(Options { sign_in, ..Options::default() });
+            let options = Arc::new(Options { basic_auth: sign_in, ..Options::default() });
             let (owner, path) = ("shop/admin".to_owned(), PathRule::Prefix("/admin".to_owned()));
             table.routes.push(Route { owner, path, options, ..table.routes[0].clone() });
             let (_proxy, listener) = proxy(table).await;
@@ -413,7 +411,9 @@ mod tests {
     #[tokio::test]
     async fn a_rewritten_path_is_ascii() {
         let steps = vec![RewriteStep::Add("/é".to_owned())];
-        for options in [rewriting("(.*)", "/é$1", RewriteFlag::Break), Options { steps, ..Options::default() }] {
+        for options in
+            [rewriting("(.*)", "/é$1", RewriteFlag::Break), Options { rewrite_steps: steps, ..Options::default() }]
+        {
             let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
             let response = exchange(&listener, &get("/a%20b")).await;
             assert!(response.contains("GET /%C3%A9/a%20b "), "{response}");
@@ -448,7 +448,7 @@ mod tests {
         let mut options = rewriting("^/files(.*)", "/$1", RewriteFlag::Last);
         let path = LocationPath::Pattern(r"\.css$".to_owned());
         let styles = SnippetLocation { path, block: SnippetBlock::default(), restricts_access: false };
-        options.update_extension(|extension| extension.nginx.server.locations.push(styles));
+        options.nginx.server.locations.push(styles);
         let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
         for (path, wanted) in [("/a.css", 200), ("/private/a.css", 403)] {
             let answer = exchange(&listener, &get(path)).await;
@@ -471,7 +471,8 @@ mod tests {
                 sign_in: None,
                 speaks: false,
             };
-            let mut table = table(&[backend], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
+            let mut table =
+                table(&[backend], Protocol::Http, Options { external_auth: Some(inquiry), ..Options::default() });
             let (path, options) = (PathRule::Prefix("/auth".to_owned()), Arc::new(options.clone()));
             table.routes.push(Route { path, options, ..table.routes[0].clone() });
             let (_proxy, listener) = proxy(table).await;

@@ -17,7 +17,7 @@ pub(super) fn after<T>(
     if admitted.as_ref().is_err_and(|refusal| refusal.status.is_redirection()) {
         return admitted;
     }
-    refuse(&entry.extension.traefik, request).map_or(admitted, Err)
+    refuse(&entry.route.options.traefik, request).map_or(admitted, Err)
 }
 
 /// The denial for this request, if any.

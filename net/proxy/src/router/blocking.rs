@@ -28,9 +28,9 @@ pub fn is_blocking_path(path: &PathRule) -> bool {
 /// A route without expensive patterns that denies every request that `route` could match.
 pub fn blocking_route(route: &Route) -> Route {
     let mut options = Options { allow: vec![NO_CLIENTS], ..Options::default() };
-    if let Some(mut rule) = route.options.extension().traefik.rule {
+    if let Some(mut rule) = route.options.traefik.rule.clone() {
         rule.unless.clear();
-        options.update_extension(|extension| extension.traefik.rule = Some(rule));
+        options.traefik.rule = Some(rule);
     }
     let mut route = Route { options: Arc::new(options), ..route.clone() };
     if let PathRule::Pattern(pattern) = &mut route.path {

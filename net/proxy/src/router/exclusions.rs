@@ -82,7 +82,7 @@ mod tests {
             Exclusion { conditions: Conditions { headers, ..Conditions::default() }, ..Exclusion::default() },
         ];
         let rule = RouterRule { unless, ..RouterRule::default() };
-        Arc::make_mut(&mut table.routes[0].options).update_extension(|extension| extension.traefik.rule = Some(rule));
+        Arc::make_mut(&mut table.routes[0].options).traefik.rule = Some(rule);
         let (_proxy, listener) = proxy(table).await;
         for (request, status) in [
             (get("/a;b?do=a"), 200),

@@ -601,7 +601,7 @@ mod tests {
             // Port 80 is unreachable.
             host.lock().unwrap().extend(by_tls.clone());
             let proofs = by_tls.into_iter().map(crate::acme::challenge_entry).collect();
-            proxy.set(proxy::Table { proofs, ..proxy::Table::default() });
+            proxy.set_table(proxy::internal::Table { proofs, ..proxy::internal::Table::default() });
             Box::pin(async { Ok(()) })
         };
         let hosts = ["shop.example".to_owned()];

@@ -1,6 +1,7 @@
 //! `auth-url` and related annotations: an external service authorizes each request.
 
-use proxy::{ExternalAuthConfig, Options, Protocol, has_known_variables};
+use proxy::internal::Options;
+use proxy::{ExternalAuthConfig, Protocol, has_known_variables};
 
 use super::{Outcome, is_token, list, put};
 use crate::hosts::MAX_HOST_LENGTH;
@@ -95,9 +96,9 @@ impl AuthAnnotations {
         let mut auth = self.service?;
         if !has_basic_variables(&auth.external_auth.target) {
             // Older nodes would request the service's root path, which may allow every client.
-            options.require_extension();
+            options.extension_restricts_access = true;
         }
-        options.update_extension(|extension| extension.nginx.auth_headers = self.request_headers);
+        options.nginx.auth_headers = self.request_headers;
         let (method, told) = (self.method, self.response_headers);
         let sign_in = self.sign_in.map(|sign_in_url| with_return_url(sign_in_url, &self.redirect_param));
         auth.external_auth = ExternalAuthConfig { method, told, sign_in, ..auth.external_auth };

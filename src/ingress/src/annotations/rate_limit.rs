@@ -1,7 +1,8 @@
 //! `limit-rps` and related rate limiting annotations.
 
 use ipnet::IpNet;
-use proxy::{Limit, Options};
+use proxy::Limit;
+use proxy::internal::Options;
 
 use super::{Outcome, put, ranges};
 
@@ -45,8 +46,8 @@ impl RateLimitAnnotations {
             burst: requests.saturating_mul(self.burst),
             status: RATE_LIMITED_STATUS,
         };
-        options.limits = limits.map(limit).collect();
-        options.at_once = Some(self.max_concurrent).filter(|most| *most > 0);
-        options.unlimited = self.unlimited;
+        options.rate_limits = limits.map(limit).collect();
+        options.max_concurrent_requests = Some(self.max_concurrent).filter(|most| *most > 0);
+        options.rate_limit_exemptions = self.unlimited;
     }
 }

@@ -11,7 +11,8 @@ use proxy::extension::{
     HeaderAction, LocationPath, RewriteFlag, Snippet, SnippetBlock, SnippetHeader, SnippetLocation, SnippetRewrite,
     SnippetStatement, SnippetTest, has_defined_variables, patterns_without_lookahead,
 };
-use proxy::{Options, has_known_variables, literal};
+use proxy::internal::Options;
+use proxy::{has_known_variables, literal};
 
 use self::syntax::Directive;
 use super::{is_token, ranges};
@@ -78,13 +79,13 @@ impl ParsedSnippet {
         for header in &self.constant_headers {
             headers::apply_constant(options, header.clone());
         }
-        options.closed.extend_from_slice(&self.closed);
-        options.update_extension(|extension| match kind {
-            SnippetKind::Server => extension.nginx.server = self.snippet.clone(),
-            SnippetKind::Configuration => extension.nginx.location = self.snippet.clone(),
-        });
+        options.blocked_paths.extend_from_slice(&self.closed);
+        match kind {
+            SnippetKind::Server => options.nginx.server = self.snippet.clone(),
+            SnippetKind::Configuration => options.nginx.location = self.snippet.clone(),
+        }
         if self.has_other_restrictions {
-            options.require_extension();
+            options.extension_restricts_access = true;
         }
     }
 }

@@ -57,7 +57,7 @@ impl Compiler<'_> {
         path: &PathRule,
     ) -> bool {
         let mut place = (host.map(str::to_owned), path_key(path));
-        let priority = subject.parsed.options.extension().traefik.rule.map(|rule| rule.priority);
+        let priority = subject.parsed.options.traefik.rule.as_ref().map(|rule| rule.priority);
         let is_traefik = subject.flavor == Flavor::Traefik;
         if is_traefik && matches!(path, PathRule::Prefix(text) if text.len() > 1 && text.ends_with('/')) {
             // In Traefik, `/a/` and `/a` match different requests.
@@ -110,7 +110,7 @@ mod tests {
         hosts.iter().map(|(host, path)| rule(host, path, "web", json!({"number": 80}))).collect()
     }
 
-    fn routes<'c>(made: &'c Compiled, owner: &str) -> &'c [Route] {
+    fn routes<'c>(made: &'c CompileOutput, owner: &str) -> &'c [Route] {
         match made.pieces.iter().find(|(key, _)| key.starts_with("route/") && key.ends_with(owner)) {
             Some((_, TableEntry::Routes(routes))) => routes,
             _ => panic!("{owner}: {made:?}"),
@@ -139,7 +139,7 @@ mod tests {
         let made = compiled(&[at("one", 1, "web"), at("two", 2, "websecure"), at("three", 3, "web")]);
         let tls_settings = |owner| {
             let route = &routes(&made, owner)[0];
-            (route.conditions.secure, route.options.secure)
+            (route.conditions.secure, route.options.https_redirect)
         };
         assert_eq!([tls_settings("/one"), tls_settings("/two")], [(Some(false), false), (None, true)]);
         assert!(routes(&made, "/three").is_empty());
@@ -280,7 +280,7 @@ mod tests {
             json!({key("auth-type"): "basic", key("auth-secret"): "users", key("force-ssl-redirect"): "true"});
         let rules = rules(&[("a.example", "/"), ("a.example", "/.well-known/acme-challenge/x")]);
         let made = compiled(&[ingress("web", 1, auth_annotations, json!({"rules": rules}))]);
-        let is_open = |route: &Route| route.options.sign_in.is_none() && !route.options.secure;
+        let is_open = |route: &Route| route.options.basic_auth.is_none() && !route.options.https_redirect;
         assert_eq!(routes(&made, "/web").iter().map(is_open).collect::<Vec<_>>(), [false, true]);
     }
 

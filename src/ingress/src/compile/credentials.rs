@@ -16,7 +16,7 @@ use crate::annotations::PREFIX;
 use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
 use crate::reference_grants::{Referrer, permit};
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 
 /// The annotations that name Secrets.
 const SECRET_ANNOTATIONS: [&str; 2] = ["auth-secret", "auth-tls-secret"];
@@ -245,7 +245,7 @@ impl Compiler<'_> {
     }
 
     pub(super) fn read_passwords(&mut self, subject: &mut SourceObject<'_>) {
-        let Some(mut sign_in) = subject.parsed.options.sign_in.take() else { return };
+        let Some(mut sign_in) = subject.parsed.options.basic_auth.take() else { return };
         let name = subject.parsed.auth_secret.clone().unwrap_or_default();
         let secret = match &subject.parsed.auth_secret_namespace {
             Some(home) => (self.inputs.secret)(home, &name),
@@ -272,7 +272,7 @@ impl Compiler<'_> {
             );
             self.report(subject, "PasswordsInvalid", message);
         }
-        subject.parsed.options.sign_in = Some(sign_in);
+        subject.parsed.options.basic_auth = Some(sign_in);
     }
 }
 

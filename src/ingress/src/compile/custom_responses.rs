@@ -10,7 +10,7 @@ use super::credentials::own_object;
 use super::{Compiler, SourceObject};
 use crate::annotations::{ErrorPages, PREFIX, is_token};
 use crate::reference_grants::TRAEFIK;
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 
 /// Returns the namespace and name of each ConfigMap that the Ingresses reference.
 pub fn config_maps(ingresses: &[Arc<Ingress>]) -> BTreeSet<(String, String)> {
@@ -50,7 +50,7 @@ impl Compiler<'_> {
         if !pages.codes.is_empty() {
             let told = [("X-Namespace", subject.namespace), ("X-Ingress-Name", subject.name)];
             let told = told.map(|(name, text)| (name.to_owned(), text.to_owned())).to_vec();
-            subject.parsed.options.pages =
+            subject.parsed.options.error_pages =
                 Some(ErrorPagesConfig { codes: pages.codes, backend: backend.clone(), target: None, told });
         }
         subject.parsed.fallback = Some((backend, protocol));
@@ -61,7 +61,7 @@ impl Compiler<'_> {
         match self.referenced_backend((TRAEFIK, "Middleware", &middleware_namespace), service, port) {
             Ok(backend) => {
                 let pages = ErrorPagesConfig { codes, backend, target: Some(target), told: Vec::new() };
-                subject.parsed.options.pages = Some(pages);
+                subject.parsed.options.error_pages = Some(pages);
             }
             Err((reason, message)) => self.report(subject, reason, message),
         }

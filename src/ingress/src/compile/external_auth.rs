@@ -37,7 +37,7 @@ impl Compiler<'_> {
         match backend {
             Ok(backend) => {
                 auth.external_auth.backend = backend;
-                subject.parsed.options.inquiry = Some(auth.external_auth);
+                subject.parsed.options.external_auth = Some(auth.external_auth);
             }
             Err((reason, message)) => {
                 let message = format!(
@@ -107,7 +107,7 @@ impl Compiler<'_> {
 
 #[cfg(test)]
 mod tests {
-    use proxy::Table;
+    use proxy::internal::Table;
     use serde_json::json;
 
     use super::*;
@@ -130,8 +130,8 @@ mod tests {
     /// What authenticates the requests for `shop.example`.
     fn provider(table: &Table) -> &'static str {
         let route = table.routes.iter().find(|route| route.host.as_deref() == Some("shop.example")).unwrap();
-        assert_eq!(route.options.allow, [proxy::NO_CLIENTS]);
-        match &route.options.inquiry {
+        assert_eq!(crate::compile::tests::as_sent(&route.options).allow, [proxy::NO_CLIENTS]);
+        match &route.options.external_auth {
             Some(auth) if auth.backend.is_some() => "Service",
             Some(_) => "host",
             None => "denied",

@@ -8,7 +8,8 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::{IngressRoute, IngressRouteSpec, Rule, Target};
 use proxy::extension::RouterRule;
-use proxy::{Conditions, Mirror, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, blocking_route, literal};
+use proxy::internal::{Options, Route};
+use proxy::{Conditions, Mirror, PathRule, Protocol, WITHIN_ELEMENT, blocking_route, literal};
 use serde_json::Value;
 
 use super::priorities::Priority;
@@ -19,7 +20,7 @@ use crate::classes::Flavor;
 use crate::gateways::{Share, split};
 use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 use crate::traefik::{
     Match, PLAIN_ENTRY_POINT, RuleServices, SECURE_ENTRY_POINT, ServiceRef, WeightedService, hosts, is_catch_all,
     named_hosts, parse, with_legacy_rewrite,
@@ -88,7 +89,7 @@ impl Compiler<'_> {
             self.report(&whole, "NotServed", message.to_owned());
         }
         // Of two rules that differ only in a negation, older nodes use the first. That must be the one that they deny.
-        routes.sort_by_key(|route: &Route| route.options.closed.is_empty());
+        routes.sort_by_key(|route: &Route| route.options.blocked_paths.is_empty());
         self.read_route_certificate(&whole, spec, hosts.into_iter().collect());
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());
@@ -133,7 +134,7 @@ impl Compiler<'_> {
         guard: Option<&String>,
     ) -> Option<Vec<Route>> {
         let (alternatives, is_refused) = self.alternatives(subject, rule)?;
-        let options = Options { secure: subject.parsed.force_redirect, ..subject.parsed.options.clone() }.guarded();
+        let options = Options { https_redirect: subject.parsed.force_redirect, ..subject.parsed.options.clone() };
         let shares = self.rule_shares(subject, self.inputs.traefik.rule_services(route, at), &options)?;
         let (options, mut routes) = (Arc::new(options), Vec::new());
         for Match { host, path, conditions, unless } in alternatives {
@@ -161,9 +162,9 @@ impl Compiler<'_> {
             };
             for mut one in split(&made, &shares).into_iter().map(with_legacy_rewrite) {
                 let options = Arc::make_mut(&mut one.options);
-                options.update_extension(|extension| extension.traefik.rule = Some(router_rule.clone()));
+                options.traefik.rule = Some(router_rule.clone());
                 if !router_rule.unless.is_empty() {
-                    options.require_extension();
+                    options.extension_restricts_access = true;
                 }
                 if is_refused {
                     one = blocking_route(&one);
@@ -222,7 +223,7 @@ impl Compiler<'_> {
         });
         self.report_ignored(subject, &expanded.ignored);
         let mut options = options.clone();
-        options.update_extension(|extension| extension.traefik.weighted_cookie = expanded.cookie);
+        options.traefik.weighted_cookie = expanded.cookie;
         let mut shares = Vec::new();
         for WeightedService { service, weight, mirrors } in expanded.services {
             if !self.charge_read(subject, &options) {
@@ -233,7 +234,7 @@ impl Compiler<'_> {
                 let WeightedBackend { backend, protocol, .. } = self.weighted_backend(subject, &mirror.target);
                 let mut own = Options::default();
                 let backend = self.apply_service(subject, &mirror, (backend, protocol), &mut own);
-                let part = if own.is_guarding() { 0 } else { mirror.percent };
+                let part = if own.restricts_access() { 0 } else { mirror.percent };
                 options.mirrors.push(Mirror { backend, protocol, part, total: 100 });
             }
             let WeightedBackend { backend, protocol, .. } = self.weighted_backend(subject, &service.target);
@@ -329,7 +330,7 @@ mod tests {
         for route in routes {
             assert_eq!((route.host.as_deref(), route.backend.as_str()), (Some("a.example"), "backend/shop/web/80"));
             assert_eq!((&route.path, route.conditions.secure), (&PathRule::Prefix("/api".to_owned()), Some(true)));
-            assert_eq!(route.options.steps.len(), 1);
+            assert_eq!(route.options.rewrite_steps.len(), 1);
         }
         let other = json!([{"name": "api@internal", "kind": "TraefikService"}]);
         let wrong = json!([{"match": "Magic(`a`)"}, {"match": "Host(`a`)", "services": other, "priority": 9}]);
@@ -356,7 +357,7 @@ mod tests {
         let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
-        assert_eq!((routes.len(), routes[0].options.steps.len()), (1, 1));
+        assert_eq!((routes.len(), routes[0].options.rewrite_steps.len()), (1, 1));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::traefik_ingresses::{PrioritizedHosts, RouterAnnotations, prioritized_
 use super::{Compiler, SourceObject, age};
 use crate::annotations::{aliases, counterpart};
 use crate::hosts::precedence::by_precedence;
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 
 type Paths<'i> = Vec<(&'i HTTPIngressPath, PathRule)>;
 

@@ -15,7 +15,7 @@ use crate::classes;
 use crate::hosts::entry_point;
 use crate::hosts::precedence::by_precedence;
 use crate::reference_grants::TRAEFIK;
-use crate::table_delta::{ListenPorts, TableEntry};
+use crate::table_entries::{ListenPorts, TableEntry};
 use crate::traefik::{SECURE_ENTRY_POINT, sni_hosts};
 
 /// Defines named ports, such as `postgres=5432,dns=53/udp`.

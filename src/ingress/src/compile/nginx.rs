@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressSpec};
 use proxy::extension::{RewriteFlag, SnippetBlock, SnippetRewrite, SnippetStatement, SnippetTest};
-use proxy::{
-    Conditions, ELEMENT_END, Options, PathRule, Protocol, Route, WITHIN_ELEMENT, is_acme_challenge_path, literal,
-};
+use proxy::internal::{Options, Route};
+use proxy::{Conditions, ELEMENT_END, PathRule, Protocol, WITHIN_ELEMENT, is_acme_challenge_path, literal};
 
 use super::{Compiler, SourceObject, age};
 use crate::annotations::snippet::{
@@ -97,7 +96,7 @@ impl SharedHostSettings {
                 return Ok(prefix);
             }
         }
-        if has_rewrite && !parsed.options.steps.is_empty() {
+        if has_rewrite && !parsed.options.rewrite_steps.is_empty() {
             return Err("rewrite-target cannot be combined with Middlewares that change the path".to_owned());
         }
         // A restriction on `/admin/` also covers `/admin`.
@@ -134,7 +133,7 @@ impl SharedHostSettings {
 /// ingress-nginx responds to an `OPTIONS` request itself only if the origin is allowed.
 pub(super) fn forward_other_preflights(options: &mut Options) {
     if options.cors.as_ref().is_some_and(|cors| cors.origins.iter().all(|origin| origin != "*")) {
-        options.update_extension(|extension| extension.nginx.forwards_other_preflights = true);
+        options.nginx.forwards_other_preflights = true;
     }
 }
 
@@ -145,7 +144,7 @@ pub(super) fn apply_rewrite_target(options: &mut Options, flavor: Flavor, path: 
     let has_variables = to.split('$').skip(1).any(|after| !after.get(..1).is_some_and(is_group_number));
     let is_plain = flavor != Flavor::Nginx && !is_url(&to) && !has_variables && !to.ends_with('?');
     // `permanent-redirect` and `temporal-redirect` come first.
-    if options.redirect.is_none() && !(is_plain && options.extension().nginx.location.block.statements.is_empty()) {
+    if options.redirect.is_none() && !(is_plain && options.nginx.location.block.statements.is_empty()) {
         let pattern = match path {
             PathRule::Pattern(pattern) => format!("(?i)^(?:{pattern})"),
             PathRule::Exact(text) | PathRule::Prefix(text) => format!("(?i)^{}", literal(text)),
@@ -153,14 +152,14 @@ pub(super) fn apply_rewrite_target(options: &mut Options, flavor: Flavor, path: 
         };
         let flag = if is_url(&to) { RewriteFlag::Redirect(302) } else { RewriteFlag::Break };
         let rewrite = SnippetRewrite { pattern, to: to.clone(), flag };
-        options.update_extension(|extension| extension.nginx.rewrite_target = Some(rewrite));
+        options.nginx.rewrite_target = Some(rewrite);
     }
     options.rewrite = Some(to);
 }
 
 /// Whether an Ingress responds to requests for its host that match none of its paths.
 fn responds_without_path(options: &Options, has_paths: bool) -> bool {
-    let nginx = options.extension().nginx;
+    let nginx = &options.nginx;
     let for_host =
         options.app_root.is_some() || !nginx.server.block.statements.is_empty() || !nginx.server.locations.is_empty();
     let for_path = options.redirect.is_some() || options.rewrite.as_deref().is_some_and(is_url);
@@ -181,7 +180,7 @@ fn end_with_not_found(options: &mut Options) {
         },
         None => status_only(404),
     };
-    options.update_extension(|extension| extension.nginx.location.block.statements.push(not_found));
+    options.nginx.location.block.statements.push(not_found);
 }
 
 impl Compiler<'_> {
@@ -217,7 +216,7 @@ impl Compiler<'_> {
             return None;
         }
         let mut options = own.clone();
-        options.secure =
+        options.https_redirect =
             subject.parsed.force_redirect || (subject.parsed.redirect && super::has_tls(spec, host.as_deref()));
         if !paths.is_empty() {
             (options.redirect, options.rewrite) = (None, None);
@@ -236,7 +235,7 @@ impl Compiler<'_> {
             path: PathRule::Rest,
             backend,
             protocol: subject.parsed.protocol.unwrap_or(protocol),
-            options: Arc::new(options.guarded()),
+            options: Arc::new(options),
             canary: None,
             conditions: Conditions { secure: subject.parsed.secure, ..Conditions::default() },
             part: None,
@@ -273,7 +272,7 @@ mod tests {
         ingress(name, 1, Value::Object(annotations), json!({"ingressClassName": class, "rules": [rule]}))
     }
 
-    fn route(made: &Compiled, name: &str) -> Option<Route> {
+    fn route(made: &CompileOutput, name: &str) -> Option<Route> {
         match made.pieces.get(&format!("route/2026-01-01T00:00:00Z/shop/{name}")) {
             Some(TableEntry::Routes(routes)) => routes.first().cloned(),
             _ => None,
@@ -330,7 +329,7 @@ mod tests {
             let spec = json!({"ingressClassName": "nginx", "rules": [rule("a", "/", "web", json!({"number": 80}))]});
             let made = compiled_beside(&[ingress("web", 1, annotations, spec)], &[], &traefik);
             let options = route(&made, "web").unwrap().options;
-            assert_eq!((options.is_guarding(), options.steps.len()), (is_guarding, 0), "{name}");
+            assert_eq!((options.restricts_access(), options.rewrite_steps.len()), (is_guarding, 0), "{name}");
         }
     }
 
@@ -350,7 +349,7 @@ mod tests {
         for (class, is_shared) in [("nginx", true), ("rk", false)] {
             let all = [site("one", class, ("Prefix", "/a"), &annotations), site("two", class, ("Prefix", "/b"), &[])];
             let other = route(&compiled(&all), "two").unwrap();
-            assert_eq!([matches!(other.path, PathRule::Pattern(_)), other.options.is_guarding()], [is_shared; 2]);
+            assert_eq!([matches!(other.path, PathRule::Pattern(_)), other.options.restricts_access()], [is_shared; 2]);
         }
     }
 
@@ -359,7 +358,7 @@ mod tests {
         let annotations = [("rewrite-target", "/$1"), ("enable-cors", "true"), ("cors-allow-origin", "https://b")];
         for (class, wanted) in [("nginx", true), ("rk", false)] {
             let made = compiled(&[site("web", class, ("ImplementationSpecific", "/a/(.*)"), &annotations)]);
-            let nginx = route(&made, "web").unwrap().options.extension().nginx;
+            let nginx = route(&made, "web").unwrap().options.nginx.clone();
             assert_eq!([nginx.rewrite_target.is_some(), nginx.forwards_other_preflights], [wanted; 2], "{class}");
         }
     }
@@ -369,7 +368,7 @@ mod tests {
         let one = site("one", "nginx", ("Prefix", "/a"), &[("server-snippet", "deny all;")]);
         let two = site("two", "nginx", ("Prefix", "/b"), &[("app-root", "/b")]);
         let default = route(&compiled(&[one, two]), "two").unwrap();
-        assert!(default.path == PathRule::Rest && default.options.is_guarding());
+        assert!(default.path == PathRule::Rest && default.options.restricts_access());
     }
 
     #[test]

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::api::networking::v1::{IngressRule, IngressSpec};
-use proxy::{Protocol, Route, Tunnel};
+use proxy::internal::Route;
+use proxy::{Protocol, Tunnel};
 
-use super::{Compiled, Compiler, Problem, SourceObject, app_protocol, find};
-use crate::table_delta::TableEntry;
+use super::{CompileOutput, Compiler, Problem, SourceObject, app_protocol, find};
+use crate::table_entries::TableEntry;
 
 impl Compiler<'_> {
     /// Whether the pods terminate TLS. Many Ingresses set `ssl-passthrough` without effect, because ingress-nginx
@@ -107,12 +108,12 @@ impl Compiler<'_> {
             _ => None,
         });
         let home = |route: &Route| route.owner.split('/').next().unwrap_or_default().to_owned();
-        let is_guarded = |route: &&Route| route.options.is_guarding() || !route.conditions.from.is_empty();
+        let is_guarded = |route: &&Route| route.options.restricts_access() || !route.conditions.from.is_empty();
         let guarded = routes.flatten().filter(is_guarded);
         let mut guarded: BTreeSet<_> = guarded.map(|route| place(&route.host, &home(route))).collect();
         let asked = self.client_auth.iter().filter(|(_, clients)| self.requests_client_certificate(clients));
         guarded.extend(asked.map(|((namespace, host), _)| place(host, namespace)));
-        let Compiled { pieces, problems, .. } = &mut self.output;
+        let CompileOutput { pieces, problems, .. } = &mut self.output;
         for (key, problem) in std::mem::take(&mut self.passthrough_owners) {
             let Some(TableEntry::Tunnels(tunnels)) = pieces.get_mut(&key) else { continue };
             tunnels.retain(|tunnel| {

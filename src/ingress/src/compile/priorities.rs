@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use objects::traefik::Rule;
-use proxy::{Conditions, PathRule, Route, WITHIN_ELEMENT};
+use proxy::internal::Route;
+use proxy::{Conditions, PathRule, WITHIN_ELEMENT};
 
 use super::Compiler;
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 
 /// The maximum number of path segments examined.
 const MAX_SEGMENTS: usize = 16;
@@ -59,7 +60,7 @@ fn full_scope(route: &Route) -> Option<RequestScope<'_>> {
         PathRule::Rest => ("", false),
         PathRule::Pattern(_) => return None,
     };
-    let rule = route.options.extension().traefik.rule.unwrap_or_default();
+    let rule = route.options.traefik.rule.clone().unwrap_or_default();
     // The prefix `/a/` does not match `/a`.
     if !rule.unless.is_empty() || rule.prefix.is_some_and(|prefix| prefix.ends_with('/')) {
         return None;

@@ -7,7 +7,7 @@ use proxy::{PathRule, blocking_pattern, is_acme_challenge_path};
 
 use super::{Compiler, SourceObject};
 use crate::namespace_budgets::TOO_LARGE;
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 
 /// For each namespace, the hosts with a protected route that exceeds the namespace's limits. `None` means all hosts.
 pub(super) type WithdrawnHosts = BTreeMap<String, BTreeSet<Option<String>>>;
@@ -68,7 +68,7 @@ mod tests {
         ingress(name, 1, Value::Object(annotations), json!({"ingressClassName": class, "rules": [rule]}))
     }
 
-    fn routes(made: &Compiled) -> Vec<&Route> {
+    fn routes(made: &CompileOutput) -> Vec<&Route> {
         let lists = made.pieces.values().filter_map(|piece| match piece {
             TableEntry::Routes(routes) => Some(routes),
             _ => None,
@@ -76,12 +76,12 @@ mod tests {
         lists.flatten().collect()
     }
 
-    fn names_the_limit(made: &Compiled) -> bool {
+    fn names_the_limit(made: &CompileOutput) -> bool {
         made.problems.iter().any(|problem| problem.message.contains("limit of 64 capture groups"))
     }
 
     fn is_blocking(route: &Route) -> bool {
-        let prefix = route.options.extension().traefik.rule.and_then(|rule| rule.prefix);
+        let prefix = route.options.traefik.rule.as_ref().and_then(|rule| rule.prefix.as_ref());
         is_blocking_path(&route.path) && route.options.allow == [NO_CLIENTS] && prefix.is_none()
     }
 
@@ -129,7 +129,7 @@ mod tests {
         let snippet = format!("location ~ {} {{ deny all; }}", "(.?)".repeat(100));
         let one = site("one", "nginx", ("a", "/"), &[("server-snippet", &snippet)]);
         let made = compiled(&[one, site("two", "nginx", ("a", "/b/"), &[])]);
-        let guarded: Vec<_> = routes(&made).iter().map(|route| route.options.is_guarding()).collect();
+        let guarded: Vec<_> = routes(&made).iter().map(|route| route.options.restricts_access()).collect();
         assert!(guarded == [true; 2] && names_the_limit(&made), "{made:?}");
     }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use proxy::{Options, Proxies};
+use proxy::Proxies;
+use proxy::internal::Options;
 
 use super::{CompileInputs, Problem};
 use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges};

@@ -5,7 +5,7 @@ use proxy::{Certificate, ClientAuthConfig, ClientAuthMode, TlsProtocolConfig, ha
 
 use super::{Compiler, SourceObject, text};
 use crate::reference_grants::{INGRESSES, TRAEFIK, permit};
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 use crate::traefik::handshake;
 
 /// The maximum number of intermediate certificates in a client's chain.

@@ -1,11 +1,12 @@
 //! Applies Traefik's settings for backends, and resolves the Services that Middlewares name.
 
 use k8s_openapi::api::core::v1::ServicePort;
-use proxy::{AltName, BackendTlsConfig, Certificate, NO_CLIENTS, Options, Protocol, has_ca_certificate};
+use proxy::internal::Options;
+use proxy::{AltName, BackendTlsConfig, Certificate, NO_CLIENTS, Protocol, has_ca_certificate};
 
 use super::{Compiler, SourceObject, app_protocol, text};
 use crate::reference_grants::{INGRESSES, TRAEFIK, permit};
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 use crate::traefik::{ServiceRef, Transport, has_ip_strategy, millis, sticky_cookie};
 
 /// The protocol that a `scheme` selects.
@@ -32,7 +33,7 @@ pub(super) fn apply_defaults(options: &mut Options) {
     if options.read_timeout == Options::default().read_timeout {
         options.read_timeout = u32::MAX;
     }
-    options.update_extension(|extension| extension.traefik.forwarded_headers = true);
+    options.traefik.forwarded_headers = true;
 }
 
 impl Compiler<'_> {
@@ -56,10 +57,10 @@ impl Compiler<'_> {
     ) -> String {
         if let Some((affinity, attributes)) = sticky_cookie(&service.target.sticky, &backend) {
             options.affinity = Some(affinity);
-            options.update_extension(|extension| extension.traefik.cookie_attributes = Some(attributes));
+            options.traefik.cookie_attributes = Some(attributes);
         }
         if service.target.pass_host_header == Some(false) {
-            options.update_extension(|extension| extension.traefik.endpoint_as_host = true);
+            options.traefik.endpoint_as_host = true;
         }
         if !service.health_check.is_null() {
             self.report_ignored(subject, &["healthCheck".to_owned()]);
@@ -67,7 +68,7 @@ impl Compiler<'_> {
         if !service.middlewares.is_empty() {
             let message = "middlewares on a Service are not supported: move them to the route; all requests are denied";
             self.report(subject, "AnnotationInvalid", message.to_owned());
-            (options.allow, options.among) = (vec![NO_CLIENTS], None);
+            options.allow = vec![NO_CLIENTS];
         }
         let Some(name) = service.servers_transport.as_deref().filter(|name| !name.is_empty()) else { return backend };
         self.apply_transport(subject, name, (backend, protocol), options).unwrap_or_else(|error| {
@@ -189,7 +190,7 @@ impl Compiler<'_> {
         if let Some(transport) = pending.auth_transport {
             self.resolve_forward_auth(subject, transport);
         }
-        let lists = subject.parsed.options.extension().traefik.ip_allow_lists;
+        let lists = &subject.parsed.options.traefik.ip_allow_lists;
         if self.settings.proxies.trusted.is_empty() && lists.iter().any(has_ip_strategy) {
             let message = "ipStrategy reads X-Forwarded-For only from trusted proxies, so all requests are denied: list \
                  the proxies in the IngressClass annotation rk.io/trusted-proxies";
@@ -202,14 +203,14 @@ impl Compiler<'_> {
         let home = auth.referrer_namespace.clone().unwrap_or_default();
         let host = auth.external_auth.host.to_ascii_lowercase();
         self.read_external_auth(subject);
-        let config = subject.parsed.options.inquiry.as_ref().filter(|config| config.protocol == Protocol::Https);
+        let config = subject.parsed.options.external_auth.as_ref().filter(|config| config.protocol == Protocol::Https);
         let Some(backend) = config.and_then(|config| config.backend.clone()) else { return };
         if transport.verifies() {
             transport.server_name = host;
         }
         match self.secure_backend(subject, backend, &home, &transport) {
             Ok(key) => {
-                if let Some(config) = &mut subject.parsed.options.inquiry {
+                if let Some(config) = &mut subject.parsed.options.external_auth {
                     config.backend = Some(key);
                 }
             }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend};
 use proxy::extension::RouterRule;
-use proxy::{Options, PathRule, Route, is_acme_challenge_path, is_blocking_path};
+use proxy::internal::{Options, Route};
+use proxy::{PathRule, is_acme_challenge_path, is_blocking_path};
 
 use super::nginx::has_regex_syntax;
 use super::traefik_backends::{apply_defaults, port_protocol, scheme_protocol};
@@ -81,7 +82,7 @@ impl Compiler<'_> {
         if let Some(priority) = priority {
             // Ingresses with different priorities do not conflict over a path.
             let rule = RouterRule { priority, ..RouterRule::default() };
-            subject.parsed.options.update_extension(|extension| extension.traefik.rule = Some(rule));
+            subject.parsed.options.traefik.rule = Some(rule);
         } else if let Some(value) = annotations.get("router.priority").filter(|value| *value != "0") {
             self.report(subject, "AnnotationInvalid", format!("router.priority: {value:.99} is not a number"));
         }
@@ -183,7 +184,7 @@ impl Compiler<'_> {
         }
         let before = Arc::clone(&route.options);
         if has_priority {
-            Arc::make_mut(&mut route.options).update_extension(|extension| extension.traefik.rule = rule);
+            Arc::make_mut(&mut route.options).traefik.rule = rule;
         }
         if subject.flavor != Flavor::Nginx {
             self.apply_service_annotations(subject, backend, &mut route)?;
@@ -248,7 +249,7 @@ mod tests {
             ("rk", Some(("router.entrypoints", "websecure")), (None, true)),
         ] {
             let route = route(class, annotation.as_slice());
-            assert_eq!((route.conditions.secure, route.options.secure), expected, "{class} {annotation:?}");
+            assert_eq!((route.conditions.secure, route.options.https_redirect), expected, "{class} {annotation:?}");
         }
         assert_eq!(route("traefik", &[("router.entrypoints", "private")]).options.allow, [proxy::NO_CLIENTS]);
     }
@@ -256,7 +257,7 @@ mod tests {
     #[test]
     fn only_the_class_traefik_gets_its_defaults() {
         let settings = |route: Route| {
-            let rule = route.options.extension().traefik.rule;
+            let rule = route.options.traefik.rule.clone();
             (route.options.read_timeout, rule.map(|rule| (rule.priority, rule.prefix.is_some())))
         };
         let length = i64::try_from(r#"Host("a") && PathPrefix("/feed")"#.len()).unwrap();

@@ -5,7 +5,7 @@
 
 use super::node_table::SharedEntries;
 use crate::compile::{endpoints, parse_backend_key};
-use crate::table_delta::{TableEntries, TableEntry};
+use crate::table_entries::{TableEntries, TableEntry};
 use k8s_openapi::api::core::v1::Service;
 use objects::endpoints::SlicesByService;
 use std::sync::Arc;

@@ -5,12 +5,12 @@ use super::node_table::{TableSender, latest};
 use super::used_services::UsedServices;
 use super::{DEBOUNCE_DELAY, RoutingState, backends, gateway_services};
 use crate::acme::{self, CHALLENGES};
-use crate::compile::{CompileInputs, compile};
+use crate::compile::{CompileInputs, compile_ingresses};
 use crate::gateways::Gateways;
 use crate::hosts::Hosts;
 use crate::hosts::records::HostRecords;
 use crate::namespace_budgets::{Budgets, Patterns};
-use crate::table_delta::TableEntry;
+use crate::table_entries::TableEntry;
 use crate::traefik::{RawIngressRoute, ServersTransport, Traefik, TraefikService};
 use client::{Informer, Informers, Observed, Scope};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
@@ -198,8 +198,8 @@ impl Sources {
             traefik,
             budgets: Budgets::with_patterns(std::mem::take(&mut self.patterns)),
         };
-        let mut compiled = compile(served, &around);
-        let (pieces, findings) = gateways.compile(&around);
+        let mut compiled = compile_ingresses(served, &around);
+        let (pieces, findings) = gateways.compile_routes(&around);
         self.patterns = around.budgets.into_patterns();
         self.used_services.set(used.take());
         compiled.pieces.extend(pieces);

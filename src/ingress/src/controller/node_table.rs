@@ -1,7 +1,7 @@
 //! The table that nodes receive, and its stream to each node. A node gets only the entries that have changed. Each
 //! change is compared and encoded once for all nodes that have the previous version.
 
-use crate::table_delta::{Line, TableEntries, TableEntry, changed_lines};
+use crate::table_entries::{Line, TableEntries, TableEntry, difference};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -46,7 +46,7 @@ impl NodeTable {
     /// The lines that a node with the version `sent` needs. Empty if nothing has changed for that node.
     fn changes_since(&self, sent: &NodeTable, node: &str) -> Bytes {
         let compute = || {
-            let lines = changed_lines(sent.entries_for(node), self.entries_for(node));
+            let lines = difference(sent.entries_for(node), self.entries_for(node));
             if lines.is_empty() { Bytes::new() } else { encode(lines.iter().chain([&Line::Complete])) }
         };
         let is_excluded = sent.excluded_nodes.contains(node) || self.excluded_nodes.contains(node);

@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use objects::gateway::{Gateway, Reference};
 use objects::load_balancers::{REASON_POOL_ADDRESS, all_published, served_by};
-use proxy::{Certificate, Conditions, PathRule, Protocol, Route};
+use proxy::internal::Route;
+use proxy::{Certificate, Conditions, PathRule, Protocol};
 
 use super::attach::proxy_host;
 use super::listener_ports::dedicated_port;
 use super::rules::Problem;
 use super::{Gateways, ResolvedListener, gateway_spec, names};
 use crate::compile::CompileInputs;
-use crate::table_delta::{Addresses, TableEntries, TableEntry};
+use crate::table_entries::{Addresses, TableEntries, TableEntry};
 
 pub(super) struct GatewayBinding {
     /// The only addresses on which the Gateway answers. `None` means all node addresses.

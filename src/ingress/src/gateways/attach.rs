@@ -22,7 +22,7 @@ use crate::compile::CompileInputs;
 use crate::hosts::Hosts;
 use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
-use crate::table_delta::{TableEntries, TableEntry};
+use crate::table_entries::{TableEntries, TableEntry};
 
 /// A listener address and host on which a route is served.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

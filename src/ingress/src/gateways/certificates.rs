@@ -7,7 +7,7 @@ use super::rules::Problem;
 use super::{Gateways, age};
 use crate::compile::{CompileInputs, text};
 use crate::namespace_budgets::{self, TOO_LARGE};
-use crate::table_delta::{TableEntries, TableEntry};
+use crate::table_entries::{TableEntries, TableEntry};
 
 /// Returns the certificate references of the Gateway's listeners.
 pub(super) fn certificates(gateway: &Gateway) -> impl Iterator<Item = Reference> {

@@ -3,7 +3,8 @@
 use objects::gateway::{
     self, Change, CorsFilter, HTTPRouteFilter, HTTPRouteRule, HeaderModifier, NamedValue, PathChange, RequestMirror,
 };
-use proxy::{Affinity, Cors, HeaderEdits, Mirror, Options, Retry, UrlRedirect};
+use proxy::internal::Options;
+use proxy::{Affinity, Cors, HeaderEdits, Mirror, Retry, UrlRedirect};
 
 use super::rules::{Problem, RuleCompiler, UNSUPPORTED};
 use crate::annotations::is_token;
@@ -55,7 +56,7 @@ impl RuleCompiler<'_> {
             "RequestRedirect" => {
                 let change = given(kind, &filter.request_redirect)?;
                 options.rewrite = change.path.as_ref().and_then(template);
-                options.elsewhere = Some(redirect_target(change));
+                options.url_redirect = Some(redirect_target(change));
             }
             "CORS" => options.cors = Some(cors(given(kind, &filter.cors)?)?),
             _ => return Err(format!("the filter {kind} is not supported")),
@@ -95,8 +96,8 @@ pub(super) fn apply_timeouts(rule: &HTTPRouteRule, options: &mut Options) -> Res
         );
     }
     if !given.is_empty() {
-        options.within = given.into_iter().filter(|most| *most > 0).min();
-        options.read_timeout = options.within.map_or(u32::MAX, |most| most.div_ceil(1000));
+        options.response_timeout_ms = given.into_iter().filter(|most| *most > 0).min();
+        options.read_timeout = options.response_timeout_ms.map_or(u32::MAX, |most| most.div_ceil(1000));
     }
     Ok(())
 }
@@ -253,7 +254,7 @@ mod tests {
             assert_eq!(routes[0].backend, "", "{odd}");
         }
         let long = json!({"rules": [{"timeouts": {"request": "99999h"}}]});
-        assert_eq!(compiled(&world(http("All"), long)).0[0].options.within, Some(u32::MAX));
+        assert_eq!(compiled(&world(http("All"), long)).0[0].options.response_timeout_ms, Some(u32::MAX));
     }
 
     #[test]

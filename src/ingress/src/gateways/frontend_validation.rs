@@ -8,7 +8,7 @@ use super::gateway_spec::{self, Refusal};
 use super::rules::Problem;
 use super::{Gateways, TOO_LARGE, age};
 use crate::compile::CompileInputs;
-use crate::table_delta::{TableEntries, TableEntry};
+use crate::table_entries::{TableEntries, TableEntry};
 
 /// The maximum number of intermediate certificates in a client's chain.
 const VERIFY_DEPTH: usize = 8;

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use objects::gateway::GatewayClass;
 
-use crate::table_delta::ListenPorts;
+use crate::table_entries::ListenPorts;
 
 /// The GatewayClass annotation with the allowed ports, such as `8080,9000-9100`.
 const PORTS: &str = "rk.io/ports";

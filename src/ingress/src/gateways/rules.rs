@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{IngressBackend, IngressServiceBackend, ServiceBackendPort};
 use objects::gateway::{BackendRef, HTTPRouteMatch, HTTPRouteRule, NamedValue, Reference, TLSRouteRule};
-use proxy::{BackendTlsConfig, Canary, Conditions, L4Protocol, Options, PathRule, Protocol, Route, Tunnel, Value};
+use proxy::internal::{Options, Route};
+use proxy::{BackendTlsConfig, Canary, Conditions, L4Protocol, PathRule, Protocol, Tunnel, Value};
 use serde::Serialize;
 
 use super::attach::{AttachmentPoint, AttachmentPoints};
@@ -15,7 +16,7 @@ use super::filters::{apply_timeouts, retry, session};
 use super::{Gateways, ListenerIndex};
 use crate::compile::{CompileInputs, app_protocol, endpoints, find};
 use crate::namespace_budgets::{self, Budget, TOO_LARGE};
-use crate::table_delta::{TableEntries, TableEntry};
+use crate::table_entries::{TableEntries, TableEntry};
 
 /// A reason and a message.
 pub(super) type Problem = (&'static str, String);

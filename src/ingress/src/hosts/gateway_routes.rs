@@ -170,7 +170,8 @@ impl Hosts {
 
 #[cfg(test)]
 mod tests {
-    use proxy::{ROUTE_NAMESPACES_ONLY, Table};
+    use proxy::ROUTE_NAMESPACES_ONLY;
+    use proxy::internal::Table;
     use serde_json::{Value, json};
 
     use crate::hosts::test_cluster::Cluster;

@@ -56,7 +56,7 @@ mod tests {
 
     use k8s_openapi::ByteString;
     use k8s_openapi::api::core::v1::Secret;
-    use proxy::Table;
+    use proxy::internal::Table;
     use serde_json::json;
 
     use super::*;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use objects::endpoints::SlicesByService;
-use proxy::Table;
+use proxy::internal::Table;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::records::HostRecords;
 use super::{ASSIGNED, Hosts, SHARED};
-use crate::compile::{CompileInputs, compile};
+use crate::compile::{CompileInputs, compile_ingresses};
 use crate::gateways::{CONTROLLER, Gateways};
 use crate::namespace_budgets::Budgets;
-use crate::table_delta::table;
+use crate::table_entries::table;
 use crate::traefik::Traefik;
 
 /// By default, all hosts are shared. Each write is one day after the previous one. All objects are named `web`.
@@ -110,8 +110,8 @@ impl Cluster {
             traefik: &traefik,
             budgets: Budgets::default(),
         };
-        let mut entries = compile(&ingresses, &inputs).pieces;
-        entries.extend(gateways.compile(&inputs).0);
+        let mut entries = compile_ingresses(&ingresses, &inputs).pieces;
+        entries.extend(gateways.compile_routes(&inputs).0);
         drop(inputs);
         (table(&entries), hosts)
     }

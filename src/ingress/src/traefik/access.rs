@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use proxy::Options;
 use proxy::extension::IpAllowList;
+use proxy::internal::Options;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -77,9 +77,9 @@ pub(super) fn apply_allow_list(options: &mut Options, spec: &Value) -> Result<()
             return Ok(());
         }
     } else {
-        options.require_extension();
+        options.extension_restricts_access = true;
     }
-    options.update_extension(|extension| extension.traefik.ip_allow_lists.push(list));
+    options.traefik.ip_allow_lists.push(list);
     Ok(())
 }
 
@@ -90,7 +90,7 @@ pub(super) fn apply_encoded_characters(options: &mut Options, spec: &Value) -> R
     if let Some(field) = allowed.keys().next() {
         return Err(format!("unknown field {field:.99}"));
     }
-    options.require_extension();
-    options.update_extension(|extension| extension.traefik.rejected_encodings.extend(rejected));
+    options.extension_restricts_access = true;
+    options.traefik.rejected_encodings.extend(rejected);
     Ok(())
 }

@@ -43,13 +43,13 @@ pub(super) fn apply(parsed: &mut ParsedAnnotations, home: &str, spec: &Value) ->
     };
     let options = &mut parsed.options;
     // A Middleware sees only the responses of those after it.
-    let has_lists = !options.allow.is_empty() || !options.extension().traefik.ip_allow_lists.is_empty();
+    let has_lists = !options.allow.is_empty() || !options.traefik.ip_allow_lists.is_empty();
     let settings = ErrorPageSettings {
-        covers_admission: !has_lists && options.limits.is_empty(),
-        covers_authentication: options.sign_in.is_none() && parsed.external_auth.is_none(),
+        covers_admission: !has_lists && options.rate_limits.is_empty(),
+        covers_authentication: options.basic_auth.is_none() && parsed.external_auth.is_none(),
         status_rewrites: status_rewrites.iter().map(rewrite).collect::<Option<_>>()?,
     };
-    options.update_extension(|extension| extension.traefik.error_pages = Some(settings));
+    options.traefik.error_pages = Some(settings);
     let port = service.port.as_str().map_or_else(|| service.port.to_string(), str::to_owned);
     let number = port.parse::<u16>().ok();
     parsed.traefik.error_port_name = number.is_none().then_some(port);

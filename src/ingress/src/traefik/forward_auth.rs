@@ -75,12 +75,10 @@ pub(super) fn apply(
     }
     if pattern.is_some() || auth.preserve_request_method {
         // Older nodes would let clients set the matching headers, or would send an invalid method.
-        parsed.options.require_extension();
+        parsed.options.extension_restricts_access = true;
     }
-    let cookies = auth.add_auth_cookies_to_response;
-    parsed.options.update_extension(|extension| {
-        (extension.traefik.auth_headers_pattern, extension.traefik.auth_cookies) = (pattern, cookies);
-    });
+    parsed.options.traefik.auth_headers_pattern = pattern;
+    parsed.options.traefik.auth_cookies = auth.add_auth_cookies_to_response;
     let config = &mut service.external_auth;
     (config.heard, config.told) = (auth.auth_request_headers, auth.auth_response_headers);
     (config.sign_in, config.speaks) = (auth.sign_in.filter(|url| !url.is_empty()), true);

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use proxy::{Cors, Options};
+use proxy::Cors;
+use proxy::internal::Options;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -68,12 +69,12 @@ pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
     let settings: Headers = read(&spec)?;
     if !settings.allowed_hosts.is_empty() {
         super::paths::bounded(&settings.allowed_hosts)?;
-        if !options.extension().traefik.allowed_hosts.is_empty() {
+        if !options.traefik.allowed_hosts.is_empty() {
             return Err("the route already has allowedHosts".to_owned());
         }
         let hosts = settings.allowed_hosts;
-        options.require_extension();
-        options.update_extension(|extension| extension.traefik.allowed_hosts = hosts);
+        options.extension_restricts_access = true;
+        options.traefik.allowed_hosts = hosts;
     }
     for (name, value) in settings.custom_request_headers {
         if name.eq_ignore_ascii_case("host") {

@@ -221,7 +221,7 @@ fn apply_middleware(
 ) -> Result<(), String> {
     let options = &mut parsed.options;
     if let Some(step) = paths::step(kind, spec, budget) {
-        options.steps.push(step?);
+        options.rewrite_steps.push(step?);
         return Ok(());
     }
     match kind {
@@ -235,15 +235,17 @@ fn apply_middleware(
                 other => other.to_string(),
             };
             match (scheme.as_str(), port.as_str()) {
-                ("https", "" | "443") => (parsed.force_redirect, options.lasting) = (true, Some(permanent)),
-                _ => options.moves.push(scheme_redirect(&scheme, &port, permanent)?),
+                ("https", "" | "443") => {
+                    (parsed.force_redirect, options.https_redirect_is_permanent) = (true, Some(permanent))
+                }
+                _ => options.regex_redirects.push(scheme_redirect(&scheme, &port, permanent)?),
             }
         }
         "redirectRegex" => {
             let RedirectRegex { regex: pattern, replacement: to, permanent } = read(spec)?;
             budget.check(&pattern)?;
             paths::check_replacement(&to)?;
-            options.moves.push(RegexRedirect { pattern, to, permanent });
+            options.regex_redirects.push(RegexRedirect { pattern, to, permanent });
         }
         "ipAllowList" | "ipWhiteList" => access::apply_allow_list(options, spec)?,
         "encodedCharacters" => access::apply_encoded_characters(options, spec)?,
@@ -251,12 +253,12 @@ fn apply_middleware(
             // The backend gets no certificate, and clients must not be able to forge one.
             let names = ["X-Forwarded-Tls-Client-Cert", "X-Forwarded-Tls-Client-Cert-Info"];
             options.request_headers.remove.extend(names.map(str::to_owned));
-            options.update_extension(|extension| extension.traefik.forwarded_headers = true);
+            options.traefik.forwarded_headers = true;
             parsed.unknown.push(format!("{kind} of a Middleware in namespace {home}"));
         }
         "basicAuth" => {
             let BasicAuth { secret, realm, remove_header, header_field: told } = read(spec)?;
-            if options.sign_in.is_some() {
+            if options.basic_auth.is_some() {
                 return Err("the route already has basic authentication".to_owned());
             }
             let told = told.filter(|name| !name.is_empty());
@@ -264,7 +266,7 @@ fn apply_middleware(
                 return Err("headerField is not a valid header name".to_owned());
             }
             let realm = realm.unwrap_or_else(|| "traefik".to_owned());
-            options.sign_in = Some(BasicAuthConfig { realm, users: Vec::new(), told });
+            options.basic_auth = Some(BasicAuthConfig { realm, users: Vec::new(), told });
             options.request_headers.remove.extend(remove_header.then(|| "Authorization".to_owned()));
             (parsed.auth_secret, parsed.auth_secret_namespace) = (Some(secret), Some(home.to_owned()));
         }
@@ -353,18 +355,21 @@ mod tests {
         );
         assert!(parsed.invalid.is_empty(), "{parsed:?}");
         assert_eq!(parsed.unknown, ["compress of Middleware shop/small"]);
-        assert_eq!((parsed.force_redirect, parsed.options.lasting), (true, Some(true)));
-        assert_eq!(parsed.options.steps, [RewriteStep::Strip(vec!["/api".to_owned()])]);
+        assert_eq!((parsed.force_redirect, parsed.options.https_redirect_is_permanent), (true, Some(true)));
+        assert_eq!(parsed.options.rewrite_steps, [RewriteStep::Strip(vec!["/api".to_owned()])]);
         assert_eq!(
             (parsed.auth_secret.as_deref(), parsed.auth_secret_namespace.as_deref()),
             (Some("users"), Some("shop"))
         );
         let options = &parsed.options;
-        assert_eq!(options.sign_in.as_ref().and_then(|sign_in| sign_in.told.as_deref()), Some("X-User"));
-        assert_eq!((options.moves[0].to.as_str(), options.moves[0].permanent), ("http://new/${1}", false));
+        assert_eq!(options.basic_auth.as_ref().and_then(|sign_in| sign_in.told.as_deref()), Some("X-User"));
+        assert_eq!(
+            (options.regex_redirects[0].to.as_str(), options.regex_redirects[0].permanent),
+            ("http://new/${1}", false)
+        );
         assert_eq!((options.allow.len(), options.max_body, options.host.as_deref()), (2, Some(9), Some("web")));
         assert_eq!(options.request_headers.remove, ["Authorization", "X-B"]);
-        assert_eq!(options.limits, [Limit { requests: 5, seconds: 60, burst: 0, status: 429 }]);
+        assert_eq!(options.rate_limits, [Limit { requests: 5, seconds: 60, burst: 0, status: 429 }]);
         let told: Vec<&str> = options.response_headers.set.iter().map(|(_, value)| value.as_str()).collect();
         assert_eq!(told, ["max-age=60; preload", "DENY"]);
         assert_eq!(options.response_headers.remove, ["Server"]);

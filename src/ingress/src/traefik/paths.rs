@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use proxy::{Options, PathRule, RewriteStep, Route};
+use proxy::internal::{Options, Route};
+use proxy::{PathRule, RewriteStep};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -101,8 +102,8 @@ fn expression(pattern: &str, budget: Budget<'_>) -> Result<String, String> {
 /// Adds an equivalent rewrite template for older nodes, which do not support steps, so that applications keep working
 /// during an upgrade.
 pub(crate) fn with_legacy_rewrite(mut route: Route) -> Route {
-    if !route.options.steps.is_empty() {
-        let rewrite = template(&route.path, &route.options.steps);
+    if !route.options.rewrite_steps.is_empty() {
+        let rewrite = template(&route.path, &route.options.rewrite_steps);
         route.options = Arc::new(Options { rewrite, ..Options::clone(&route.options) });
     }
     route

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use proxy::{Limit, Options, Retry};
+use proxy::internal::Options;
+use proxy::{Limit, Retry};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -63,11 +64,11 @@ pub(super) fn apply(options: &mut Options, kind: &str, spec: &Value) -> Option<(
             if seconds == 0 {
                 return None;
             }
-            options.limits.extend((requests > 0).then_some(Limit { requests, seconds, burst, status: 429 }));
+            options.rate_limits.extend((requests > 0).then_some(Limit { requests, seconds, burst, status: 429 }));
         }
         "inFlightReq" => {
             let InFlightReq { amount, .. } = read(spec).ok()?;
-            options.at_once = Some(amount).filter(|amount| *amount > 0);
+            options.max_concurrent_requests = Some(amount).filter(|amount| *amount > 0);
         }
         "retry" => {
             let RetrySpec { attempts, initial_interval, status } = read(spec).ok()?;
@@ -105,14 +106,14 @@ mod tests {
 
     #[test]
     fn applies_rate_limits_and_retries() {
-        let limits = |spec: Value| followed("rateLimit", &spec).unwrap().limits;
+        let limits = |spec: Value| followed("rateLimit", &spec).unwrap().rate_limits;
         let limit = |requests, seconds, burst| vec![Limit { requests, seconds, burst, status: 429 }];
         assert_eq!(limits(json!({"average": 5, "period": "1m"})), limit(5, 60, 0));
         assert_eq!(limits(json!({"average": 5, "burst": 9})), limit(5, 1, 8));
         assert_eq!(limits(json!({"average": 5, "period": 10})), limit(5, 10, 0));
         assert!(limits(json!({})).is_empty(), "it is no limit");
         let each = json!({"amount": 3, "sourceCriterion": {"ipStrategy": {"depth": 1}}});
-        assert_eq!(followed("inFlightReq", &each).unwrap().at_once, Some(3));
+        assert_eq!(followed("inFlightReq", &each).unwrap().max_concurrent_requests, Some(3));
         let retry = |spec: Value| followed("retry", &spec).unwrap().retry.unwrap();
         let wanted = Retry { codes: vec![502, 503], attempts: 2, pause: 100 };
         assert_eq!(retry(json!({"attempts": 3, "initialInterval": "100ms", "status": ["502-503", "502"]})), wanted);

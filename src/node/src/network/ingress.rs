@@ -2,7 +2,7 @@
 //! ports that Gateways request.
 //!
 //! ```text
-//! on servers:  Ingresses, Services, Secrets ─► compile ─► table_delta ─┐ (/rk/v1/ingress)
+//! on servers:  Ingresses, Services, Secrets ─► compile ─► table_entries ─┐ (/rk/v1/ingress)
 //! on nodes:                 the proxy process ◄─ table, sockets ◄──────┘
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use client::Informer;
 use dataplane::{Config, DataPlane};
-use ingress::table_delta::{self, TableEntries};
+use ingress::table_entries::{self, TableEntries};
 use k8s_openapi::api::core::v1::Service;
 use net::Net;
 use tokio::sync::watch;
@@ -82,13 +82,13 @@ async fn configure_proxy(
         let (config, redirects) = {
             let entries = tables.borrow_and_update();
             let Some(entries) = entries.as_ref() else { return };
-            ports.update(context, &table_delta::listen_ports(entries), &table_delta::datagrams(entries));
-            let mut table = table_delta::table(entries);
-            table_delta::add_local_addresses(&mut table, &external_ips, &context.ips());
+            ports.update(context, &table_entries::listen_ports(entries), &table_entries::datagrams(entries));
+            let mut table = table_entries::table(entries);
+            table_entries::add_local_addresses(&mut table, &external_ips, &context.ips());
             let dead = dead_peers.borrow_and_update();
             table.backends.values_mut().for_each(|endpoints| dead.retain_reachable(endpoints));
             tracing::debug!(routes = table.routes.len(), "updating Ingress routes");
-            (Config::proxy(table, ports.modes()), ports.redirects(table_delta::addresses(entries)))
+            (Config::proxy(table.into(), ports.modes()), ports.redirects(table_entries::addresses(entries)))
         };
         // After a failure, the supervisor starts another proxy with this configuration.
         context.data_plane.proxy.apply(config, ports.sockets()).await;

@@ -110,7 +110,7 @@ impl<'a> Interpreter<'a> {
     /// Runs the server snippet. `None` means that the route's location is next.
     pub(super) fn run_server(mut self) -> Result<Option<Step>, TooLong> {
         let entry = self.entry;
-        match self.run(&entry.extension.nginx.server.block)? {
+        match self.run(&entry.route.options.nginx.server.block)? {
             Flow::Return(status, text) => self.respond(status, text).map(Some),
             _ => Ok(self.has_new_path.then_some(Step::Reroute)),
         }
@@ -119,7 +119,7 @@ impl<'a> Interpreter<'a> {
     /// Runs the matching `location` block, if any, and then the route's own snippet.
     pub(super) fn run_location(mut self) -> Result<Step, TooLong> {
         let entry = self.entry;
-        let settings = &entry.extension.nginx;
+        let settings = &entry.route.options.nginx;
         self.blocks.push(&settings.server.block);
         let location = self.select_location()?;
         let mut source = PathSource::Route;
@@ -172,7 +172,7 @@ impl<'a> Interpreter<'a> {
         is_candidate: fn(&SnippetLocation) -> bool,
     ) -> Result<Option<&'a SnippetLocation>, TooLong> {
         let entry = self.entry;
-        let settings = &entry.extension.nginx;
+        let settings = &entry.route.options.nginx;
         let spelling = path::with_plain_slashes(&self.state.path);
         let decoded = DecodedPath::new(&spelling);
         let path = decoded.as_str();
@@ -213,7 +213,7 @@ impl<'a> Interpreter<'a> {
 
     /// As in nginx, the rules of a location replace those of the server.
     fn is_client_allowed(&self, location: Option<&SnippetLocation>) -> bool {
-        let own = &self.entry.extension.nginx.location.block;
+        let own = &self.entry.route.options.nginx.location.block;
         let inherits = own.access.is_empty() && location.is_none_or(|location| location.block.access.is_empty());
         let client = early_response::client_address(self.request.visitor, self.request.headers).ip().to_canonical();
         let allows = |rules: &[(IpNet, bool)]| {

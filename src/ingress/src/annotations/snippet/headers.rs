@@ -1,7 +1,7 @@
 //! The snippet directives that change headers.
 
-use proxy::Options;
 use proxy::extension::{HeaderAction, SnippetHeader};
+use proxy::internal::Options;
 
 use crate::annotations::is_token;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use client::{Api, EventType};
 use dataplane::{ListenerMode, Socket, SocketId};
-use ingress::table_delta::{Addresses, ListenPorts, UdpPorts};
+use ingress::table_entries::{Addresses, ListenPorts, UdpPorts};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
 use kube::api::{Patch, PatchParams};
 use objects::gateway::CLOSED_PORTS_ANNOTATION;

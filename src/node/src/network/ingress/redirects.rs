@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ingress::table_delta::Addresses;
+use ingress::table_entries::Addresses;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

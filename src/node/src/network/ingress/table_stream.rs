@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client::{ObjectCacheBackend, ObjectKey, format_error};
 use futures::StreamExt as _;
-use ingress::table_delta::{Line, PATH, TableEntries};
+use ingress::table_entries::{Line, PATH, TableEntries};
 use tokio::sync::watch;
 
 use crate::context::Context;
@@ -125,7 +125,7 @@ fn load_cached(cache: &dyn ObjectCacheBackend) -> Option<TableEntries> {
 
 #[cfg(test)]
 mod tests {
-    use ingress::table_delta::TableEntry;
+    use ingress::table_entries::TableEntry;
 
     use super::*;
     use crate::offline::Store;

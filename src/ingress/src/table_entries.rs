@@ -5,12 +5,12 @@
 //! The response is an endless stream: one JSON [`Line`] per entry, then [`Line::Complete`], and the same again for each
 //! change. After a broken connection the stream starts over.
 
-pub use crate::compat::in_table_delta::*;
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use proxy::{BackendTlsConfig, Certificate, ClientAuthConfig, L4Protocol, Proxies, Route, Table, Tunnel};
+use proxy::internal::{Route, Table};
+use proxy::{BackendTlsConfig, Certificate, ClientAuthConfig, L4Protocol, Proxies, Tunnel};
 use serde::{Deserialize, Serialize};
 
 /// The path of the stream on the API server's port.
@@ -75,12 +75,7 @@ pub enum Line {
 }
 
 /// The lines that turn `before` into `now`.
-pub fn difference(before: &TableEntries, now: &TableEntries) -> Vec<Line> {
-    changed_lines(before, now)
-}
-
-/// Like [`difference`], also for shared entries.
-pub(crate) fn changed_lines<E>(before: &BTreeMap<String, E>, now: &BTreeMap<String, E>) -> Vec<Line>
+pub(crate) fn difference<E>(before: &BTreeMap<String, E>, now: &BTreeMap<String, E>) -> Vec<Line>
 where
     E: Borrow<TableEntry> + PartialEq,
 {
@@ -162,7 +157,16 @@ pub fn addresses(pieces: &TableEntries) -> Addresses {
 /// Makes routes for one of the node's external addresses also match the local addresses at which their packets arrive.
 pub fn add_local_addresses(table: &mut Table, outside: &[IpAddr], inside: &[IpAddr]) {
     let routes = table.routes.iter_mut().map(|route| &mut route.conditions.addresses);
-    let tunnels = table.tunnels.iter_mut().map(|tunnel| &mut tunnel.addresses);
+    extend_addresses(routes, &mut table.tunnels, outside, inside);
+}
+
+pub(crate) fn extend_addresses<'a>(
+    routes: impl Iterator<Item = &'a mut Option<Vec<IpAddr>>>,
+    tunnels: &'a mut [Tunnel],
+    outside: &[IpAddr],
+    inside: &[IpAddr],
+) {
+    let tunnels = tunnels.iter_mut().map(|tunnel| &mut tunnel.addresses);
     for addresses in routes.chain(tunnels).flatten() {
         if addresses.iter().any(|ip| outside.contains(ip)) {
             addresses.extend(inside);

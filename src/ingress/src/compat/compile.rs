@@ -1,0 +1,32 @@
+//! The released forms of the compilers, which return the released table entries.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::networking::v1::Ingress;
+
+use super::table_delta::{TableEntries, convert};
+use crate::compile::{AcmeCertificate, AcmeIssuer, CompileInputs, CompileOutput, Problem, compile_ingresses};
+use crate::gateways::{Gateways, StatusUpdate};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Compiled {
+    pub pieces: TableEntries,
+    pub problems: BTreeSet<Problem>,
+    pub wanted: Vec<AcmeCertificate>,
+    pub authority: Option<AcmeIssuer>,
+}
+
+/// `ingresses` must contain only the Ingresses that rk serves.
+pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
+    let CompileOutput { pieces, problems, wanted, authority } = compile_ingresses(ingresses, inputs);
+    Compiled { pieces: convert(&pieces), problems, wanted, authority }
+}
+
+impl Gateways {
+    /// Returns the table entries and status updates of rk's Gateways.
+    pub fn compile(&self, inputs: &CompileInputs<'_>) -> (TableEntries, Vec<StatusUpdate>) {
+        let (entries, updates) = self.compile_routes(inputs);
+        (convert(&entries), updates)
+    }
+}
