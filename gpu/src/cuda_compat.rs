@@ -4,7 +4,6 @@
 //! The image is untrusted. Its directories are opened by the caller, inside the image. In them, only regular files are
 //! opened and no link is followed. The result is only links in the container, never a mount.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod note;

@@ -5,7 +5,6 @@
 //! NVML, so a small helper program (`nvml_helper`) does. Nothing is started on a host without the NVIDIA driver.
 #![deny(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

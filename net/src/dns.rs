@@ -3,7 +3,6 @@
 //! [`answer`], [`zone`] and [`custom`] do no I/O. [`server`] owns the listening sockets, [`upstream`] forwards queries,
 //! and [`cache`] stores the responses. There are no timers or background refreshes.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod answer;

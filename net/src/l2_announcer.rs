@@ -7,7 +7,6 @@
 //! The primary host announces an IP. The standby host probes it several times a second and takes over when it gets
 //! no reply. It yields when it sees another host's announcement. Without IPs, no socket is read and no timer runs.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod failover;

@@ -12,7 +12,6 @@
 //! (start, teardown).
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

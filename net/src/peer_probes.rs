@@ -4,7 +4,6 @@
 //! Pods keep running while rk is stopped, frozen or overloaded. So before a peer is marked as dead, its kernel is
 //! probed with a TCP connection attempt to the same port. A reset proves that the machine is up.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod detector;

@@ -8,7 +8,6 @@
 
 #![deny(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

@@ -4,7 +4,6 @@
 //!
 //! Both are written to the container's writable layer, before any mounts are made.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod cache;

@@ -39,13 +39,23 @@ pub struct Sandboxes {
     directory: PathBuf,
     cgroup: String,
     cgroups: Cgroups,
+    executable: PathBuf,
 }
 
 impl Sandboxes {
     /// The arguments are those of [`crate::RuntimeConfig`].
     pub fn open(state: &Path, cgroup_parent: &str) -> io::Result<Self> {
         let cgroup = format!("{}/{DIRECTORY}", cgroup_parent.trim_end_matches('/'));
-        Ok(Self { directory: state.join(DIRECTORY), cgroup, cgroups: Cgroups::detect()? })
+        // This path is the running version even if the executable was replaced on disk.
+        let executable = "/proc/self/exe".into();
+        Ok(Self { directory: state.join(DIRECTORY), cgroup, cgroups: Cgroups::detect()?, executable })
+    }
+
+    /// Runs another executable than this one. A test needs that, because its own executable is the test harness.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_executable(self, executable: PathBuf) -> Self {
+        Self { executable, ..self }
     }
 
     /// The names of all sandboxes, including those whose process has exited.
@@ -62,8 +72,7 @@ impl Sandboxes {
         let (connection, cgroup) = (self.connect(name)?, self.cgroup(name));
         self.cgroups.create(&cgroup)?;
         self.cgroups.apply(&cgroup, &Resources { pids_limit: Some(MAX_THREADS), ..Resources::default() })?;
-        // This path is the running version even if the executable was replaced on disk.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(&self.executable);
         command.arg0("rk").args(arguments).env_clear();
         command.env(CGROUP_VARIABLE, cgroup).env(DIRECTORY_VARIABLE, &self.directory);
         let output = command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::piped()).output()?;

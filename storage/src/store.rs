@@ -8,6 +8,7 @@ mod membership;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak, atomic};
 
+use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -127,7 +128,11 @@ impl Store {
     ///
     /// A member without peers accepts writes when this returns. A member with peers participates as soon as its
     /// transport delivers requests; its own requests wait until a leader is known.
-    pub async fn open(config: Config) -> Result<Self, OpenError> {
+    pub fn open(config: Config) -> BoxFuture<'static, Result<Self, OpenError>> {
+        Box::pin(Self::open_and_start(config))
+    }
+
+    async fn open_and_start(config: Config) -> Result<Self, OpenError> {
         let Opened { shared, files, raft, link, snapshots, session, power_cut } = open::open(&config).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (closing, closed) = watch::channel(false);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use proxy::{Proxy, ProxyListener, Table};
+use proxy::internal::Table;
+use proxy::{Proxy, ProxyListener};
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,7 +22,7 @@ async fn open() -> (Proxy, ProxyListener) {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let proxy = Proxy::new(&builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth()).unwrap();
-    proxy.set(Table::default());
+    proxy.set_table(Table::default());
     let listener = proxy.open((Ipv4Addr::LOCALHOST, 0).into(), false).await.unwrap();
     (proxy, listener)
 }

@@ -1,6 +1,5 @@
 //! The registry client (OCI distribution-spec), with redirects and retries.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod auth;

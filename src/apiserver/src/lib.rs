@@ -7,7 +7,6 @@
 //! the store's committed log. Only this crate and the executable access the store.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

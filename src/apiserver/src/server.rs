@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, pem::PemObject},
@@ -152,7 +153,11 @@ impl ApiServer {
     ///
     /// # Errors
     /// If the store rejects the first writes.
-    pub async fn bootstrap(&self) -> Result<(), StartError> {
+    pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(self.become_ready())
+    }
+
+    async fn become_ready(&self) -> Result<(), StartError> {
         let handler = &self.port.api_handler;
         bootstrap::run(&handler.api).await.map_err(StartError::Bootstrap)?;
         tasks::spawn(handler);
@@ -163,13 +168,13 @@ impl ApiServer {
     }
 
     /// Accepts connections until [`ApiServer::shutdown`] or [`ApiServer::close`].
-    pub async fn serve(&self, listener: TcpListener) {
-        self.port.ports.track_future(serve::accept(&self.port, listener)).await;
+    pub fn serve(&self, listener: TcpListener) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.port.ports.track_future(serve::accept(&self.port, listener)).await })
     }
 
     /// Serves TLS on one connection that was accepted elsewhere.
-    pub async fn serve_connection(&self, stream: tokio::net::TcpStream) {
-        serve::connection(self.port.clone(), stream).await;
+    pub fn serve_connection(&self, stream: tokio::net::TcpStream) -> BoxFuture<'_, ()> {
+        Box::pin(serve::connection(self.port.clone(), stream))
     }
 
     /// Returns a tower service that sends requests as `user` through the same handler chain as network requests.

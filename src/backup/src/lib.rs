@@ -4,7 +4,6 @@
 //! The executable defines the flags and calls one function of this crate for each command.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 mod import;

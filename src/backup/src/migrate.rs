@@ -3,7 +3,6 @@
 //!
 //! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod bolt;

@@ -7,7 +7,6 @@
 //!
 //! `rustic_core` implements the format. Its calls block, and so do the methods of [`Repository`].
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 
 mod ambiguous_blobs;

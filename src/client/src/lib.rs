@@ -20,6 +20,8 @@ pub mod informer;
 pub mod informers;
 pub mod key;
 pub mod kubeconfig;
+#[doc(hidden)]
+pub mod node_agent;
 pub mod request_metrics;
 pub mod resolve;
 pub mod restart_on_panic;

@@ -9,7 +9,6 @@
 //! no clock, task or file.
 #![forbid(unsafe_code)]
 
-mod affinity;
 mod compat;
 mod conditions;
 mod context;

@@ -26,10 +26,10 @@ use self::plan::{SnapshotState, Step, is_ready};
 use crate::context::{Context, synced};
 use crate::controller_ref::has_finalizer;
 use crate::error::ReconcileError;
+use crate::pod_control;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 use crate::volumes::owner;
-use crate::{affinity, pod_control};
 
 pub(crate) const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
 /// Annotation of a content: its snapshot is being deleted.
@@ -229,7 +229,7 @@ impl SnapshotController {
     fn only_node(&self, volume: &PersistentVolume) -> Option<String> {
         let wanted = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
         let nodes = self.nodes.list();
-        let mut able = nodes.iter().filter(|node| affinity::matches(wanted, node));
+        let mut able = nodes.iter().filter(|node| objects::selector::node_selector_matches(wanted, node));
         let first = able.next()?.metadata.name.clone();
         first.filter(|_| able.next().is_none())
     }

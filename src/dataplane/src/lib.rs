@@ -13,7 +13,6 @@
 //! Invariants: no Kubernetes types; rk never reads from a worker's sockets, and trusts nothing that a worker sends.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

@@ -391,3 +391,28 @@ mod methods {
         }
     }
 }
+
+mod start {
+    use client::Informers;
+    use dataplane::Launcher;
+    use net::Net;
+    use runtime::Runtime;
+    use tokio_util::sync::CancellationToken;
+
+    use crate::{Node, NodeConfig, StartError, StartOptions};
+
+    impl Node {
+        /// Like [`Node::start_with_options`]. The Ingress proxy and DNS are tasks of this process.
+        pub async fn start(
+            config: NodeConfig,
+            client: kube::Client,
+            informers: Informers,
+            runtime: Runtime,
+            net: Net,
+            stop: CancellationToken,
+        ) -> Result<Node, StartError> {
+            let options = StartOptions { launcher: Launcher::in_process(), runtime_handler_aliases: Vec::new() };
+            Self::start_with_options(config, client, informers, runtime, net, options, stop).await
+        }
+    }
+}

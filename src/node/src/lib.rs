@@ -20,7 +20,6 @@
 //! - Pod sync is event-driven. Eviction and the usage history sample the host periodically.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

@@ -121,20 +121,7 @@ pub struct ContainerHandle {
 impl Node {
     /// Registers the node and starts running its pods. Returns once the Node object exists. While the API server does
     /// not respond, it retries, or starts from the offline cache if that has what the pods need. All tasks end when
-    /// `stop` is cancelled; the pods keep running. The Ingress proxy and DNS are tasks of this process.
-    pub async fn start(
-        config: NodeConfig,
-        client: kube::Client,
-        informers: Informers,
-        runtime: Runtime,
-        net: Net,
-        stop: CancellationToken,
-    ) -> Result<Node, StartError> {
-        let options = StartOptions { launcher: Launcher::in_process(), runtime_handler_aliases: Vec::new() };
-        Self::start_with_options(config, client, informers, runtime, net, options, stop).await
-    }
-
-    /// Like [`Node::start`], with further settings.
+    /// `stop` is cancelled; the pods keep running.
     pub async fn start_with_options(
         config: NodeConfig,
         client: kube::Client,

@@ -2,7 +2,12 @@
 //!
 //! Used by `apiserver`, `controllers`, `node`, `rk` and `scheduler`.
 
+mod rejection;
+
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
+
+#[doc(hidden)]
+pub use self::rejection::rejection_reason;
 
 /// The node's WireGuard public key and UDP port, as `KEY:PORT`. Only the node itself may set it, because another key
 /// would divert its pods' traffic.

@@ -15,6 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 pub use fields::{FieldRequirement, FieldSelector};
 pub use nodes::node_requirement_holds;
+#[doc(hidden)]
+pub use nodes::{node_selector_matches, node_term_matches, pod_selects_node};
 
 use crate::field::{Errors, Path, aggregate};
 use crate::names;

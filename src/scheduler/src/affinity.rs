@@ -1,13 +1,13 @@
-//! Matching of node selectors, taints and inter-pod affinity terms.
+//! Matching of node requirements, taints and inter-pod affinity terms.
 
 use crate::label_index::{Property, Token, TokenLists};
 use crate::pod_index::PodQuery;
 use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::{
-    Namespace, NodeSelector, NodeSelectorTerm, Pod, PodAffinityTerm, PodSpec, PreferredSchedulingTerm, Taint,
+    Namespace, NodeSelector, Pod, PodAffinityTerm, PodSpec, PreferredSchedulingTerm, Taint,
 };
 use objects::nodes;
-use objects::selector::{Operator, Requirement, Selector, node_requirement_holds};
+use objects::selector::{Operator, Requirement, Selector};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, LazyLock};
@@ -38,27 +38,6 @@ pub(crate) fn pinned_nodes(spec: &PodSpec) -> Option<BTreeSet<&str>> {
         names.extend(by_name.values.iter().flatten().map(String::as_str));
     }
     Some(names)
-}
-
-/// Whether a node satisfies a pod's `nodeSelector` and required node affinity.
-pub(crate) fn node_matches(spec: &PodSpec, node: &NodeInfo) -> bool {
-    let (labels, required) = node_requirements(spec);
-    let selected = labels.into_iter().flatten().all(|(key, value)| node.label(key) == Some(value.as_str()));
-    selected && required.is_none_or(|selector| selector_matches(selector, node))
-}
-
-/// Terms are alternatives; a term without requirements matches nothing.
-pub(crate) fn selector_matches(selector: &NodeSelector, node: &NodeInfo) -> bool {
-    selector.node_selector_terms.iter().any(|term| term_matches(term, node))
-}
-
-pub(crate) fn term_matches(term: &NodeSelectorTerm, node: &NodeInfo) -> bool {
-    let expressions = term.match_expressions.as_deref().unwrap_or_default();
-    let fields = term.match_fields.as_deref().unwrap_or_default();
-    let name = |key: &str| (key == "metadata.name").then(|| node.name());
-    (!expressions.is_empty() || !fields.is_empty())
-        && expressions.iter().all(|one| node_requirement_holds(one, node.label(&one.key)))
-        && fields.iter().all(|one| node_requirement_holds(one, name(&one.key)))
 }
 
 /// Whether any toleration covers a taint.

@@ -15,7 +15,6 @@ mod devices;
 mod fair_order;
 mod label_index;
 mod metrics;
-pub mod node_rejection;
 mod node_search;
 mod node_table;
 mod plugins;

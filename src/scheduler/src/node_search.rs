@@ -3,11 +3,12 @@
 //! The search stops at [`SAMPLE_SIZE`] feasible nodes, and each pod starts at another node. It fails only if no node at
 //! all is feasible, and then reports the reason for every node.
 
-use crate::affinity::{node_requirements, pinned_nodes, preferred_node_terms, term_matches};
+use crate::affinity::{node_requirements, pinned_nodes, preferred_node_terms};
 use crate::node_table::{NodeId, NodeSet, SAMPLE_SIZE};
 use crate::plugins::{CycleState, Rejection, static_filters};
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use crate::work_count;
+use objects::selector::node_term_matches;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -56,7 +57,7 @@ fn allowed_nodes(pod: &PodInfo, cluster: &Cluster, only_preferred: bool) -> Arc<
     let inputs = pod.spec().map(|spec| (node_requirements(spec), &spec.tolerations, preferred));
     cluster.node_subset(format!("allowed {inputs:?}"), |node| {
         static_filters(pod, node).is_ok()
-            && preferred.is_none_or(|terms| terms.iter().any(|term| term_matches(&term.preference, node)))
+            && preferred.is_none_or(|terms| terms.iter().any(|term| node_term_matches(&term.preference, &node.node)))
     })
 }
 

@@ -1,10 +1,10 @@
 //! Tracks pods that are assumed on a node and wait for volume binding. Their PVs are reserved while other pods are
 //! scheduled, and each PVC or PV change updates their progress. No I/O: the time is a parameter.
 
-use crate::affinity::selector_matches;
 use crate::state::{Cluster, PodInfo};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use objects::selector::node_selector_matches;
 use objects::volumes::{SELECTED_NODE, annotation, belongs_to, is_ready, volume_of};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ impl PodBinding {
         let Some(volume) = volume else { return BindProgress::Waiting };
         let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
         let node = cluster.node(&self.node);
-        if affinity.is_none_or(|affinity| node.is_some_and(|node| selector_matches(affinity, node))) {
+        if affinity.is_none_or(|affinity| node.is_some_and(|node| node_selector_matches(affinity, &node.node))) {
             return BindProgress::Done;
         }
         let (name, node) = (volume.metadata.name.as_deref().unwrap_or_default(), &self.node);

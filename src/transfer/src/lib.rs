@@ -12,7 +12,6 @@
 //! - Memory use does not depend on the number or size of the files.
 //! - Entries are ordered depth first: a directory precedes its contents, and names are sorted by their bytes.
 
-#[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 

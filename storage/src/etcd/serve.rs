@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use futures::future::BoxFuture;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -70,12 +71,25 @@ struct Connection<'a, T> {
     limits: Arc<Limits>,
 }
 
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
+
 impl Endpoint {
     /// Serves one connection until the client closes it.
     pub async fn serve<T>(&self, io: T) -> Result<(), ServeError>
     where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        self.serve_boxed(Box::new(io)).await
+    }
+
+    /// Neither generic nor `async`, so that the endpoint is compiled in this crate and not in each caller's.
+    fn serve_boxed(&self, io: Box<dyn Socket>) -> BoxFuture<'_, Result<(), ServeError>> {
+        Box::pin(self.serve_socket(io))
+    }
+
+    async fn serve_socket(&self, io: Box<dyn Socket>) -> Result<(), ServeError> {
         let begun = timeout(HANDSHAKE_TIMEOUT, http_endpoints::PeekedStream::peek(io))
             .await
             .map_err(|_| ServeError::Slow)??;

@@ -1,6 +1,7 @@
 //! The cluster API of [`Store`]: peer requests, leadership and membership.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::ServerState;
 use tokio::sync::watch;
 
@@ -82,8 +83,8 @@ impl MemberChanges {
 impl Store {
     /// Handles a request from another member. The transport calls this for each request and sends back the result.
     /// Malformed input gets an error response.
-    pub async fn handle(&self, request: Bytes, peer: &PeerIdentity) -> Bytes {
-        self.inner.cluster.handle(&request, peer).await
+    pub fn handle<'a>(&'a self, request: Bytes, peer: &'a PeerIdentity) -> BoxFuture<'a, Bytes> {
+        Box::pin(async move { self.inner.cluster.handle(&request, peer).await })
     }
 
     /// The cluster's ID and generation.

@@ -74,7 +74,7 @@ fn only_node_and_rk_depend_on_runtime_and_network() {
 fn components_use_the_api_only_through_the_client() {
     assert_eq!(users_of("apiserver"), ["rk", "membership", "backup"]);
     let components: [(&str, &[&str]); 3] =
-        [("controllers", &["rk"]), ("scheduler", &["rk", "admin"]), ("node", &["rk", "membership", "admin"])];
+        [("controllers", &["rk"]), ("scheduler", &["rk"]), ("node", &["rk", "admin"])];
     for (component, users) in components {
         assert!(users_of("client").contains(&component), "{component} uses the client");
         assert_eq!(users_of(component), users, "only the executable and its library crates use {component}");

@@ -74,7 +74,7 @@ fn describe(pod: &Pod, nodes: &[Arc<Node>], all: &[Pod]) -> String {
     let before = text.len();
     for node in nodes.iter().filter(|node| wanted.iter().any(|(name, _)| capacity(node, name) > 0)) {
         let lacks = || wanted.iter().find_map(|(name, amount)| shortage(node, name, *amount, all));
-        let reason = scheduler::node_rejection::reason(pod, node).or_else(lacks);
+        let reason = objects::nodes::rejection_reason(pod, node).or_else(lacks);
         let reason =
             reason.unwrap_or_else(|| format!("has enough GPUs; scheduler message: {}", scheduler_message(pod)));
         text.push_str(&format!("  {}: {reason}\n", node.metadata.name.as_deref().unwrap_or_default()));

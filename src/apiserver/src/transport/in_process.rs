@@ -14,7 +14,7 @@ use http::{Request, Response};
 use crate::{
     access::authn::User,
     handler::{self, Origin, filter_chain::ApiHandler},
-    support::body::{Body, BoxError, request_body},
+    support::body::{Body, BoxError, RequestBody, request_body},
 };
 
 /// See [`crate::ApiServer::service_for`]. Accepts any request body, `kube::client::Body` among them.
@@ -27,6 +27,14 @@ pub struct InProcess {
 impl InProcess {
     pub(crate) fn new(api_handler: Arc<ApiHandler>, user: Arc<User>) -> InProcess {
         InProcess { api_handler, user }
+    }
+
+    /// Not generic, so that the handlers are compiled in this crate and not in each caller's.
+    fn handle(&self, request: Request<RequestBody>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        let origin =
+            Origin { peer: None, certificate: None, in_process_user: Some(self.user.clone()), connection: None };
+        let api_handler = self.api_handler.clone();
+        Box::pin(async move { Ok(handler::handle(api_handler, origin, request).await) })
     }
 }
 
@@ -44,9 +52,6 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let origin =
-            Origin { peer: None, certificate: None, in_process_user: Some(self.user.clone()), connection: None };
-        let api_handler = self.api_handler.clone();
-        Box::pin(async move { Ok(handler::handle(api_handler, origin, request.map(request_body)).await) })
+        self.handle(request.map(request_body))
     }
 }

@@ -5,9 +5,9 @@
 
 use crate::volumes::Volume;
 use anyhow::{bail, ensure};
-use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use objects::local_volumes;
-use objects::selector::node_requirement_holds;
+use objects::selector::node_selector_matches;
 use std::path::Path;
 
 /// The names and paths of the `volumes` whose directory is on `node`.
@@ -21,15 +21,9 @@ pub(super) fn objects_on<'a>(
     objects: &'a [PersistentVolume],
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let label = move |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
-    let matches = move |term: &NodeSelectorTerm| {
-        let labels = term.match_expressions.iter().flatten().map(|one| node_requirement_holds(one, label(&one.key)));
-        let name = node.metadata.name.as_deref();
-        labels.chain(term.match_fields.iter().flatten().map(|one| node_requirement_holds(one, name))).all(|holds| holds)
-    };
     objects.iter().filter_map(move |object| {
         let required = object.spec.as_ref()?.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
-        let is_here = required.is_none_or(|required| required.node_selector_terms.iter().any(matches));
+        let is_here = required.is_none_or(|required| node_selector_matches(required, node));
         object.metadata.name.as_deref().zip(local_volumes::path(object)).filter(|_| is_here)
     })
 }

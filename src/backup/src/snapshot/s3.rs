@@ -3,7 +3,6 @@
 //! Signed URLs contain the access key ID and a signature, so they are never logged. Object keys are validated to have
 //! no empty, `.` or `..` segments.
 
-#[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod keys;
 mod retry;

@@ -6,7 +6,7 @@ use client::Api;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
 use kube::api::ListParams;
 use objects::local_volumes::{self, MAINTENANCE, non_empty_value};
-use objects::selector::node_requirement_holds;
+use objects::selector::node_term_matches;
 use std::collections::BTreeSet;
 
 /// Why a static volume has no single node.
@@ -81,7 +81,7 @@ fn static_node<'n>(object: &PersistentVolume, nodes: &'n [Node]) -> Result<&'n s
     }
     let required = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
     let terms = required.map(|required| required.node_selector_terms.as_slice()).unwrap_or_default();
-    let matching = nodes.iter().filter(|node| terms.iter().any(|term| term_matches(term, node)));
+    let matching = nodes.iter().filter(|node| terms.iter().any(|term| node_term_matches(term, node)));
     let matching: Vec<_> = matching.filter_map(|node| node.metadata.name.as_deref()).collect();
     // A node can set its host name label to that of another node, but it cannot change its name.
     let hosts = host_names(terms);
@@ -101,15 +101,6 @@ fn host_names(terms: &[NodeSelectorTerm]) -> BTreeSet<&str> {
         .filter(|one| one.operator == "In" && matches!(one.key.as_str(), "kubernetes.io/hostname" | "metadata.name"))
         .flat_map(|one| one.values.iter().flatten().map(String::as_str))
         .collect()
-}
-
-/// A term without requirements matches nothing.
-fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
-    let label = |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
-    let field = |key: &str| node.metadata.name.as_deref().filter(|_| key == "metadata.name");
-    let labels = term.match_expressions.iter().flatten().map(|one| node_requirement_holds(one, label(&one.key)));
-    let fields = term.match_fields.iter().flatten().map(|one| node_requirement_holds(one, field(&one.key)));
-    labels.chain(fields).reduce(|all, holds| all && holds).unwrap_or(false)
 }
 
 /// A PersistentVolume that is deleted before its PVC stays in use.

@@ -11,7 +11,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::nodes::tolerates;
 
 use super::daemon_pod;
-use crate::affinity;
 use crate::intstr::{Round, resolve};
 use crate::pods;
 use crate::revisions;
@@ -69,7 +68,7 @@ pub(super) fn fits(placement: &PodPlacement<'_>, node: &Node) -> (bool, bool) {
     let Some(spec) = placement.spec else { return (false, false) };
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let pinned = spec.node_name.as_deref().is_some_and(|wanted| !wanted.is_empty() && wanted != name);
-    if pinned || !affinity::selects(spec, node) {
+    if pinned || !objects::selector::pod_selects_node(spec, node) {
         return (false, false);
     }
     let refused = |effects: &[&str]| {

@@ -57,7 +57,7 @@ pub async fn membership(config: &AgentOptions, servers: &ServerList) -> anyhow::
     };
     let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     let mut warned = false;
-    let can_wait = config.offline_cache.as_deref().is_some_and(node::offline::Store::has_objects);
+    let can_wait = config.offline_cache.as_deref().is_some_and(client::node_agent::has_offline_cache);
     let began = Instant::now();
     loop {
         let joined = match &kept {

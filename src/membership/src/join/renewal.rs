@@ -9,6 +9,7 @@ use super::client::{Membership, check_backoff, rejoin_after_restore, rejoin_when
 use super::client_certificate::RotatingClientCert;
 use crate::network_settings::{ClusterNetwork, PodNetwork};
 use crate::options::AgentOptions;
+use client::node_agent::NodeAgent;
 use client::{Informer, Informers, OfflineCache, ServerList, Subscription};
 use host::ExitAction;
 use jiff::{SignedDuration, Timestamp};
@@ -36,7 +37,7 @@ pub async fn run_renewal(
     mut membership: Membership,
     presented: Arc<RotatingClientCert>,
     informers: Informers,
-    node: node::Node,
+    node: impl NodeAgent,
     stop: CancellationToken,
 ) -> ExitAction {
     let nodes: Informer<Node> = informers.of();
@@ -140,7 +141,7 @@ async fn try_renew(
     servers: &ServerList,
     membership: &Membership,
     presented: &Arc<RotatingClientCert>,
-    node: &node::Node,
+    node: &dyn NodeAgent,
 ) -> Option<Membership> {
     let renewed = renew(config, servers, membership, presented).await;
     // New connections use the new certificate.
@@ -151,7 +152,7 @@ async fn try_renew(
         }
         Err(error) => {
             tracing::warn!(error = format!("{error:#}"), "cannot renew the node's certificates; retrying");
-            node.certificate_refused();
+            node.count_failed_renewal();
             None
         }
     }

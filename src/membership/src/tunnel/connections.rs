@@ -6,9 +6,9 @@
 use super::{PATH, PROTOCOL, agent};
 use crate::https::HttpsClient;
 use client::backoff::{Backoff, scatter};
+use client::node_agent::NodeAgent;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use node::Node;
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -32,7 +32,11 @@ pub type ClientFactory = Arc<dyn Fn(&str) -> anyhow::Result<HttpsClient> + Send 
 pub type TunnelFn = Arc<dyn Fn(String) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
 /// Serves tunnel streams with `node`'s kubelet API.
-pub fn serve(caller: ClientFactory, node: Node) -> TunnelFn {
+pub fn serve(caller: ClientFactory, node: impl NodeAgent) -> TunnelFn {
+    serve_with(caller, Arc::new(node))
+}
+
+fn serve_with(caller: ClientFactory, node: Arc<dyn NodeAgent>) -> TunnelFn {
     Arc::new(move |server| {
         let (caller, node) = (caller.clone(), node.clone());
         Box::pin(async move {
@@ -40,7 +44,7 @@ pub fn serve(caller: ClientFactory, node: Node) -> TunnelFn {
             tracing::info!(%server, "opened the node's tunnel to a server");
             agent::accept(connection, |stream| {
                 let node = node.clone();
-                tokio::spawn(async move { node.serve(stream).await });
+                tokio::spawn(async move { node.serve_kubelet_api(Box::new(stream)).await });
             })
             .await?;
             Ok(())

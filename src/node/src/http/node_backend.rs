@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use client::format_error;
+use client::node_agent::{Connection, NodeAgent};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -44,6 +45,16 @@ impl Node {
         if let Err(error) = super::serve(io, Api::for_node(self)).await {
             tracing::debug!(%error, "kubelet API connection failed");
         }
+    }
+}
+
+impl NodeAgent for Node {
+    fn serve_kubelet_api(&self, connection: Box<dyn Connection>) -> BoxFuture<'_, ()> {
+        Box::pin(self.serve(connection))
+    }
+
+    fn count_failed_renewal(&self) {
+        self.certificate_refused();
     }
 }
 

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use client::node_agent::CURRENT_FILE;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -27,7 +28,6 @@ use sha2::{Digest as _, Sha256};
 use super::encryption::CacheCipher;
 use super::legacy_files;
 
-const CURRENT_FILE: &str = "current";
 const SEQUENCE_FILE: &str = "sequence";
 /// sled's log, which sled also locks.
 const LOG_FILE: &str = "db";
@@ -67,10 +67,6 @@ pub(super) struct Database {
 }
 
 impl Database {
-    pub(super) fn exists(root: &Path) -> bool {
-        root.join(CURRENT_FILE).exists()
-    }
-
     /// Opens the database in `root`, and migrates the files of earlier releases. Returns `None` if there is nothing to
     /// open. Deletes content that is damaged or has another key. After an error, the content is still there.
     pub(super) fn load(root: &Path, cipher: &CacheCipher) -> io::Result<Option<Database>> {

@@ -5,21 +5,15 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use client::node_agent::{KEY_CHECK_FILE, has_legacy_offline_cache};
+
 use super::database::Entry;
 use super::encryption::CacheCipher;
-
-/// A file that decrypts only with the same key as the rest of the cache. An earlier release deletes a cache without it.
-const KEY_CHECK_FILE: &str = "mark";
-
-/// Whether `root` has files of at least one collection.
-pub(super) fn exist(root: &Path) -> bool {
-    root.join(KEY_CHECK_FILE).exists() && fs::read_dir(root).is_ok_and(|entries| entries.count() > 1)
-}
 
 /// Whether `root` has files that were written with this key.
 pub(super) fn are_readable(root: &Path, cipher: &CacheCipher) -> bool {
     let check = fs::read(root.join(KEY_CHECK_FILE));
-    check.is_ok_and(|check| cipher.decrypt(KEY_CHECK_FILE, &check).is_some()) && exist(root)
+    check.is_ok_and(|check| cipher.decrypt(KEY_CHECK_FILE, &check).is_some()) && has_legacy_offline_cache(root)
 }
 
 /// Marks the files as migrated. This must be durable before the first of them is deleted.

@@ -24,7 +24,6 @@ use tokio::sync::watch;
 use super::batch::{self, Batch, POD_CLASS};
 use super::database::{Database, catch_panic};
 use super::encryption::CacheCipher;
-use super::legacy_files;
 
 /// Changes within this time are written as one batch, with only the last version of each object.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -123,7 +122,7 @@ impl Store {
 
     /// Whether `folder` contains any cached objects.
     pub fn has_objects(folder: &Path) -> bool {
-        Database::exists(folder) || legacy_files::exist(folder)
+        client::node_agent::has_offline_cache(folder)
     }
 
     /// Writes the pending changes. Call this before the process exits.

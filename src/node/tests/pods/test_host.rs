@@ -13,13 +13,15 @@ use std::time::{Duration, Instant};
 use client::Api;
 use client::testing::FakeApi;
 use client::{Informers, OfflineCache, Scope};
+use dataplane::Launcher;
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Node as NodeObject, Pod};
 use kube::api::DeleteParams;
 use net::{Net, NetConfig};
 use nix::sched::{CloneFlags, unshare};
 use node::offline::Store;
-use node::{Eviction, Node, NodeConfig, Timing};
+use node::{Eviction, Node, NodeConfig, StartOptions, Timing};
 use runtime::images::{FileSource, ImageFile};
+use runtime::sandbox::Sandboxes;
 use runtime::{ImageConfig, Runtime, RuntimeConfig};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +30,7 @@ pub(crate) const NODE: &str = "edge";
 pub(crate) const IMAGE: &str = "rk.local/busybox:1";
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 const BUSYBOX: &str = "/usr/bin/busybox";
+const EXECUTABLE: &str = env!("CARGO_BIN_EXE_node-shim-test");
 
 pub(crate) struct TestHost {
     dir: tempfile::TempDir,
@@ -116,7 +119,11 @@ impl TestHost {
     }
 
     fn cgroup(&self) -> String {
-        format!("/rk-node-test-{:x}", self.number)
+        format!("/rk-node-test-{}-{:x}", std::process::id(), self.number)
+    }
+
+    fn sandboxes(&self) -> Sandboxes {
+        Sandboxes::open(&self.path("run"), &self.cgroup()).unwrap().with_executable(EXECUTABLE.into())
     }
 
     async fn open_runtime_and_net(&self) -> (Runtime, Net) {
@@ -124,7 +131,7 @@ impl TestHost {
         let runtime = Runtime::open(RuntimeConfig {
             root: self.path("runtime"),
             state: self.path("run"),
-            exe: PathBuf::from(env!("CARGO_BIN_EXE_node-shim-test")),
+            exe: EXECUTABLE.into(),
             cgroup_parent: self.cgroup(),
             registries: Default::default(),
         })
@@ -178,7 +185,11 @@ impl TestHost {
         let store = Store::open(self.path("agent/kept"), b"secret").unwrap();
         let informers = Informers::with_offline_cache(client.clone(), Some(OfflineCache::new(Arc::new(store.clone()))));
         let own_pods = informers.scoped::<Pod>(Scope::fields(format!("spec.nodeName={NODE}")));
-        let node = Node::start(config, client, informers, runtime.clone(), net.clone(), stop.clone()).await.unwrap();
+        let launcher = Launcher::sandboxed(self.sandboxes()).unwrap();
+        let options = StartOptions { launcher, runtime_handler_aliases: Vec::new() };
+        let node =
+            Node::start_with_options(config, client, informers, runtime.clone(), net.clone(), options, stop.clone());
+        let node = node.await.unwrap();
         // The node registers before its pod informer has synced.
         own_pods.synced().await;
         RunningNode { node, runtime, net, stop, store }
@@ -221,6 +232,7 @@ impl TestHost {
         for pod in runtime.list_pods() {
             runtime.remove_pod(&pod.spec.id).await.unwrap();
         }
+        self.sandboxes().remove_all().unwrap();
         net.teardown().await.unwrap();
         runtime.remove_cgroup(&self.cgroup()).unwrap();
     }

@@ -13,7 +13,6 @@ mod extended;
 mod pools;
 
 use super::{Reasons, Rejection};
-use crate::affinity::selector_matches;
 use crate::devices::{ClaimReservation, DeviceCache};
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use allocator::{DeviceAllocator, SearchBudget};
@@ -21,6 +20,7 @@ use claim_requests::ResolvedRequest;
 use extended::ExtendedResource;
 use k8s_openapi::api::resource::v1::{AllocatedDeviceStatus, AllocationResult, ResourceClaim};
 use objects::devices::{MAX_CONSUMERS, check_owner, consumers, is_allocated, is_group, may_use, reference, user};
+use objects::selector::node_selector_matches;
 use pools::{DevicePools, PoolSource};
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -210,7 +210,7 @@ fn pending<'a>(
 
 /// Whether the devices can be used on the node.
 fn reaches(allocation: &AllocationResult, node: &NodeInfo) -> bool {
-    allocation.node_selector.as_ref().is_none_or(|selector| selector_matches(selector, node))
+    allocation.node_selector.as_ref().is_none_or(|selector| node_selector_matches(selector, &node.node))
 }
 
 /// Whether a claim's devices can be used on the node.

@@ -2,12 +2,13 @@
 //! locality.
 
 use super::{Reasons, Rejection};
-use crate::affinity::{node_matches, preferred_node_terms, term_matches, tolerates, untolerated};
+use crate::affinity::{preferred_node_terms, tolerates, untolerated};
 use crate::label_index::Property;
 use crate::pod_requests::{COMPUTE, Compute};
 use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::Taint;
 use objects::quantity::{Format, Quantity};
+use objects::selector::{node_term_matches, pod_selects_node};
 use std::collections::HashMap;
 
 const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
@@ -41,7 +42,7 @@ fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
 }
 
 fn affinity(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
-    match pod.spec().is_none_or(|spec| node_matches(spec, node)) {
+    match pod.spec().is_none_or(|spec| pod_selects_node(spec, &node.node)) {
         true => Ok(()),
         false => Err(Rejection::unresolvable("node(s) didn't match Pod's node affinity/selector")),
     }
@@ -182,7 +183,7 @@ fn images(pod: &PodInfo) -> Vec<&str> {
 /// The weights of the preferred node affinity terms that match.
 pub(super) fn preferred_affinity(pod: &PodInfo, node: &NodeInfo) -> i64 {
     let terms = pod.spec().map(preferred_node_terms).unwrap_or_default();
-    let matching = terms.iter().filter(|term| term_matches(&term.preference, node));
+    let matching = terms.iter().filter(|term| node_term_matches(&term.preference, &node.node));
     matching.map(|term| i64::from(term.weight)).sum()
 }
 

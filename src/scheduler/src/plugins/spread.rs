@@ -2,11 +2,12 @@
 //! owner or, failing that, of their Services.
 
 use super::Rejection;
-use crate::affinity::{Namespaces, PodSelector, node_matches, node_requirements, untolerated};
+use crate::affinity::{Namespaces, PodSelector, node_requirements, untolerated};
 use crate::node_table::{NodeSet, ZONE};
 use crate::pod_index::{DomainCounts, PlacedPod, PodQuery};
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::{PodSpec, TopologySpreadConstraint};
+use objects::selector::pod_selects_node;
 use objects::selector::{Operator, Requirement, Selector};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ fn eligible_nodes(spec: &PodSpec, cluster: &Cluster, keys: &[&str], (affinity, t
     let inputs = (keys, affinity.then(|| node_requirements(spec)), taints.then_some(&spec.tolerations));
     cluster.node_subset(format!("spread {inputs:?}"), |node| {
         keys.iter().all(|key| node.label(key).is_some())
-            && (!affinity || node_matches(spec, node))
+            && (!affinity || pod_selects_node(spec, &node.node))
             && (!taints || untolerated(spec, node, &["NoSchedule", "NoExecute"]).next().is_none())
     })
 }

@@ -9,11 +9,11 @@ mod provision;
 mod restrictions;
 
 use super::Rejection;
-use crate::affinity::selector_matches;
 use crate::state::{ClaimName, Cluster, NodeInfo, PodInfo};
 use crate::volume_binding::VolumeBinding;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use objects::selector::node_selector_matches;
 use objects::volumes::{
     Fit, SELECTED_NODE, VolumeMatcher, annotation, awaits_consumer, class_of, is_ready, requested, volume_of,
 };
@@ -185,7 +185,7 @@ fn usable<'a>(pod: &PodInfo, name: &ClaimName, cluster: &'a Cluster) -> Result<&
 
 fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
-    affinity.is_none_or(|selector| selector_matches(selector, node))
+    affinity.is_none_or(|selector| node_selector_matches(selector, &node.node))
 }
 
 /// Labels of zones and regions, old name and new.

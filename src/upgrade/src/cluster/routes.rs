@@ -16,6 +16,7 @@ use super::{coordinator, inventory};
 use crate::machine::ARCHITECTURES;
 use bytes::Bytes;
 use client::{Api, Informers};
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use http::{Method, Request, StatusCode};
@@ -108,8 +109,8 @@ impl Routes {
     }
 
     /// Coordinates rollouts until `stop`. Only the holder of a Lease may call it. `server` is this server's name.
-    pub async fn coordinate(self: Arc<Self>, server: String, stop: CancellationToken) {
-        coordinator::run(self.informers.clone(), self.cache.clone(), server, stop).await;
+    pub fn coordinate(self: Arc<Self>, server: String, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(coordinator::run(self.informers.clone(), self.cache.clone(), server, stop))
     }
 
     /// Returns the body of the response.

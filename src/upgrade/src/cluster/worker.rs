@@ -19,6 +19,7 @@ use crate::machine::{self, DownloadFailed, Machine, Staged};
 use anyhow::Context;
 use bytes::Bytes;
 use client::backoff::{Backoff, scatter};
+use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -57,7 +58,11 @@ pub struct Worker {
 type StagedFor = Option<(String, Staged)>;
 
 impl Worker {
-    pub async fn run(self, stop: CancellationToken) {
+    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_until(stop))
+    }
+
+    async fn run_until(self, stop: CancellationToken) {
         let (sender, instructions) = watch::channel(None);
         let listening = Box::pin(self.listen(&sender));
         let following = Box::pin(self.follow(instructions.clone()));

@@ -3,9 +3,9 @@
 
 use hyper::{Method, StatusCode};
 use rk_s3_tests::{ACCESS_KEY, BUCKET, Bucket, Fault, How, SECRET_KEY};
+use rk_tests::Cluster;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others};
 use std::process::Command;
 
 const NEEDS: &[Need] =
@@ -27,7 +27,6 @@ fn backups_in_a_bucket_survive_failed_uploads() {
     if !need::met("backups_in_a_bucket_survive_failed_uploads", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&["--disable-agent"]);
     let (server, bucket) = (&cluster.server, Bucket::serve(cluster.server.host.listen()));
     let config = server.folder.join("config.yaml");

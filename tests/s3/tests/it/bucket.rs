@@ -4,10 +4,10 @@
 
 use nix::sys::signal::Signal;
 use rk_s3_tests::{ACCESS_KEY, BUCKET, Bucket, SECRET_KEY};
+use rk_tests::Cluster;
 use rk_tests::cluster::Server;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
@@ -54,7 +54,6 @@ fn snapshot_is_uploaded_and_restored_on_a_machine_without_a_copy() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent", "--snapshot-interval=0"]);
     let bucket = Bucket::serve(cluster.server.host.listen());
     let server = &cluster.server;
@@ -109,7 +108,6 @@ fn scheduled_snapshots_are_uploaded_and_failures_reported() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--snapshot-interval=1s", "--snapshot-retention=1"]);
     let bucket = Bucket::serve(cluster.server.host.listen());
     let wrong = configure(&cluster.server, &bucket, "another-secret-key");

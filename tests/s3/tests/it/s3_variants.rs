@@ -6,9 +6,9 @@ use base64::Engine;
 use hyper::{Method, StatusCode};
 use nix::sys::signal::Signal;
 use rk_s3_tests::{ACCESS_KEY, BUCKET, Bucket, Fault, How, SECRET_KEY};
+use rk_tests::Cluster;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -109,7 +109,6 @@ fn large_snapshot_uses_multipart_upload_over_tls() {
     if !need::met(test, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let site = Site::with_secrets(14);
     let bucket = site.bucket();
 
@@ -171,7 +170,6 @@ fn supports_virtual_hosted_buckets() {
     if !need::met(test, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let site = Site::with_secrets(0);
     let bucket = site.bucket();
     let endpoint = format!("localhost:{}", bucket.address.port());
@@ -198,7 +196,6 @@ fn reports_s3_errors_and_sends_nothing_to_untrusted_server() {
     if !need::met(test, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let site = Site::with_secrets(0);
     let bucket = site.bucket();
     let cases: [Case; 4] = [

@@ -3,7 +3,6 @@
 //! Pools that several nodes can access are read once per pod. A node-local pool is read when its node is filtered.
 
 use super::capacity::Consumed;
-use crate::affinity::selector_matches;
 use crate::devices::{ClaimAllocation, DeviceCache, consumed_devices, is_left_by};
 use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::NodeSelector;
@@ -12,6 +11,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use objects::devices::{consumers, is_tainted_by, qualified};
 use objects::quantity::Quantity;
+use objects::selector::node_selector_matches;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 
@@ -273,7 +273,7 @@ fn is_at(node: &NodeInfo, name: Option<&String>, all: Option<bool>, selector: Op
     match (name, selector) {
         (Some(name), _) if !name.is_empty() => name == node.name(),
         _ if all == Some(true) => true,
-        (_, Some(selector)) => selector_matches(selector, node),
+        (_, Some(selector)) => node_selector_matches(selector, &node.node),
         _ => false,
     }
 }

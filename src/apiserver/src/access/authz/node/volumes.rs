@@ -2,8 +2,8 @@
 //! It may watch these objects and make the changes that `admission::node_restriction` allows. A node may also get a
 //! static `local` volume whose node affinity selects it, so that it can check a backup's request while no pod runs.
 
-use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
-use objects::{local_volumes::NODE, selector::node_requirement_holds, snapshots, status::Status};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use objects::{local_volumes::NODE, selector::node_selector_matches, snapshots, status::Status};
 
 use super::Attributes;
 use crate::persistence::cache::WatchCache;
@@ -39,16 +39,7 @@ pub(super) fn is_on_node(watch_cache: &WatchCache, node: &str, volume: &str) -> 
     let spec = volume.typed::<PersistentVolume>()?.spec.filter(|spec| spec.local.is_some() && spec.claim_ref.is_some());
     let Some(required) = spec.and_then(|spec| spec.node_affinity?.required) else { return Ok(false) };
     let node: Node = node.typed()?;
-    Ok(required.node_selector_terms.iter().any(|term| term_matches(term, &node)))
-}
-
-/// A term without requirements matches nothing.
-fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
-    let label = |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
-    let field = |key: &str| node.metadata.name.as_deref().filter(|_| key == "metadata.name");
-    let labels = term.match_expressions.iter().flatten().map(|one| node_requirement_holds(one, label(&one.key)));
-    let fields = term.match_fields.iter().flatten().map(|one| node_requirement_holds(one, field(&one.key)));
-    labels.chain(fields).reduce(|all, holds| all && holds).unwrap_or(false)
+    Ok(node_selector_matches(&required, &node))
 }
 
 /// Whether nodes list this resource with a selector on the [`NODE`] label.

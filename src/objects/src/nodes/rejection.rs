@@ -1,29 +1,32 @@
-//! Explains why a node rejects a pod regardless of its free resources. Used by `rk gpu ls`.
+//! Explains why a node rejects a pod regardless of its free resources.
 
-use crate::affinity::{node_matches, tolerates, untolerated};
-use crate::state::NodeInfo;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
-use std::sync::Arc;
+
+use super::tolerates;
+use crate::selector::pod_selects_node;
 
 /// `None` if only insufficient resources could keep the pod off the node.
-pub fn reason(pod: &Pod, node: &Arc<Node>) -> Option<String> {
+pub fn rejection_reason(pod: &Pod, node: &Node) -> Option<String> {
     let spec = pod.spec.as_ref()?;
+    let is_tolerated = |taint: &Taint| spec.tolerations.iter().flatten().any(|toleration| tolerates(toleration, taint));
     let cordoned = Taint {
         key: "node.kubernetes.io/unschedulable".to_owned(),
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
-    let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
-    let info = NodeInfo::new(node.clone());
-    if is_cordoned && !tolerates(spec, &cordoned) {
-        return Some(format!("cordoned: run `kubectl uncordon {}` to allow scheduling", info.name()));
+    if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) && !is_tolerated(&cordoned) {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        return Some(format!("cordoned: run `kubectl uncordon {name}` to allow scheduling"));
     }
-    if let Some(taint) = untolerated(spec, &info, &["NoSchedule", "NoExecute"]).next() {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    if let Some(taint) =
+        taints.find(|taint| matches!(&*taint.effect, "NoSchedule" | "NoExecute") && !is_tolerated(taint))
+    {
         let value = taint.value.as_deref().filter(|value| !value.is_empty());
         let value = value.map(|value| format!("={value}")).unwrap_or_default();
         return Some(format!("the pod does not tolerate the taint {}{value}:{}", taint.key, taint.effect));
     }
-    (!node_matches(spec, &info)).then(|| "the pod's node selector or affinity does not match it".to_owned())
+    (!pod_selects_node(spec, node)).then(|| "the pod's node selector or affinity does not match it".to_owned())
 }
 
 #[cfg(test)]
@@ -36,7 +39,7 @@ mod tests {
         let node: Node =
             serde_json::from_value(json!({"metadata": {"name": "n", "labels": {"gpu": "a100"}}, "spec": node}))
                 .unwrap();
-        reason(&pod, &Arc::new(node))
+        rejection_reason(&pod, &node)
     }
 
     #[test]
