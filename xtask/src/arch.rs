@@ -38,6 +38,11 @@ impl Arch {
         }
     }
 
+    /// Whether this is the host's architecture.
+    pub(crate) fn is_native(self) -> bool {
+        self.machine().trim_end_matches("le") == std::env::consts::ARCH
+    }
+
     /// Rust's target triple.
     pub(crate) fn triple(self) -> &'static str {
         match self {

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use clap::ValueEnum as _;
 
-use self::commit::Commit;
+pub(crate) use self::commit::Commit;
 use self::components::Components;
 use self::installer::Installer;
 use self::manuals::Manuals;
@@ -70,7 +70,7 @@ impl Args {
     fn architectures(&self) -> anyhow::Result<Vec<Arch>> {
         let mut selected: Vec<_> =
             Arch::ALL.into_iter().filter(|arch| self.arch.is_empty() || self.arch.contains(arch)).collect();
-        selected.sort_by_key(|arch| !programs::is_native(*arch));
+        selected.sort_by_key(|arch| !arch.is_native());
         for (index, (arch, _)) in self.executable.iter().enumerate() {
             ensure!(selected.contains(arch), "--executable names {arch}, but --arch does not");
             ensure!(self.executable[..index].iter().all(|(other, _)| other != arch), "--executable names {arch} twice");

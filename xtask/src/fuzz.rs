@@ -27,18 +27,31 @@ pub(crate) struct Args {
     executable: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    let text = fs::read_to_string(cargo::workspace().join("fuzz/seeds.txt")).context("read fuzz/seeds.txt")?;
-    let seeds = seeds::parse(&text).map_err(|line| anyhow!("invalid line in fuzz/seeds.txt: {line}"))?;
-    let mut targets: Vec<&str> = seeds.iter().map(|seed| seed.target).collect();
+fn read_seeds() -> anyhow::Result<String> {
+    fs::read_to_string(cargo::workspace().join("fuzz/seeds.txt")).context("cannot read fuzz/seeds.txt")
+}
+
+fn parse_seeds(text: &str) -> anyhow::Result<Vec<Seed<'_>>> {
+    seeds::parse(text).map_err(|line| anyhow!("invalid line in fuzz/seeds.txt: {line}"))
+}
+
+/// The names of all targets.
+pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
+    let mut targets: Vec<_> = parse_seeds(&read_seeds()?)?.iter().map(|seed| seed.target.to_owned()).collect();
     targets.dedup();
-    if let Some(unknown) = args.targets.iter().find(|name| !targets.contains(&name.as_str())) {
+    Ok(targets)
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    let (text, mut targets) = (read_seeds()?, targets()?);
+    let seeds = parse_seeds(&text)?;
+    if let Some(unknown) = args.targets.iter().find(|name| !targets.contains(name)) {
         bail!("unknown target {unknown}: use {}", targets.join(", "));
     }
-    targets.retain(|target| args.targets.is_empty() || args.targets.iter().any(|name| name.as_str() == *target));
+    targets.retain(|target| args.targets.is_empty() || args.targets.contains(target));
     let executable = args.executable.clone().map_or_else(build, Ok)?;
     let mut failed = Vec::new();
-    for target in targets {
+    for target in targets.iter().map(String::as_str) {
         let directory = cargo::target_directory().join("fuzz").join(target);
         write_corpus(&directory.join("corpus"), seeds.iter().filter(|seed| seed.target == target))?;
         if !fuzz(&executable, target, &directory, args.seconds).with_context(|| format!("run the target {target}"))? {

@@ -15,6 +15,6 @@ pub(crate) const FAILOVER: &[&str] =
 /// Runs the tests through `tests/run`, which installs the other programs and fails if a test is skipped.
 pub(crate) fn run(filters: &[&str]) -> anyhow::Result<()> {
     let mut command = cargo::without_package_variables(cargo::workspace().join("tests/run").as_os_str());
-    command.env("RK_LONG_FORM", "1").args(["--", "--include-ignored"]).args(filters);
+    command.env("RK_LONG_FORM", "1").arg("--run-ignored=all").args(filters);
     Err(command.exec()).context("run tests/run")
 }

@@ -3,6 +3,7 @@
 
 mod arch;
 mod cargo;
+mod check_release;
 mod dist;
 mod fuzz;
 mod gen_tables;
@@ -30,6 +31,8 @@ enum Task {
     Sign(dist::sign::Args),
     /// Install a release in Debian virtual machines and test it there.
     Vm(vm::Args),
+    /// Run all checks that CI does not, and print the latest result of each. A new run continues an interrupted one.
+    CheckRelease(check_release::Args),
     /// Compare rk with the programs that it replaces, with more inputs than CI uses.
     Compat,
     /// Run the high availability tests with more failures and rounds than CI uses.
@@ -67,6 +70,7 @@ fn main() -> anyhow::Result<()> {
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
+        Task::CheckRelease(args) => check_release::run(&args),
         Task::Compat => long_form::run(long_form::COMPAT),
         Task::Failover => long_form::run(long_form::FAILOVER),
         Task::Fuzz(args) => fuzz::run(&args),

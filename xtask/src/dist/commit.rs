@@ -7,16 +7,16 @@ use anyhow::{Context as _, bail};
 
 use super::programs;
 
-pub(super) struct Commit {
+pub(crate) struct Commit {
     /// The full hash, followed by `-dirty` if there are uncommitted changes.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// Seconds since the Unix epoch: the value of `SOURCE_DATE_EPOCH`.
     pub(super) time: u64,
     pub(super) rfc3339: String,
 }
 
 impl Commit {
-    pub(super) fn read(workspace: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(workspace: &Path) -> anyhow::Result<Self> {
         let git = |arguments: &[&str]| {
             programs::text(Command::new("git").current_dir(workspace).env("TZ", "UTC").args(arguments))
                 .context("cannot read the commit; a release must be built from a Git checkout")

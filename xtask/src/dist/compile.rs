@@ -57,7 +57,7 @@ pub(super) fn run(
         .env("RK_COMMIT", &commit.id)
         .env_remove("RK_RELEASE_KEY");
     // Naming a linker would turn off rustc's own choice for the host, which is LLD on x86-64.
-    if !programs::is_native(arch) {
+    if !arch.is_native() {
         command.args(["--config", &format!("target.{triple}.linker=\"{}\"", programs::c_compiler(arch))]);
     }
     programs::run(&mut command).with_context(|| format!("cannot compile rk for {arch}"))?;

@@ -23,7 +23,7 @@ impl Manuals {
         tree.executable("rk", executable);
         tree.write_to(scratch, 0)?;
         let rk = |arguments: &[&str]| {
-            let mut command = if programs::is_native(arch) {
+            let mut command = if arch.is_native() {
                 programs::isolated(scratch.join("rk"), scratch)
             } else {
                 let mut command = programs::isolated(programs::emulator(arch).context("cannot find QEMU")?, scratch);

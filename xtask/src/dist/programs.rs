@@ -9,13 +9,9 @@ use anyhow::{Context as _, ensure};
 
 use crate::arch::Arch;
 
-pub(super) fn is_native(arch: Arch) -> bool {
-    arch.triple().split('-').next().is_some_and(|name| name.trim_end_matches("le") == env::consts::ARCH)
-}
-
 /// The C compiler for an architecture, which is also the linker.
 pub(super) fn c_compiler(arch: Arch) -> String {
-    if is_native(arch) { "cc".into() } else { format!("{}-gcc", gnu_triple(arch)) }
+    if arch.is_native() { "cc".into() } else { format!("{}-gcc", gnu_triple(arch)) }
 }
 
 fn gnu_triple(arch: Arch) -> String {
@@ -47,7 +43,7 @@ pub(super) fn check(architectures: &[Arch]) -> anyhow::Result<()> {
     }
     missing.extend((!Path::new(super::image::MOZILLA_CERTIFICATES).is_dir()).then(|| "ca-certificates".to_owned()));
     for &arch in architectures {
-        let (compiler, library) = if is_native(arch) {
+        let (compiler, library) = if arch.is_native() {
             ("gcc".to_owned(), "libc6-dev".to_owned())
         } else {
             (format!("gcc-{}", gnu_triple(arch).replace('_', "-")), format!("libc6-dev-{}-cross", arch.debian()))
@@ -55,7 +51,7 @@ pub(super) fn check(architectures: &[Arch]) -> anyhow::Result<()> {
         missing.extend(find(&c_compiler(arch)).is_none().then_some(compiler));
         missing.extend(static_library(arch, "libc.a").is_err().then_some(library));
     }
-    if architectures.first().is_some_and(|&arch| !is_native(arch) && emulator(arch).is_none()) {
+    if architectures.first().is_some_and(|&arch| !arch.is_native() && emulator(arch).is_none()) {
         missing.push("qemu-user-static".to_owned());
     }
     ensure!(missing.is_empty(), "build tools are missing; install them with: apt-get install {}", missing.join(" "));
