@@ -2,6 +2,9 @@
 
 use crate::host::Host;
 use crate::process::{check, output};
+use crate::wait::until_after_changes;
+use crate::watch::Watch;
+use std::cell::Cell;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -27,6 +30,8 @@ impl Kubectl<'_> {
         let mut command = self.host.map_or_else(|| Command::new("kubectl"), |host| host.command("kubectl"));
         command.arg("--kubeconfig").arg(self.kubeconfig).args(arguments);
         command.env("HOME", self.kubeconfig.parent().unwrap_or(Path::new("/")));
+        // A short run needs no garbage collection, which takes a fifth of kubectl's CPU time.
+        command.env("GOGC", "off").env("GOMEMLIMIT", "256MiB");
         command
     }
 
@@ -65,11 +70,24 @@ impl Kubectl<'_> {
         String::from_utf8_lossy(&stderr).into_owned()
     }
 
-    /// Waits until its standard output satisfies `accept`, and returns it.
+    /// Waits until its standard output satisfies `accept`, and returns it. A `get` is repeated only after its objects have
+    /// changed.
     pub fn until(&self, limit: Duration, arguments: &[&str], accept: impl Fn(&str) -> bool) -> String {
-        crate::until(&format!("kubectl {}", arguments.join(" ")), limit, || {
-            let text = self.run(arguments).map_err(|error| format!("{error:#}"))?;
-            if accept(&text) { Ok(text) } else { Err(text) }
-        })
+        let (is_served, mut watch, mut checks) = (Cell::new(false), None, 0);
+        let condition = || {
+            let result = self.run(arguments).map_err(|error| format!("{error:#}"));
+            // No event announces the end of other errors, such as those of a server that is starting.
+            is_served.set(result.as_ref().err().is_none_or(|error| error.contains("(NotFound)")));
+            result.and_then(|text| if accept(&text) { Ok(text) } else { Err(text) })
+        };
+        let wait_for_change = |left| {
+            checks += 1;
+            // A watch costs as much as a check, and most conditions hold at the second check.
+            let watched = Watch::arguments(arguments).filter(|_| is_served.get() && checks > 1);
+            if !watched.is_some_and(|all| watch.get_or_insert_with(|| Watch::start(self.command(&all))).wait(left)) {
+                watch = None;
+            }
+        };
+        until_after_changes(&format!("kubectl {}", arguments.join(" ")), limit, condition, wait_for_change)
     }
 }

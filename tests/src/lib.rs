@@ -5,28 +5,27 @@
 
 pub mod cluster;
 pub mod data_plane;
-pub mod exclusion;
 pub mod guest;
 pub mod host;
 pub mod http_server;
 pub mod image;
 pub mod kubectl;
 pub mod members;
+pub mod namespace;
 pub mod need;
 pub mod process;
 pub mod releases;
-pub mod shared_cluster;
 pub mod traffic;
 pub mod upstream;
 pub mod wait;
+mod watch;
 pub mod workload;
 pub mod writer;
 
 pub use cluster::{Cluster, Server};
-pub use exclusion::{beside_others, one_at_a_time};
 pub use guest::Guest;
 pub use host::{Host, Network};
-pub use shared_cluster::Corner;
+pub use namespace::TestNamespace;
 pub use wait::until;
 
 use std::path::PathBuf;
@@ -34,8 +33,7 @@ use std::sync::OnceLock;
 
 static EXECUTABLE: OnceLock<PathBuf> = OnceLock::new();
 
-/// Whether to run the long form of a test, with more inputs and rounds. `cargo xtask compat` and
-/// `cargo xtask failover` select it.
+/// Whether to run the long form of a test, with more inputs and rounds. `RK_LONG_FORM=1` selects it.
 pub fn is_long_form() -> bool {
     std::env::var_os("RK_LONG_FORM").is_some()
 }

@@ -5,7 +5,7 @@ use rk_tests::cluster::{Machine, Server};
 use rk_tests::image::fetch;
 use rk_tests::members::{all_well, leader, members};
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, is_long_form, need, until};
+use rk_tests::{Cluster, is_long_form, need, until};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,7 +129,6 @@ fn servers_rejoin_after_address_changes() {
     if !need::met("servers_rejoin_after_address_changes", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three_and_an_agent();
     let since = ready_since(&cluster.server, "edge");
 
@@ -188,7 +187,6 @@ fn server_with_lost_store_rejoins_under_its_name_and_keeps_pods() {
     if !need::met("server_with_lost_store_rejoins_under_its_name_and_keeps_pods", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three_and_an_agent();
     let (token, through) = (
         std::fs::read_to_string(cluster.server.data_dir().join("server/token")).expect("read the token"),

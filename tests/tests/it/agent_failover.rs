@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::Machine;
 use rk_tests::members::knows;
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, is_long_form, need};
+use rk_tests::{Cluster, is_long_form, need};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,7 +87,6 @@ fn agent_survives_loss_of_the_server_it_joined() {
     if !need::met("agent_survives_loss_of_the_server_it_joined", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three_servers();
     runs(&cluster.server, "on-edge", "edge");
     runs(&cluster.server, "on-server", "server");
@@ -131,7 +130,6 @@ fn agent_fails_over_from_frozen_or_partitioned_server() {
     if !need::met("agent_fails_over_from_frozen_or_partitioned_server", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three_servers();
     let since = ready_since(&cluster.servers[0], "edge");
     // Each server fails, which covers the agent's current server and the leader. In the long form, it fails both ways.
@@ -175,7 +173,6 @@ fn agent_joins_through_any_reachable_configured_server() {
     if !need::met("agent_joins_through_any_reachable_configured_server", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&[]);
     // An unused address, and a closed port.
     let (absent, closed) = ("https://10.99.0.250:6443", format!("https://{}:6444", cluster.server.host.address));

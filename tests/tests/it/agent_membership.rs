@@ -1,7 +1,7 @@
 //! An agent's certificate renewal, and how it finds a server whose address has changed.
 
 use nix::sys::signal::Signal;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -12,7 +12,6 @@ fn agent_renews_certificates_before_and_after_expiry() {
     if !need::met("agent_renews_certificates_before_and_after_expiry", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--agent-certificate-life=20s"]);
     cluster.server.start();
     cluster.api_answers();
@@ -47,7 +46,6 @@ fn agent_finds_server_at_its_new_address() {
     if !need::met("agent_finds_server_at_its_new_address", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     cluster.server.start();
     cluster.api_answers();

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::image::{fetch, fetch_path};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +35,6 @@ fn agent_joins_and_its_pods_are_reachable() {
     if !need::met("agent_joins_and_its_pods_are_reachable", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     cluster.server.start();
     cluster.api_answers();
@@ -72,7 +71,6 @@ fn service_dns_and_node_ports_work_from_both_nodes() {
     if !need::met("service_dns_and_node_ports_work_from_both_nodes", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = two_nodes();
     cluster.kubectl(|kubectl| {
         for node in ["server", "edge"] {
@@ -117,7 +115,6 @@ fn streams_reach_pods_through_the_tunnel() {
     if !need::met("streams_reach_pods_through_the_tunnel", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = two_nodes();
     let folder = cluster.server.folder.clone();
     cluster.kubectl(|kubectl| {
@@ -160,7 +157,6 @@ fn logs_are_complete_through_the_tunnel() {
     if !need::met("logs_are_complete_through_the_tunnel", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = two_nodes();
     let follow = cluster.server.folder.join("follow.log");
     let lines: String = (0..2000).map(|number| format!("{number:09}{:3990}\n", "")).collect();
@@ -229,7 +225,6 @@ fn services_span_the_nodes_before_and_after_a_restart_of_the_server() {
     if !need::met("services_span_the_nodes_before_and_after_a_restart_of_the_server", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = two_nodes();
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], SPANNING);
@@ -256,7 +251,6 @@ fn node_name_is_reserved_until_the_node_is_deleted() {
     if !need::met("node_name_is_reserved_until_the_node_is_deleted", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = two_nodes();
     for name in ["edge", "server"] {
         let flag = format!("--node-name={name}");
@@ -281,7 +275,6 @@ fn agent_started_first_waits_for_its_server() {
     if !need::met("agent_started_first_waits_for_its_server", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     cluster.server.start();
     cluster.api_answers();

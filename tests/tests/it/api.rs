@@ -2,7 +2,7 @@
 
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
-use rk_tests::{Cluster, Corner, beside_others};
+use rk_tests::{Cluster, TestNamespace};
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -29,8 +29,7 @@ fn objects_are_created_read_changed_and_deleted() {
     if !need::met("objects_are_created_read_changed_and_deleted", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("objects").kubectl(|kubectl| {
+    TestNamespace::bare("objects").kubectl(|kubectl| {
         kubectl.ok(&["create", "configmap", "one", "--from-literal=a=1"]);
         kubectl.ok(&["label", "configmap", "one", "tier=front"]);
         kubectl.ok(&["annotate", "configmap", "one", "note=x"]);
@@ -61,7 +60,6 @@ fn apply_works_on_the_client_and_on_the_server() {
     if !need::met("apply_works_on_the_client_and_on_the_server", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let cluster = server();
     cluster.kubectl(|kubectl| {
         assert!(kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT).contains("created"));
@@ -192,8 +190,7 @@ fn discovery_and_explain_work() {
     if !need::met("discovery_and_explain_work", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("discovery").kubectl(|kubectl| {
+    TestNamespace::bare("discovery").kubectl(|kubectl| {
         let resources = kubectl.ok(&["api-resources"]);
         for line in ["pods ", "deployments ", "networkpolicies ", "customresourcedefinitions ", "leases "] {
             assert!(resources.contains(line), "{line}: {resources}");
@@ -219,8 +216,7 @@ fn invalid_manifests_name_the_field_as_upstream_does() {
     if !need::met("invalid_manifests_name_the_field_as_upstream_does", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("invalid").kubectl(|kubectl| {
+    TestNamespace::bare("invalid").kubectl(|kubectl| {
         let negative = DEPLOYMENT.replace("replicas: 2", "replicas: -2");
         let refused = kubectl.fails(&["create", "-f", "-"], Some(&negative));
         let wanted =
@@ -240,8 +236,7 @@ fn deleting_a_namespace_deletes_its_objects() {
     if !need::met("deleting_a_namespace_deletes_its_objects", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("namespaces").kubectl(|kubectl| {
+    TestNamespace::bare("namespaces").kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "lab"]);
         kubectl.until(TIMEOUT, &["get", "serviceaccount,configmap", "-n", "lab", "-o", "name"], |text| {
             text.contains("serviceaccount/default") && text.contains("configmap/kube-root-ca.crt")
@@ -258,8 +253,7 @@ fn deployments_scale_roll_and_roll_back() {
     if !need::met("deployments_scale_roll_and_roll_back", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("deployments").kubectl(|kubectl| {
+    TestNamespace::bare("deployments").kubectl(|kubectl| {
         kubectl.ok_with(&["create", "-f", "-"], DEPLOYMENT);
         let pods = &["get", "pods", "-l", "app=web", "--no-headers", "--ignore-not-found"];
         kubectl.until(TIMEOUT, pods, |text| text.lines().count() == 2);
@@ -285,7 +279,6 @@ fn custom_resources_are_served_like_built_in_ones() {
     if !need::met("custom_resources_are_served_like_built_in_ones", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let definition = r"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -308,7 +301,7 @@ spec:
     additionalPrinterColumns: [{name: Size, type: integer, jsonPath: .spec.size}]
 ";
     let widget = "apiVersion: example.com/v1\nkind: Widget\nmetadata: {name: one}\nspec: {}\n";
-    Corner::bare("custom").kubectl(|kubectl| {
+    TestNamespace::bare("custom").kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], definition);
         kubectl.ok(&["wait", "--for=condition=Established", "crd/widgets.example.com", "--timeout=20s"]);
         kubectl.ok_with(&["apply", "-f", "-"], widget);
@@ -328,7 +321,6 @@ fn restarted_server_keeps_its_cluster_state() {
     if !need::met("restarted_server_keeps_its_cluster_state", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = server();
     for signal in [nix::sys::signal::Signal::SIGKILL, nix::sys::signal::Signal::SIGTERM] {
         cluster.kubectl(|kubectl| kubectl.ok(&["create", "configmap", &format!("kept-{signal}").to_lowercase()]));
@@ -356,8 +348,7 @@ fn resource_quotas_are_enforced_and_reported() {
     if !need::met("resource_quotas_are_enforced_and_reported", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("quotas").kubectl(|kubectl| {
+    TestNamespace::bare("quotas").kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "team"]);
         // The kube-root-ca.crt ConfigMap is created automatically and counts towards the quota.
         kubectl.until(TIMEOUT, &["get", "cm", "-n", "team", "-o", "name"], |names| names.contains("kube-root-ca.crt"));
@@ -384,8 +375,7 @@ fn certificates_are_requested_approved_and_used() {
     if !need::met("certificates_are_requested_approved_and_used", &needs) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("certificates").kubectl(|kubectl| {
+    TestNamespace::bare("certificates").kubectl(|kubectl| {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
         let (key, request) = (path("jane.key"), path("jane.csr"));

@@ -6,7 +6,7 @@ use rk_tests::cluster::START;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::members::{all_well, leader, members};
 use rk_tests::process::check;
-use rk_tests::{Cluster, Host, Server, need, one_at_a_time, until};
+use rk_tests::{Cluster, Host, Server, need, until};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -51,11 +51,10 @@ fn wait_until_ready(server: &Server) {
 }
 
 #[test]
-fn virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds() {
-    if !need::met("virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds", need::CLUSTER) {
+fn alone_virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds() {
+    if !need::met("alone_virtual_ip_serves_kubectl_and_joins_and_moves_within_three_seconds", need::CLUSTER) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     for (bad, reason) in [("10.98.0.100", "not in the subnet"), ("10.99.0.255", "broadcast address")] {
         cluster.server.set_flag(&format!("--api-vip={bad}"));

@@ -1,7 +1,7 @@
 //! The audit log of the real executable.
 
 use rk_tests::need::{self, Need};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -14,7 +14,6 @@ fn audit_log_records_deletions_and_invalid_policy_fails_startup() {
     if !need::met("audit_log_records_deletions_and_invalid_policy_fails_startup", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["create", "deployment", "web", "--image=rk.local/none"]);

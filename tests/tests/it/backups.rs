@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::Server;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -190,7 +190,6 @@ fn backups_are_readable_by_restic_and_survive_failures() {
     if !need::met("backups_are_readable_by_restic_and_survive_failures", &[need::CLUSTER, NEEDS].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     cluster.agent_with("edge", &[], Server::lay_down_busybox);
     let (volume, directory) = start_pod(&cluster, "server");
@@ -245,7 +244,6 @@ fn scheduled_backups_apply_retention_and_report_failures() {
     if !need::met("scheduled_backups_apply_retention_and_report_failures", &[need::CLUSTER, NEEDS].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--disable-agent", "--backup-schedule=2s", "--backup-retention=1"]);
     assert!(cluster.server.refused().contains("--backup-schedule needs --backup-repository"));
     let Repository { path, password_file, .. } = Repository::new(&cluster.server);

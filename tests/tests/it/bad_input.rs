@@ -2,7 +2,7 @@
 
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
-use rk_tests::{Cluster, Corner, beside_others};
+use rk_tests::{Cluster, TestNamespace};
 use std::net::TcpListener;
 use std::process::Command;
 
@@ -67,7 +67,6 @@ fn wrong_token_and_wrong_cluster_give_different_errors() {
     if !need::met("wrong_token_and_wrong_cluster_give_different_errors", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&["--disable-agent"]);
     let token = std::fs::read_to_string(cluster.server.data_dir().join("server/node-token")).expect("read the token");
     let (cluster_part, _) = token.trim().rsplit_once(':').expect("a token has a secret");
@@ -161,7 +160,6 @@ fn missing_kernel_feature_is_reported_with_the_fix() {
     if !need::met(name, &[Need::Root, Need::Program("unshare"), Need::Program("ip")]) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::prepare(&[]);
     let folder = cluster.server.folder.display().to_string();
     // Simulate a kernel without cgroups with an empty directory at the mount point.
@@ -188,7 +186,6 @@ fn agent_logs_once_while_waiting_for_server_then_joins() {
     if !need::met("agent_logs_once_while_waiting_for_server_then_joins", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     cluster.server.stop(nix::sys::signal::Signal::SIGTERM);
     let complaint = "cannot reach any server to join; retrying";
@@ -209,8 +206,7 @@ fn invalid_manifest_error_lists_its_fields() {
     if !need::met("invalid_manifest_error_lists_its_fields", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::bare("bad-input");
+    let test_namespace = TestNamespace::bare("bad-input");
     for (manifest, wanted) in [
         (
             "{apiVersion: v1, kind: Pod, metadata: {name: Upper}, spec: {containers: [{name: c, image: i}]}}",
@@ -234,7 +230,7 @@ fn invalid_manifest_error_lists_its_fields() {
         ),
         ("{apiVersion: v1, kind: Pood, metadata: {name: p}}", "no matches for kind \"Pood\" in version \"v1\""),
     ] {
-        let error = corner.kubectl(|kubectl| kubectl.fails(&["create", "-f", "-"], Some(&yaml(manifest))));
+        let error = test_namespace.kubectl(|kubectl| kubectl.fails(&["create", "-f", "-"], Some(&yaml(manifest))));
         assert!(error.contains(wanted), "{manifest}: {error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Exercises every controller, to check that its restricted RBAC role is sufficient.
 
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -71,7 +71,6 @@ fn controllers_work_with_their_own_rbac_roles() {
     if !need::met("controllers_work_with_their_own_rbac_roles", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::ready();
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "work"]);

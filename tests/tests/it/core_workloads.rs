@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::image::fetch;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::process::check;
-use rk_tests::{Cluster, Corner, beside_others, need, until};
+use rk_tests::{Cluster, TestNamespace, need, until};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ fn demo_serves_and_shuts_down_cleanly() {
     if !need::met("demo_serves_and_shuts_down_cleanly", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--demo"]);
     cluster.server.start();
     let log = until("the demo runs", TIMEOUT, || {
@@ -122,9 +121,8 @@ fn pod_gets_everything_its_manifest_specifies() {
     if !need::met("pod_gets_everything_its_manifest_specifies", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("full");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("full");
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], CONFIGURATION);
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/full", WAIT]);
         let facts = [
@@ -227,9 +225,8 @@ fn all_workload_and_service_kinds_work() {
     if !need::met("all_workload_and_service_kinds_work", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("every-set");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("every-set");
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], SETS);
         kubectl.ok(&["rollout", "status", "statefulset/peer", WAIT]);
         kubectl.ok(&["rollout", "status", "daemonset/everywhere", WAIT]);
@@ -283,7 +280,6 @@ fn drain_tty_and_cascading_deletion_work() {
     if !need::met("drain_tty_and_cascading_deletion_work", &needs) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::ready();
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], WEB);

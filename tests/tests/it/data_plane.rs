@@ -7,7 +7,7 @@ use rk_tests::host::in_namespace;
 use rk_tests::process::check;
 use rk_tests::traffic::{Ask, Traffic, dns_address, dns_query};
 use rk_tests::workload::{Web, client, service};
-use rk_tests::{Cluster, Host, beside_others, members, need, until};
+use rk_tests::{Cluster, Host, members, need, until};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
@@ -205,7 +205,6 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     if !need::met("no_request_fails_when_rk_restarts_or_is_upgraded", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[&format!("--load-balancer-pool={POOL_ADDRESS}/32")]).with_busybox();
     let (outside, host) = (cluster.client_host(), cluster.server.host.clone());
     cluster.server.start();
@@ -273,7 +272,6 @@ fn processes_end_when_a_server_is_removed_or_loses_its_node() {
     if !need::met("processes_end_when_a_server_is_removed_or_loses_its_node", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     let second = cluster.join_server("second", &[]).host.clone();
     members::all_well(&cluster.server, 2);

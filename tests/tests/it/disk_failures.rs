@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, kubectl::Kubectl};
+use rk_tests::{Cluster, kubectl::Kubectl};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,6 @@ fn full_disk_is_reported_and_loses_no_data() {
     if !need::met("full_disk_is_reported_and_loses_no_data", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let folder = tempfile::tempdir().expect("make a folder");
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     let place = cluster.server.data_dir();
@@ -96,7 +95,6 @@ fn server_with_a_full_disk_leaves_the_endpoints_until_space_is_freed() {
     if !need::met("server_with_a_full_disk_leaves_the_endpoints_until_space_is_freed", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let folder = tempfile::tempdir().expect("make a folder");
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     let place = cluster.server.data_dir();
@@ -135,7 +133,6 @@ fn disk_failure_stops_server_and_loses_no_acknowledged_write() {
     if !need::met("disk_failure_stops_server_and_loses_no_acknowledged_write", &needs) {
         return;
     }
-    let _turn = beside_others();
     let folder = tempfile::tempdir().expect("make a folder");
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     let place = cluster.server.data_dir();
@@ -171,7 +168,6 @@ fn corruption_is_reported_with_the_fix() {
     if !need::met("corruption_is_reported_with_the_fix", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     cluster.kubectl(|kubectl| kubectl.ok(&["create", "configmap", "before", "--from-literal=k=v"]));
     cluster.server.stop(Signal::SIGTERM);

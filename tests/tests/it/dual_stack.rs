@@ -5,7 +5,7 @@ use rk_tests::image::fetch;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::Need;
 use rk_tests::process::check;
-use rk_tests::{Cluster, Host, beside_others, need, until};
+use rk_tests::{Cluster, Host, need, until};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +98,6 @@ fn running_cluster_converts_to_dual_stack() {
     if !need::met("running_cluster_converts_to_dual_stack", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     let mut hosts = vec![cluster.server.host.add_ipv6()];
     cluster.server.start();
@@ -146,7 +145,6 @@ fn ipv6_only_cluster_works() {
     if !need::met("ipv6_only_cluster_works", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     cluster.server.host.leave_ipv4();
     cluster.server.start();

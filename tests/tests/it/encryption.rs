@@ -2,10 +2,10 @@
 //! after both the key and the CA were rotated.
 
 use nix::sys::signal::Signal;
+use rk_tests::Cluster;
 use rk_tests::cluster::Server;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
@@ -55,7 +55,6 @@ fn secrets_are_encrypted_and_survive_rotation_and_restore() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let flags = ["--disable-agent", "--snapshot-interval=0"];
     let mut cluster = Cluster::start(&flags);
     let password = format!("--from-literal=password={TEXT}");

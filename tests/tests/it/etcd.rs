@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -30,7 +30,6 @@ fn etcdctl_reads_watches_and_backs_up_only_with_its_certificate() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&["--disable-agent", "--etcd-listen=127.0.0.1:2379"]);
     let folder = cluster.server.data_dir().join("server/tls/etcd");
     let run = |args: &[&str]| {
@@ -140,7 +139,6 @@ fn etcdctl_manages_a_three_server_cluster() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let flags = ["--disable-agent", "--etcd-listen=0.0.0.0:2379"];
     let mut cluster = Cluster::start(&flags);
     for further in ["second", "third"] {

@@ -10,7 +10,7 @@ use rk_tests::need::Need;
 use rk_tests::process::check;
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, client, endpoints, service};
-use rk_tests::{Cluster, is_long_form, need, one_at_a_time, until};
+use rk_tests::{Cluster, is_long_form, need, until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
@@ -178,12 +178,11 @@ fn other_than(cluster: &mut Cluster, name: &str) -> String {
 }
 
 #[test]
-fn services_survive_server_failures() {
+fn alone_services_survive_server_failures() {
     let needs = [need::CLUSTER, &[Need::Program("nft")]].concat();
-    if !need::met("services_survive_server_failures", &needs) {
+    if !need::met("alone_services_survive_server_failures", &needs) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = three_nodes_and_an_agent();
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &workload());

@@ -11,7 +11,7 @@ use rk_tests::cluster::Machine;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use serde_json::json;
 use std::path::Path;
 use std::process::Command;
@@ -30,7 +30,6 @@ fn pods_use_a_gpu_with_a_fake_driver() {
         skip::because!("this host has a real NVIDIA driver; use tests/gpu/run");
         return;
     }
-    let _turn = beside_others();
     let driver = FakeDriver::new();
     let mut cluster = Cluster::prepare(&[]);
     self_test_reports_a_missing_gpu(&cluster.server);

@@ -7,7 +7,7 @@ use rk_tests::members::{all_well, leader, members};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
 use rk_tests::writer::Writer;
-use rk_tests::{Cluster, beside_others, is_long_form, one_at_a_time, until};
+use rk_tests::{Cluster, is_long_form, until};
 use std::time::{Duration, Instant};
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -44,11 +44,10 @@ fn stops_soon(server: &mut Server) {
 }
 
 #[test]
-fn scaling_servers_up_and_down_loses_no_write() {
-    if !need::met("scaling_servers_up_and_down_loses_no_write", SERVERS) {
+fn alone_scaling_servers_up_and_down_loses_no_write() {
+    if !need::met("alone_scaling_servers_up_and_down_loses_no_write", SERVERS) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = Cluster::start(BARE);
     let writer = Writer::start(&cluster.server, "w");
     let before = Instant::now();
@@ -104,7 +103,6 @@ fn dual_stack_on_one_server_propagates_to_the_others() {
     if !need::met("dual_stack_on_one_server_propagates_to_the_others", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     cluster.join_server("two", BARE);
     all_well(&cluster.server, 2);
@@ -141,11 +139,10 @@ enum Failure {
 }
 
 #[test]
-fn cluster_survives_loss_of_any_one_server() {
-    if !need::met("cluster_survives_loss_of_any_one_server", &[SERVERS, &[Need::Program("nft")]].concat()) {
+fn alone_cluster_survives_loss_of_any_one_server() {
+    if !need::met("alone_cluster_survives_loss_of_any_one_server", &[SERVERS, &[Need::Program("nft")]].concat()) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = three();
     // The flag is whether the leader fails. `cargo xtask chaos --model processes` covers all combinations.
     let mut failures = vec![(Failure::Killed, true), (Failure::Cut, true), (Failure::Undialable, true)];
@@ -212,7 +209,6 @@ fn full_outage_loses_nothing_and_lone_server_reports_no_quorum() {
     if !need::met("full_outage_loses_nothing_and_lone_server_reports_no_quorum", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three();
     let writer = Writer::start(&cluster.server, "w");
     writer.goes_on(5);
@@ -246,7 +242,6 @@ fn cluster_reset_recovers_from_lost_quorum_and_others_rejoin() {
     if !need::met("cluster_reset_recovers_from_lost_quorum_and_others_rejoin", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = three();
     let writer = Writer::start(&cluster.server, "w");
     writer.goes_on(5);
@@ -297,7 +292,6 @@ fn rejected_server_gets_a_reason_and_no_secrets() {
     if !need::met("rejected_server_gets_a_reason_and_no_secrets", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     let node_token = std::fs::read_to_string(cluster.server.data_dir().join("server/node-token")).expect("read it");
     let own_token = std::fs::read_to_string(cluster.server.data_dir().join("server/token")).expect("read it");

@@ -5,7 +5,7 @@ use rk_tests::http_server::Site;
 use rk_tests::image::Image;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -104,7 +104,6 @@ fn archives_are_imported_with_the_server_stopped_and_running() {
     if !need::met("archives_are_imported_with_the_server_stopped_and_running", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     import_and_remove_archives(&cluster);
     let site = Site::start(cluster.server.host.listen(), Image::busybox().pages("team/busybox", "1"));
@@ -141,7 +140,6 @@ fn pods_pull_by_policy_and_with_their_secrets() {
     if !need::met("pods_pull_by_policy_and_with_their_secrets", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     cluster.server.start();
     cluster.api_answers();
@@ -225,7 +223,6 @@ fn a_node_runs_pods_while_its_images_directory_is_imported() {
     if !need::met("a_node_runs_pods_while_its_images_directory_is_imported", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let (image, folder) = (Image::busybox(), cluster.server.folder.clone());
     ok(&cluster, &["import", &write(&folder, "present.tar", &image.docker_archive("example.test/present:1"))]);
@@ -270,7 +267,6 @@ fn a_restart_imports_only_archives_that_changed_or_lost_an_image() {
     if !need::met("a_restart_imports_only_archives_that_changed_or_lost_an_image", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let directory = cluster.server.data_dir().join("agent/images");
     fs::create_dir_all(&directory).expect("create the images directory");

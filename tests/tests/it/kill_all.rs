@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, Host, beside_others, need};
+use rk_tests::{Cluster, Host, need};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
@@ -65,7 +65,6 @@ fn kill_all_leaves_nothing_behind() {
     if !need::met("kill_all_leaves_nothing_behind", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     let folder = cluster.server.folder.clone();
     let before = traces(&cluster.server.host, &folder);

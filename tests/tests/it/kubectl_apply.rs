@@ -3,7 +3,7 @@
 use crate::compat::Random;
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
-use rk_tests::{Corner, beside_others, is_long_form};
+use rk_tests::{TestNamespace, is_long_form};
 use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -51,12 +51,12 @@ fn random_command(random: &mut Random, step: usize) -> &'static str {
 }
 
 /// Runs a command with `rk kubectl` or upstream kubectl in the namespace, and returns its standard output.
-fn run(corner: &Corner, namespace: &str, built_in: bool, line: &str, manifest: &Value) -> String {
-    let server = &corner.cluster.server;
+fn run(test_namespace: &TestNamespace, namespace: &str, built_in: bool, line: &str, manifest: &Value) -> String {
+    let server = &test_namespace.cluster.server;
     let mut command = if built_in {
         server.rk(&["kubectl", "--kubeconfig", &server.kubeconfig().display().to_string()])
     } else {
-        corner.kubectl(|kubectl| kubectl.command(&[]))
+        test_namespace.kubectl(|kubectl| kubectl.command(&[]))
     };
     command.args(line.split(' ')).args(["-n", namespace]);
     let input = line.ends_with("-f -").then(|| manifest.to_string());
@@ -70,12 +70,11 @@ fn generated_commands_match_upstream_kubectl() {
     if !need::met("generated_commands_match_upstream_kubectl", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let (upstream, mixed) = ("apply-upstream", "apply-mixed");
-    let corner = Corner::bare(upstream);
-    run(&corner, upstream, true, &format!("create namespace {mixed}"), &Value::Null);
+    let test_namespace = TestNamespace::bare(upstream);
+    run(&test_namespace, upstream, true, &format!("create namespace {mixed}"), &Value::Null);
     let state = |namespace: &str| {
-        let text = run(&corner, namespace, true, "get deployment web -o json", &Value::Null);
+        let text = run(&test_namespace, namespace, true, "get deployment web -o json", &Value::Null);
         let object: Value = serde_json::from_str(&text.replace(namespace, "")).expect("parse the Deployment");
         let meta = &object["metadata"];
         json!([meta["labels"], meta["annotations"][LAST_APPLIED], object["spec"]])
@@ -91,12 +90,12 @@ fn generated_commands_match_upstream_kubectl() {
             // Upstream kubectl runs some commands on the second object too, so that the tools take turns.
             let built_in = random.below(4) > 0;
             let context = format!("seed {seed}, step {step}: {line} with {manifest}");
-            let expected = run(&corner, upstream, false, line, &manifest);
-            assert_eq!(run(&corner, mixed, built_in, line, &manifest), expected, "{context}");
+            let expected = run(&test_namespace, upstream, false, line, &manifest);
+            assert_eq!(run(&test_namespace, mixed, built_in, line, &manifest), expected, "{context}");
             assert_eq!(state(mixed), state(upstream), "{context}");
         }
         for namespace in [upstream, mixed] {
-            run(&corner, namespace, true, "delete deployment web", &Value::Null);
+            run(&test_namespace, namespace, true, "delete deployment web", &Value::Null);
         }
     }
 
@@ -106,10 +105,13 @@ fn generated_commands_match_upstream_kubectl() {
     saved["metadata"]["uid"] = "0b5e6f0a-1111-4222-8333-444455556666".into();
     saved["metadata"]["resourceVersion"] = "812".into();
     saved["remark"] = "unknown".into();
-    assert_eq!(run(&corner, mixed, true, "apply --validate=false -f -", &saved), "configmap/a created\n");
-    run(&corner, upstream, true, "apply --server-side -f -", &map(json!({"a": "1", "b": "2"})));
-    run(&corner, upstream, true, "apply --force-conflicts -f -", &map(json!({"a": "1"})));
-    assert_eq!(run(&corner, upstream, true, "get configmap a -o jsonpath={.data}", &Value::Null), r#"{"a":"1"}"#);
+    assert_eq!(run(&test_namespace, mixed, true, "apply --validate=false -f -", &saved), "configmap/a created\n");
+    run(&test_namespace, upstream, true, "apply --server-side -f -", &map(json!({"a": "1", "b": "2"})));
+    run(&test_namespace, upstream, true, "apply --force-conflicts -f -", &map(json!({"a": "1"})));
+    assert_eq!(
+        run(&test_namespace, upstream, true, "get configmap a -o jsonpath={.data}", &Value::Null),
+        r#"{"a":"1"}"#
+    );
 }
 
 /// An earlier release applied server-side as field manager `kubectl`, which also owned the last-applied annotation. A
@@ -119,10 +121,9 @@ fn apply_converges_on_objects_of_an_earlier_release() {
     if !need::met("apply_converges_on_objects_of_an_earlier_release", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let namespace = "apply-released";
-    let corner = Corner::bare(namespace);
-    let rk = |line: &str, manifest: &Value| run(&corner, namespace, true, line, manifest);
+    let test_namespace = TestNamespace::bare(namespace);
+    let rk = |line: &str, manifest: &Value| run(&test_namespace, namespace, true, line, manifest);
     for (name, is_annotated) in [("annotated", true), ("plain", false)] {
         let map = |data: Value| {
             let metadata = json!({"name": name, "namespace": namespace});
@@ -138,11 +139,17 @@ fn apply_converges_on_objects_of_an_earlier_release() {
             old["metadata"]["annotations"] = json!({LAST_APPLIED: format!("{old}\n")});
             fields["f:metadata"]["f:annotations"][format!("f:{LAST_APPLIED}")] = json!({});
         }
-        run(&corner, namespace, false, "create -f -", &old);
+        run(&test_namespace, namespace, false, "create -f -", &old);
         let managers = json!([{"manager": "kubectl", "operation": "Apply", "apiVersion": "v1",
             "time": "2026-01-01T00:00:00Z", "fieldsType": "FieldsV1", "fieldsV1": fields}]);
         let patch = json!({"metadata": {"managedFields": managers}});
-        run(&corner, namespace, false, &format!("patch configmap {name} --type=merge -p {patch}"), &Value::Null);
+        run(
+            &test_namespace,
+            namespace,
+            false,
+            &format!("patch configmap {name} --type=merge -p {patch}"),
+            &Value::Null,
+        );
         assert_eq!(live()["metadata"]["managedFields"], managers);
         rk(&format!(r#"patch configmap {name} -p {{"data":{{"other":"kept"}}}}"#), &Value::Null);
 

@@ -3,7 +3,7 @@
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, output};
-use rk_tests::{Corner, beside_others, until};
+use rk_tests::{TestNamespace, until};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -64,9 +64,8 @@ fn objects_are_replaced_and_edited() {
     if !need::met("objects_are_replaced_and_edited", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let folder = tempfile::tempdir().expect("make a folder");
-    Corner::bare("edited").kubectl(|kubectl| {
+    TestNamespace::bare("edited").kubectl(|kubectl| {
         kubectl.ok(&["create", "configmap", "one", "--from-literal=a=1"]);
         let first = kubectl.ok(&["get", "cm", "one", "-o", "yaml"]);
         kubectl.ok_with(&["replace", "-f", "-"], &first.replace("\"1\"", "\"2\""));
@@ -128,8 +127,7 @@ fn rollouts_pause_resume_and_undo_to_any_revision() {
     if !need::met("rollouts_pause_resume_and_undo_to_any_revision", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("rollouts").kubectl(|kubectl| {
+    TestNamespace::bare("rollouts").kubectl(|kubectl| {
         kubectl.ok_with(&["create", "-f", "-"], DEPLOYMENT);
         let revisions = |wanted: usize| {
             let history = &["rollout", "history", "deploy/web"];
@@ -166,8 +164,7 @@ fn server_accepts_output_of_every_generator() {
     if !need::met("server_accepts_output_of_every_generator", NEEDS) {
         return;
     }
-    let _turn = beside_others();
-    Corner::bare("generators").kubectl(|kubectl| {
+    TestNamespace::bare("generators").kubectl(|kubectl| {
         for line in [
             "deployment d --image=i --port=80 -- true",
             "cronjob c --image=i --schedule=@daily -- date",
@@ -205,9 +202,8 @@ fn sets_of_objects_are_applied_pruned_waited_for_and_watched() {
     if !need::met("sets_of_objects_are_applied_pruned_waited_for_and_watched", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let folder = tempfile::tempdir().expect("make a folder");
-    Corner::bare("sets").kubectl(|kubectl| {
+    TestNamespace::bare("sets").kubectl(|kubectl| {
         let map = |name: &str| {
             format!("---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, labels: {{set: s}}}}\n")
         };
@@ -252,7 +248,6 @@ fn kinds_without_unconditional_update_can_be_reapplied() {
     if !need::met("kinds_without_unconditional_update_can_be_reapplied", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let budget = "apiVersion: policy/v1\nkind: PodDisruptionBudget\nmetadata: {name: p}\nspec: {minAvailable: 1}\n";
     let definition = r"
 apiVersion: apiextensions.k8s.io/v1
@@ -264,7 +259,7 @@ spec:
   names: {plural: widgets, singular: widget, kind: Widget}
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, description: first}}}]
 ";
-    Corner::bare("blind").kubectl(|kubectl| {
+    TestNamespace::bare("blind").kubectl(|kubectl| {
         for (first, next) in [
             (budget, budget.replace("minAvailable: 1", "minAvailable: 2")),
             (definition, definition.replace("description: first", "description: second")),
@@ -282,14 +277,13 @@ fn approved_certificate_requests_are_signed() {
     if !need::met("approved_certificate_requests_are_signed", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let request = |name: &str, signer: &str, usage: &str| {
         format!(
             "apiVersion: certificates.k8s.io/v1\nkind: CertificateSigningRequest\nmetadata: {{name: {name}}}\n\
              spec: {{request: {REQUEST}, signerName: kubernetes.io/{signer}, usages: [{usage}]}}\n"
         )
     };
-    Corner::bare("signed").kubectl(|kubectl| {
+    TestNamespace::bare("signed").kubectl(|kubectl| {
         kubectl.ok_with(&["create", "-f", "-"], &request("good", "kube-apiserver-client", "client auth"));
         kubectl.ok_with(&["create", "-f", "-"], &request("bad", "kubelet-serving", "server auth"));
         kubectl.ok_with(&["create", "-f", "-"], &request("denied", "kube-apiserver-client", "client auth"));

@@ -2,7 +2,7 @@
 
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
-use rk_tests::{Network, beside_others, rk};
+use rk_tests::{Network, rk};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
 
@@ -11,7 +11,6 @@ fn client_dry_run_of_a_generator_needs_no_kubeconfig() {
     if !need::met("client_dry_run_of_a_generator_needs_no_kubeconfig", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut network = Network::new();
     let host = network.host();
     let home = tempfile::tempdir().expect("make a directory");

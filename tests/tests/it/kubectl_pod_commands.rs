@@ -3,7 +3,7 @@
 use rk_tests::image::fetch;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::process::{Background, check};
-use rk_tests::{Cluster, Corner, beside_others, need, until};
+use rk_tests::{Cluster, TestNamespace, need, until};
 use std::fs;
 use std::time::Duration;
 
@@ -48,7 +48,6 @@ fn describe_debug_cp_and_exec_work_on_pods() {
     if !need::met("describe_debug_cp_and_exec_work_on_pods", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::ready();
     cluster.kubectl(|kubectl| {
         shows_its_role_and_takes_resources(kubectl);
@@ -166,10 +165,9 @@ fn deployments_recreate_adopt_and_release() {
     if !need::met("deployments_recreate_adopt_and_release", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("recreated");
+    let test_namespace = TestNamespace::with_node("recreated");
     let folder = tempfile::tempdir().expect("make a folder");
-    corner.kubectl(|kubectl| {
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT);
         kubectl.ok(&["rollout", "status", "deploy/web", WAIT]);
         let states = "custom-columns=H:.metadata.labels.pod-template-hash,P:.status.phase";

@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::cluster::{START, Server};
 use rk_tests::need::{self, Need};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::time::{Duration, Instant};
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
@@ -37,7 +37,6 @@ fn controllers_and_scheduler_fail_over_to_another_server() {
     if !need::met("controllers_and_scheduler_fail_over_to_another_server", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     for name in ["two", "three"] {
         cluster.join_server(name, BARE);

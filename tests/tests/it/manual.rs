@@ -8,7 +8,7 @@ use rk_tests::cluster::Machine;
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
 use rk_tests::workload::{Web, client};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -166,7 +166,6 @@ fn commands_and_manifests_of_the_manual_work() {
     if !need::met("commands_and_manifests_of_the_manual_work", &[need::CLUSTER, NEEDS].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--etcd-listen=127.0.0.1:2379"]).with_busybox();
     cluster.server.start();
     cluster.api_answers();

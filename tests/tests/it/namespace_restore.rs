@@ -5,7 +5,7 @@ use crate::restores::backup;
 use rk_tests::cluster::START;
 use rk_tests::process::check;
 use rk_tests::upstream::RawClient;
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -168,7 +168,6 @@ fn every_kind_comes_back_as_it_was_saved() {
     if !need::met("every_kind_comes_back_as_it_was_saved", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&["--disable-agent"]);
     let config = cluster.server.folder.join("etc/config.yaml");
     std::fs::create_dir_all(cluster.server.folder.join("etc")).expect("create the configuration directory");

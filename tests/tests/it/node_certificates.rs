@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::cluster::{Machine, START, Server};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use std::path::Path;
 use std::process::Command;
 
@@ -47,7 +47,6 @@ fn excluded_node_is_rejected_until_admitted() {
     if !need::met("excluded_node_is_rejected_until_admitted", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     cluster.agent("edge", &[]);
     cluster.node_ready("edge");
@@ -101,7 +100,6 @@ fn agent_with_a_servers_name_cannot_join() {
     if !need::met("agent_with_a_servers_name_cannot_join", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent", "--tls-san=api.example.com"]);
     let address = cluster.server.host.address.clone();
     for name in ["api.example.com", "server", &address] {
@@ -155,7 +153,6 @@ fn ca_rotation_works_on_a_running_cluster() {
     if !need::met("ca_rotation_works_on_a_running_cluster", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     cluster.agent_with("edge", &[], Machine::lay_down_busybox);
     cluster.node_ready("edge");
@@ -231,7 +228,6 @@ fn machines_that_were_down_catch_up_with_ca_rotation() {
     if !need::met("machines_that_were_down_catch_up_with_ca_rotation", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     cluster.join_server("second", BARE);
     cluster.join_server("third", BARE);

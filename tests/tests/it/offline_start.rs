@@ -6,7 +6,7 @@ use rk_tests::cluster::Machine;
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
 use rk_tests::workload::{self, Web};
-use rk_tests::{Cluster, beside_others, members, until};
+use rk_tests::{Cluster, members, until};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -119,7 +119,6 @@ fn server_without_quorum_serves_its_applications_after_a_power_cut() {
     if !need::met("server_without_quorum_serves_its_applications_after_a_power_cut", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let disk = Disk::new(&cluster.server);
     cluster.server.lay_down_busybox();

@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::cluster::START;
 use rk_tests::process::{Background, check};
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use std::process::Command;
 
 const ENABLE_LB: &str = "svccontroller.k3s.cattle.io/enablelb=true";
@@ -55,7 +55,6 @@ fn tenants_and_nodes_cannot_take_what_others_own() {
     if !need::met("tenants_and_nodes_cannot_take_what_others_own", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&[]);
     cluster.node_ready("server");
     cluster.agent("edge", &[&format!("--node-label={ENABLE_LB}")]);

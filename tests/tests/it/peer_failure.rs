@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::{Machine, START};
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, endpoints, service};
-use rk_tests::{Cluster, need, one_at_a_time, until};
+use rk_tests::{Cluster, need, until};
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
 
@@ -37,11 +37,10 @@ fn both_pods_respond(clients: &[Traffic]) {
 }
 
 #[test]
-fn agent_avoids_a_dead_server_within_three_seconds() {
-    if !need::met("agent_avoids_a_dead_server_within_three_seconds", need::CLUSTER) {
+fn alone_agent_avoids_a_dead_server_within_three_seconds() {
+    if !need::met("alone_agent_avoids_a_dead_server_within_three_seconds", need::CLUSTER) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     cluster.server.start();
     cluster.api_answers();

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,7 +72,6 @@ fn data_survives_pod_and_rk_restarts_and_is_deleted_with_its_pvc() {
     if !need::met("data_survives_pod_and_rk_restarts_and_is_deleted_with_its_pvc", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], DATABASE);

@@ -3,7 +3,7 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Cluster, Corner, beside_others, need, until};
+use rk_tests::{Cluster, TestNamespace, need, until};
 use std::path::Path;
 use std::time::Duration;
 
@@ -39,10 +39,9 @@ fn pod_follows_restart_policy_when_its_shim_is_killed() {
     if !need::met("pod_follows_restart_policy_when_its_shim_is_killed", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("shims");
-    let state = corner.cluster.server.folder.join("run");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("shims");
+    let state = test_namespace.cluster.server.folder.join("run");
+    test_namespace.kubectl(|kubectl| {
         let pods = pod("always", "Always", "exec tail -f /dev/null", "")
             + &pod("never", "Never", "exec tail -f /dev/null", "");
         kubectl.ok_with(&["apply", "-f", "-"], &pods);
@@ -76,8 +75,7 @@ fn oom_slow_hook_and_ignored_sigterm_end_in_a_kill() {
     if !need::met("oom_slow_hook_and_ignored_sigterm_end_in_a_kill", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    Corner::with_node("endings").kubectl(|kubectl| {
+    TestNamespace::with_node("endings").kubectl(|kubectl| {
         let limit = "    resources: {limits: {memory: 16Mi}}\n";
         let hook = "    lifecycle: {preStop: {exec: {command: [tail, -f, /dev/null]}}}\n";
         let pods = pod("greedy", "Never", "tail /dev/zero", limit)
@@ -102,7 +100,6 @@ fn killing_rk_during_pod_startup_runs_each_pod_once() {
     if !need::met("killing_rk_during_pod_startup_runs_each_pod_once", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     let state = cluster.server.folder.join("run");
     // Kill rk after this many shims have started: at the beginning, in the middle and near the end.

@@ -3,7 +3,7 @@
 
 use rk_tests::kubectl::Kubectl;
 use rk_tests::process::output;
-use rk_tests::{Cluster, beside_others, image, need, until};
+use rk_tests::{Cluster, image, need, until};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -101,7 +101,6 @@ fn pods_pass_the_lifecycle_and_runtime_class_conformance_steps() {
     if !need::met("pods_pass_the_lifecycle_and_runtime_class_conformance_steps", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--runtime-handler-alias=test-handler"]).with_busybox();
     image::busybox(&cluster.server.data_dir().join("agent/images/new.tar"), NEW_IMAGE);
     cluster.server.start();

@@ -2,11 +2,11 @@
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
 use nix::sys::signal::Signal;
+use rk_tests::Cluster;
 use rk_tests::cluster::Machine;
 use rk_tests::image::Image;
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -132,7 +132,6 @@ fn acknowledged_changes_survive_a_power_cut() {
     if !need::met("acknowledged_changes_survive_a_power_cut", &[need::CLUSTER, NEEDS].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let server_disk = Disk::new(&cluster.server);
     cluster.server.start();

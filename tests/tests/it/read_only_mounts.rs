@@ -2,7 +2,7 @@
 //! probe on cgroup v2.
 
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Corner, beside_others, need};
+use rk_tests::{TestNamespace, need};
 
 const OBJECTS: &str = r#"
 apiVersion: v1
@@ -88,8 +88,7 @@ fn containers_cannot_write_to_read_only_mounts() {
     if !need::met("containers_cannot_write_to_read_only_mounts", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    Corner::with_node("read-only").kubectl(|kubectl| {
+    TestNamespace::with_node("read-only").kubectl(|kubectl| {
         probe(kubectl, true);
         probe(kubectl, false);
     });

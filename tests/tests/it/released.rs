@@ -3,7 +3,7 @@
 //! object was created that is nested too deeply to decode, and a snapshot was saved.
 
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -47,7 +47,6 @@ fn opens_all_data_of_the_released_version() {
     if !need::met("opens_all_data_of_the_released_version", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = left_behind();
     let token = fs::read_to_string(cluster.server.data_dir().join("server/node-token")).expect("read the token");
     cluster.server.start();

@@ -6,7 +6,7 @@ use rk_tests::kubectl::Kubectl;
 use rk_tests::need::Need;
 use rk_tests::process::Background;
 use rk_tests::workload::Web;
-use rk_tests::{Cluster, beside_others, need, one_at_a_time};
+use rk_tests::{Cluster, need};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -91,7 +91,6 @@ fn pods_survive_agent_and_server_crashes() {
     if !need::met("pods_survive_agent_and_server_crashes", &[need::CLUSTER, &[Need::Program("curl")]].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = two_nodes();
     let before = cluster.kubectl(|kubectl| [container(kubectl, "on-server"), container(kubectl, "on-edge")]);
     cluster.kubectl(|kubectl| answers(kubectl, "on-edge"));
@@ -172,11 +171,10 @@ fn logs_of(machine: &Path, pod: &str) -> String {
 }
 
 #[test]
-fn agent_and_server_stop_gracefully_and_restart_unchanged() {
-    if !need::met("agent_and_server_stop_gracefully_and_restart_unchanged", need::CLUSTER) {
+fn alone_agent_and_server_stop_gracefully_and_restart_unchanged() {
+    if !need::met("alone_agent_and_server_stop_gracefully_and_restart_unchanged", need::CLUSTER) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = two_nodes();
     let before = cluster.kubectl(|kubectl| [container(kubectl, "on-server"), container(kubectl, "on-edge")]);
     let token = cluster.kubectl(|kubectl| token_of(kubectl, "on-edge"));
@@ -225,7 +223,6 @@ fn agent_waiting_for_its_server_stops_on_signal() {
     if !need::met("agent_waiting_for_its_server_stops_on_signal", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     cluster.agent("edge", &["--no-offline-start"]);
     cluster.node_ready("edge");
@@ -262,7 +259,6 @@ fn partitioned_node_becomes_not_ready_and_recovers() {
     if !need::met("partitioned_node_becomes_not_ready_and_recovers", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = two_nodes();
     let before = cluster.kubectl(|kubectl| container(kubectl, "on-edge"));
     let follow = cluster.server.folder.join("follow.log");

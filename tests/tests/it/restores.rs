@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use rk_tests::cluster::Machine;
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -298,7 +298,6 @@ fn applications_come_back_with_their_data() {
     if !need::met("applications_come_back_with_their_data", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let (mut cluster, files) = backed_up_cluster();
     latest_is_per_volume(&cluster);
     restore_a_volume_and_a_deleted_namespace(&cluster, &files);
@@ -346,7 +345,6 @@ fn destructive_commands_ask_on_a_terminal_and_name_running_servers() {
     if !need::met("destructive_commands_ask_on_a_terminal_and_name_running_servers", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     let other = cluster.join_server("second", &["--disable-agent"]).host.address.clone();
     rk_tests::members::all_well(&cluster.server, 2);

@@ -1,7 +1,7 @@
 //! Scheduling on a full node: preemption, kubelet rejection, and release of resources.
 
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -82,7 +82,6 @@ fn high_priority_pod_preempts_and_keeps_the_freed_capacity() {
     if !need::met("high_priority_pod_preempts_and_keeps_the_freed_capacity", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     Cluster::ready().kubectl(|kubectl| {
         classes(kubectl);
         let cpu = half(kubectl);
@@ -128,7 +127,6 @@ fn full_node_rejects_pods_until_capacity_is_free() {
     if !need::met("full_node_rejects_pods_until_capacity_is_free", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     Cluster::ready().kubectl(|kubectl| {
         classes(kubectl);
         let cpu = half(kubectl) * 2;

@@ -7,7 +7,7 @@ use rk_tests::process::check;
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, client, endpoints, service};
 use rk_tests::writer::{Target, Writer};
-use rk_tests::{Cluster, need, one_at_a_time, until};
+use rk_tests::{Cluster, need, until};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
@@ -184,11 +184,10 @@ fn processes(cluster: &mut Cluster) -> BTreeMap<String, u32> {
 }
 
 #[test]
-fn scaling_servers_up_and_down_disrupts_no_client() {
-    if !need::met("scaling_servers_up_and_down_disrupts_no_client", need::CLUSTER) {
+fn alone_scaling_servers_up_and_down_disrupts_no_client() {
+    if !need::met("alone_scaling_servers_up_and_down_disrupts_no_client", need::CLUSTER) {
         return;
     }
-    let _turn = one_at_a_time();
     let mut cluster = a_server_and_an_agent();
     let first = processes(&mut cluster);
     let mut users = Users::start(&cluster);

@@ -3,11 +3,11 @@
 #![expect(clippy::panic, reason = "a test that cannot go on fails")]
 
 use nix::sys::signal::Signal;
+use rk_tests::Cluster;
 use rk_tests::cluster::Server;
 use rk_tests::members::all_well;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -56,7 +56,6 @@ fn restore_brings_back_objects_and_keeps_pods_agents_and_tokens() {
     if !need::met(name, need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     cluster.agent_with("edge", &[], |machine| {
         let images = machine.data_dir().join("agent/images");
@@ -147,7 +146,6 @@ fn restore_on_new_machine_requires_the_original_token() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent", "--snapshot-interval=0", "--service-cidr=10.55.0.0/16"]);
     cluster.kubectl(|kubectl| kubectl.ok(&["create", "secret", "generic", "kept", "--from-literal=a=b"]));
     let old = cluster.server.data_dir();
@@ -213,7 +211,6 @@ fn list_reports_corrupt_snapshots_and_prune_keeps_them() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent", "--snapshot-interval=0"]);
     let token = cluster.kubectl(|kubectl| kubectl.ok(&["create", "token", "default"]));
     let url = format!("--server={}", cluster.server.url());
@@ -270,7 +267,6 @@ fn scheduled_snapshots_follow_changes_and_keep_the_newest() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let flags = ["--disable-agent", "--snapshot-interval=1s", "--snapshot-retention=2", "-v"];
     let mut cluster = Cluster::start(&flags);
     let newest = || list(&cluster.server).first().and_then(|entry| entry["name"].as_str().map(str::to_owned));
@@ -323,7 +319,6 @@ fn the_other_servers_of_a_restored_cluster_join_again() {
     if !need::met(name, NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let flags = ["--disable-agent", "--snapshot-interval=0"];
     let mut cluster = Cluster::start(&flags);
     cluster.join_server("second", &flags);

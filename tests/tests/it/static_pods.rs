@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +32,6 @@ fn static_pod_is_controlled_only_by_its_file() {
     if !need::met("static_pod_is_controlled_only_by_its_file", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     let folder = cluster.server.data_dir().join("agent/pod-manifests");
     std::fs::create_dir_all(&folder).expect("make the folder");

@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::{Machine, START};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -84,7 +84,6 @@ fn names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check() {
     if !need::met("names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--api-vip=10.99.0.100"]);
     cluster.agent_with("edge", &[], Machine::lay_down_busybox);
     let (server, agent) = (&cluster.server, &cluster.agents[0]);
@@ -171,7 +170,6 @@ fn names_a_full_disk_and_a_read_only_store_also_from_another_server_and_a_witnes
     if !need::met("names_a_full_disk_and_a_read_only_store_also_from_another_server_and_a_witness", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     let second = cluster.further_server("second", &["--disable-agent"]);
     let disk = SmallDisk::mount(second.data_dir());
@@ -295,7 +293,6 @@ fn support_bundle_has_the_diagnostics_and_no_secrets() {
     if !need::met("support_bundle_has_the_diagnostics_and_no_secrets", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--token=PlantedToken", "--s3-session-token", "PlantedSession"]);
     let etc = cluster.server.folder.join("etc");
     CONFIG_FILES.iter().for_each(|(name, text)| write_file(&etc.join(name), text));

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::{Machine, START, Server};
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
-use rk_tests::{Cluster, beside_others, until};
+use rk_tests::{Cluster, until};
 use std::path::Path;
 use std::process::Command;
 
@@ -71,7 +71,6 @@ fn rotated_tokens_are_rejected_by_every_server() {
     if !need::met("rotated_tokens_are_rejected_by_every_server", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(BARE);
     for name in ["two", "three"] {
         cluster.join_server(name, BARE);
@@ -143,7 +142,6 @@ fn flag_changes_tokens_on_single_server_but_restores_no_old_one() {
     if !need::met("flag_changes_tokens_on_single_server_but_restores_no_old_one", SERVERS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent", "--token=the-first-secret"]);
     let server = &mut cluster.server;
     let both = |server: &Server| {

@@ -6,7 +6,7 @@ use rk_tests::cluster::START;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
 use rk_tests::releases::{Kind, Release, Releases, probe};
-use rk_tests::{Cluster, beside_others, is_long_form, until, workload};
+use rk_tests::{Cluster, is_long_form, until, workload};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -131,7 +131,6 @@ fn only_a_healthy_executable_is_installed() {
     if !need::met("only_a_healthy_executable_is_installed", &[need::CLUSTER, &[Need::Program("openssl")]].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut site = Site::start();
     assert_eq!(site.run_pod("before"), "1024\n");
     let container = site.container();

@@ -8,7 +8,7 @@ use rk_tests::process::{check, output};
 use rk_tests::releases::{Kind, Release, Releases};
 use rk_tests::traffic::{Ask, Traffic};
 use rk_tests::workload::{Web, endpoints, service};
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -131,7 +131,6 @@ fn upgrade_and_rollback_restart_no_pod_and_fail_no_request() {
     if !need::met("upgrade_and_rollback_restart_no_pod_and_fail_no_request", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut fleet = Fleet::start(&[]);
     fleet.cluster.further_server("second", &["--disable-agent"]);
     fleet.install("second");
@@ -192,7 +191,6 @@ fn a_bad_release_stops_the_rollout_and_an_offline_agent_catches_up() {
     if !need::met("a_bad_release_stops_the_rollout_and_an_offline_agent_catches_up", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut fleet = Fleet::start(&["--disable-agent"]);
     fleet.add_agent("edge");
     let (old, good) = (fleet.installed(), fleet.releases.release(Kind::Good));

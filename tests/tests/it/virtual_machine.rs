@@ -6,10 +6,10 @@
 use rk_tests::guest::PATIENCE;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
-use rk_tests::{Guest, one_at_a_time, until};
+use rk_tests::{Guest, until};
 
 const NEEDS: &[Need] = &[Need::Kubectl, Need::Program("qemu-system-x86_64"), Need::File("/bin/busybox")];
-const NAME: &str = "cgroup_v2_node_enforces_limits_and_shuts_down";
+const NAME: &str = "alone_cgroup_v2_node_enforces_limits_and_shuts_down";
 
 const PODS: &str = r#"
 apiVersion: v1
@@ -90,12 +90,11 @@ spec:
 "#;
 
 #[test]
-fn cgroup_v2_node_enforces_limits_and_shuts_down() {
+fn alone_cgroup_v2_node_enforces_limits_and_shuts_down() {
     if !need::met(NAME, NEEDS) {
         return;
     }
     // Emulation is CPU-bound. Beside other tests, the guest can be too slow to complete a TLS handshake.
-    let _turn = one_at_a_time();
     let mut guest = match Guest::start() {
         Ok(guest) => guest,
         Err(reason) => {

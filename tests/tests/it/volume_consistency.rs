@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 use rk_tests::process::{Background, check};
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -83,7 +83,6 @@ fn backup_is_one_instant_and_hooks_always_complete() {
     if !need::met("backup_is_one_instant_and_hooks_always_complete", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     cluster.server.start();
     cluster.node_ready("server");
@@ -184,7 +183,6 @@ fn move_survives_a_kill_and_can_be_cancelled() {
     if !need::met(name, need::CLUSTER) || !need::met(name, &[need::Need::Program("curl")]) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]).with_busybox();
     cluster.server.start();
     cluster.node_ready("server");

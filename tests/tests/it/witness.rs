@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use rk_tests::cluster::START;
 use rk_tests::members::{all_well, leader, members};
 use rk_tests::process::check;
-use rk_tests::{Cluster, Server, beside_others, need, until};
+use rk_tests::{Cluster, Server, need, until};
 
 /// It is stored in a ConfigMap, so encryption at rest does not hide it.
 const PASSWORD: &str = "a-password-that-the-witness-must-not-see";
@@ -43,7 +43,6 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     if !need::met("two_servers_and_a_witness_survive_the_loss_of_either_server", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&["--disable-agent"]);
     cluster.server.start();
     cluster.api_answers();

@@ -2,7 +2,7 @@
 
 use rk_tests::image::fetch;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::{Cluster, Corner, beside_others, need};
+use rk_tests::{Cluster, TestNamespace, need};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,9 +22,8 @@ fn logs_exec_cp_attach_and_port_forward_reach_a_container() {
     if !need::met("logs_exec_cp_attach_and_port_forward_reach_a_container", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("streams");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("streams");
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &pod("tool", "echo first; echo second; exec tail -f /dev/null", ""));
         wait_ready(kubectl, "tool");
         kubectl.until(TIMEOUT, &["logs", "tool"], |text| text == "first\nsecond\n");
@@ -51,10 +50,9 @@ fn configuration_reaches_the_container() {
     if !need::met("configuration_reaches_the_container", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let more = "    env:\n    - {name: PLAIN, value: a}\n    - {name: MAP, valueFrom: {configMapKeyRef: {name: conf, key: k}}}\n    - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}\n    volumeMounts:\n    - {name: conf, mountPath: /conf}\n    - {name: scratch, mountPath: /scratch}\n  volumes:\n  - {name: conf, configMap: {name: conf}}\n  - {name: scratch, emptyDir: {}}\n";
-    let corner = Corner::with_node("configuration");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("configuration");
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok(&["create", "configmap", "conf", "--from-literal=k=v"]);
         kubectl.ok_with(
             &["apply", "-f", "-"],
@@ -74,9 +72,8 @@ fn crashing_container_backs_off_and_shows_previous_log() {
     if !need::met("crashing_container_backs_off_and_shows_previous_log", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("failing");
-    corner.kubectl(|kubectl| {
+    let test_namespace = TestNamespace::with_node("failing");
+    test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &pod("crash", "echo about to fail; exit 7", ""));
         kubectl.until(TIMEOUT, &["get", "pod", "crash", "--no-headers"], |text| text.contains("CrashLoopBackOff"));
         assert_eq!(kubectl.ok(&["logs", "crash", "--previous"]), "about to fail\n");
@@ -92,10 +89,9 @@ fn services_and_dns_names_reach_pods() {
     if !need::met("services_and_dns_names_reach_pods", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
-    let corner = Corner::with_node("names");
+    let test_namespace = TestNamespace::with_node("names");
     let serve = "mkdir -p /tmp/www; hostname > /tmp/www/index.html; exec httpd -f -p 8080 -h /tmp/www";
-    corner.kubectl(|kubectl| {
+    test_namespace.kubectl(|kubectl| {
         let probe = "    ports: [{name: http, containerPort: 8080}]\n    readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}\n";
         kubectl.ok_with(&["apply", "-f", "-"], &pod("web", serve, probe));
         kubectl.ok(&["expose", "pod", "web", "--port=80", "--target-port=8080", "--type=NodePort"]);
@@ -115,8 +111,8 @@ fn services_and_dns_names_reach_pods() {
         kubectl.until(TIMEOUT, &renamed, |text| text.contains(&address));
         kubectl.until(TIMEOUT, &["exec", "client", "--", "sh", "-c", &fetch(&address, "80")], |page| page == "web\n");
         let port = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.ports[0].nodePort}"]);
-        let mut outside = corner.cluster.server.host.command("/bin/busybox");
-        outside.args(["sh", "-c", &fetch(&corner.cluster.server.host.address, &port)]);
+        let mut outside = test_namespace.cluster.server.host.command("/bin/busybox");
+        outside.args(["sh", "-c", &fetch(&test_namespace.cluster.server.host.address, &port)]);
         assert_eq!(rk_tests::process::check(&mut outside, None).expect("the node port answers"), "web\n");
     });
 }
@@ -126,7 +122,6 @@ fn containers_outlive_kill_9_and_are_adopted() {
     if !need::met("containers_outlive_kill_9_and_are_adopted", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     let identity = "jsonpath={.status.containerStatuses[0].containerID} {.status.containerStatuses[0].restartCount} {.status.podIP}";
     let before = cluster.kubectl(|kubectl| {

@@ -5,7 +5,7 @@
 
 use super::{cel, migration};
 use rk_tests::upstream::{self, KubeApiserver, RawClient};
-use rk_tests::{Cluster, beside_others, need};
+use rk_tests::{Cluster, need};
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,6 @@ fn the_api_matches_kube_apiserver() {
     if !need::met("the_api_matches_kube_apiserver", upstream::NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     let upstream = KubeApiserver::start(cluster.client_host());
     let clients = [upstream.kubectl(RawClient::start), cluster.kubectl(RawClient::start)];

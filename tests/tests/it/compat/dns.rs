@@ -8,7 +8,7 @@ use rk_tests::cluster::START;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, Host, beside_others, until};
+use rk_tests::{Cluster, Host, until};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -74,7 +74,6 @@ fn responses_match_coredns() {
     if !need::met("responses_match_coredns", NEEDS) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let (host, directory) = (cluster.server.host.clone(), cluster.server.folder.clone());
     start_mock_upstream(&host);

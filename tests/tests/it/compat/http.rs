@@ -10,7 +10,7 @@ use std::time::Duration;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, beside_others, is_long_form, until};
+use rk_tests::{Cluster, is_long_form, until};
 use serde_json::json;
 
 use super::Random;
@@ -254,7 +254,6 @@ fn http_messages_are_forwarded_as_by_nginx() {
     if !need::met("http_messages_are_forwarded_as_by_nginx", &[need::CLUSTER, &[Need::Program("nginx")]].concat()) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::ready();
     let (proxies, mut random) = (Proxies::start(&cluster), Random(1));
     let count = if is_long_form() { 2000 } else { 30 };

@@ -10,7 +10,7 @@ use rk_tests::cluster::START;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, output};
-use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
+use rk_tests::{Cluster, Host, is_long_form, until};
 use serde_json::{Map, Value, json};
 
 use super::{Random, spellings};
@@ -318,7 +318,6 @@ fn rewrites_snippets_and_passwords_match_nginx() {
     if !need::met(TEST, need::CLUSTER) || !need::met(TEST, &[Need::Program("nginx")]) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::ready();
     // This host runs nginx, the backend and the client.
     let host = cluster.client_host();

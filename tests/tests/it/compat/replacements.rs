@@ -7,7 +7,7 @@ use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
 use rk_tests::workload::{self, Web};
-use rk_tests::{Cluster, beside_others, is_long_form, until};
+use rk_tests::{Cluster, is_long_form, until};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -247,7 +247,6 @@ fn the_proxy_stands_in_for_traefik_until_traefik_can_serve() {
     if !need::met("the_proxy_stands_in_for_traefik_until_traefik_can_serve", &needs(&["helm", "traefik"])) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = two_nodes(&[]);
     let web = Web { name: "web", replicas: 1, node_port: Some(30080), place: "nodeName: server", lingers: 0 };
     let objects = [web.manifest(), workload::client("client", "edge"), ingress("rk"), ingress("traefik")].concat();
@@ -298,7 +297,6 @@ fn coredns_takes_over_cluster_dns_on_every_node() {
     if !need::met("coredns_takes_over_cluster_dns_on_every_node", &needs(&["coredns"])) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = two_nodes(&["--disable=coredns"]);
     let (cluster_name, own_name) = ("nslookup kubernetes.default.svc.cluster.local", "nslookup only-coredns.example.");
     let has_api_address = |text: &str| text.lines().any(|line| line.ends_with(" 10.43.0.1"));
@@ -333,7 +331,6 @@ fn disabled_components_leave_their_objects_to_a_replacement() {
     if !need::met("disabled_components_leave_their_objects_to_a_replacement", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::start(&[
         "--disable-agent",
         "--disable=local-storage,metrics-server,runtimes,servicelb,helm-controller",
@@ -362,7 +359,6 @@ fn server_side_apply_replaces_built_in_objects_once() {
     if !need::met("server_side_apply_replaces_built_in_objects_once", need::CLUSTER) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&["--disable-agent"]);
     let apply = |manager| ["apply", "--server-side", manager, "-f", "-"];
     cluster.kubectl(|kubectl| {

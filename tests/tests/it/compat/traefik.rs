@@ -8,7 +8,7 @@ use rk_tests::cluster::START;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
-use rk_tests::{Cluster, Host, beside_others, is_long_form, until};
+use rk_tests::{Cluster, Host, is_long_form, until};
 use serde_json::json;
 
 use super::{Random, spellings};
@@ -204,7 +204,6 @@ fn responds_as_traefik_does() {
     if !need::met("compat::traefik", &[Need::Root, Need::Kubectl, Need::Program("traefik")]) {
         return;
     }
-    let _turn = beside_others();
     let cluster = Cluster::start(&[]);
     let host = &cluster.server.host;
     start_backends(host);

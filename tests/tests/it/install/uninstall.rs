@@ -3,7 +3,7 @@
 use super::{InstallEnv, NEEDS, assert_contains, script_at};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::{Host, Network, beside_others, until};
+use rk_tests::{Host, Network, until};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -145,7 +145,6 @@ fn uninstall_leaves_nothing() {
     if !need::met("uninstall_leaves_nothing", &needs) {
         return;
     }
-    let _turn = beside_others();
     let mut network = Network::new();
     let host = network.host();
     let place = InstallEnv::fake();

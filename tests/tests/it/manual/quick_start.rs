@@ -4,7 +4,7 @@
 //! one.
 
 use super::{Block, NEEDS, Shell, TIMEOUT, blocks, repository};
-use rk_tests::{Cluster, beside_others, need, until};
+use rk_tests::{Cluster, need, until};
 use std::fs;
 use std::net::Ipv4Addr;
 
@@ -42,7 +42,6 @@ fn the_quick_start_prints_the_documented_output() {
     if !need::met("the_quick_start_prints_the_documented_output", &[need::CLUSTER, NEEDS].concat()) {
         return;
     }
-    let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
     let images = cluster.server.data_dir().join("agent/images");
     fs::create_dir_all(&images).expect("create the images directory");
