@@ -45,7 +45,7 @@ jobs:
         with:
           node-version: 24
           package-manager-cache: false
-      # tests/prepare installs kube-apiserver, Helm, Traefik and CoreDNS with micromamba.
+      # tests/prepare installs cargo-nextest, kube-apiserver, Helm, Traefik and CoreDNS with micromamba.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
@@ -54,6 +54,12 @@ jobs:
         with:
           path: /var/cache/rk/tools
           key: tools-${{ matrix.arch }}-${{ hashFiles('.ci/lint', '.ci/javascript/package-lock.json', 'tests/prepare') }}
+      # .ci/run builds in this directory, and rebuilds only the crates that differ from the cached commit.
+      - uses: actions/cache@cdf6c1fa76f9f475f3d7449005a359c84ca0f306 # v5.0.3
+        with:
+          path: /var/cache/rk/ci
+          key: build-${{ matrix.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}-${{ github.sha }}
+          restore-keys: build-${{ matrix.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}-
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -1,4 +1,4 @@
-//! Records the commit for `rk --version`.
+//! Records the commit for `rk --version`, and lets an unoptimized build link on arm64.
 
 use std::env;
 use std::path::Path;
@@ -15,6 +15,12 @@ fn main() {
     let commit = commit.as_deref().unwrap_or("unknown");
     let (hash, suffix) = commit.split_at(commit.find('-').unwrap_or(commit.len()));
     println!("cargo::rustc-env=RK_SHORT_COMMIT={}{suffix}", hash.get(..DIGITS).unwrap_or(hash));
+
+    let variable = |name| env::var(name).unwrap_or_default();
+    if variable("CARGO_CFG_TARGET_ARCH") == "aarch64" && variable("OPT_LEVEL") == "0" {
+        println!("cargo::rerun-if-changed=arm64-debug.ld");
+        println!("cargo::rustc-link-arg=-T{}/arm64-debug.ld", variable("CARGO_MANIFEST_DIR"));
+    }
 }
 
 fn checked_out_commit() -> Option<String> {
