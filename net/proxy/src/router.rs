@@ -135,10 +135,10 @@ impl CompiledRoute {
         is_default(self) && is_default(other) && self.route.host == other.route.host && is_prefix && !is_conditional
     }
 
-    /// Unlike [`Options::restricts_access`], this leaves out the blocked paths that are only for older nodes.
+    /// Unlike [`Options::restricts_access`], this ignores `extension_restricts_access`, which a negation also sets.
     fn restricts_access(&self) -> bool {
         let options = &self.route.options;
-        let has_ip_lists = !options.allow.is_empty() || !self.route.options.traefik.ip_allow_lists.is_empty();
+        let has_ip_lists = !options.allow.is_empty() || !options.traefik.ip_allow_lists.is_empty();
         has_ip_lists
             || !options.deny.is_empty()
             || !self.closed.is_empty()

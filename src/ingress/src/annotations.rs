@@ -634,7 +634,7 @@ mod tests {
             parsed.unknown.is_empty() && parsed.invalid.is_empty() && parsed.options.allow.is_empty(),
             "{parsed:?}"
         );
-        assert_eq!(parsed.options.blocked_paths.len(), 1, "older nodes deny all requests");
+        assert_eq!(proxy::Options::from(parsed.options.clone()).closed.len(), 1, "older nodes deny all requests");
         assert_eq!(parsed.options.nginx.auth_headers.len(), 2);
         assert_eq!(parsed.external_auth.unwrap().external_auth.told, ["x-auth-user"]);
         let parsed = read(&[("configuration-snippet", snippet)]);

@@ -39,7 +39,8 @@ fn have_same_checks(one: &CompiledRoute, other: &CompiledRoute) -> bool {
         let (options, traefik) = (&entry.route.options, &entry.route.options.traefik);
         let addresses = (&options.allow, &options.deny, &traefik.ip_allow_lists);
         let identities = (&options.basic_auth, &options.external_auth, &entry.route.conditions.clients);
-        (addresses, identities, &options.blocked_paths, &options.rate_limits, options.max_concurrent_requests)
+        let paths = (&options.blocked_paths, options.extension_restricts_access);
+        (addresses, identities, paths, &options.rate_limits, options.max_concurrent_requests)
     });
     one == other
 }

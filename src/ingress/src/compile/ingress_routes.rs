@@ -89,7 +89,9 @@ impl Compiler<'_> {
             self.report(&whole, "NotServed", message.to_owned());
         }
         // Of two rules that differ only in a negation, older nodes use the first. That must be the one that they deny.
-        routes.sort_by_key(|route: &Route| route.options.blocked_paths.is_empty());
+        routes.sort_by_key(|route: &Route| {
+            route.options.blocked_paths.is_empty() && !route.options.extension_restricts_access
+        });
         self.read_route_certificate(&whole, spec, hosts.into_iter().collect());
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());

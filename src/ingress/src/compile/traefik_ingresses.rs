@@ -190,7 +190,7 @@ impl Compiler<'_> {
             self.apply_service_annotations(subject, backend, &mut route)?;
         }
         // The route was already reserved, without its extension.
-        (Arc::ptr_eq(&before, &route.options) || self.reserve(subject, &route.options.mirrors, 0)).then_some(route)
+        (Arc::ptr_eq(&before, &route.options) || self.reserve(subject, &route.options.traefik, 0)).then_some(route)
     }
 
     /// `None` if the namespace's budget is exhausted.
