@@ -209,7 +209,9 @@ impl Workspace {
             };
             found = found.iter().flat_map(step).collect();
             // In `anyhow::Result`, the first name is the crate, even if the module imports the macro `anyhow::anyhow`.
-            found.retain(|definition| path.len() == 1 || *definition != [path[0].as_str(); 2] || index > 0);
+            if index == 0 && path.len() > 1 {
+                found.retain(|definition| self.contains(definition) || *definition != [segment.as_str(); 2]);
+            }
             if index == 0 && found.is_empty() {
                 found.push(path[..1].to_vec());
             }
