@@ -71,6 +71,17 @@ impl Machine {
 
     /// Waits until this server's API is ready.
     pub fn api_answers(&self) {
+        // curl takes a third of kubectl's CPU time.
+        crate::until(&format!("{} has started", self.name), START, || {
+            let kubeconfig = std::fs::read_to_string(self.kubeconfig()).map_err(|error| error.to_string())?;
+            let url = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server: ")).ok_or("no URL")?;
+            let mut curl = self.host.command("curl");
+            curl.args(["--silent", "--show-error", "--insecure", "--noproxy", "*", "--max-time", "10"]);
+            curl.args(["--write-out", " %{http_code}", &format!("{url}/readyz")]);
+            let response = crate::process::check(&mut curl, None).map_err(|error| format!("{error:#}"))?;
+            // The server may refuse anonymous requests.
+            if response.ends_with(" 200") || response.ends_with(" 401") { Ok(()) } else { Err(response) }
+        });
         self.kubectl(|kubectl| kubectl.until(START, &["get", "--raw", "/readyz"], |text| text == "ok"));
     }
 
@@ -209,7 +220,12 @@ impl Cluster {
 
     /// A started server whose node is Ready, with the busybox test image.
     pub fn ready() -> Self {
-        let mut cluster = Self::prepare(&[]).with_busybox();
+        Self::ready_with(&[])
+    }
+
+    /// Like [`Cluster::ready`], with the `extra` flags.
+    pub fn ready_with(extra: &[&str]) -> Self {
+        let mut cluster = Self::prepare(extra).with_busybox();
         cluster.server.start();
         cluster.api_answers();
         cluster.node_ready("server");
@@ -231,18 +247,13 @@ impl Cluster {
 
     /// Waits until the API is ready.
     pub fn api_answers(&self) {
-        self.kubectl_until_ready(&["get", "--raw", "/readyz"], |text| text == "ok");
-    }
-
-    fn kubectl_until_ready(&self, arguments: &[&str], accept: impl Fn(&str) -> bool) {
-        let kubeconfig = self.server.kubeconfig();
-        Kubectl { host: Some(&self.server.host), kubeconfig: &kubeconfig }.until(START, arguments, accept);
+        self.server.api_answers();
     }
 
     /// Waits until a node is Ready.
     pub fn node_ready(&self, name: &str) {
         let path = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}";
-        self.kubectl_until_ready(&["get", "node", name, path], |text| text == "True");
+        self.kubectl(|kubectl| kubectl.until(START, &["get", "node", name, path], |text| text == "True"));
     }
 
     /// Prepares a server on a new host that will join through the first server. It is not started.

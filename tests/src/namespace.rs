@@ -22,7 +22,7 @@ impl TestNamespace {
         Self::new(name, Cluster::ready())
     }
 
-    fn new(name: &str, cluster: Cluster) -> Self {
+    pub fn new(name: &str, cluster: Cluster) -> Self {
         // kubectl keeps its discovery cache next to the kubeconfig, so both kubeconfigs share it.
         let kubeconfig = cluster.server.folder.join("namespace.yaml");
         std::fs::copy(cluster.server.kubeconfig(), &kubeconfig).expect("copy the kubeconfig");

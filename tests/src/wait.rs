@@ -37,6 +37,7 @@ pub(crate) fn until_after_changes<T, E: Display>(
             Err(last) => assert!(start.elapsed() < limit, "{what}: not within {limit:?}; last: {last}"),
         }
         std::thread::park_timeout((start.elapsed() / 10).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL));
-        wait_for_change(limit.saturating_sub(start.elapsed()));
+        // A watch reports nothing about an object that was deleted just before the watch started.
+        wait_for_change(limit.saturating_sub(start.elapsed()).min(start.elapsed() + LONGEST_INTERVAL));
     }
 }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-/// A running `kubectl get --watch`. Its first events are the objects that exist, so no change is missed.
+/// A running `kubectl get --watch`. Its first events are the objects that exist.
 pub(crate) struct Watch {
     kubectl: Child,
     changes: Receiver<()>,

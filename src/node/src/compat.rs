@@ -3,6 +3,7 @@
 //! Each module here is re-exported by the module that used to define its items.
 
 pub(crate) mod root {
+    pub use super::start::StartOptions;
     #[deprecated(note = "use `node::HistoryQuery`")]
     pub use crate::HistoryQuery as HistoryWish;
     #[deprecated(note = "use `node::SelfTestMarker`")]
@@ -399,7 +400,15 @@ mod start {
     use runtime::Runtime;
     use tokio_util::sync::CancellationToken;
 
-    use crate::{Node, NodeConfig, StartError, StartOptions};
+    use crate::{LaunchOptions, Node, NodeConfig, StartError, USAGE_SAMPLE_INTERVAL};
+
+    /// The settings of a node in addition to [`NodeConfig`].
+    pub struct StartOptions {
+        /// Runs the Ingress proxy, DNS and the load balancer announcer.
+        pub launcher: Launcher,
+        /// Further RuntimeClass handler names that select rk's runtime.
+        pub runtime_handler_aliases: Vec<String>,
+    }
 
     impl Node {
         /// Like [`Node::start_with_options`]. The Ingress proxy and DNS are tasks of this process.
@@ -413,6 +422,21 @@ mod start {
         ) -> Result<Node, StartError> {
             let options = StartOptions { launcher: Launcher::in_process(), runtime_handler_aliases: Vec::new() };
             Self::start_with_options(config, client, informers, runtime, net, options, stop).await
+        }
+
+        /// Registers the node and starts running its pods, until `stop`. Returns once the Node object exists.
+        pub async fn start_with_options(
+            config: NodeConfig,
+            client: kube::Client,
+            informers: Informers,
+            runtime: Runtime,
+            net: Net,
+            StartOptions { launcher, runtime_handler_aliases }: StartOptions,
+            stop: CancellationToken,
+        ) -> Result<Node, StartError> {
+            let options =
+                LaunchOptions { launcher, runtime_handler_aliases, usage_sample_interval: USAGE_SAMPLE_INTERVAL };
+            Self::launch(config, client, informers, runtime, net, options, stop).await
         }
     }
 }

@@ -52,7 +52,7 @@ pub use images::pull_authorization::proof as image_proof;
 pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
 pub use network::dual_stack::lasting as lasting_ipv6;
 pub use network::self_test::SelfTestMarker;
-pub use node::{ContainerHandle, LookupError, Node, StartError, StartOptions};
+pub use node::{ContainerHandle, LookupError, Node, StartError};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
@@ -60,3 +60,5 @@ pub use volumes::csi::storage_folders;
 #[doc(hidden)]
 pub use volumes::local::inventory::ListedDirectory;
 pub use volumes::local::inventory::VolumeDirectory as KeptFolder;
+#[doc(hidden)]
+pub use {metrics::history::USAGE_SAMPLE_INTERVAL, node::LaunchOptions};

@@ -75,11 +75,12 @@ pub struct Node {
 }
 
 /// The settings of a node in addition to [`NodeConfig`].
-pub struct StartOptions {
+pub struct LaunchOptions {
     /// Runs the Ingress proxy, DNS and the load balancer announcer.
     pub launcher: Launcher,
     /// Further RuntimeClass handler names that select rk's runtime.
     pub runtime_handler_aliases: Vec<String>,
+    pub usage_sample_interval: std::time::Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -122,13 +123,14 @@ impl Node {
     /// Registers the node and starts running its pods. Returns once the Node object exists. While the API server does
     /// not respond, it retries, or starts from the offline cache if that has what the pods need. All tasks end when
     /// `stop` is cancelled; the pods keep running.
-    pub async fn start_with_options(
+    #[doc(hidden)]
+    pub async fn launch(
         config: NodeConfig,
         client: kube::Client,
         informers: Informers,
         runtime: Runtime,
         net: Net,
-        options: StartOptions,
+        options: LaunchOptions,
         stop: CancellationToken,
     ) -> Result<Node, StartError> {
         for path in [config.pods_root(), config.pod_logs.clone(), config.container_logs.clone()] {
@@ -172,7 +174,7 @@ impl Node {
         crate::network::dns::spawn(&subsystems.dns);
         crate::network::firewall::start(&subsystems.network);
         let node = Node { context, subsystems };
-        crate::metrics::history::start(&node.subsystems.history, Arc::new(node.clone()));
+        crate::metrics::history::start(&node.subsystems.history, Arc::new(node.clone()), options.usage_sample_interval);
         Ok(node)
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod k3s;
 pub(crate) mod kubelet;
 mod node;
 mod server;
+pub(crate) mod timings;
 mod tls;
 pub(crate) mod witness;
 

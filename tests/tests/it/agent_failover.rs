@@ -35,7 +35,7 @@ fn three_servers() -> Cluster {
     second.start();
     second.api_answers();
     cluster.join_server("third", &["--disable-agent"]);
-    cluster.agent_with("edge", &[], lay_down);
+    cluster.agent_with("edge", &["--test-timing=node-lease-renewal=2"], lay_down);
     cluster.node_ready("second");
     cluster.node_ready("edge");
     let urls = [cluster.server.url(), cluster.servers[0].url(), cluster.servers[1].url()];

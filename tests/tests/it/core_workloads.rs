@@ -121,7 +121,7 @@ fn pod_gets_everything_its_manifest_specifies() {
     if !need::met("pod_gets_everything_its_manifest_specifies", need::CLUSTER) {
         return;
     }
-    let test_namespace = TestNamespace::with_node("full");
+    let test_namespace = TestNamespace::new("full", Cluster::ready_with(&["--test-timing=usage-sample=2"]));
     test_namespace.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], CONFIGURATION);
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/full", WAIT]);
@@ -145,9 +145,7 @@ fn pod_gets_everything_its_manifest_specifies() {
         kubectl.until(TIMEOUT, &["top", "pod", "full", "--containers"], |text| text.contains("main"));
         kubectl.until(TIMEOUT, &["top", "node"], |text| text.contains("server"));
         kubectl.ok(&["patch", "configmap", "settings", "-p", r#"{"data":{"file.txt":"changed"}}"#]);
-        // As with the kubelet, volumes are updated within about 90 seconds.
-        let limit = Duration::from_secs(120);
-        kubectl.until(limit, &["exec", "full", "-c", "main", "--", "cat", "/all/file.txt"], |text| text == "changed");
+        kubectl.until(TIMEOUT, &["exec", "full", "-c", "main", "--", "cat", "/all/file.txt"], |text| text == "changed");
         assert_eq!(inside(kubectl, "full", "cat /one.txt"), "of the map", "a subPath stays as it was");
         assert_eq!(inside(kubectl, "full", "cat /all/nested/shared/order"), "one\ntwo\n", "a nested mount stays");
         inside(kubectl, "full", "touch /tmp/sick");
@@ -157,9 +155,8 @@ fn pod_gets_everything_its_manifest_specifies() {
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/full", WAIT]);
         assert_eq!(inside(kubectl, "full", "cat /shared/order"), "one\ntwo\n", "init containers do not run again");
         assert_eq!(inside(kubectl, "full", "cat /one.txt"), "changed", "a new container has the new file");
-        // By now the node has sampled the pod, which it does once a minute.
         let history = "/apis/metrics.k8s.io/v1beta1/namespaces/full/pods/full?history=1h";
-        kubectl.until(limit, &["get", "--raw", history], |text| text.contains("cpuNanoCores"));
+        kubectl.until(TIMEOUT, &["get", "--raw", history], |text| text.contains("cpuNanoCores"));
     });
 }
 

@@ -8,9 +8,9 @@ use rk_tests::{Cluster, until};
 use std::time::{Duration, Instant};
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const BARE: &[&str] = &["--disable-agent"];
+const BARE: &[&str] = &["--disable-agent", "--test-timing=leader-lease=6"];
 const LEASES: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
-/// An unrenewed Lease lasts 15 s; the rest allows for a Raft election and a busy machine.
+/// An unrenewed Lease lasts 6 s; the rest allows for a Raft election and a busy machine.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 fn named<'a>(cluster: &'a mut Cluster, name: &str) -> &'a mut Server {

@@ -244,9 +244,10 @@ fn machines_that_were_down_catch_up_with_ca_rotation() {
     assert!(behind.contains("server third: not responding") && behind.contains("node edge"), "{behind}");
 
     // The server has only the old key, and must catch up two steps.
+    cluster.named("third").set_flag("--test-timing=certificate-check=1");
     cluster.named("third").start();
     cluster.named("third").api_answers();
-    until("all servers have the new authority", 3 * START, || {
+    until("all servers have the new CA", START, || {
         let behind = refusal(&mut administer(&cluster.server, &["certificate", "rotate-ca", "--finish"]));
         if behind.contains("used by node edge:") { Ok(()) } else { Err(behind) }
     });

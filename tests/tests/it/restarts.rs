@@ -12,8 +12,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The node lifecycle controller's grace period, plus a margin.
-const NOT_READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// What an agent logs when it starts without a server.
 const OFFLINE_START_MESSAGE: &str = "starting pods from the offline cache";
 const PATIENT: Duration = Duration::from_secs(5);
@@ -28,8 +26,8 @@ fn pod(name: &str, node: &str) -> String {
 }
 
 /// A server and an agent called edge, each with a running pod.
-fn two_nodes() -> Cluster {
-    let mut cluster = Cluster::prepare(&[]).with_busybox();
+fn two_nodes(server_flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(server_flags).with_busybox();
     cluster.server.start();
     cluster.api_answers();
     let archive = cluster.server.data_dir().join("agent/images/busybox.tar");
@@ -91,7 +89,7 @@ fn pods_survive_agent_and_server_crashes() {
     if !need::met("pods_survive_agent_and_server_crashes", &[need::CLUSTER, &[Need::Program("curl")]].concat()) {
         return;
     }
-    let mut cluster = two_nodes();
+    let mut cluster = two_nodes(&[]);
     let before = cluster.kubectl(|kubectl| [container(kubectl, "on-server"), container(kubectl, "on-edge")]);
     cluster.kubectl(|kubectl| answers(kubectl, "on-edge"));
 
@@ -175,7 +173,7 @@ fn alone_agent_and_server_stop_gracefully_and_restart_unchanged() {
     if !need::met("alone_agent_and_server_stop_gracefully_and_restart_unchanged", need::CLUSTER) {
         return;
     }
-    let mut cluster = two_nodes();
+    let mut cluster = two_nodes(&[]);
     let before = cluster.kubectl(|kubectl| [container(kubectl, "on-server"), container(kubectl, "on-edge")]);
     let token = cluster.kubectl(|kubectl| token_of(kubectl, "on-edge"));
     let ready = cluster.kubectl(ready_since);
@@ -259,7 +257,7 @@ fn partitioned_node_becomes_not_ready_and_recovers() {
     if !need::met("partitioned_node_becomes_not_ready_and_recovers", need::CLUSTER) {
         return;
     }
-    let cluster = two_nodes();
+    let cluster = two_nodes(&["--node-monitor-grace-period=25s"]);
     let before = cluster.kubectl(|kubectl| container(kubectl, "on-edge"));
     let follow = cluster.server.folder.join("follow.log");
     let mut follow = cluster.kubectl(|kubectl| Background::start(kubectl.command(&["logs", "-f", "on-edge"]), &follow));
@@ -277,7 +275,7 @@ fn partitioned_node_becomes_not_ready_and_recovers() {
     assert!(refusal.contains("to this server is not connected"), "{refusal}");
     let ready = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status} {.status.conditions[?(@.type=='Ready')].reason} {.spec.taints[*].key}";
     cluster.kubectl(|kubectl| {
-        kubectl.until(NOT_READY_TIMEOUT, &["get", "node", "edge", ready], |text| {
+        kubectl.until(TIMEOUT, &["get", "node", "edge", ready], |text| {
             text.starts_with("Unknown NodeStatusUnknown ") && text.contains("node.kubernetes.io/unreachable")
         });
         let pod_ready = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}";

@@ -9,7 +9,7 @@ use rk_tests::need::{self, Need};
 use rk_tests::{Guest, until};
 
 const NEEDS: &[Need] = &[Need::Kubectl, Need::Program("qemu-system-x86_64"), Need::File("/bin/busybox")];
-const NAME: &str = "alone_cgroup_v2_node_enforces_limits_and_shuts_down";
+const NAME: &str = "cgroup_v2_node_enforces_limits_and_shuts_down";
 
 const PODS: &str = r#"
 apiVersion: v1
@@ -90,11 +90,10 @@ spec:
 "#;
 
 #[test]
-fn alone_cgroup_v2_node_enforces_limits_and_shuts_down() {
+fn cgroup_v2_node_enforces_limits_and_shuts_down() {
     if !need::met(NAME, NEEDS) {
         return;
     }
-    // Emulation is CPU-bound. Beside other tests, the guest can be too slow to complete a TLS handshake.
     let mut guest = match Guest::start() {
         Ok(guest) => guest,
         Err(reason) => {

@@ -36,6 +36,8 @@ use self::sampler::Sampler;
 use crate::context::{Context, deref_to_base};
 use crate::http::backend::Host;
 
+pub const USAGE_SAMPLE_INTERVAL: Duration = Duration::from_secs(STEP_SECS);
+
 /// The handles that the usage history needs.
 pub(crate) struct HistoryContext {
     pub(crate) base: Arc<Context>,
@@ -86,16 +88,16 @@ impl UsageHistory {
 }
 
 /// Records samples until the node stops, then writes the last block.
-pub(crate) fn start(context: &Arc<HistoryContext>, node: Arc<dyn Host>) {
+pub(crate) fn start(context: &Arc<HistoryContext>, node: Arc<dyn Host>, interval: Duration) {
     if context.config.history {
         let own = context.clone();
-        context.tasks.spawn(async move { run_with_restart("history", || record(&own, &*node)).await });
+        context.tasks.spawn(async move { run_with_restart("history", || record(&own, &*node, interval)).await });
     }
 }
 
-async fn record(context: &HistoryContext, node: &dyn Host) {
+async fn record(context: &HistoryContext, node: &dyn Host, interval: Duration) {
     let (history, stop) = (&context.history, &context.stop);
-    let mut ticks = tokio::time::interval(Duration::from_secs(STEP_SECS));
+    let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sampler = Sampler::default();
     let files = history.files.lock().await;

@@ -19,7 +19,7 @@ use kube::api::DeleteParams;
 use net::{Net, NetConfig};
 use nix::sched::{CloneFlags, unshare};
 use node::offline::Store;
-use node::{Eviction, Node, NodeConfig, StartOptions, Timing};
+use node::{Eviction, LaunchOptions, Node, NodeConfig, Timing, USAGE_SAMPLE_INTERVAL};
 use runtime::images::{FileSource, ImageFile};
 use runtime::sandbox::Sandboxes;
 use runtime::{ImageConfig, Runtime, RuntimeConfig};
@@ -186,9 +186,12 @@ impl TestHost {
         let informers = Informers::with_offline_cache(client.clone(), Some(OfflineCache::new(Arc::new(store.clone()))));
         let own_pods = informers.scoped::<Pod>(Scope::fields(format!("spec.nodeName={NODE}")));
         let launcher = Launcher::sandboxed(self.sandboxes()).unwrap();
-        let options = StartOptions { launcher, runtime_handler_aliases: Vec::new() };
-        let node =
-            Node::start_with_options(config, client, informers, runtime.clone(), net.clone(), options, stop.clone());
+        let options = LaunchOptions {
+            launcher,
+            runtime_handler_aliases: Vec::new(),
+            usage_sample_interval: USAGE_SAMPLE_INTERVAL,
+        };
+        let node = Node::launch(config, client, informers, runtime.clone(), net.clone(), options, stop.clone());
         let node = node.await.unwrap();
         // The node registers before its pod informer has synced.
         own_pods.synced().await;

@@ -75,6 +75,9 @@ pub(crate) struct NodeArgs {
     /// repeatable
     #[arg(long, env = "RK_RUNTIME_HANDLER_ALIAS", value_delimiter = ',', help_heading = heading::NODE)]
     pub(crate) runtime_handler_alias: Vec<String>,
+    /// For rk's own tests: shorten a period, NAME=SECONDS; repeatable
+    #[arg(long, hide = true)]
+    pub(crate) test_timing: Vec<String>,
     /// Policy that selects the images already on this node for which a pod must prove its pull credentials
     #[arg(long, env = "RK_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_enum, default_value_t = VerificationPolicy::NeverVerifyPreloadedImages)]
     #[arg(help_heading = heading::IMAGES)]

@@ -1,6 +1,7 @@
 //! The flags that servers and agents share: labels, taints, directories, images and reserved resources.
 
 use super::ip_families::AddressPair;
+use super::timings::Timings;
 use super::{kubelet, tls};
 use crate::address::{self, AddressSource};
 use crate::cli::node_flags::{NodeArgs, VerificationPolicy};
@@ -41,6 +42,7 @@ pub(crate) struct NodeConfig {
     /// Validated `name=value` pairs.
     pub(crate) kubelet_args: Vec<String>,
     pub(crate) runtime_handler_aliases: Vec<String>,
+    pub(crate) timings: Timings,
     pub(crate) image_verification: ImageVerification,
     pub(crate) image_gc: ImageGc,
     pub(crate) cgroup_root: String,
@@ -107,6 +109,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         system_reserved,
         kubelet_arg,
         runtime_handler_alias,
+        test_timing,
         image_pull_credentials_verification_policy,
         preloaded_images_verification_allowlist,
         image_gc_high_threshold,
@@ -167,6 +170,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         reserved: parse_reserved(&system_reserved)?,
         kubelet_args: kubelet_arg,
         runtime_handler_aliases: check_handler_aliases(runtime_handler_alias)?,
+        timings: Timings::parse(&test_timing)?,
         image_verification: image_verification(
             image_pull_credentials_verification_policy,
             preloaded_images_verification_allowlist,

@@ -3,6 +3,7 @@
 use super::cluster::ClusterFlags;
 use super::ip_families::AddressPair;
 use super::node::{NodeConfig, resolve_node};
+use super::timings::Timings;
 use super::{audit, server_url, tls};
 use crate::address::{self, AddressSource};
 use crate::cli::server::{ServerArgs, TimeoutArgs, TlsArgs};
@@ -65,6 +66,7 @@ pub(crate) struct ServerConfig {
     pub(crate) dashboard: bool,
     /// `None` with `--disable-agent`.
     pub(crate) node: Option<NodeConfig>,
+    pub(crate) timings: Timings,
     pub(crate) demo: bool,
     pub(crate) snapshots: backup::snapshot::SnapshotSettings,
     pub(crate) backups: backup::repository::BackupSchedule,
@@ -239,6 +241,7 @@ impl ServerConfig {
             ingress: crate::addons::ingress_class::is_enabled(&disable),
             dashboard: crate::web::dashboard::is_enabled(&disable),
             disable,
+            timings: node.timings,
             node: (!disable_agent).then_some(node),
             demo,
         };

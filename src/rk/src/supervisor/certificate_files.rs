@@ -12,9 +12,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Short, so that a host that boots in 1970 recovers soon after its clock is set.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
 /// Issues a certificate, writes its files, and returns it as PEM.
 type IssueFn = Box<dyn Fn(Timestamp) -> anyhow::Result<String> + Send + Sync>;
 
@@ -62,6 +59,7 @@ impl ManagedCertificate {
 /// Renews until `stop`. `clock` is the wall clock. `authorities` signals CA bundle changes.
 pub(super) async fn run_renewal(
     mut all: Vec<ManagedCertificate>,
+    interval: Duration,
     clock: impl Fn() -> Timestamp + Send,
     mut authorities: watch::Receiver<()>,
     stop: CancellationToken,
@@ -69,7 +67,7 @@ pub(super) async fn run_renewal(
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(interval) => {}
             Ok(()) = authorities.changed() => {}
         }
         let now = clock();
@@ -84,6 +82,7 @@ mod tests {
     use pki::{Identity, KeyCert, Leaf};
     use std::sync::{Arc, Mutex};
 
+    const CHECK_INTERVAL: Duration = Duration::from_secs(60);
     const DAY: SignedDuration = SignedDuration::from_hours(24);
 
     /// A manually set clock, and the times at which files were written.
@@ -107,7 +106,13 @@ mod tests {
             let (clock, stop) = (Arc::new(Mutex::new(boot)), CancellationToken::new());
             let shown = clock.clone();
             let (authorities, changes) = watch::channel(());
-            tokio::spawn(run_renewal(vec![issued.unwrap()], move || *shown.lock().unwrap(), changes, stop.clone()));
+            tokio::spawn(run_renewal(
+                vec![issued.unwrap()],
+                CHECK_INTERVAL,
+                move || *shown.lock().unwrap(),
+                changes,
+                stop.clone(),
+            ));
             Self { ca: own, authorities, clock, written, stop }
         }
 

@@ -173,6 +173,7 @@ pub(crate) async fn start(
         image_verification: config.image_verification.clone(),
         image_gc: config.image_gc.clone(),
         history: config.history,
+        timing: node::Timing { lease_renewal: config.timings.node_lease_renewal, ..node::Timing::default() },
         version: host::version(),
         unfit: config.preflight_errors.clone(),
         mark: Some(check::mark(&config.check_options())),
@@ -183,8 +184,12 @@ pub(crate) async fn start(
     record_data_plane_owner(&config.data_dir, &config.state_dir)?;
     let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
     let launcher = launcher.context("prepare the data plane processes")?;
-    let options = node::StartOptions { launcher, runtime_handler_aliases: config.runtime_handler_aliases.clone() };
-    let node = Node::start_with_options(settings, client, informers, runtime.clone(), net, options, stop);
+    let options = node::LaunchOptions {
+        launcher,
+        runtime_handler_aliases: config.runtime_handler_aliases.clone(),
+        usage_sample_interval: config.timings.usage_sample,
+    };
+    let node = Node::launch(settings, client, informers, runtime.clone(), net, options, stop);
     let node = node.await.context("start the node")?;
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })

@@ -67,7 +67,8 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     machine_name::save(&config.data_dir, &config.name)?;
     let stop = CancellationToken::new();
     let (files, authorities) = (server.issue_files(&config)?, server.authority.changes());
-    let fresh = tokio::spawn(run_renewal(files, Timestamp::now, authorities, stop.clone()));
+    let fresh =
+        tokio::spawn(run_renewal(files, config.timings.certificate_check, Timestamp::now, authorities, stop.clone()));
     // The virtual IP outlives the other components, because the API still serves while they stop.
     let vip_stop = CancellationToken::new();
     let vip = tokio::spawn(server.vip.clone().run(vip_stop.clone()));

@@ -8,7 +8,6 @@ use crate::supervisor::address_change::restart_on_change;
 use crate::supervisor::heap_trim;
 use crate::supervisor::leader_election::{self, Candidate};
 use client::Informers;
-use client::election::Timing;
 use client::restart_on_panic::run_with_restart;
 use kube::Client;
 use membership::members::data_formats;
@@ -61,7 +60,7 @@ impl Server {
         let upgrades = self.upgrades.clone();
         let name = config.name.clone();
         let candidate = Candidate::new(&self.store, &config.name, stop);
-        let timing = settings.fast_failover.map_or_else(Timing::default, |_| controllers::FastFailover::ELECTION);
+        let timing = settings.fast_failover.map_or(config.timings.election, |_| controllers::FastFailover::ELECTION);
         vec![
             candidate.run(leader_election::CONTROLLERS, timing, controllers.clone(), move |leading| {
                 let (client, informers, settings, ca) =
@@ -79,7 +78,7 @@ impl Server {
                     tokio::join!(controllers, reports, findings, rollouts);
                 }
             }),
-            candidate.run(leader_election::SCHEDULER, Timing::default(), scheduler.clone(), move |leading| {
+            candidate.run(leader_election::SCHEDULER, config.timings.election, scheduler.clone(), move |leading| {
                 let (scheduler, informers, scheduling) = (scheduler.clone(), informers.borrowed(), scheduling.clone());
                 run_with_restart("scheduler", move || {
                     scheduler::run(scheduler.clone(), informers.clone(), scheduling.clone(), leading.clone())
