@@ -418,8 +418,8 @@ impl Compiler<'_> {
     }
 
     /// Reserves table space in the namespace's quota, and reports an event if it is exhausted.
-    fn reserve(&mut self, subject: &SourceObject<'_>, part: &impl Serialize, patterns: usize) -> bool {
-        let fits = self.inputs.budgets.try_reserve(subject.namespace, part, patterns);
+    fn reserve(&mut self, subject: &SourceObject<'_>, part: &impl Serialize, extra_bytes: usize) -> bool {
+        let fits = self.inputs.budgets.try_reserve(subject.namespace, part, extra_bytes);
         if !fits {
             self.report(subject, TOO_LARGE, namespace_budgets::explain(subject.namespace));
         }
@@ -427,8 +427,7 @@ impl Compiler<'_> {
     }
 
     fn reserve_route(&mut self, subject: &SourceObject<'_>, route: &Route) -> bool {
-        let patterns = self.inputs.budgets.patterns(route);
-        self.reserve(subject, route, patterns)
+        self.reserve(subject, route, self.inputs.budgets.extra_bytes(route))
     }
 
     /// Returns a backend's table key and protocol. A missing backend has no endpoints.

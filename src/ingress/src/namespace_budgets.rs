@@ -135,11 +135,11 @@ impl Budgets {
         self.for_namespace(namespace).spend(MAX_WORK);
     }
 
-    /// The compiled size of a route's patterns. Each is compiled once, even if all routes of an object share it, but is
-    /// charged every time it occurs.
-    pub(super) fn patterns(&self, route: &Route) -> usize {
+    /// The bytes that a route is charged beyond its serialized size: for its parsed settings and its compiled patterns.
+    /// Each pattern is compiled once, even if all routes of an object share it, but is charged every time it occurs.
+    pub(super) fn extra_bytes(&self, route: &Route) -> usize {
         let budget = self.for_namespace(route.owner.split('/').next().unwrap_or_default());
-        let mut sum = 0;
+        let mut sum = route.options.parsed_size();
         let nginx = &route.options.nginx;
         for pattern in route_patterns(route).chain(nginx.snippet_patterns()) {
             if budget.check_remaining().is_err() {
@@ -148,21 +148,21 @@ impl Budgets {
             }
             let size = cached(&mut self.now.borrow_mut().sizes, &self.before.sizes, pattern, size_of_pattern);
             budget.spend(size.saturating_mul(PATTERN_WEIGHT));
-            sum += size;
+            sum = sum.saturating_add(size.saturating_mul(PATTERN_WEIGHT));
         }
         sum
     }
 
-    /// Reserves space for a table entry whose patterns take `patterns` bytes. A rejected entry takes no space, but
+    /// Reserves space for a table entry and for `extra_bytes`. A rejected entry takes no space, but
     /// counts as work.
-    pub(super) fn try_reserve(&self, namespace: &str, part: &impl Serialize, patterns: usize) -> bool {
+    pub(super) fn try_reserve(&self, namespace: &str, part: &impl Serialize, extra_bytes: usize) -> bool {
         let mut size = ByteCounter(0);
         if serde_json::to_writer(&mut size, part).is_err() {
             return false;
         }
         let mut all = self.filled.borrow_mut();
         let filled = all.entry(namespace.to_owned()).or_default();
-        let whole = size.0.saturating_add(patterns.saturating_mul(PATTERN_WEIGHT));
+        let whole = size.0.saturating_add(extra_bytes);
         let fits = whole <= MAX_TABLE_BYTES - *filled;
         if fits {
             *filled += whole;
@@ -206,7 +206,7 @@ mod tests {
         let half = "a".repeat(MAX_TABLE_BYTES / 2);
         assert!(budgets.try_reserve("greedy", &half, 0));
         assert!(!budgets.try_reserve("greedy", &half, 0), "with its quotation marks it is a little more");
-        assert!(!budgets.try_reserve("greedy", &"small", MAX_TABLE_BYTES / 2 / PATTERN_WEIGHT));
+        assert!(!budgets.try_reserve("greedy", &"small", MAX_TABLE_BYTES / 2));
         assert!(budgets.try_reserve("greedy", &"small", 0) && budgets.try_reserve("other", &half, 0));
     }
 

@@ -7,7 +7,7 @@ use super::{
     Affinity, BasicAuthConfig, Cors, ErrorPagesConfig, ExternalAuthConfig, HeaderEdits, Limit, Mirror, Redirect,
     RegexRedirect, Retry, UrlRedirect,
 };
-use crate::extension::{NginxSettings, TraefikSettings};
+use crate::extension::{Exclusion, NginxSettings, SnippetBlock, SnippetStatement, TraefikSettings};
 use crate::path_rewrite::RewriteStep;
 
 /// The settings of a route. They are serialized in the form that all releases read.
@@ -73,6 +73,28 @@ impl Options {
         let has_lists = !(self.allow.is_empty() && self.deny.is_empty() && self.blocked_paths.is_empty());
         has_lists || self.basic_auth.is_some() || self.external_auth.is_some() || self.extension_restricts_access
     }
+
+    /// The memory of the nginx and Traefik settings' nested lists, whose elements are much larger than their JSON.
+    pub fn parsed_size(&self) -> usize {
+        let snippets = [&self.nginx.server, &self.nginx.location].map(|snippet| {
+            let locations =
+                snippet.locations.iter().map(|location| size_of_val(location) + block_size(&location.block));
+            block_size(&snippet.block) + locations.sum::<usize>()
+        });
+        snippets.iter().sum::<usize>() + self.traefik.rule.as_ref().map_or(0, |rule| exclusions_size(&rule.unless))
+    }
+}
+
+fn block_size(block: &SnippetBlock) -> usize {
+    let nested = block.statements.iter().map(|statement| match statement {
+        SnippetStatement::If { block, .. } => block_size(block),
+        _ => 0,
+    });
+    size_of_val(block.statements.as_slice()) + size_of_val(block.headers.as_slice()) + nested.sum::<usize>()
+}
+
+fn exclusions_size(exclusions: &[Exclusion]) -> usize {
+    size_of_val(exclusions) + exclusions.iter().map(|exclusion| exclusions_size(&exclusion.unless)).sum::<usize>()
 }
 
 impl Default for Options {

@@ -383,6 +383,9 @@ mod tests {
         };
         let large_pattern = "rewrite '(?:a{30}){20}' /a;";
         assert!(!is_too_large(large_pattern, paths(1)) && is_too_large(large_pattern, paths(100)));
+        // A statement takes much more memory than its text.
+        let many_statements = "break;".repeat(1000);
+        assert!(!is_too_large(&many_statements, paths(10)) && is_too_large(&many_statements, paths(200)));
         // These rules get no routes.
         let large_text = format!("add_header A $host/{};", "a".repeat(250_000));
         assert!(is_too_large(&large_text, vec![json!({"host": "a"}); 300]));

@@ -189,8 +189,9 @@ impl Compiler<'_> {
         if subject.flavor != Flavor::Nginx {
             self.apply_service_annotations(subject, backend, &mut route)?;
         }
-        // The route was already reserved, without its extension.
-        (Arc::ptr_eq(&before, &route.options) || self.reserve(subject, &route.options.traefik, 0)).then_some(route)
+        // The route was already reserved, without these settings. They are sent as JSON in a string.
+        let added = || serde_json::to_string(&route.options.traefik).unwrap_or_default();
+        (Arc::ptr_eq(&before, &route.options) || self.reserve(subject, &added(), 0)).then_some(route)
     }
 
     /// `None` if the namespace's budget is exhausted.

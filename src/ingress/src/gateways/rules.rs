@@ -70,8 +70,8 @@ impl RuleCompiler<'_> {
     }
 
     /// Reserves table space in the namespace's budget, and reports a problem if it is exhausted.
-    fn reserve(&mut self, part: &impl Serialize, patterns: usize) -> bool {
-        let fits = self.inputs.budgets.try_reserve(&self.namespace, part, patterns);
+    fn reserve(&mut self, part: &impl Serialize, extra_bytes: usize) -> bool {
+        let fits = self.inputs.budgets.try_reserve(&self.namespace, part, extra_bytes);
         if !fits {
             self.problem = Some((TOO_LARGE, namespace_budgets::explain(&self.namespace)));
         }
@@ -108,7 +108,7 @@ impl RuleCompiler<'_> {
                 let made = if is_blocked { proxy::blocking_route(&made) } else { made };
                 for mut one in split(&made, &shares) {
                     one.backend = self.with_client_certificate(one.backend, place);
-                    if !self.reserve(&one, self.inputs.budgets.patterns(&one)) {
+                    if !self.reserve(&one, self.inputs.budgets.extra_bytes(&one)) {
                         return Vec::new();
                     }
                     list.push(one);
