@@ -82,6 +82,9 @@ fn run_pending(
 ) -> anyhow::Result<()> {
     let commit = read_commit()?;
     for check in checks {
+        if results.is_for_another_input(check) {
+            results.forget(&check.name)?;
+        }
         if results.has_passed(&check.name, &commit) {
             continue;
         }
@@ -99,8 +102,15 @@ fn run_pending(
         let passed = status.with_context(|| format!("cannot start the check {}", check.name))?.success();
         ensure!(read_commit()? == commit, "the checkout changed during the check {}; it has no result", check.name);
         eprintln!("{}: {}", check.name, if passed { "passed" } else { "FAILED" });
-        results
-            .record(&check.name, Outcome { commit: commit.clone(), passed, seconds: started.elapsed().as_secs() })?;
+        results.record(
+            &check.name,
+            Outcome {
+                commit: commit.clone(),
+                passed,
+                seconds: started.elapsed().as_secs(),
+                input: check.input.clone(),
+            },
+        )?;
     }
     Ok(())
 }
@@ -161,6 +171,16 @@ mod tests {
             || Ok(if fs::read_to_string(path.join("ran"))?.contains("two") { "2222" } else { "1111" }.to_owned());
         assert_eq!(run_on(path, &all, &commit), (vec!["one".to_owned(), "two".to_owned()], false));
         assert_eq!(run_on(path, &all, &|| Ok("1111".to_owned())), (vec!["two".to_owned()], true));
+    }
+
+    #[test]
+    fn a_check_runs_again_for_another_input() {
+        let directory = tempfile::tempdir().unwrap();
+        let runs = |input: &str| {
+            let all = [Check { input: Some(input.to_owned()), ..check(directory.path(), "upgrade", None) }];
+            run_on(directory.path(), &all, &|| Ok("1111".to_owned())).0.len()
+        };
+        assert_eq!(["a", "a", "b"].map(runs), [1, 0, 1]);
     }
 
     #[test]

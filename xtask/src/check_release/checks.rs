@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
+use sha2::{Digest as _, Sha256};
+
 use crate::arch::Arch;
 use crate::{cargo, fuzz};
 
@@ -22,12 +24,14 @@ pub(super) struct Check {
     pub(super) after: Option<&'static str>,
     /// What this machine or this run lacks for the check.
     pub(super) missing: Option<&'static str>,
+    /// The SHA-256 of a file outside the repository that the check tests. A result for another file does not count.
+    pub(super) input: Option<String>,
 }
 
 impl Check {
     pub(super) fn new(name: &str, program: impl Into<OsString>, arguments: &[&str]) -> Self {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        Self { name: name.to_owned(), program: program.into(), arguments, after: None, missing: None }
+        Self { name: name.to_owned(), program: program.into(), arguments, after: None, missing: None, input: None }
     }
 
     pub(super) fn command(&self) -> Command {
@@ -56,13 +60,13 @@ pub(super) fn all(dist: &Path, previous: Option<&Path>) -> anyhow::Result<Vec<Ch
     checks.extend(["packages", "mixed"].map(|scenario| vm(scenario, &["--only", scenario])));
     let old = previous.unwrap_or(Path::new("")).display().to_string();
     let missing = previous.is_none().then_some("needs --upgrade-from");
-    checks.push(Check { missing, ..vm("upgrade", &["--only", "upgrade", "--upgrade-from", &old]) });
+    let input = previous.map(std::fs::read).transpose()?.map(|executable| format!("{:x}", Sha256::digest(executable)));
+    checks.push(Check { missing, input, ..vm("upgrade", &["--only", "upgrade", "--upgrade-from", &old]) });
 
     checks.push(script("tests-long", &["RK_LONG_FORM=1", "tests/run"]));
     checks.push(script("tests-ignored", &["RK_LONG_FORM=1", "tests/run", "--run-ignored=only", "-E", IGNORED_TESTS]));
     checks.push(script("wireguard-network", &["net/tests/in-guest"]));
     checks.push(with_release(script("wireguard-cluster", &[&format!("RK={rk}"), "net/tests/in-guest", "cluster"])));
-    // Without a driver, the script skips all tests and succeeds.
     let missing = (!Path::new("/proc/driver/nvidia/version").exists()).then_some("needs an NVIDIA GPU");
     checks.push(Check { missing, ..with_release(script("gpu", &["tests/gpu/run", &rk])) });
 

@@ -15,6 +15,7 @@ pub(super) struct Outcome {
     pub(super) commit: String,
     pub(super) passed: bool,
     pub(super) seconds: u64,
+    pub(super) input: Option<String>,
 }
 
 pub(super) struct Results {
@@ -35,6 +36,10 @@ impl Results {
 
     pub(super) fn has_passed(&self, name: &str, commit: &str) -> bool {
         self.by_name.get(name).is_some_and(|outcome| outcome.passed && outcome.commit == commit)
+    }
+
+    pub(super) fn is_for_another_input(&self, check: &Check) -> bool {
+        check.input.is_some() && self.by_name.get(&check.name).is_some_and(|outcome| outcome.input != check.input)
     }
 
     pub(super) fn record(&mut self, name: &str, outcome: Outcome) -> anyhow::Result<()> {
@@ -62,7 +67,7 @@ impl Results {
             format!("{name:width$}  {result:7}  {commit:17}  {duration:>8}").trim_end().to_owned()
         };
         let rows = checks.iter().map(|check| match self.by_name.get(&check.name) {
-            Some(Outcome { commit, passed, seconds }) => {
+            Some(Outcome { commit, passed, seconds, .. }) => {
                 let commit = format!("{commit:.9}{}", if commit == current { "" } else { " (other)" });
                 row(&check.name, if *passed { "passed" } else { "FAILED" }, &commit, &format!("{seconds} s"))
             }
