@@ -13,18 +13,24 @@ fn packages(arguments: &[&str]) -> BTreeSet<String> {
     text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).filter(|line| !line.is_empty()).collect()
 }
 
+fn names(packages: &BTreeSet<String>) -> BTreeSet<&str> {
+    packages.iter().filter_map(|line| line.split(' ').next()).collect()
+}
+
 #[test]
-fn every_member_is_tested_with_the_features_of_the_whole_workspace() {
-    let whole = packages(&["--workspace"]);
+fn workspace_features_enables_the_features_of_the_whole_workspace() {
+    let (whole, own) = (packages(&["--workspace"]), packages(&["--package", "workspace-features"]));
+    // Only the workspace's own packages have a path.
+    let missing: Vec<_> = whole.difference(&own).filter(|line| !line.contains(" (/")).collect();
+    assert!(
+        own.len() > 300 && missing.is_empty(),
+        "add dependencies or features to tests/features/Cargo.toml:\n{missing:#?}"
+    );
+}
+
+#[test]
+fn every_member_has_the_dev_dependency_workspace_features() {
     let members = packages(&["--workspace", "--depth=0"]);
-    assert!(members.len() > 30, "{members:?}");
-    for member in members.iter().filter_map(|line| line.split(' ').next()) {
-        let own = packages(&["--package", member]);
-        let different: Vec<_> = own.difference(&whole).collect();
-        assert!(
-            different.is_empty(),
-            "{member} is tested with other features than the workspace. Give it the dev-dependency `workspace-features`, \
-             and add new dependencies and features to tests/features/Cargo.toml:\n{different:#?}"
-        );
-    }
+    let users = packages(&["--workspace", "--invert", "workspace-features", "--depth=1"]);
+    assert_eq!(names(&users), names(&members));
 }
