@@ -69,7 +69,9 @@ fn select<'a>(all: &'a [Check], names: &[String]) -> anyhow::Result<Vec<&'a Chec
         bail!("unknown check {unknown}; `cargo xtask check-release --report` lists the checks");
     }
     let is_selected = |check: &Check| names.is_empty() || names.iter().any(|name| is_named(check, name));
-    let is_needed = |check: &Check| all.iter().any(|other| is_selected(other) && other.after == Some(&check.name));
+    let is_needed = |check: &Check| {
+        all.iter().any(|other| is_selected(other) && other.missing.is_none() && other.after == Some(&check.name))
+    };
     Ok(all.iter().filter(|check| is_selected(check) || is_needed(check)).collect())
 }
 
@@ -89,7 +91,7 @@ fn run_pending(
             continue;
         }
         let waits_for = check.after.filter(|other| !results.has_passed(other, &commit));
-        if let Some(reason) = waits_for.map(|other| format!("needs {other}")).or(check.missing.map(str::to_owned)) {
+        if let Some(reason) = check.missing.map(str::to_owned).or(waits_for.map(|other| format!("needs {other}"))) {
             eprintln!("{}: not run, because it {reason}", check.name);
             continue;
         }
@@ -191,6 +193,7 @@ mod tests {
                 .map(|checks| checks.iter().map(|check| check.name.clone()).collect::<Vec<_>>())
         };
         assert_eq!(names("vm-arm64").unwrap(), ["dist", "vm-arm64"]);
+        assert_eq!(names("vm-upgrade").unwrap(), ["vm-upgrade"], "it cannot run, so it needs nothing");
         assert!(names("fuzz").unwrap().contains(&"fuzz-sqlite".to_owned()));
         assert!(names("vm-arm").is_err());
     }
