@@ -104,7 +104,12 @@ fn two_servers_and_a_witness_survive_the_loss_of_either_server() {
     cluster.named("tie").start();
     witness_is_current(&cluster.server);
 
-    let removed = check(&mut cluster.server.member(&["remove", "tie"]), None).unwrap();
+    // The witness is listed as a voter before its promotion is committed.
+    let removed =
+        until("the promotion ends", START, || match check(&mut cluster.server.member(&["remove", "tie"]), None) {
+            Err(error) if error.to_string().contains("another membership change is in progress") => Err(error),
+            result => Ok(result.unwrap()),
+        });
     assert!(removed.contains("witness tie"), "{removed}");
     assert!(cluster.named("tie").ends_by_itself().contains("was removed"));
     assert!(cluster.named("tie").refused().contains("was removed"), "its token does not make it rejoin");
