@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let previous =
         args.upgrade_from.as_deref().map(fs::canonicalize).transpose().context("cannot read --upgrade-from")?;
-    let all = checks::all(&directory.join("dist"), previous.as_deref())?;
+    let all = checks::all(&directory.join(checks::DIST), previous.as_deref())?;
     let selected = select(&all, &args.checks)?;
     let read_commit = || Ok(Commit::read(cargo::workspace())?.id);
     let commit = read_commit()?;
@@ -46,6 +46,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut ended = Ok(());
     if !args.report {
         ensure!(!commit.ends_with("-dirty"), "commit your changes first: each result is recorded for a commit");
+        if !directory.join(checks::DIST).exists() {
+            // Other checks need its files.
+            results.forget(checks::DIST)?;
+        }
         if args.again {
             selected.iter().try_for_each(|check| results.forget(&check.name))?;
         }

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use egress::http1::Stream;
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The file of the offline cache that names its database.
 pub const CURRENT_FILE: &str = "current";
@@ -12,14 +12,10 @@ pub const CURRENT_FILE: &str = "current";
 /// deletes a cache without it.
 pub const KEY_CHECK_FILE: &str = "mark";
 
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
 /// A running node agent.
 pub trait NodeAgent: Send + Sync + 'static {
     /// Serves the kubelet API on an already authenticated connection until it closes.
-    fn serve_kubelet_api(&self, connection: Box<dyn Connection>) -> BoxFuture<'_, ()>;
+    fn serve_kubelet_api(&self, connection: Box<dyn Stream>) -> BoxFuture<'_, ()>;
 
     /// Counts a failed renewal of the node's client certificate.
     fn count_failed_renewal(&self);

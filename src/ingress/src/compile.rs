@@ -107,10 +107,10 @@ pub struct AcmeIssuer {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CompileOutput {
-    pub(crate) pieces: TableEntries,
+    pub(crate) entries: TableEntries,
     pub(crate) problems: BTreeSet<Problem>,
-    pub(crate) wanted: Vec<AcmeCertificate>,
-    pub(crate) authority: Option<AcmeIssuer>,
+    pub(crate) acme_certificates: Vec<AcmeCertificate>,
+    pub(crate) acme_issuer: Option<AcmeIssuer>,
 }
 
 /// The ACME issuer configured on an rk IngressClass.
@@ -124,11 +124,11 @@ fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
 
 /// `ingresses` must contain only the Ingresses that rk serves.
 pub(crate) fn compile_ingresses(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> CompileOutput {
-    let (authority, pieces) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));
-    let mut output = CompileOutput { authority, pieces, ..CompileOutput::default() };
+    let (acme_issuer, entries) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));
+    let mut output = CompileOutput { acme_issuer, entries, ..CompileOutput::default() };
     let settings = Settings::new(inputs, &mut output.problems);
     if settings.proxies != Proxies::default() {
-        output.pieces.insert("proxies".to_owned(), TableEntry::Proxies(settings.proxies.clone()));
+        output.entries.insert("proxies".to_owned(), TableEntry::Proxies(settings.proxies.clone()));
     }
     let (path_owners, passthrough_owners, client_auth, priorities) =
         (PathOwners::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
@@ -345,7 +345,7 @@ impl Compiler<'_> {
         if self.client_auth.is_empty() {
             return;
         }
-        for piece in self.output.pieces.values_mut() {
+        for piece in self.output.entries.values_mut() {
             let TableEntry::Routes(routes) = piece else { continue };
             for route in routes {
                 let namespace = route.owner.split('/').next().unwrap_or_default();
@@ -436,7 +436,7 @@ impl Compiler<'_> {
         let (name, endpoints, protocol) = match found {
             Ok((name, port, service)) => {
                 let protocol = app_protocol(port.app_protocol.as_deref());
-                if self.output.pieces.contains_key(&name) {
+                if self.output.entries.contains_key(&name) {
                     // Thousands of paths may share one Service.
                     return (name, protocol);
                 }
@@ -447,7 +447,7 @@ impl Compiler<'_> {
                 ("backend/none".to_owned(), Vec::new(), Protocol::default())
             }
         };
-        self.output.pieces.insert(name.clone(), TableEntry::Backend(endpoints));
+        self.output.entries.insert(name.clone(), TableEntry::Backend(endpoints));
         (name, protocol)
     }
 }
@@ -652,9 +652,9 @@ mod tests {
         let spec = json!({"rules": [rule("Shop.example", "/", "web", json!({"number": 80}))]});
         let made = compiled(&[ingress("web", 1, json!({}), spec)]);
         assert!(made.problems.is_empty(), "{made:?}");
-        let Some(TableEntry::Backend(endpoints)) = made.pieces.get("backend/shop/web/80") else { panic!("{made:?}") };
+        let Some(TableEntry::Backend(endpoints)) = made.entries.get("backend/shop/web/80") else { panic!("{made:?}") };
         assert_eq!(endpoints, &["10.42.0.5:8080".parse::<SocketAddr>().unwrap()]);
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
         assert_eq!((routes[0].host.as_deref(), routes[0].protocol), (Some("shop.example"), Protocol::H2c));
@@ -689,7 +689,7 @@ mod tests {
             ("younger", "PathTaken"),
         ];
         assert_eq!(reasons(&made), wanted);
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/older") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/older") else {
             panic!("{made:?}")
         };
         assert!(routes.len() == 3 && routes[0].options.https_redirect, "what has TLS is not served without");
@@ -703,7 +703,7 @@ mod tests {
         {
             let all = [ingress("web", 1, annotations(secret), spec())];
             let made = compiled(&all);
-            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
             let sign_in = routes[0].options.basic_auth.as_ref().unwrap();
@@ -725,12 +725,12 @@ mod tests {
         assert!(secrets(&all).contains(&("shop".to_owned(), "ca".to_owned())));
         let made = compiled(&all);
         let route =
-            |day: u8, name: &str| match made.pieces.get(&format!("route/2026-01-{day:02}T00:00:00Z/shop/{name}")) {
+            |day: u8, name: &str| match made.entries.get(&format!("route/2026-01-{day:02}T00:00:00Z/shop/{name}")) {
                 Some(TableEntry::Routes(routes)) => routes[0].clone(),
                 _ => panic!("{name} in {made:?}"),
             };
         let guard = route(2, "asks").conditions.clients.unwrap();
-        let Some(TableEntry::Clients(clients)) = made.pieces.get(&guard) else { panic!("{made:?}") };
+        let Some(TableEntry::Clients(clients)) = made.entries.get(&guard) else { panic!("{made:?}") };
         assert_eq!((clients.demand, clients.depth, clients.revoked.as_deref()), (ClientAuthMode::Answer, 1, None));
         assert_eq!(route(1, "open").conditions.clients, Some(guard));
         assert_eq!(route(3, "other").conditions.clients, None);
@@ -758,9 +758,9 @@ mod tests {
             budgets: Budgets::default(),
         };
         let made = compile_ingresses(&all, &around);
-        assert_eq!((made.problems.len(), made.wanted.len()), (0, 1));
-        assert_eq!((made.wanted[0].secret.as_str(), &made.wanted[0].chain), ("cert", &None));
-        assert_eq!(made.authority.unwrap().directory, "https://ca.example/directory");
+        assert_eq!((made.problems.len(), made.acme_certificates.len()), (0, 1));
+        assert_eq!((made.acme_certificates[0].secret.as_str(), &made.acme_certificates[0].chain), ("cert", &None));
+        assert_eq!(made.acme_issuer.unwrap().directory, "https://ca.example/directory");
     }
 
     #[test]
@@ -782,7 +782,7 @@ mod tests {
         };
         let all = [of("thief", 2, "Shop.example", "/.well-known/acme-challenge"), of("shop", 1, "shop.example", "/")];
         let served = |made: &CompileOutput| -> Vec<String> {
-            let routes = made.pieces.values().filter_map(|piece| match piece {
+            let routes = made.entries.values().filter_map(|piece| match piece {
                 TableEntry::Routes(routes) => Some(routes),
                 _ => None,
             });
@@ -790,13 +790,13 @@ mod tests {
         };
         let made = compiled_with(&all, &[class(&[])]);
         assert_eq!(served(&made), ["shop/web"]);
-        let wanted: Vec<&str> = made.wanted.iter().map(|wanted| wanted.namespace.as_str()).collect();
+        let wanted: Vec<&str> = made.acme_certificates.iter().map(|wanted| wanted.namespace.as_str()).collect();
         assert_eq!(wanted, ["shop"], "nobody else gets a certificate");
         let told = made.problems.iter().find(|problem| problem.namespace == "thief").unwrap();
         assert!(told.reason == "HostTaken" && told.message.contains("belongs to namespace shop"), "{told:?}");
 
         let made = compiled_with(&all, &[class(&[(SHARED, "other.example, shop.example")])]);
-        assert_eq!((served(&made).len(), made.wanted.len()), (2, 2), "administrators may share it");
+        assert_eq!((served(&made).len(), made.acme_certificates.len()), (2, 2), "administrators may share it");
     }
 
     #[test]
@@ -808,7 +808,7 @@ mod tests {
             Arc::new(ingress)
         };
         let made = compiled(&[of("other", 1, "first"), of("shop", 2, "web"), of("shop", 3, "late")]);
-        let routes = |key: &str| match made.pieces.get(key) {
+        let routes = |key: &str| match made.entries.get(key) {
             Some(TableEntry::Routes(routes)) => routes.len(),
             _ => panic!("{key} in {made:?}"),
         };
@@ -833,7 +833,7 @@ mod tests {
             ("https://elsewhere.example/auth", Err("ServiceNotFound")),
         ] {
             let made = compiled(&[ingress("web", 1, json!({"nginx.ingress.kubernetes.io/auth-url": url}), spec())]);
-            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
             let (options, told) = (&routes[0].options, reasons(&made).first().map(|(_, reason)| *reason));
@@ -849,7 +849,7 @@ mod tests {
         let spec = || json!({"rules": [rule("a.example", "/", "web", json!({"number": 80}))]});
         let served = |annotations: Value| compiled(&[ingress("web", 1, annotations, spec())]);
         let made = served(json!({key("server-alias"): "b.example", key("from-to-www-redirect"): "true"}));
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
         let hosts: Vec<_> = routes.iter().filter_map(|route| route.host.as_deref()).collect();
@@ -858,11 +858,11 @@ mod tests {
 
         let tunnels = "route/2026-01-01T00:00:00Z/shop/web/tunnels";
         let made = served(json!({key("ssl-passthrough"): "true"}));
-        let Some(TableEntry::Tunnels(all)) = made.pieces.get(tunnels) else { panic!("{made:?}") };
+        let Some(TableEntry::Tunnels(all)) = made.entries.get(tunnels) else { panic!("{made:?}") };
         assert_eq!((all[0].host.as_deref(), all[0].ends_tls), (Some("a.example"), false));
         assert_eq!(all[0].backends, [("backend/shop/web/80".to_owned(), 1)]);
         let made = served(json!({key("ssl-passthrough"): "true", key("whitelist-source-range"): "10.0.0.0/8"}));
-        assert!(!made.pieces.contains_key(tunnels), "who is kept out would come in by TLS");
+        assert!(!made.entries.contains_key(tunnels), "who is kept out would come in by TLS");
         assert_eq!(reasons(&made), [("web", "AnnotationInvalid")]);
     }
 
@@ -872,7 +872,7 @@ mod tests {
             let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": url});
             let spec = json!({"rules": [rule("a", "/", "web", json!({"number": 80}))]});
             let made = compiled(&[ingress("web", 1, annotations, spec)]);
-            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
             let inquiry = routes[0].options.external_auth.as_ref().map(|inquiry| inquiry.backend.clone());
@@ -915,7 +915,7 @@ mod tests {
         let spec = json!({"rules": [rule("a", "/", "gone", json!({"number": 80})), rule("b", "/", "web", json!({"number": 80}))]});
         let annotations = json!({key("default-backend"): "web", key("custom-http-errors"): "404"});
         let made = compiled(&[ingress("web", 1, annotations, spec)]);
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
         for route in routes {

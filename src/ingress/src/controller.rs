@@ -180,8 +180,8 @@ impl IngressServer {
 async fn issue_certificates(mut issuer: CertificateRenewer, mut state_channel: StateReceiver) {
     loop {
         let world = state_channel.borrow_and_update().clone().unwrap_or_default();
-        if let Some(authority) = &world.compiled.authority {
-            issuer.start_orders(&world.compiled.wanted, authority, &world.ingresses);
+        if let Some(authority) = &world.compiled.acme_issuer {
+            issuer.start_orders(&world.compiled.acme_certificates, authority, &world.ingresses);
         }
         tokio::select! {
             changed = state_channel.changed() => if changed.is_err() { return },
@@ -246,7 +246,7 @@ async fn run(
         };
         world.is_complete = is_complete;
         world.excluded_nodes.extend(excluded_nodes::recorded(&records));
-        let entries = std::mem::take(&mut world.compiled.pieces);
+        let entries = std::mem::take(&mut world.compiled.entries);
         let table = latest(&tables).replaced(entries, std::mem::take(&mut world.excluded_nodes));
         tables.send_replace(Some(Arc::new(table)));
         state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &installed))));
@@ -331,7 +331,7 @@ mod tests {
             let world =
                 sources.compile(&ingresses, &[], &Gateways::default(), &Traefik::default(), HostRecords::read(&[]));
             let tables = TableSender::new(None);
-            tables.send_replace(Some(Arc::new(latest(&tables).replaced(world.compiled.pieces, BTreeSet::new()))));
+            tables.send_replace(Some(Arc::new(latest(&tables).replaced(world.compiled.entries, BTreeSet::new()))));
             let mut stream = NodeStream::new("a", tables.subscribe(), true);
             stream.next().await.unwrap();
             while tokio::time::timeout(settle, wake.notified()).await.is_ok() {}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use rk_tests::process::check;
+use serde_json::Value;
 
 /// The packages that cargo builds for a selection, each as `NAME VERSION [(PATH)] FEATURES`.
 fn packages(arguments: &[&str]) -> BTreeSet<String> {
@@ -33,4 +34,21 @@ fn every_member_has_the_dev_dependency_workspace_features() {
     let members = packages(&["--workspace", "--depth=0"]);
     let users = packages(&["--workspace", "--invert", "workspace-features", "--depth=1"]);
     assert_eq!(names(&users), names(&members));
+}
+
+#[test]
+fn every_member_that_uses_the_client_tests_with_its_feature_testing() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--offline", "--no-deps", "--format-version=1"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    let metadata: Value = serde_json::from_str(&check(&mut cargo, None).expect("run cargo metadata")).unwrap();
+    let list = |value: &Value| value.as_array().unwrap().clone();
+    let mut users = 0;
+    for member in list(&metadata["packages"]) {
+        let mut dependencies = list(&member["dependencies"]);
+        dependencies.retain(|dependency| dependency["name"] == "client");
+        let has_feature = dependencies.iter().any(|client| list(&client["features"]).contains(&"testing".into()));
+        assert!(dependencies.is_empty() || has_feature, "{} needs client/testing as a dev-dependency", member["name"]);
+        users += usize::from(has_feature);
+    }
+    assert!(users > 5, "{users}");
 }

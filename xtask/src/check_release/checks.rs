@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use crate::arch::Arch;
 use crate::{cargo, fuzz};
 
-const DIST: &str = "dist";
+pub(super) const DIST: &str = "dist";
 /// The models of `cargo xtask chaos` that test only the store, and those that run rk.
 const STORE_MODELS: [&str; 7] = ["power-cut", "busy", "simulation", "growing", "one-way", "witness", "processes"];
 const CLUSTER_MODELS: [&str; 4] = ["claims", "traffic", "backup", "upgrade"];

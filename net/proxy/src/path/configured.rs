@@ -76,6 +76,14 @@ fn decode_pattern(mut rest: &str, stays_encoded: fn(char) -> bool) -> String {
 
 /// Routes share their options, so these are replaced only if they change.
 fn decode_options(options: &mut Arc<Options>, decodes_prefix: bool) {
+    let Options { blocked_paths, rewrite_steps, nginx, traefik, .. } = &**options;
+    let has_snippets = [&nginx.server, &nginx.location]
+        .iter()
+        .any(|snippet| !(snippet.block.statements.is_empty() && snippet.locations.is_empty()));
+    let has_extension_paths = has_snippets || nginx.rewrite_target.is_some() || traefik.rule.is_some();
+    if blocked_paths.is_empty() && rewrite_steps.is_empty() && !has_extension_paths {
+        return;
+    }
     let mut decoded = Options::clone(options);
     decoded.blocked_paths.iter_mut().for_each(|text| *text = pattern(text));
     decoded.rewrite_steps.iter_mut().for_each(decode_step);

@@ -19,8 +19,8 @@ pub struct Compiled {
 
 /// `ingresses` must contain only the Ingresses that rk serves.
 pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
-    let CompileOutput { pieces, problems, wanted, authority } = compile_ingresses(ingresses, inputs);
-    Compiled { pieces: convert(&pieces), problems, wanted, authority }
+    let CompileOutput { entries, problems, acme_certificates, acme_issuer } = compile_ingresses(ingresses, inputs);
+    Compiled { pieces: convert(&entries), problems, wanted: acme_certificates, authority: acme_issuer }
 }
 
 impl Gateways {

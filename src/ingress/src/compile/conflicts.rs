@@ -111,7 +111,7 @@ mod tests {
     }
 
     fn routes<'c>(made: &'c CompileOutput, owner: &str) -> &'c [Route] {
-        match made.pieces.iter().find(|(key, _)| key.starts_with("route/") && key.ends_with(owner)) {
+        match made.entries.iter().find(|(key, _)| key.starts_with("route/") && key.ends_with(owner)) {
             Some((_, TableEntry::Routes(routes))) => routes,
             _ => panic!("{owner}: {made:?}"),
         }
@@ -160,7 +160,7 @@ mod tests {
         let made = compiled_beside(&ingresses, &[], &traefik);
         for route in [&routes(&made, "/older")[0], &routes(&made, "/younger")[0]] {
             let guard = route.conditions.clients.as_ref().unwrap();
-            let Some(TableEntry::Clients(clients)) = made.pieces.get(guard) else { panic!("{made:?}") };
+            let Some(TableEntry::Clients(clients)) = made.entries.get(guard) else { panic!("{made:?}") };
             assert_eq!(clients.demand, ClientAuthMode::Answer);
             assert!(clients.security.as_ref().is_some_and(|security| security.is_latest));
         }
@@ -222,7 +222,7 @@ mod tests {
             let annotations = json!({key("ssl-passthrough"): "true", key("backend-protocol"): protocol});
             let tls = json!([{"hosts": ["a"], "secretName": secret}]);
             let made = compiled(&[ingress("web", 1, annotations, json!({"rules": rules(&[("a", "/")]), "tls": tls}))]);
-            made.pieces.keys().any(|key| key.ends_with("/tunnels"))
+            made.entries.keys().any(|key| key.ends_with("/tunnels"))
         };
         assert!(is_passed("gone", "HTTP") && is_passed("users", "HTTPS"));
         assert!(!is_passed("users", "HTTP"), "a site that had its TLS from the proxy goes on");
@@ -259,7 +259,7 @@ mod tests {
                 ingress("pods", 5, json!({key("ssl-passthrough"): "true"}), json!({"rules": rules(&[("a", "/")])})),
                 ingress("other", day, other, json!({"rules": rules(&[("a", path)])})),
             ]);
-            let tunnels = made.pieces.values().find_map(|piece| match piece {
+            let tunnels = made.entries.values().find_map(|piece| match piece {
                 TableEntry::Tunnels(tunnels) => Some(tunnels.len()),
                 _ => None,
             });

@@ -139,7 +139,9 @@ impl Compiler<'_> {
             if !self.reserve(subject, &certificate, 0) {
                 return;
             }
-            self.output.pieces.insert(format!("certificate/{precedence}/{name}"), TableEntry::Certificate(certificate));
+            self.output
+                .entries
+                .insert(format!("certificate/{precedence}/{name}"), TableEntry::Certificate(certificate));
         }
     }
 
@@ -167,7 +169,7 @@ impl Compiler<'_> {
         if secret.is_some_and(|secret| !is_issued(secret)) {
             return;
         }
-        if self.output.authority.is_none() {
+        if self.output.acme_issuer.is_none() {
             let message =
                 format!("{TLS_ACME} requires an ACME server: annotate the IngressClass rk with {ACME_DIRECTORY}");
             self.report(subject, "AcmeNotConfigured", message);
@@ -179,7 +181,7 @@ impl Compiler<'_> {
             let fits = certificate.uncovered_hosts().is_ok_and(|strange| strange.is_empty());
             if fits { certificate.chain } else { String::new() }
         });
-        self.output.wanted.push(AcmeCertificate {
+        self.output.acme_certificates.push(AcmeCertificate {
             namespace: subject.namespace.to_owned(),
             ingress: subject.name.to_owned(),
             secret: name.to_owned(),
@@ -208,7 +210,7 @@ impl Compiler<'_> {
             let clients = ClientAuthConfig { authorities, revoked, depth, demand, passed, named, security };
             if self.reserve(subject, &clients, 0) {
                 let name = format!("clients/{}", subject.age);
-                self.output.pieces.insert(name.clone(), TableEntry::Clients(clients));
+                self.output.entries.insert(name.clone(), TableEntry::Clients(clients));
                 return Some(name);
             }
         } else if is_read {
@@ -237,9 +239,9 @@ impl Compiler<'_> {
         let port = Some(ServiceBackendPort { number: Some(i32::from(port)), name: None });
         let service = Some(IngressServiceBackend { name, port });
         let (key, port, service) = find(self.inputs, &namespace, &IngressBackend { service, resource: None })?;
-        if !self.output.pieces.contains_key(&key) {
+        if !self.output.entries.contains_key(&key) {
             let places = endpoints(&self.inputs.slices, &service, &port);
-            self.output.pieces.insert(key.clone(), TableEntry::Backend(places));
+            self.output.entries.insert(key.clone(), TableEntry::Backend(places));
         }
         Ok(key)
     }

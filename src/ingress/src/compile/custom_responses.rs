@@ -88,7 +88,7 @@ impl Compiler<'_> {
 
     /// The path's backend, or the fallback while the backend has no endpoints.
     pub(super) fn or_fallback(&self, subject: &SourceObject<'_>, own: (String, Protocol)) -> (String, Protocol) {
-        let is_idle = matches!(self.output.pieces.get(&own.0), Some(TableEntry::Backend(places)) if places.is_empty());
+        let is_idle = matches!(self.output.entries.get(&own.0), Some(TableEntry::Backend(places)) if places.is_empty());
         subject.parsed.fallback.clone().filter(|_| is_idle).unwrap_or(own)
     }
 }

@@ -95,18 +95,18 @@ impl Compiler<'_> {
         self.read_route_certificate(&whole, spec, hosts.into_iter().collect());
         let key = format!("route/{age}");
         self.priorities.insert(key.clone(), spec.routes.iter().map(Priority::from_rule).collect());
-        self.output.pieces.insert(key, TableEntry::Routes(routes));
+        self.output.entries.insert(key, TableEntry::Routes(routes));
     }
 
     /// Moves each route of an IngressRoute to the table key of its host's precedence. Call this after priorities are
     /// applied, which need the routes under one key.
     pub(super) fn apply_host_precedence(&mut self, meta: &ObjectMeta) {
         let (age, namespace) = (route_age(meta), meta.namespace.as_deref().unwrap_or_default());
-        let Some(TableEntry::Routes(routes)) = self.output.pieces.get_mut(&format!("route/{age}")) else { return };
+        let Some(TableEntry::Routes(routes)) = self.output.entries.get_mut(&format!("route/{age}")) else { return };
         let (hosts, routes) = (self.inputs.hosts, std::mem::take(routes));
         let groups = by_precedence(routes, |route| hosts.precedence(&age, namespace, route.host.as_deref()));
         for (precedence, routes) in groups {
-            self.output.pieces.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
+            self.output.entries.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
         }
     }
 
@@ -212,7 +212,7 @@ impl Compiler<'_> {
         let mut has_endpoints = |target: &Target| {
             // The table has each Service's endpoints once, however many references it has.
             let (key, _) = self.backend(subject, &ingress_backend(namespace, target));
-            matches!(self.output.pieces.get(&key), Some(TableEntry::Backend(endpoints)) if !endpoints.is_empty())
+            matches!(self.output.entries.get(&key), Some(TableEntry::Backend(endpoints)) if !endpoints.is_empty())
         };
         let expanded = services.and_then(|services| {
             let (expanded, bytes) = inputs.traefik.expand_services(namespace, &services, &mut has_endpoints);
@@ -324,7 +324,7 @@ mod tests {
         let rule = json!({"match": "Host(`A.example`) && PathPrefix(`/api`)", "services": services, "middlewares": [{"name": "strip"}]});
         let made = compiled_beside(&[], &[], &traefik(json!([rule])));
         assert!(made.problems.is_empty(), "{made:?}");
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route//shop/web/IngressRoute") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route//shop/web/IngressRoute") else {
             panic!("{made:?}")
         };
         let canaries: Vec<_> = routes.iter().map(|route| route.canary.as_ref().map(|canary| canary.weight)).collect();
@@ -356,7 +356,7 @@ mod tests {
         let listed = json!({MIDDLEWARES: "shop-strip@kubernetescrd"});
         let spec = json!({"rules": [self::rule("a", "/", "web", json!({"number": 80}))]});
         let made = compiled_beside(&[ingress("web", 1, listed, spec)], &[], &traefik(json!([])));
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
         assert_eq!((routes.len(), routes[0].options.rewrite_steps.len()), (1, 1));
@@ -373,10 +373,10 @@ mod tests {
             let spec = json!({"routes": [{"match": "Host(`a`)", "services": [service]}]});
             let traefik = Traefik::new(object(spec.clone()), &[], &[]);
             let made = compiled_beside(&[], &[], &traefik.with_services(object(spec), Vec::new(), object(transport)));
-            let Some(TableEntry::Routes(routes)) = made.pieces.get("route//shop/web/IngressRoute") else {
+            let Some(TableEntry::Routes(routes)) = made.entries.get("route//shop/web/IngressRoute") else {
                 panic!("{made:?}")
             };
-            let backend = match made.pieces.get(&routes[0].backend) {
+            let backend = match made.entries.get(&routes[0].backend) {
                 Some(TableEntry::Secured(config)) => format!("verified as {}", config.host),
                 Some(_) => "unverified".to_owned(),
                 None => reasons(&made)[0].1.to_owned(),

@@ -154,6 +154,6 @@ impl Compiler<'_> {
                 self.withdraw_host(subject, host);
             }
         }
-        self.output.pieces.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
+        self.output.entries.insert(format!("route/{precedence}"), TableEntry::Routes(routes));
     }
 }

@@ -70,7 +70,7 @@ impl Compiler<'_> {
             self.add_stream(("IngressRouteUDP", L4Protocol::Udp), &route.metadata, &route.spec, &ports, &mut doors);
         }
         if !doors.is_empty() {
-            self.output.pieces.insert("doors/streams".to_owned(), TableEntry::Doors(doors));
+            self.output.entries.insert("doors/streams".to_owned(), TableEntry::Doors(doors));
         }
     }
 
@@ -96,7 +96,7 @@ impl Compiler<'_> {
         let found = find(self.inputs, namespace, &IngressBackend { service, resource: None });
         let (backend, port, service) = found.map_err(|(_, message)| message)?;
         let places = endpoints(&self.inputs.slices, &service, &port);
-        self.output.pieces.insert(backend.clone(), TableEntry::Backend(places));
+        self.output.entries.insert(backend.clone(), TableEntry::Backend(places));
         let tunnel = Tunnel {
             port: Some(number),
             addresses: None,
@@ -108,7 +108,7 @@ impl Compiler<'_> {
             gate: None,
         };
         // This key sorts before those of routes.
-        self.output.pieces.insert(format!("route//{kind:?}/{number}"), TableEntry::Tunnels(vec![tunnel]));
+        self.output.entries.insert(format!("route//{kind:?}/{number}"), TableEntry::Tunnels(vec![tunnel]));
         if kind == L4Protocol::Tcp {
             doors.insert(number, false);
         }
@@ -149,7 +149,7 @@ impl Compiler<'_> {
         }
         if tunnels.iter().any(|tunnel| tunnel.port.is_none()) {
             // An empty entry makes the proxy open port 443.
-            self.output.pieces.insert(format!("route/{age}"), TableEntry::Routes(Vec::new()));
+            self.output.entries.insert(format!("route/{age}"), TableEntry::Routes(Vec::new()));
         }
         // Routes with host names can share an entry point. The others compete for the whole entry point.
         let used = spec.entry_points.iter().filter_map(|name| Some((ports.get(name)?.0, entry_point(name))));
@@ -280,7 +280,7 @@ mod tests {
             "a list and a port are not there: {made:?}"
         );
         let tunnels = made
-            .pieces
+            .entries
             .values()
             .filter_map(|piece| if let TableEntry::Tunnels(all) = piece { Some(all) } else { None });
         let found: Vec<_> =
@@ -291,6 +291,6 @@ mod tests {
             (None, Some("db.example"), None, false),
         ];
         assert_eq!(found, wanted);
-        assert_eq!(made.pieces.get("doors/streams"), Some(&TableEntry::Doors([(5432, false)].into())));
+        assert_eq!(made.entries.get("doors/streams"), Some(&TableEntry::Doors([(5432, false)].into())));
     }
 }

@@ -273,7 +273,7 @@ mod tests {
     }
 
     fn route(made: &CompileOutput, name: &str) -> Option<Route> {
-        match made.pieces.get(&format!("route/2026-01-01T00:00:00Z/shop/{name}")) {
+        match made.entries.get(&format!("route/2026-01-01T00:00:00Z/shop/{name}")) {
             Some(TableEntry::Routes(routes)) => routes.first().cloned(),
             _ => None,
         }

@@ -90,7 +90,7 @@ impl Compiler<'_> {
         let (key, reason, message) = (format!("route/{precedence}/tunnels"), "NotServed", String::new());
         let (namespace, name) = (subject.namespace.to_owned(), subject.name.to_owned());
         self.passthrough_owners.insert(key.clone(), Problem { kind: subject.kind, namespace, name, reason, message });
-        self.output.pieces.insert(key, TableEntry::Tunnels(tunnels));
+        self.output.entries.insert(key, TableEntry::Tunnels(tunnels));
     }
 
     /// Drops passthrough for hosts that have a restricted route, because passthrough connections would bypass the
@@ -103,7 +103,7 @@ impl Compiler<'_> {
         let place = |host: &Option<String>, namespace: &str| {
             (host.clone(), if host.is_none() { namespace.to_owned() } else { String::new() })
         };
-        let routes = self.output.pieces.values().filter_map(|piece| match piece {
+        let routes = self.output.entries.values().filter_map(|piece| match piece {
             TableEntry::Routes(routes) => Some(routes),
             _ => None,
         });
@@ -113,9 +113,9 @@ impl Compiler<'_> {
         let mut guarded: BTreeSet<_> = guarded.map(|route| place(&route.host, &home(route))).collect();
         let asked = self.client_auth.iter().filter(|(_, clients)| self.requests_client_certificate(clients));
         guarded.extend(asked.map(|((namespace, host), _)| place(host, namespace)));
-        let CompileOutput { pieces, problems, .. } = &mut self.output;
+        let CompileOutput { entries, problems, .. } = &mut self.output;
         for (key, problem) in std::mem::take(&mut self.passthrough_owners) {
-            let Some(TableEntry::Tunnels(tunnels)) = pieces.get_mut(&key) else { continue };
+            let Some(TableEntry::Tunnels(tunnels)) = entries.get_mut(&key) else { continue };
             tunnels.retain(|tunnel| {
                 let is_free = tunnel.port.is_some() || !guarded.contains(&place(&tunnel.host, &problem.namespace));
                 if !is_free {

@@ -109,10 +109,10 @@ impl Compiler<'_> {
         if !priorities.values().flatten().any(|priority| priority.is_given) {
             return;
         }
-        let pieces = &self.output.pieces;
+        let entries = &self.output.entries;
         let mut routes = Vec::new();
         for (key, list) in &priorities {
-            let Some(TableEntry::Routes(all)) = pieces.get(key) else { continue };
+            let Some(TableEntry::Routes(all)) = entries.get(key) else { continue };
             for (at, route) in all.iter().enumerate() {
                 let priority = route.part.and_then(|part| list.get(usize::try_from(part).ok()?));
                 routes.extend(priority.map(|priority| (key, at, route, *priority)));
@@ -133,7 +133,7 @@ impl Compiler<'_> {
             beaten.entry(key.clone()).or_default().push(at);
         }
         for (key, places) in beaten {
-            let Some(TableEntry::Routes(all)) = self.output.pieces.get_mut(&key) else { continue };
+            let Some(TableEntry::Routes(all)) = self.output.entries.get_mut(&key) else { continue };
             let mut at = 0..;
             all.retain(|_| at.next().is_none_or(|at| places.binary_search(&at).is_err()));
         }

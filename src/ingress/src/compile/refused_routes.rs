@@ -37,7 +37,7 @@ impl Compiler<'_> {
 
     /// Removes the routes that could get requests for a withdrawn host.
     pub(super) fn drop_withdrawn_routes(&mut self) {
-        for piece in self.output.pieces.values_mut() {
+        for piece in self.output.entries.values_mut() {
             let TableEntry::Routes(routes) = piece else { continue };
             routes.retain(|route| {
                 let namespace = route.owner.split('/').next().unwrap_or_default();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     fn routes(made: &CompileOutput) -> Vec<&Route> {
-        let lists = made.pieces.values().filter_map(|piece| match piece {
+        let lists = made.entries.values().filter_map(|piece| match piece {
             TableEntry::Routes(routes) => Some(routes),
             _ => None,
         });

@@ -79,7 +79,7 @@ impl Compiler<'_> {
     }
 
     pub(super) fn requests_client_certificate(&self, clients: &str) -> bool {
-        matches!(self.output.pieces.get(clients), Some(TableEntry::Clients(clients)) if clients.demand != ClientAuthMode::Nothing)
+        matches!(self.output.entries.get(clients), Some(TableEntry::Clients(clients)) if clients.demand != ClientAuthMode::Nothing)
     }
 
     /// The default TLS versions and ciphers, for an Ingress that has its own client CAs.
@@ -98,7 +98,7 @@ impl Compiler<'_> {
             self.report(subject, "AnnotationUnknown", message);
         }
         let key = format!("clients/tls-option/{home}/{name}");
-        if self.output.pieces.contains_key(&key) {
+        if self.output.entries.contains_key(&key) {
             return Ok(key);
         }
         let mut authorities = String::new();
@@ -122,7 +122,7 @@ impl Compiler<'_> {
         if !self.reserve(subject, &clients, 0) {
             return Err("the namespace exceeds its limit of proxy configuration".to_owned());
         }
-        self.output.pieces.insert(key.clone(), TableEntry::Clients(clients));
+        self.output.entries.insert(key.clone(), TableEntry::Clients(clients));
         Ok(key)
     }
 
@@ -136,7 +136,7 @@ impl Compiler<'_> {
         });
         if let Some(certificate) = found {
             let certificate = Certificate { hosts: vec!["*".to_owned()], ..certificate };
-            self.output.pieces.insert("certificate//default".to_owned(), TableEntry::Certificate(certificate));
+            self.output.entries.insert("certificate//default".to_owned(), TableEntry::Certificate(certificate));
         }
     }
 }
@@ -157,11 +157,11 @@ mod tests {
         let auth = |secret: &str| json!({"minVersion": "VersionTLS13", "clientAuth": {"secretNames": [secret]}});
         let named = json!({"name": "strict"});
         let made = compiled_beside(&[], &[], &traefik(auth("ca"), named.clone()));
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route//shop/web/IngressRoute") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route//shop/web/IngressRoute") else {
             panic!("{made:?}")
         };
         let guard = routes[0].conditions.clients.as_ref().unwrap();
-        let Some(TableEntry::Clients(clients)) = made.pieces.get(guard) else { panic!("{made:?}") };
+        let Some(TableEntry::Clients(clients)) = made.entries.get(guard) else { panic!("{made:?}") };
         assert_eq!(
             (clients.demand, clients.security.as_ref().map(|one| one.is_latest)),
             (ClientAuthMode::Connection, Some(true))
@@ -174,7 +174,7 @@ mod tests {
             let annotations = json!({"traefik.ingress.kubernetes.io/router.tls.options": option});
             let spec = json!({"rules": [rule("b", "/", "web", json!({"number": 80}))]});
             let made = compiled_beside(&[ingress("web", 1, annotations, spec)], &[], &traefik(auth("ca"), Value::Null));
-            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
                 panic!("{made:?}")
             };
             (routes[0].conditions.clients.is_some(), routes[0].options.allow.len())
@@ -191,7 +191,7 @@ mod tests {
                 Traefik::default().with_tls(vec![Arc::new(serde_json::from_value(option).unwrap())], Vec::new());
             let spec = json!({"rules": [rule("a", "/", "web", json!({"number": 80}))], "tls": tls});
             let made = compiled_beside(&[ingress("web", 1, json!({}), spec)], &[], &traefik);
-            made.pieces.keys().any(|key| key.starts_with("clients/"))
+            made.entries.keys().any(|key| key.starts_with("clients/"))
         };
         let tls = json!([{"hosts": ["a"]}]);
         assert!(is_guarded("shop", tls.clone()) && is_guarded("kube-system", tls.clone()));

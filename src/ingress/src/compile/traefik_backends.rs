@@ -159,7 +159,7 @@ impl Compiler<'_> {
             chain: text(&secret, "tls.crt"),
             key: text(&secret, "tls.key"),
         });
-        let host = match self.output.pieces.get(&backend) {
+        let host = match self.output.entries.get(&backend) {
             _ if !transport.server_name.is_empty() => transport.server_name.clone(),
             // Traefik verifies the endpoint's IP address.
             Some(TableEntry::Backend(endpoints)) if endpoints.len() == 1 => endpoints[0].ip().to_string(),
@@ -172,8 +172,8 @@ impl Compiler<'_> {
         let digest = ring::digest::digest(&ring::digest::SHA256, format!("{home} {transport:?}").as_bytes());
         let key = format!("{backend}/{digest:?}");
         let config = BackendTlsConfig { backend, host, names, authorities, own };
-        if !self.output.pieces.contains_key(&key) && self.reserve(subject, &config, 0) {
-            self.output.pieces.insert(key.clone(), TableEntry::Secured(config));
+        if !self.output.entries.contains_key(&key) && self.reserve(subject, &config, 0) {
+            self.output.entries.insert(key.clone(), TableEntry::Secured(config));
         }
         Ok(key)
     }

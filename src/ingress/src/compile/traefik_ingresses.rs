@@ -231,7 +231,7 @@ mod tests {
         let rules = json!([rule("a", "/feed", "web", json!({"number": 80}))]);
         let spec = json!({"ingressClassName": class, "rules": rules, "tls": [{"hosts": ["a"]}]});
         let made = compiled(&[ingress("web", 1, Value::Object(annotations.collect()), spec)]);
-        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+        let Some(TableEntry::Routes(routes)) = made.entries.get("route/2026-01-01T00:00:00Z/shop/web") else {
             panic!("{made:?}")
         };
         routes[0].clone()

@@ -110,7 +110,7 @@ impl Cluster {
             traefik: &traefik,
             budgets: Budgets::default(),
         };
-        let mut entries = compile_ingresses(&ingresses, &inputs).pieces;
+        let mut entries = compile_ingresses(&ingresses, &inputs).entries;
         entries.extend(gateways.compile_routes(&inputs).0);
         drop(inputs);
         (table(&entries), hosts)

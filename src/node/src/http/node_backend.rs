@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use client::format_error;
-use client::node_agent::{Connection, NodeAgent};
+use client::node_agent::NodeAgent;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -49,7 +49,7 @@ impl Node {
 }
 
 impl NodeAgent for Node {
-    fn serve_kubelet_api(&self, connection: Box<dyn Connection>) -> BoxFuture<'_, ()> {
+    fn serve_kubelet_api(&self, connection: Box<dyn egress::http1::Stream>) -> BoxFuture<'_, ()> {
         Box::pin(self.serve(connection))
     }
 
