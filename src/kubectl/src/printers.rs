@@ -1,7 +1,6 @@
 //! Output formats for `-o`: tables, JSON, YAML, JSONPath and Go templates.
 
 pub(crate) mod gotemplate;
-pub(crate) mod jsonpath;
 pub(crate) mod output;
 pub(crate) mod sort;
 pub(crate) mod table;

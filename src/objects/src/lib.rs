@@ -23,6 +23,8 @@ pub mod field;
 pub mod gateway;
 pub mod helm;
 pub mod intstr;
+#[doc(hidden)]
+pub mod jsonpath;
 pub mod kinds;
 pub mod kubeconfig;
 pub mod load_balancers;

@@ -4,7 +4,6 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::error::{Error, Result, local_error};
-use crate::printers::jsonpath::Template;
 use crate::printers::output::{OutputFormat, items, print_line, print_text, without_managed_fields};
 use crate::printers::sort::order;
 use crate::printers::table::{Columns, Header, TableOptions, aligned};
@@ -14,6 +13,7 @@ use crate::resource::session::{Selection, Session};
 use crate::resource::watch::{Event, Watch, path_of_one, with_timeout};
 use crate::transport::api::{ApiRequest, JSON, TABLE, with_query};
 use crate::transport::verbose::{self, REASONS};
+use objects::jsonpath::Template;
 
 async fn selections(session: &Session) -> Result<Vec<Selection>> {
     let args = &session.args;

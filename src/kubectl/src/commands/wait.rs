@@ -6,13 +6,13 @@ use serde_json::Value;
 
 use crate::cli::flags::Args;
 use crate::error::{Error, Result, aggregate, local_error};
-use crate::printers::jsonpath::{Template, shown};
 use crate::printers::output::OutputFormat;
 use crate::resource::manifests;
 use crate::resource::resources::Resource;
 use crate::resource::session::{Selection, Session, Target};
 use crate::resource::watch::{Watch, follow, with_timeout};
 use crate::transport::api::JSON;
+use objects::jsonpath::{Template, shown};
 
 /// The same default as upstream.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::cli::flags::Args;
 use crate::error::{Error, Result, local_error};
 use crate::printers::gotemplate;
-use crate::printers::jsonpath::{self, Template};
 use crate::printers::table::aligned;
 use crate::printers::yaml;
 use crate::resource::session::Target;
+use objects::jsonpath::{self, Template};
 
 /// Whether an object has already been printed.
 static PRINTED_DOCUMENT: AtomicBool = AtomicBool::new(false);

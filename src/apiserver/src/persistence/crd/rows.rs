@@ -18,9 +18,10 @@ use serde_json::{Value, json, value::RawValue};
 
 use super::{
     CustomResource,
+    columns::PrintedColumn,
     converter::Converter,
     schema::CustomSchema,
-    strategy::{CustomStrategy, PrintedColumn, ScalePaths, SchemaRules, facts, intern, intern_path},
+    strategy::{CustomStrategy, ScalePaths, SchemaRules, facts, intern, intern_path},
 };
 use crate::{
     persistence::{
@@ -290,7 +291,7 @@ fn fields(version: &Value) -> Vec<SelectableField> {
 fn columns(version: &Value) -> (Value, Vec<PrintedColumn>) {
     let own = version.get("additionalPrinterColumns").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     if own.is_empty() {
-        let created = PrintedColumn { path: ".metadata.creationTimestamp".into(), kind: "date".into() };
+        let created = PrintedColumn::new(".metadata.creationTimestamp", "date");
         return (definitions(&[Column::NAME, Column { kind: "date", ..Column::AGE }]), vec![created]);
     }
     let definition = |column: &Value| {
@@ -310,10 +311,7 @@ fn columns(version: &Value) -> (Value, Vec<PrintedColumn>) {
     if let Some(all) = columns.as_array_mut() {
         all.extend(own.iter().map(definition));
     }
-    let printed = |column: &Value| PrintedColumn {
-        path: text(column, "/jsonPath").to_owned(),
-        kind: text(column, "/type").to_owned(),
-    };
+    let printed = |column: &Value| PrintedColumn::new(text(column, "/jsonPath"), text(column, "/type"));
     (columns, own.iter().map(printed).collect())
 }
 

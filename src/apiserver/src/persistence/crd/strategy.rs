@@ -31,13 +31,6 @@ pub(crate) struct ScalePaths {
     pub(crate) selector: Option<Vec<String>>,
 }
 
-/// One extra printer column: its path is a JSONPath in the CRD.
-#[derive(Debug, Clone)]
-pub(crate) struct PrintedColumn {
-    pub(crate) path: String,
-    pub(crate) kind: String,
-}
-
 /// The strategy of one custom resource version.
 pub(crate) struct CustomStrategy {
     pub(crate) facts: KindProperties,
@@ -48,7 +41,7 @@ pub(crate) struct CustomStrategy {
     /// The Table column definitions.
     pub(crate) columns: Value,
     /// The sources of the columns after Name.
-    pub(crate) printed: Vec<PrintedColumn>,
+    pub(crate) printed: Vec<super::columns::PrintedColumn>,
     pub(crate) rules: SchemaRules,
 }
 

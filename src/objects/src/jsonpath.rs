@@ -1,22 +1,26 @@
-//! JSONPath templates for `-o jsonpath=…`: text, `{.paths}`, `{range …}…{end}` and filters.
+//! JSONPath templates for `kubectl -o jsonpath=…` and the printer columns of CRDs:
+//! text, `{.paths}`, `{range …}…{end}` and filters.
 
 mod parse;
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 
 use serde_json::Value;
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Template {
+pub struct Template {
     parts: Vec<Part>,
     strict: bool,
 }
 
 /// The state shared by all steps of an evaluation.
 #[derive(Clone, Copy)]
-struct EvalContext<'v> {
+struct EvalContext<'v, 'b> {
     root: &'v Value,
+    /// How many more values may be visited. Unions and recursive descents multiply the work.
+    budget: &'b Cell<usize>,
     /// Whether a missing field is an error.
     strict: bool,
 }
@@ -69,21 +73,21 @@ enum Comparison {
 type Matches<'v> = Vec<&'v Value>;
 
 impl Template {
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         parse::template(text).map(|parts| Self { parts, strict: false })
     }
 
     /// Sets whether a missing field is an error.
-    pub(crate) fn with_strict(self, strict: bool) -> Self {
+    pub fn with_strict(self, strict: bool) -> Self {
         Self { strict, ..self }
     }
 
-    fn context<'v>(&self, root: &'v Value) -> EvalContext<'v> {
-        EvalContext { root, strict: self.strict }
+    fn context<'v, 'b>(&self, root: &'v Value, budget: &'b Cell<usize>) -> EvalContext<'v, 'b> {
+        EvalContext { root, budget, strict: self.strict }
     }
 
     /// Parses a single path with optional braces and leading dot, as custom columns and `--sort-by` accept.
-    pub(crate) fn relaxed(text: &str) -> Result<Self, String> {
+    pub fn relaxed(text: &str) -> Result<Self, String> {
         let inner = text.trim();
         let inner = inner.strip_prefix('{').and_then(|inner| inner.strip_suffix('}')).unwrap_or(inner);
         if inner.is_empty() || inner.contains(['{', '}']) {
@@ -95,25 +99,30 @@ impl Template {
         Self::parse(&format!("{{{point}{inner}}}"))
     }
 
-    pub(crate) fn render(&self, value: &Value) -> Result<String, String> {
+    pub fn render(&self, value: &Value) -> Result<String, String> {
         let mut text = String::new();
-        render(&self.parts, self.context(value), value, &mut text)?;
+        render(&self.parts, self.context(value, &Cell::new(usize::MAX)), value, &mut text)?;
         Ok(text)
     }
 
     /// Returns the values that the template's paths match.
-    pub(crate) fn find<'v>(&self, value: &'v Value) -> Result<Matches<'v>, String> {
-        let mut found = Vec::new();
+    pub fn find<'v>(&self, value: &'v Value) -> Result<Matches<'v>, String> {
+        self.find_within(value, usize::MAX)
+    }
+
+    /// Like [`Template::find`], but fails after it has visited about `budget` values.
+    pub fn find_within<'v>(&self, value: &'v Value, budget: usize) -> Result<Matches<'v>, String> {
+        let (mut found, budget) = (Vec::new(), Cell::new(budget));
         for part in &self.parts {
             if let Part::Path(steps) = part {
-                found.append(&mut walk(steps, self.context(value), value)?);
+                found.append(&mut walk(steps, self.context(value, &budget), value)?);
             }
         }
         Ok(found)
     }
 }
 
-fn render(parts: &[Part], context: EvalContext<'_>, current: &Value, text: &mut String) -> Result<(), String> {
+fn render(parts: &[Part], context: EvalContext<'_, '_>, current: &Value, text: &mut String) -> Result<(), String> {
     for part in parts {
         match part {
             Part::Text(plain) => text.push_str(plain),
@@ -138,7 +147,7 @@ fn render(parts: &[Part], context: EvalContext<'_>, current: &Value, text: &mut 
 }
 
 /// Formats a string unchanged, and any other value as JSON.
-pub(crate) fn shown(value: &Value) -> String {
+pub fn shown(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -146,13 +155,18 @@ pub(crate) fn shown(value: &Value) -> String {
     }
 }
 
-fn walk<'v>(steps: &[Step], context: EvalContext<'v>, current: &'v Value) -> Result<Matches<'v>, String> {
+fn walk<'v>(steps: &[Step], context: EvalContext<'v, '_>, current: &'v Value) -> Result<Matches<'v>, String> {
+    charge(context, 1 + steps.len())?;
     let mut found = vec![current];
     for step in steps {
         let mut next = Vec::new();
         let several = if let Step::Union(steps) = step { steps.as_slice() } else { std::slice::from_ref(step) };
         for step in several {
-            found.iter().try_for_each(|value| take(step, context, value, &mut next))?;
+            for value in &found {
+                let before = next.len();
+                take(step, context, value, &mut next)?;
+                charge(context, 1 + next.len() - before)?;
+            }
         }
         if let Step::Field(name) | Step::Quoted(name, _) = step
             && context.strict
@@ -165,7 +179,13 @@ fn walk<'v>(steps: &[Step], context: EvalContext<'v>, current: &'v Value) -> Res
     Ok(found)
 }
 
-fn take<'v>(step: &Step, context: EvalContext<'v>, value: &'v Value, next: &mut Matches<'v>) -> Result<(), String> {
+fn charge(context: EvalContext<'_, '_>, visits: usize) -> Result<(), String> {
+    let left = context.budget.get().checked_sub(visits).ok_or("the path visits too many values")?;
+    context.budget.set(left);
+    Ok(())
+}
+
+fn take<'v>(step: &Step, context: EvalContext<'v, '_>, value: &'v Value, next: &mut Matches<'v>) -> Result<(), String> {
     match step {
         Step::Root => next.push(context.root),
         Step::Field(name) => next.extend(value.get(name)),
@@ -193,6 +213,7 @@ fn take<'v>(step: &Step, context: EvalContext<'v>, value: &'v Value, next: &mut 
         }
         Step::Filter(left, test) => {
             for child in children(value) {
+                charge(context, 1)?;
                 if passes(left, test.as_ref(), context, child)? {
                     next.push(child);
                 }
@@ -204,7 +225,11 @@ fn take<'v>(step: &Step, context: EvalContext<'v>, value: &'v Value, next: &mut 
 
 /// Negative indexes count from the end.
 fn resolve_index(index: i64, length: usize) -> Option<usize> {
-    if index < 0 { length.checked_sub(usize::try_from(-index).ok()?) } else { usize::try_from(index).ok() }
+    if index < 0 {
+        length.checked_sub(usize::try_from(index.unsigned_abs()).ok()?)
+    } else {
+        usize::try_from(index).ok()
+    }
 }
 
 fn children(value: &Value) -> Matches<'_> {
@@ -222,20 +247,20 @@ fn deep<'v>(value: &'v Value, next: &mut Matches<'v>) {
     }
 }
 
-fn passes(
-    left: &Operand,
-    test: Option<&(Comparison, Operand)>,
-    context: EvalContext<'_>,
-    current: &Value,
+fn passes<'v>(
+    left: &'v Operand,
+    test: Option<&'v (Comparison, Operand)>,
+    context: EvalContext<'v, '_>,
+    current: &'v Value,
 ) -> Result<bool, String> {
     // An existence test is allowed even in strict mode.
     let context = EvalContext { strict: context.strict && test.is_some(), ..context };
-    let value = |operand: &Operand| -> Result<Option<Value>, String> {
+    let value = |operand: &'v Operand| -> Result<Option<&'v Value>, String> {
         match operand {
-            Operand::Literal(value) => Ok(Some(value.clone())),
+            Operand::Literal(value) => Ok(Some(value)),
             Operand::Path(steps) => match walk(steps, context, current)?.as_slice() {
                 [] => Ok(None),
-                [one] => Ok(Some((*one).clone())),
+                [one] => Ok(Some(one)),
                 _ => Err("can only compare one element at a time".to_owned()),
             },
         }
@@ -243,7 +268,12 @@ fn passes(
     let Some(left) = value(left)? else { return Ok(false) };
     let Some((test, right)) = test else { return Ok(true) };
     let Some(right) = value(right)? else { return Ok(false) };
-    let order = compare(&left, &right);
+    // Upstream compares only scalars. Other values can be as large as the document.
+    if [left, right].iter().all(|value| value.is_object() || value.is_array()) {
+        return Err("invalid type for comparison".to_owned());
+    }
+    charge(context, left.as_str().map_or(0, str::len) / 64)?;
+    let order = compare(left, right);
     Ok(match test {
         Comparison::Equal => left == right || order == Some(Ordering::Equal),
         Comparison::NotEqual => !(left == right || order == Some(Ordering::Equal)),
