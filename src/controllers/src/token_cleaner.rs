@@ -14,8 +14,6 @@ use crate::runner::{Next, Reconcile};
 
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const NAMESPACE: &str = "kube-system";
-/// How long an expired token is kept, so that clients get "expired" instead of "not found".
-const RETENTION: SignedDuration = SignedDuration::from_hours(24);
 
 struct Controller {
     context: Context,
@@ -35,7 +33,7 @@ pub(crate) fn start(context: &Context) {
 fn time_left(secret: &Secret, now: Timestamp) -> Option<SignedDuration> {
     let end = secret.data.as_ref()?.get("expiration").filter(|end| !end.0.is_empty())?;
     let end = std::str::from_utf8(&end.0).ok().and_then(|end| end.parse::<Timestamp>().ok());
-    Some(end.map_or(SignedDuration::ZERO, |end| end.duration_since(now) + RETENTION))
+    Some(end.map_or(SignedDuration::ZERO, |end| end.duration_since(now)))
 }
 
 impl Reconcile for Controller {
@@ -81,9 +79,9 @@ mod tests {
         start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
         let now = Timestamp::now();
         fake.put(&secret("other", "Opaque", now)).unwrap();
-        fake.put(&secret("later", TYPE, now - SignedDuration::from_hours(1))).unwrap();
-        fake.put(&secret("soon", TYPE, now - RETENTION + SignedDuration::from_secs(1))).unwrap();
-        fake.put(&secret("over", TYPE, now - RETENTION - SignedDuration::from_secs(1))).unwrap();
+        fake.put(&secret("later", TYPE, now + SignedDuration::from_hours(1))).unwrap();
+        fake.put(&secret("soon", TYPE, now + SignedDuration::from_secs(1))).unwrap();
+        fake.put(&secret("over", TYPE, now - SignedDuration::from_secs(1))).unwrap();
         let names = |f: &FakeApi| f.list::<Secret>().into_iter().filter_map(|s| s.metadata.name).collect::<Vec<_>>();
         fake.wait_for(|f| (names(f) == ["later", "other"]).then_some(())).await.expect("two are left");
         stop.cancel();
