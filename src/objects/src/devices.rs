@@ -25,7 +25,7 @@ pub const EXTENDED_RESOURCES_ANNOTATION: &str = "rk.io/extended-resources";
 /// The API group of PodGroups.
 const SCHEDULING: &str = "scheduling.k8s.io";
 /// Prefix of the implicit extended resource name of a DeviceClass.
-const CLASS_RESOURCE: &str = "deviceclass.resource.kubernetes.io/";
+pub(crate) const CLASS_RESOURCE: &str = "deviceclass.resource.kubernetes.io/";
 /// The maximum number of allocated devices, and of consumers, per ResourceClaim.
 pub const MAX_RESULTS: usize = 32;
 pub const MAX_CONSUMERS: usize = 256;

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Container, PersistentVolumeClaim, Pod, Service}
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use self::scopes::PodScopeAttributes;
+use crate::devices::CLASS_RESOURCE;
 use crate::pods::is_terminal;
 use crate::quantity::{Format, Quantity};
 use crate::resources::{Amounts, effective_spec, pod_limits, pod_requests};
@@ -77,7 +78,7 @@ fn is_compute(name: &str) -> bool {
     let plain = |name: &str| matches!(name, "cpu" | "memory" | "ephemeral-storage");
     let huge = |name: &str| name.starts_with("hugepages-");
     match name.split_once('.') {
-        Some(("requests", rest)) => plain(rest) || huge(rest) || is_extended(rest),
+        Some(("requests", rest)) => plain(rest) || huge(rest) || is_extended(rest) || rest.starts_with(CLASS_RESOURCE),
         Some(("limits", rest)) => plain(rest),
         _ => plain(name) || huge(name),
     }
@@ -363,6 +364,7 @@ mod tests {
             ("pods", Some(Source::Pods)),
             ("limits.memory", Some(Source::Pods)),
             ("requests.nvidia.com/gpu", Some(Source::Pods)),
+            ("requests.deviceclass.resource.kubernetes.io/gpu", Some(Source::Pods)),
             ("gold.storageclass.storage.k8s.io/requests.storage", Some(Source::Claims)),
             ("services.nodeports", Some(Source::Services)),
             ("gpu.deviceclass.resource.k8s.io/devices", Some(Source::DeviceClaims)),
