@@ -197,9 +197,7 @@ impl Session<'_> {
     async fn request_once(&self, template: &RequestTemplate) -> Result<Response<Incoming>, ImageError> {
         let (response, security) = self.send_authorized(template).await?;
         let response = if response.status() == StatusCode::UNAUTHORIZED {
-            let challenge = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|v| v.to_str().ok());
-            let challenges: Vec<Challenge> = challenge.filter_map(Challenge::parse).collect();
-            self.authenticate(&challenges, security).await?;
+            self.authenticate(&challenges(&response), security).await?;
             self.send_authorized(template).await?.0
         } else {
             response
@@ -220,7 +218,7 @@ impl Session<'_> {
     }
 
     /// Follows redirects, which are common for blobs. Credentials are not sent to other hosts, nor over a less secure
-    /// transport.
+    /// transport. A target that responds with 401 there gets an anonymous token from its own token service.
     async fn follow_redirects(
         &self,
         mut response: Response<Incoming>,
@@ -248,14 +246,25 @@ impl Session<'_> {
                 authority = other.to_string();
             }
             current_target = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
-            let mut next = template.at(&current_target)?;
-            if authority == self.endpoint.authority
-                && (security == original_security || security == TransportSecurity::Verified)
-                && let Some(authorization) = lock(&self.authorization).clone()
-            {
-                next.headers_mut().insert(AUTHORIZATION, authorization);
+            let send = async |authorization: Option<HeaderValue>| {
+                let mut next = template.at(&current_target)?;
+                next.headers_mut().extend(authorization.map(|value| (AUTHORIZATION, value)));
+                self.client.send(&self.endpoint, &authority, security, next).await
+            };
+            let is_own = authority == self.endpoint.authority
+                && (security == original_security || security == TransportSecurity::Verified);
+            let own_authorization = || lock(&self.authorization).clone().filter(|_| is_own);
+            response = send(own_authorization()).await?;
+            if response.status() == StatusCode::UNAUTHORIZED {
+                let challenges = challenges(&response);
+                let authorization = if is_own {
+                    self.authenticate(&challenges, security).await?;
+                    own_authorization()
+                } else {
+                    Some(self.anonymous_authorization(&challenges, &authority, security).await?)
+                };
+                response = send(authorization).await?;
             }
-            response = self.client.send(&self.endpoint, &authority, security, next).await?;
         }
         Err(ImageError::Unsupported(format!("more than {MAX_REDIRECTS} redirects from {}", self.endpoint.authority)))
     }
@@ -272,6 +281,11 @@ impl Session<'_> {
             _ => response_error(response, &self.endpoint.authority, target).await,
         })
     }
+}
+
+fn challenges(response: &Response<Incoming>) -> Vec<Challenge> {
+    let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
+    values.filter_map(Challenge::parse).collect()
 }
 
 fn request(method: Method, target: &str, headers: &HeaderMap) -> Result<Request<Full<Bytes>>, ImageError> {

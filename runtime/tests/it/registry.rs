@@ -24,6 +24,8 @@ enum AuthMode {
     Open,
     Basic,
     Bearer,
+    /// A token is required, and is given only to a request without credentials.
+    AnonymousBearer,
 }
 
 #[derive(Default)]
@@ -39,7 +41,7 @@ struct Registry {
     requests: Mutex<Vec<String>>,
     /// Redirects blob requests over TLS to plain HTTP, where they need no credentials.
     moves_blobs: bool,
-    /// The credentials received over plain HTTP.
+    /// The credentials received over plain HTTP, or by a registry for anonymous users.
     leaked_credentials: Mutex<Vec<String>>,
     /// Paths that contain this string get this status, with a `Retry-After` of two hours.
     trouble: Option<(&'static str, u16)>,
@@ -140,9 +142,13 @@ impl Registry {
         }
         let shown = request.headers().get("authorization").and_then(|v| v.to_str().ok()).unwrap_or_default();
         let good = "Basic bWU6c2VjcmV0"; // me:secret
+        if self.gate == AuthMode::AnonymousBearer && shown == good {
+            self.leaked_credentials.lock().unwrap().push(shown.to_owned());
+        }
         if path == "/token" {
             let asked = request.uri().query().unwrap_or_default();
-            let right = shown == good && asked.contains("scope=repository%3Ateam%2Fapp%3Apull");
+            let expected = if self.gate == AuthMode::AnonymousBearer { "" } else { good };
+            let right = shown == expected && asked.contains("scope=repository%3Ateam%2Fapp%3Apull");
             return if right {
                 reply(StatusCode::OK, br#"{"token":"t0ken"}"#)
             } else {
@@ -152,7 +158,7 @@ impl Registry {
         let (wanted, challenge) = match self.gate {
             AuthMode::Open => ("", String::new()),
             AuthMode::Basic => (good, "Basic realm=\"r\"".to_owned()),
-            AuthMode::Bearer => {
+            AuthMode::Bearer | AuthMode::AnonymousBearer => {
                 let server = self.token_server.as_ref().unwrap_or(&self.address);
                 ("Bearer t0ken", format!("Bearer realm=\"http://{server}/token\",service=\"s\""))
             }

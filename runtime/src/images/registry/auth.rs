@@ -27,7 +27,7 @@ impl Session<'_> {
         let value = if let Some(challenge) = challenges.iter().find(|c| c.scheme == "bearer") {
             match &self.auth {
                 Auth::Bearer(token) => format!("Bearer {token}"),
-                _ => format!("Bearer {}", self.token(challenge, security).await?),
+                _ => format!("Bearer {}", self.token(&self.auth, challenge, security).await?),
             }
         } else {
             match (&self.auth, challenges.iter().any(|c| c.scheme == "basic")) {
@@ -40,7 +40,29 @@ impl Session<'_> {
         Ok(())
     }
 
-    async fn token(&self, challenge: &Challenge, security: TransportSecurity) -> Result<String, ImageError> {
+    /// The `Authorization` header for the target of a redirect, which must not get the registry's credentials.
+    pub(super) async fn anonymous_authorization(
+        &self,
+        challenges: &[Challenge],
+        authority: &str,
+        security: TransportSecurity,
+    ) -> Result<HeaderValue, ImageError> {
+        let name = format!("{}/{}, which redirects to {authority}", self.endpoint.authority, self.repository);
+        let unauthorized = || ImageError::Unauthorized(name.clone());
+        let challenge = challenges.iter().find(|challenge| challenge.scheme == "bearer").ok_or_else(unauthorized)?;
+        let token = self.token(&Auth::Anonymous, challenge, security).await.map_err(|error| match error {
+            ImageError::Unauthorized(_) => unauthorized(),
+            other => other,
+        })?;
+        HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| unauthorized())
+    }
+
+    async fn token(
+        &self,
+        auth: &Auth,
+        challenge: &Challenge,
+        security: TransportSecurity,
+    ) -> Result<String, ImageError> {
         let malformed = |reason: &str| ImageError::Malformed {
             what: format!("authentication challenge of {}", self.endpoint.authority),
             reason: reason.to_owned(),
@@ -49,7 +71,7 @@ impl Session<'_> {
         let authority = realm.authority().ok_or_else(|| malformed("its realm has no host"))?.to_string();
         let security = match realm.scheme_str() {
             Some("http")
-                if security != TransportSecurity::Plain && self.auth != Auth::Anonymous && !self.endpoint.insecure =>
+                if security != TransportSecurity::Plain && *auth != Auth::Anonymous && !self.endpoint.insecure =>
             {
                 return Err(malformed("it requests credentials over plain HTTP, although the registry uses TLS"));
             }
@@ -63,7 +85,7 @@ impl Session<'_> {
         };
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let query = format!("service={}&scope={}", encode(challenge.get("service")), encode(&scope));
-        let answer = match &self.auth {
+        let answer = match auth {
             Auth::IdentityToken(token) => {
                 let form = format!("grant_type=refresh_token&client_id=rk&refresh_token={}&{query}", encode(token));
                 let mut request = request(Method::POST, realm.path(), &HeaderMap::new())?;

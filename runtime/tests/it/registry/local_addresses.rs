@@ -48,3 +48,19 @@ async fn configured_local_endpoint_may_use_other_loopback_ports() {
     assert!(service.count("/token") > 0 && service.count("/blobs/") > 0);
     host.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redirect_target_gets_an_anonymous_token_and_no_credentials() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let target = Registry::new(AuthMode::AnonymousBearer).listen(None).await;
+    let registry = Registry { blob_server: Some(target.address.clone()), ..Registry::new(AuthMode::Basic) };
+    let registry = registry.listen(None).await;
+    let mirrors = [(registry.address.clone(), vec![format!("http://{}", registry.address)])].into();
+    let runtime = fresh(&host, RegistriesConfig { mirrors, ..RegistriesConfig::default() }).await;
+    runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap();
+    assert!(target.count("/token") > 0 && target.leaked_credentials.lock().unwrap().is_empty());
+    host.close().await;
+}
