@@ -22,6 +22,7 @@ mod import;
 mod manifest;
 mod mount;
 mod peer_registry;
+mod pipeline;
 mod platform;
 mod preload;
 mod pull;
@@ -40,6 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use archive_dir::open_archive;
+pub(crate) use archive_limits::DiskBudget;
 pub use peer_registry::{
     ARCHITECTURE_HEADER, MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart, serves_architecture,
 };

@@ -6,7 +6,7 @@
 use nix::sys::statvfs::statvfs;
 use std::cell::Cell;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -20,6 +20,9 @@ pub(super) const MAX_PATH_BYTES: usize = 4096;
 const MAX_HEADER_BYTES: u64 = 4 << 20;
 /// Bytes written between checks of the free space.
 const CHECK_INTERVAL_BYTES: u64 = 64 << 20;
+const COPY_BUFFER_BYTES: usize = 256 << 10;
+/// Large files are written to disk while they are copied, which shortens the final sync.
+const WRITEBACK_INTERVAL_BYTES: u64 = 8 << 20;
 /// Limits the bytes of a layer that are read but not written, mostly zeroes. They cost time instead of space, and a
 /// small input could take years.
 const MAX_SKIPPED_BYTES: u64 = 512 << 30;
@@ -38,27 +41,35 @@ pub(super) fn display_name(path: &[u8]) -> String {
 
 /// Tracks writes of unknown total size against the free disk space.
 #[derive(Debug)]
-pub(super) struct DiskBudget {
+pub(crate) struct DiskBudget {
     dir: PathBuf,
     written: u64,
     since_check: u64,
     zeroes: u64,
+    buffer: Vec<u8>,
 }
 
 impl DiskBudget {
-    pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_path_buf(), written: 0, since_check: 0, zeroes: 0 }
+    pub(crate) fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_path_buf(), written: 0, since_check: 0, zeroes: 0, buffer: Vec::new() }
     }
 
     /// Copies all of `from`.
     pub(super) fn copy(&mut self, from: &mut impl Read, to: &mut File) -> io::Result<u64> {
-        let mut bytes = 0;
+        self.buffer.resize(COPY_BUFFER_BYTES, 0);
+        let (mut bytes, mut written_back) = (0, 0);
         loop {
-            let count = io::copy(&mut from.by_ref().take(CHECK_INTERVAL_BYTES), to)?;
-            bytes += count;
-            self.record_write(count)?;
-            if count < CHECK_INTERVAL_BYTES {
-                return Ok(bytes);
+            let count = match from.read(&mut self.buffer) {
+                Ok(0) => return Ok(bytes),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                count => count?,
+            };
+            to.write_all(&self.buffer[..count])?;
+            self.record_write(count as u64)?;
+            bytes += count as u64;
+            if bytes - written_back >= WRITEBACK_INTERVAL_BYTES {
+                written_back = bytes;
+                crate::sys::fs::start_writeback(&*to);
             }
         }
     }
@@ -90,7 +101,7 @@ impl DiskBudget {
     }
 
     /// Accounts for written bytes.
-    pub(super) fn record_write(&mut self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn record_write(&mut self, bytes: u64) -> io::Result<()> {
         self.written += bytes;
         self.since_check += bytes;
         if self.since_check < CHECK_INTERVAL_BYTES {

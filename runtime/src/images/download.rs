@@ -5,6 +5,7 @@ use super::archive_limits::DiskBudget;
 use super::digest;
 use super::manifest::Descriptor;
 use super::peer_registry::is_stale;
+use super::pipeline::Written;
 use super::registry::Session;
 use super::store::{Store, bad_digest};
 use super::{ImageError, Progress};
@@ -15,10 +16,11 @@ use http_body_util::BodyExt;
 use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
+use tokio::sync::watch;
 
 const ATTEMPTS: u32 = 4;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,11 +58,28 @@ impl Drop for PartialFileLock {
     }
 }
 
+/// Follows a download.
+pub(super) struct Observer<F> {
+    pub report: F,
+    /// For a reader that does not wait for the end.
+    pub written: watch::Sender<Written>,
+}
+
+impl<F: Fn(Progress)> Observer<F> {
+    pub(super) fn progress_only(report: F) -> Self {
+        Self { report, written: watch::Sender::new(None) }
+    }
+
+    fn set_written(&self, bytes: u64) {
+        self.written.send_modify(|written| written.iter_mut().for_each(|(_, length)| *length = bytes));
+    }
+}
+
 pub(super) async fn download(
     store: &Store,
     session: &Session<'_>,
     layer: &Descriptor,
-    report: impl Fn(Progress),
+    observer: Observer<impl Fn(Progress)>,
 ) -> Result<Blob, ImageError> {
     let hex = digest::hex(&layer.digest).ok_or_else(|| bad_digest(&layer.digest))?;
     let dir = store.ingest_dir();
@@ -72,7 +91,7 @@ pub(super) async fn download(
     let mut attempt = 0;
     loop {
         attempt += 1;
-        match fetch(session, layer, &partial, &report).await {
+        match fetch(session, layer, &partial, &observer).await {
             Ok(()) => break,
             Err(error @ ImageError::Unreachable { .. }) if attempt < ATTEMPTS.min(session.attempts * 2) => {
                 tracing::info!(digest = layer.digest, %error, attempt, "blob download was interrupted; resuming");
@@ -120,7 +139,7 @@ async fn fetch(
     session: &Session<'_>,
     layer: &Descriptor,
     partial: &Path,
-    report: &impl Fn(Progress),
+    observer: &Observer<impl Fn(Progress)>,
 ) -> Result<(), ImageError> {
     let on_disk = ImageError::io(partial);
     let (mut hasher, mut done) = hash_existing(partial).await.map_err(&on_disk)?;
@@ -137,12 +156,15 @@ async fn fetch(
         } else {
             response
         };
-        let file = File::options().create(true).append(true).open(partial).await.map_err(&on_disk)?;
-        let mut file = BufWriter::with_capacity(1 << 20, file);
+        let file = File::options().create(true).read(true).append(true).open(partial).await.map_err(&on_disk)?;
+        let readable = file.try_clone().await.map_err(&on_disk)?.into_std().await;
+        observer.written.send_replace(Some((Arc::new(readable), done)));
+        let mut file = BufWriter::with_capacity(2 << 20, file);
         let dir = partial.parent().unwrap_or(partial);
-        let result = copy(response, (dir, &mut file), layer, &mut hasher, &mut done, report).await;
+        let result = copy(response, (dir, &mut file), layer, &mut hasher, &mut done, observer).await;
         // Keep the received data for the next attempt.
         file.flush().await.map_err(&on_disk)?;
+        observer.set_written(done);
         result?;
     }
     let actual = digest::finish(hasher);
@@ -160,7 +182,7 @@ async fn copy(
     layer: &Descriptor,
     hasher: &mut Sha256,
     done: &mut u64,
-    report: &impl Fn(Progress),
+    observer: &Observer<impl Fn(Progress)>,
 ) -> Result<(), ImageError> {
     let broken = |reason: String| ImageError::Unreachable { host: "registry".into(), reason };
     let mut body = response.into_body();
@@ -187,13 +209,19 @@ async fn copy(
         *done += data.len() as u64;
         if *done - reported >= PROGRESS_INTERVAL_BYTES {
             reported = *done;
-            report(Progress::Downloading { digest: layer.digest.clone(), done: *done, total: layer.size });
+            file.flush().await.map_err(ImageError::io(dir))?;
+            observer.set_written(*done);
+            (observer.report)(Progress::Downloading { digest: layer.digest.clone(), done: *done, total: layer.size });
         }
     }
     if layer.size > 0 && *done < layer.size {
         return Err(broken(format!("the download ended after {done} of {} bytes", layer.size)));
     }
-    report(Progress::Downloading { digest: layer.digest.clone(), done: *done, total: layer.size.max(*done) });
+    (observer.report)(Progress::Downloading {
+        digest: layer.digest.clone(),
+        done: *done,
+        total: layer.size.max(*done),
+    });
     Ok(())
 }
 

@@ -1,20 +1,22 @@
 //! Pulls an image: resolves the name, selects the platform, fetches the config, downloads missing layers in parallel,
-//! unpacks them in order and records the image.
+//! unpacks them in order as they arrive and records the image.
 
 use super::digest;
-use super::download::{Blob, download};
+use super::download::{Blob, Observer, download};
 use super::endpoint::Endpoint;
 use super::manifest::{self, ConfigFile, Descriptor, Document, MAX_DOCUMENT, MEDIA_TYPES};
 use super::peer_registry::{self, Peers};
+use super::pipeline::{GrowingFile, Written, decompress_ahead};
 use super::registry::{ATTEMPTS, Client, Session, read_body};
-use super::store::{Origin, Store, layer_dirs};
+use super::store::{Origin, StagedLayer, Store, layer_dirs};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
 use crate::shim_client::lock;
 use http::HeaderValue;
 use std::collections::HashMap;
 use std::fs::File;
+use std::io::Read;
 use std::sync::{Arc, Mutex, Weak};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Limits nested indexes.
@@ -345,7 +347,7 @@ impl Puller {
         let diff_ids = &found.config.rootfs.diff_ids;
         let chain = digest::chain_ids(diff_ids);
         let slots = Arc::new(Semaphore::new(MAX_PARALLEL_DOWNLOADS));
-        let downloads: Vec<Option<AbortOnDropHandle<Result<Blob, ImageError>>>> = found
+        let downloads: Vec<Option<LayerDownload>> = found
             .manifest
             .layers
             .iter()
@@ -358,39 +360,79 @@ impl Puller {
                 let (source, peers, authorization, layer) =
                     (source.clone(), peers.cloned(), authorization.clone(), layer.clone());
                 let (store, slots, progress) = (Arc::clone(&self.store), Arc::clone(&slots), progress.clone());
+                let (written, arriving) = watch::channel(None);
                 let task = tokio::spawn(async move {
                     let _slot = slots.acquire().await;
+                    let report = |step| report_progress(&progress, step);
+                    // A blob from another node is verified before it is unpacked.
                     if let Some(peers) = peers
                         && let Ok(blob) =
-                            download(&store, &peers.session(), &layer, |step| report_progress(&progress, step)).await
+                            download(&store, &peers.session(), &layer, Observer::progress_only(report)).await
                     {
                         return Ok(blob);
                     }
                     let session = source.session();
                     *lock(&session.authorization) = authorization;
-                    download(&store, &session, &layer, |step| report_progress(&progress, step)).await
+                    let is_peer = source.marks.is_some();
+                    let observer = if is_peer { Observer::progress_only(report) } else { Observer { report, written } };
+                    download(&store, &session, &layer, observer).await
                 });
-                Some(AbortOnDropHandle::new(task))
+                Some(LayerDownload { task: AbortOnDropHandle::new(task), arriving })
             })
             .collect();
-        for (index, task) in downloads.into_iter().enumerate() {
-            let Some(task) = task else { continue };
-            let blob = task.await.map_err(|e| ImageError::Unsupported(format!("download: {e}")))??;
-            let (store, diff_ids) = (Arc::clone(&self.store), diff_ids.clone());
-            let kept = keep.then(|| found.manifest.layers[index].digest.clone());
-            blocking(move || {
-                let file = File::open(&blob.path).map_err(ImageError::io(&blob.path))?;
-                store.add_layer(&diff_ids, index, file)?;
-                if let Some(digest) = kept {
-                    store.keep_file(&digest, &blob.path);
-                }
-                Ok(())
-            })
-            .await?;
-            report_progress(progress, Progress::Unpacked { digest: found.manifest.layers[index].digest.clone() });
+        for (index, download) in downloads.into_iter().enumerate() {
+            let Some(download) = download else { continue };
+            let digest = &found.manifest.layers[index].digest;
+            self.add_layer(download, diff_ids, index, keep.then(|| digest.clone())).await?;
+            report_progress(progress, Progress::Unpacked { digest: digest.clone() });
         }
         Ok(())
     }
+
+    /// Unpacks a layer while it is downloaded. `keep_as` is the digest under which the blob is kept for other nodes.
+    async fn add_layer(
+        &self,
+        download: LayerDownload,
+        diff_ids: &[String],
+        index: usize,
+        keep_as: Option<String>,
+    ) -> Result<(), ImageError> {
+        let stage = |blob: Box<dyn Read + Send>| {
+            let (store, diff_ids) = (Arc::clone(&self.store), diff_ids.to_vec());
+            blocking(move || -> Result<StagedLayer, ImageError> {
+                decompress_ahead(blob, |tar| store.stage_layer(&diff_ids, index, tar))
+                    .map_err(ImageError::io(&store.snapshots_dir()))?
+            })
+        };
+        let early = match GrowingFile::open(download.arriving).await {
+            Some(arriving) => Some(stage(Box::new(arriving)).await),
+            None => None,
+        };
+        // An error of the download comes first: it may be the cause, and another endpoint may have the right blob.
+        let blob = download.task.await.map_err(|e| ImageError::Unsupported(format!("download: {e}")))??;
+        let layer = match early {
+            Some(Ok(layer)) => layer,
+            Some(Err(error)) if error.is_local() => return Err(error),
+            // The early attempt may have read wrong bytes of a download that started over.
+            _ => stage(Box::new(File::open(&blob.path).map_err(ImageError::io(&blob.path))?)).await?,
+        };
+        let store = Arc::clone(&self.store);
+        blocking(move || {
+            // Deleting the blob first saves writing it to disk.
+            let kept = keep_as.zip(Some(blob));
+            store.commit_layer(layer)?;
+            if let Some((digest, blob)) = kept {
+                store.keep_file(&digest, &blob.path);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+struct LayerDownload {
+    task: AbortOnDropHandle<Result<Blob, ImageError>>,
+    arriving: watch::Receiver<Written>,
 }
 
 /// The parameters from which each download opens its own session.
@@ -429,7 +471,7 @@ async fn fetch_for_sharing(
     for layer in layers {
         let session = source.session();
         lock(&session.authorization).clone_from(&authorization);
-        match download(&store, &session, &layer, |_| ()).await {
+        match download(&store, &session, &layer, Observer::progress_only(|_| ())).await {
             Ok(blob) => crate::block_in_place::run(|| store.keep_file(&layer.digest, &blob.path)),
             Err(error) => {
                 tracing::info!(digest = layer.digest, %error, "cannot download a layer for sharing with other nodes");

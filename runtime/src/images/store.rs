@@ -5,7 +5,7 @@
 mod layers;
 
 pub(crate) use layers::LayerLease;
-pub(super) use layers::{EMPTY, layer_dirs};
+pub(super) use layers::{EMPTY, StagedLayer, layer_dirs};
 
 use super::digest::hex;
 use super::manifest::ConfigFile;

@@ -136,6 +136,12 @@ pub(crate) fn sync_file_system(file: impl AsFd) -> io::Result<()> {
     check_int(unsafe { libc::syncfs(file.as_fd().as_raw_fd()) }).map(drop)
 }
 
+/// Starts to write a file's data to disk, without waiting. Errors show when the file system is synced.
+pub(crate) fn start_writeback(file: impl AsFd) {
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// Opens a file system context of type `name` without mounting it, which makes the kernel load its module.
 pub(crate) fn load_filesystem_module(name: &str) -> io::Result<()> {
     const CLOSE_ON_EXEC: libc::c_uint = 1;

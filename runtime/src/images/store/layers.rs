@@ -29,6 +29,18 @@ struct Layer {
     bytes: u64,
 }
 
+/// An unpacked layer without a name. Dropping it deletes its files.
+pub(in crate::images) struct StagedLayer {
+    dir: PathBuf,
+    chain_id: String,
+}
+
+impl Drop for StagedLayer {
+    fn drop(&mut self) {
+        discard(&self.dir);
+    }
+}
+
 /// Keeps layers from being collected while it exists.
 #[derive(Debug)]
 pub(crate) struct LayerLease {
@@ -98,21 +110,38 @@ impl Store {
         index: usize,
         tar: impl Read,
     ) -> Result<(), ImageError> {
+        self.commit_layer(self.stage_layer(diff_ids, index, tar)?)
+    }
+
+    /// The first half of [`Self::add_layer`]. The layer is not used until it is committed.
+    pub(in crate::images) fn stage_layer(
+        &self,
+        diff_ids: &[String],
+        index: usize,
+        tar: impl Read,
+    ) -> Result<StagedLayer, ImageError> {
         let chain = chain_ids(&diff_ids[..=index]);
         let (chain_id, diff_id) = (&chain[index], &diff_ids[index]);
         let dir = self.snapshots_dir();
         let parents: Vec<PathBuf> =
             chain[..index].iter().rev().map(|below| dir.join(dir_name(below)).join("fs")).collect();
-        let new = self.temporary(&dir);
-        let result = unpack(tar, &new.join("fs"), &parents, diff_id).and_then(|bytes| {
-            let layer = Layer { chain_id: chain_id.clone(), diff_id: diff_id.clone(), bytes };
-            records::write(&new.join("layer.json"), &layer).map_err(ImageError::io(&new))?;
-            // A layer with a name is reused without verification, so its files must be on disk first.
-            File::open(&new).and_then(crate::sys::fs::sync_file_system).map_err(ImageError::io(&new))?;
-            self.publish_layer(&new, chain_id).map_err(ImageError::io(&new))
-        });
-        discard(&new);
-        result
+        let staged = StagedLayer { dir: self.temporary(&dir), chain_id: chain_id.clone() };
+        let bytes = unpack(tar, &staged.dir.join("fs"), &parents, diff_id).map_err(|error| match error {
+            ImageError::BrokenArchive { entry, offset, reason } => {
+                let reason = format!("{reason} (layer {} of {}, {diff_id})", index + 1, diff_ids.len());
+                ImageError::BrokenArchive { entry, offset, reason }
+            }
+            other => other,
+        })?;
+        let layer = Layer { chain_id: chain_id.clone(), diff_id: diff_id.clone(), bytes };
+        records::write(&staged.dir.join("layer.json"), &layer).map_err(ImageError::io(&staged.dir))?;
+        Ok(staged)
+    }
+
+    pub(in crate::images) fn commit_layer(&self, layer: StagedLayer) -> Result<(), ImageError> {
+        // A layer with a name is reused without verification, so its files must be on disk first.
+        let synced = File::open(&layer.dir).and_then(crate::sys::fs::sync_file_system);
+        synced.and_then(|()| self.publish_layer(&layer.dir, &layer.chain_id)).map_err(ImageError::io(&layer.dir))
     }
 
     /// Gives the complete layer in `new` its name.
