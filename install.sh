@@ -756,7 +756,8 @@ TimeoutStartSec=0
 TimeoutStopSec=90
 # The OOM killer should choose pods before rk.
 OOMScoreAdjust=-999
-# The open file limit is not set here: rk raises its own limit, and containers get the usual one, which many programs rely on.
+# Containers inherit these limits, which are those of k3s.
+LimitNOFILE=1048576
 LimitNPROC=infinity
 LimitCORE=infinity
 TasksMax=infinity
@@ -817,9 +818,8 @@ respawn_delay=2
 respawn_max=0
 # rk transfers leadership before it stops.
 retry="SIGTERM/60/SIGKILL/5"
-# The hard limit for rk; containers get the usual limit. Only one option, because Debian's sh would reject two and set
-# neither.
-rc_ulimit="-Hn 524288"
+# Containers inherit this limit. Only one option, because Debian's sh would reject two and set neither.
+rc_ulimit="-n 1048576"
 set -o allexport
 [ -f $CONFIG_DIR/$NAME.env ] && . $CONFIG_DIR/$NAME.env
 set +o allexport

@@ -9,7 +9,7 @@ mod hooks;
 mod mounts;
 pub(crate) mod user;
 
-pub(crate) use mounts::{CGROUP_DIR, STAGED_DEV, has_cgroup_mount, initial_target};
+pub(crate) use mounts::{CGROUP_DIR, has_cgroup_mount, initial_target};
 
 use crate::images::ImageConfig;
 use crate::spec::{ContainerSpec, PodSpec, Rlimit, SeccompProfile};
@@ -37,13 +37,26 @@ pub(crate) struct BundleInputs {
     pub users: Option<PathBuf>,
     /// The capabilities that can be granted on this host.
     pub available_capabilities: u64,
-    pub unified_cgroups: bool,
+    pub cgroups: CgroupView,
     pub devices: Vec<device::Node>,
     pub user: user::ResolvedUser,
     /// The kernel rejects a value below the shim's own without CAP_SYS_RESOURCE.
     pub oom_score_adj: Option<i32>,
     /// Name of the AppArmor profile.
     pub apparmor: Option<String>,
+    /// The paths to mask by default that only some hosts have.
+    pub masked_on_host: Vec<String>,
+}
+
+/// What a container sees at `/sys/fs/cgroup`.
+#[derive(Debug)]
+pub(crate) enum CgroupView {
+    /// Its own cgroup in each v1 hierarchy, as the hierarchy's name and the cgroup's directory.
+    V1(Vec<(String, PathBuf)>),
+    /// Its own v2 cgroup, in a cgroup namespace.
+    Own,
+    /// The host's whole v2 hierarchy, without a cgroup namespace.
+    Host,
 }
 
 /// The attributes of a container process, apart from its namespaces. Stored on disk for exec.
@@ -71,8 +84,6 @@ pub(crate) struct ProcessPlan {
 pub(crate) enum BundleError {
     #[error("no command specified")]
     NoCommand,
-    #[error("invalid capability {0:?}")]
-    Capability(String),
     #[error("rlimit {0:?} is unknown")]
     Rlimit(String),
     #[error("working directory {0:?} is not an absolute path")]
@@ -99,7 +110,7 @@ pub(crate) fn plan(
     if !cwd.starts_with('/') {
         return Err(BundleError::RelativeCwd(cwd.to_owned()));
     }
-    let wanted = capability::resolve(&spec.capabilities, spec.privileged).map_err(BundleError::Capability)?;
+    let wanted = capability::resolve(&spec.capabilities, spec.privileged);
     Ok(ProcessPlan {
         args,
         env: environment(pod, spec, image, &inputs.user),
@@ -119,6 +130,8 @@ pub(crate) fn plan(
 fn environment(pod: &PodSpec, spec: &ContainerSpec, image: &ImageConfig, user: &user::ResolvedUser) -> Vec<String> {
     let mut env: Vec<String> = Vec::new();
     overlay(&mut env, image.env.iter().chain(&spec.env).map(String::as_str));
+    // As in runc, an empty value counts as unset.
+    env.retain(|variable| variable != "HOME=");
     let mut default = |variable: String| {
         if !env.iter().any(|known| name_of(known) == name_of(&variable)) {
             env.push(variable);
@@ -157,7 +170,8 @@ pub(crate) fn overlay<'a>(env: &mut Vec<String>, variables: impl IntoIterator<It
 }
 
 /// Builds the OCI spec. Its process lists no capabilities, so libcontainer keeps them all until rk's executor, which
-/// needs CAP_SYS_ADMIN to install seccomp filters, drops to the plan's. The executor also applies the AppArmor profile.
+/// needs CAP_SYS_ADMIN to install seccomp filters, drops to the plan's. The executor also applies the AppArmor profile,
+/// and creates the working directory before it makes the root read-only.
 pub(crate) fn runtime_spec(
     pod: &PodSpec,
     spec: &ContainerSpec,
@@ -174,7 +188,7 @@ pub(crate) fn runtime_spec(
         .user(user)
         .args(plan.args.clone())
         .env(plan.env.clone())
-        .cwd(plan.cwd.clone())
+        .cwd("/")
         .no_new_privileges(plan.no_new_privs)
         .rlimits(rlimits(&plan.rlimits)?)
         .build()?;
@@ -187,10 +201,10 @@ pub(crate) fn runtime_spec(
         .devices(devices)
         .rootfs_propagation(mounts::rootfs_propagation(&spec.mounts))
         .build()?;
-    let (masked, readonly) = if spec.privileged { (Vec::new(), Vec::new()) } else { hidden_paths(spec) };
+    let (masked, readonly) = if spec.privileged { (Vec::new(), Vec::new()) } else { hidden_paths(spec, inputs) };
     linux.set_resources(None).set_seccomp(None).set_masked_paths(Some(masked)).set_readonly_paths(Some(readonly));
 
-    let root = RootBuilder::default().path(inputs.rootfs.clone()).readonly(spec.readonly_rootfs).build()?;
+    let root = RootBuilder::default().path(inputs.rootfs.clone()).readonly(false).build()?;
     let hooks = hooks::all(&spec.hooks)?;
     let mut spec =
         SpecBuilder::default().root(root).process(process).linux(linux).mounts(mounts::all(spec, inputs)?).build()?;
@@ -211,7 +225,7 @@ fn namespaces(pod: &PodSpec, inputs: &BundleInputs) -> Result<Vec<LinuxNamespace
         None if pod.host_pid => {}
         None => namespaces.push(new(LinuxNamespaceType::Pid)?),
     }
-    if inputs.unified_cgroups {
+    if matches!(inputs.cgroups, CgroupView::Own) {
         namespaces.push(new(LinuxNamespaceType::Cgroup)?);
     }
     Ok(namespaces)
@@ -244,11 +258,10 @@ const MASKED: &[&str] = &[
 ];
 const READONLY: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-fn hidden_paths(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
-    let or_default = |given: &Option<Vec<String>>, default: &[&str]| {
-        given.clone().unwrap_or_else(|| default.iter().map(|p| (*p).to_owned()).collect())
-    };
-    (or_default(&spec.masked_paths, MASKED), or_default(&spec.readonly_paths, READONLY))
+fn hidden_paths(spec: &ContainerSpec, inputs: &BundleInputs) -> (Vec<String>, Vec<String>) {
+    let owned = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
+    let masked = spec.masked_paths.clone().unwrap_or_else(|| [owned(MASKED), inputs.masked_on_host.clone()].concat());
+    (masked, spec.readonly_paths.clone().unwrap_or_else(|| owned(READONLY)))
 }
 
 #[cfg(test)]
@@ -263,11 +276,12 @@ pub(crate) mod tests {
             shared_pid: None,
             users: None,
             available_capabilities: u64::MAX,
-            unified_cgroups: false,
+            cgroups: CgroupView::V1(vec![("pids".into(), "/cgroup/pids/c1".into())]),
             devices: Vec::new(),
             user: user::ResolvedUser { uid: 0, gid: 0, groups: vec![0], home: "/root".into() },
             oom_score_adj: None,
             apparmor: None,
+            masked_on_host: Vec::new(),
         }
     }
 
@@ -329,7 +343,7 @@ pub(crate) mod tests {
         };
         let spec = ContainerSpec { args: vec!["x".into()], ..ContainerSpec::default() };
         let pod = PodSpec::default();
-        for (users, made) in [(None, 1), (Some(PathBuf::from("/proc/self/fd/9")), 0)] {
+        for (users, made) in [(None, 2), (Some(PathBuf::from("/proc/self/fd/9")), 0)] {
             let facts =
                 BundleInputs { users: users.clone(), devices: vec![node("/dev/kmsg"), node("/dev/null")], ..inputs() };
             let plan = plan(&pod, &spec, &ImageConfig::default(), &facts).unwrap();

@@ -97,6 +97,14 @@ impl Cgroups {
         }
     }
 
+    /// The names of the v1 hierarchies in `/sys/fs/cgroup`, with the directory of `path` in each. `None` for cgroup v2.
+    pub(crate) fn v1_directories(&self, path: &str) -> Option<Vec<(String, PathBuf)>> {
+        let Self::V1(hierarchies) = self else { return None };
+        let named =
+            |h: &Hierarchy| Some((h.mount.strip_prefix(ROOT).ok()?.to_str()?.to_owned(), below(&h.mount, path)));
+        Some(hierarchies.iter().filter_map(named).collect())
+    }
+
     /// A directory of `path` that is suitable for listing processes.
     fn process_directory(&self, path: &str) -> Option<PathBuf> {
         ["pids", "memory", "devices", "cpu"].iter().find_map(|controller| self.directory(controller, path))
@@ -130,6 +138,26 @@ impl Cgroups {
     pub(crate) fn join(&self, path: &str) -> io::Result<()> {
         // "0" means the writing process, in any PID namespace.
         self.directories(path).iter().try_for_each(|dir| fs::write(dir.join("cgroup.procs"), "0"))
+    }
+
+    /// Like [`Cgroups::join`], for only the v1 hierarchies without a controller, such as systemd's. libcontainer skips them.
+    pub(crate) fn join_named(&self, path: &str) -> io::Result<()> {
+        let Self::V1(hierarchies) = self else { return Ok(()) };
+        let mut named = hierarchies.iter().filter(|h| h.controllers.iter().any(|name| name.starts_with("name=")));
+        named.try_for_each(|hierarchy| fs::write(below(&hierarchy.mount, path).join("cgroup.procs"), "0"))
+    }
+
+    /// Like [`Cgroups::join`]. A v2 cgroup accepts no process after systemd or Docker in the container has enabled
+    /// controllers for its children. Then this joins the cgroup of the process `init`, as runc does.
+    pub(crate) fn join_container(&self, path: &str, init: i32) -> io::Result<()> {
+        match self.join(path) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                let table = fs::read_to_string(format!("/proc/{init}/cgroup"))?;
+                let own = table.lines().find_map(|line| line.strip_prefix("0::"));
+                self.join(own.filter(|own| Path::new(own).starts_with(path)).ok_or(error)?)
+            }
+            joined => joined,
+        }
     }
 
     /// The processes in the cgroup and its descendants.

@@ -18,6 +18,7 @@ pub(crate) use removal::discard;
 pub use removal::{remove, remove_empty_dirs};
 pub use walk::{Visitor, walk};
 
+use crate::images::DiskBudget;
 use crate::sys::fs::{self as calls, Confine, open_confined};
 use crate::sys::quota;
 use nix::sys::stat::{Mode, SFlag, mkdirat, mknod};
@@ -40,10 +41,23 @@ const LINK_OVERHEAD_BYTES: usize = 64;
 /// Copies the contents, owner and mode of `from` into the existing empty directory `to`, and syncs it to disk.
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let top = open_dir(from)?;
+    let disk = top.metadata()?.dev();
+    copy_tree(top, Some(disk), to, None)?;
+    calls::sync_file_system(File::open(to)?)
+}
+
+/// Like [`copy`], for a directory of an overlay without mounts in it. Its files may have different device numbers. The copy
+/// is not synced.
+pub(crate) fn copy_from_image(top: File, to: &Path, budget: &mut DiskBudget) -> io::Result<()> {
+    copy_tree(top, None, to, Some(budget))
+}
+
+fn copy_tree(top: File, disk: Option<u64>, to: &Path, budget: Option<&mut DiskBudget>) -> io::Result<()> {
     let metadata = top.metadata()?;
     calls::copy_xattrs(&dir_path(&top), to)?;
     let mut copy = TreeCopier {
-        disk: metadata.dev(),
+        disk,
+        budget,
         links: HardLinkTable { remaining_bytes: MAX_LINK_TABLE_BYTES, ..HardLinkTable::default() },
         ancestors: Vec::new(),
         here: open_dir(to)?,
@@ -54,8 +68,7 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
         let names = copy.links.left_out;
         tracing::warn!(folder = ?to, names, "too many hard links in a copied directory; some became separate files");
     }
-    copy_metadata(to, &metadata)?;
-    calls::sync_file_system(File::open(to)?)
+    copy_metadata(to, &metadata)
 }
 
 /// Whether copies between the two directories can use reflinks, and so take no extra space.
@@ -65,8 +78,10 @@ pub fn shares_blocks(from: &Path, to: &Path) -> bool {
     unnamed(from).and_then(|from| quota::reflink(&from, &unnamed(to)?)).is_ok()
 }
 
-struct TreeCopier {
-    disk: u64,
+struct TreeCopier<'b> {
+    budget: Option<&'b mut DiskBudget>,
+    /// Files on other devices are skipped.
+    disk: Option<u64>,
     links: HardLinkTable,
     /// The metadata of the directories from the top to the current one.
     ancestors: Vec<Metadata>,
@@ -114,7 +129,7 @@ impl HardLinkTable {
     }
 }
 
-impl Visitor for TreeCopier {
+impl Visitor for TreeCopier<'_> {
     fn enter(&mut self, dir: &File, name: &OsStr) -> io::Result<()> {
         mkdirat(Some(self.here.as_raw_fd()), name, Mode::S_IRWXU)?;
         self.here = self.open(Path::new(name))?;
@@ -125,8 +140,9 @@ impl Visitor for TreeCopier {
 
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<bool> {
         let metadata = entry.metadata()?;
-        if metadata.dev() != self.disk || metadata.is_dir() {
-            return Ok(metadata.dev() == self.disk);
+        let is_on_disk = self.disk.is_none_or(|disk| metadata.dev() == disk);
+        if !is_on_disk || metadata.is_dir() {
+            return Ok(is_on_disk);
         }
         self.leaf(&entry.path(), &at(&self.here, entry.name), &metadata)?;
         Ok(false)
@@ -143,7 +159,7 @@ impl Visitor for TreeCopier {
     }
 }
 
-impl TreeCopier {
+impl TreeCopier<'_> {
     fn open(&self, name: &Path) -> io::Result<File> {
         Ok(open_confined(&self.here, name, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::OneMount)?.into())
     }
@@ -155,6 +171,7 @@ impl TreeCopier {
         let kind = metadata.file_type();
         if kind.is_file() {
             copy_file(from, to)?;
+            self.budget.as_mut().map_or(Ok(()), |budget| budget.record_write(metadata.blocks() * 512))?;
         } else if kind.is_symlink() {
             symlink(fs::read_link(from)?, to)?;
         } else if kind.is_socket() {

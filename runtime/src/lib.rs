@@ -17,11 +17,15 @@ pub mod block_in_place;
 mod bundle;
 mod cgroup;
 mod compat;
+mod container_path;
 pub mod dir_tree;
 pub mod error;
 mod generated_files;
 pub mod images;
 mod libraries;
+#[doc(hidden)]
+pub mod lifecycle;
+mod netns;
 pub mod open_files;
 mod overlay;
 mod pod;
@@ -36,6 +40,8 @@ mod self_test;
 pub mod session;
 pub mod shim;
 mod shim_client;
+#[doc(hidden)]
+pub mod signals;
 pub mod spec;
 pub mod status;
 #[expect(unsafe_code, reason = "the one place for system calls without a safe wrapper")]
@@ -43,6 +49,8 @@ mod sys;
 mod userns_ids;
 mod writable_layer;
 
+#[doc(hidden)]
+pub use bundle::capability::is_known as is_known_capability;
 pub use compat::*;
 pub use error::RuntimeError;
 pub use images::{Auth, ImageConfig, ImageError, ImageRecord, ImageRef, Images, Progress};

@@ -11,10 +11,36 @@ use nix::sched::{CloneFlags, unshare};
 use std::io;
 use std::path::Path;
 
-/// The mount options for an image's `layers`, which are relative to the snapshots directory.
-pub(crate) fn options(layers: &[String], upper: &Path, work: &Path) -> String {
-    let lower: Vec<_> = layers.iter().map(|layer| format!("{layer}/fs")).collect();
-    format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), upper.display(), work.display())
+/// The kernel's limit.
+const MAX_LAYERS: usize = 500;
+/// The kernel truncates mount options at the size of a page, which is at least this.
+pub(crate) const MAX_OPTIONS_BYTES: usize = 4095;
+const VOLATILE: &str = ",volatile";
+
+/// Mounts `layers`, which are in `snapshots`, at `dir/rootfs`, with the existing directories `dir/upper` and `dir/work`.
+/// Changes the working directory, because relative paths keep the mount options short.
+pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path) -> io::Result<()> {
+    if layers.len() > MAX_LAYERS {
+        return Err(io::Error::other(format!(
+            "it has {} layers, and the kernel's limit is {MAX_LAYERS}",
+            layers.len()
+        )));
+    }
+    let options = |lower: Vec<String>| {
+        format!("lowerdir={},upperdir={dir}/upper,workdir={dir}/work", lower.join(":"), dir = dir.display())
+    };
+    let direct = options(layers.iter().map(|layer| format!("{layer}/fs")).collect());
+    if direct.len() + VOLATILE.len() <= MAX_OPTIONS_BYTES {
+        std::env::set_current_dir(snapshots)?;
+        return mount_overlay(&dir.join("rootfs"), &direct);
+    }
+    let links = dir.join("layers");
+    std::fs::create_dir(&links)?;
+    for (index, layer) in layers.iter().enumerate() {
+        std::os::unix::fs::symlink(snapshots.join(layer).join("fs"), links.join(index.to_string()))?;
+    }
+    std::env::set_current_dir(links)?;
+    mount_overlay(&dir.join("rootfs"), &options((0..layers.len()).map(|index| index.to_string()).collect()))
 }
 
 /// Runs `work` in a thread with its own mount namespace, working directory and umask. Its mounts are invisible to the
@@ -36,7 +62,7 @@ pub(crate) fn in_private_mounts<T: Send>(work: impl FnOnce() -> io::Result<T> + 
 pub(crate) fn mount_overlay(at: &Path, options: &str) -> io::Result<()> {
     let attempt = |options: &str| mount(Some("overlay"), at, Some("overlay"), MsFlags::empty(), Some(options));
     // Append `volatile` last: if the options exceed a page, the kernel rejects the truncated word.
-    match attempt(&format!("{options},volatile")) {
+    match attempt(&format!("{options}{VOLATILE}")) {
         // Kernels before 5.10 do not support `volatile`.
         Err(Errno::EINVAL) => attempt(options)?,
         mounted => mounted?,

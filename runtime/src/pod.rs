@@ -25,6 +25,9 @@ pub(crate) struct Pod {
     pub link: Option<ShimClient>,
     /// Reserves the pod's user namespace ID range.
     _ids: Option<IdRange>,
+    /// Locked while the pod is stopped or removed. Its replacement has the same directory and cgroup, so a late caller must
+    /// not clean them up again.
+    pub is_removed: tokio::sync::Mutex<bool>,
     state: Mutex<State>,
     /// A counter that increases when the phase or any container's state changes.
     changed: watch::Sender<u64>,
@@ -68,6 +71,7 @@ impl Pod {
             record,
             link,
             _ids: ids,
+            is_removed: false.into(),
             state: Mutex::new(State { phase, shim_pid, stopping: false, containers: BTreeMap::new() }),
             changed: watch::Sender::new(0),
         }

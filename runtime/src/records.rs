@@ -108,6 +108,13 @@ pub(crate) struct ContainerRecord {
     pub created_at: Timestamp,
 }
 
+impl ContainerRecord {
+    /// Holds the directories that the image declares as volumes.
+    pub(crate) fn image_volumes(&self) -> PathBuf {
+        self.writable.join("volumes")
+    }
+}
+
 /// Replaces `path` by the JSON of `value`.
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();

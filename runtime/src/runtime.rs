@@ -6,15 +6,19 @@ mod containers;
 mod image_removal;
 mod spawn;
 mod stats;
+pub(crate) use cleanup::unmount;
 pub(crate) use stats::measure;
 
 use crate::apparmor::Profiles;
 use crate::block_in_place;
+use crate::bundle::ProcessPlan;
 use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
 use crate::images::{Images, RegistriesConfig};
+use crate::lifecycle::{ContainerChange, Transition};
 use crate::pod::Pod;
 use crate::private_files;
+use crate::records;
 use crate::shim_client::lock;
 use crate::spec::{ContainerId, PodId, PodSpec, Resources};
 use crate::status::{ContainerStatus, Event, GroupMemory, PodPhase, PodStatus};
@@ -61,6 +65,7 @@ struct Inner {
     /// Pods that are being created.
     starting: Mutex<BTreeSet<PodId>>,
     events: broadcast::Sender<Event>,
+    changes: broadcast::Sender<ContainerChange>,
 }
 
 fn io_error(path: &Path) -> impl Fn(io::Error) -> RuntimeError + '_ {
@@ -80,15 +85,26 @@ impl Inner {
         self.config.state.join("netns")
     }
 
+    fn netns_link(&self, pod: &PodId) -> PathBuf {
+        self.netns_dir().join(pod.as_str())
+    }
+
     /// Returns the directory of the containers' writable layers.
     fn containers_dir(&self) -> PathBuf {
         self.config.root.join("containers")
     }
 
     fn publish(&self, event: Event) {
+        if let Some(change) = ContainerChange::from_event(&event) {
+            drop(self.changes.send(change));
+        }
         if self.events.send(event).is_err() {
             tracing::trace!("runtime event has no subscribers");
         }
+    }
+
+    fn publish_change(&self, pod: &Pod, container: ContainerId, transition: Transition) {
+        drop(self.changes.send(ContainerChange { pod: pod.record.spec.id.clone(), container, transition }));
     }
 
     fn pod(&self, id: &PodId) -> Result<Arc<Pod>> {
@@ -119,6 +135,7 @@ impl Runtime {
             profiles: Profiles::new(&config.state),
             starting: Mutex::default(),
             events: broadcast::Sender::new(EVENT_BACKLOG),
+            changes: broadcast::Sender::new(EVENT_BACKLOG),
             config,
         });
         for folder in [inner.pods_dir(), inner.netns_dir(), inner.containers_dir()] {
@@ -160,15 +177,23 @@ impl Runtime {
     /// Kills all containers and releases the namespaces; records stay until [`Runtime::remove_pod`].
     pub async fn stop_pod(&self, id: &PodId) -> Result<()> {
         let pod = self.inner.pod(id)?;
-        cleanup::stop(&self.inner, &pod).await
+        let is_removed = pod.is_removed.lock().await;
+        if *is_removed { Ok(()) } else { cleanup::stop(&self.inner, &pod).await }
     }
 
     /// Removes the pod and all its state. Succeeds if it does not exist.
     pub async fn remove_pod(&self, id: &PodId) -> Result<()> {
         let Ok(pod) = self.inner.pod(id) else { return Ok(()) };
+        let mut is_removed = pod.is_removed.lock().await;
+        if *is_removed {
+            return Ok(());
+        }
         cleanup::stop(&self.inner, &pod).await?;
+        let containers = pod.container_ids();
         cleanup::remove(&self.inner, &pod).await?;
         lock(&self.inner.pods).remove(id);
+        *is_removed = true;
+        containers.into_iter().for_each(|id| self.inner.publish_change(&pod, id, Transition::Removed));
         Ok(())
     }
 
@@ -189,6 +214,25 @@ impl Runtime {
         self.inner.events.subscribe()
     }
 
+    /// Subscribes to the creation, start, exit and removal of containers. A lagging receiver gets an error.
+    #[doc(hidden)]
+    pub fn container_changes(&self) -> broadcast::Receiver<ContainerChange> {
+        self.inner.changes.subscribe()
+    }
+
+    /// The UID, GID and groups of a container's process, in the container's user namespace.
+    #[doc(hidden)]
+    pub fn container_user(&self, id: &ContainerId) -> Option<(u32, u32, Vec<u32>)> {
+        let plan: ProcessPlan = records::read(&self.inner.owner(id).ok()?.dir.container(id).plan()).ok()?;
+        Some((plan.user.uid, plan.user.gid, plan.user.groups))
+    }
+
+    /// The directory of images and writable layers.
+    #[doc(hidden)]
+    pub fn root(&self) -> &Path {
+        &self.inner.config.root
+    }
+
     /// Creates or updates a caller-managed cgroup, such as that of a QoS class. The path is absolute.
     pub fn ensure_cgroup(&self, path: &str, resources: &Resources) -> Result<()> {
         let cgroups = &self.inner.cgroups;
@@ -204,6 +248,12 @@ impl Runtime {
     /// The memory usage of a caller-managed cgroup.
     pub fn cgroup_memory(&self, path: &str) -> GroupMemory {
         self.inner.cgroups.group_memory(path)
+    }
+
+    /// Whether a cgroup or one of its descendants has a process.
+    #[doc(hidden)]
+    pub fn is_cgroup_in_use(&self, path: &str) -> bool {
+        !block_in_place::run(|| self.inner.cgroups.processes(path)).is_empty()
     }
 
     /// Removes a cgroup and its descendants. Succeeds if it does not exist.

@@ -6,7 +6,6 @@
 //! thread.
 
 mod attach;
-mod cgroup_v1_mounts;
 mod connection;
 mod container;
 mod create;
@@ -17,14 +16,18 @@ mod launch;
 mod pause;
 mod process_setup;
 pub(crate) use launch::{READY, SERVING};
-mod host_dev;
 mod idmapped_staging;
+mod image_volumes;
 mod log;
+mod mount_points;
 mod reap;
 mod request;
+mod root_setup;
 pub(crate) mod rootfs;
 mod server;
+mod staged_mounts;
 mod streams;
+mod sysctls;
 mod user_namespace;
 
 use std::ffi::OsString;

@@ -4,15 +4,15 @@
 //! made through a temporary overlay, so the kernel handles layers, whiteouts and the attributes of directories. Every
 //! path is resolved inside the container's root.
 
+use crate::container_path::{KERNEL_DIRS, create_dirs, open_dir};
 use crate::dir_tree::discard;
 use crate::records::ContainerRecord;
 use crate::spec::{ContainerSpec, MountKind};
-use crate::sys::fs::{Confine, open_confined};
 use crate::{libraries, overlay, userns_ids};
 use nix::errno::Errno;
 use nix::fcntl::readlinkat;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sys::stat::{Mode, mkdirat, umask};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,13 +21,6 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
-
-/// The kernel's limit for the symbolic links in one path.
-const MAX_LINKS: usize = 40;
-/// The most components of a path, including those of its links' targets. It bounds the work that an image can cause.
-const MAX_COMPONENTS: usize = 128;
-/// Other file systems cover these directories of the image.
-const KERNEL_DIRS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// Changes to a new container's root file system. All paths are absolute paths in the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,8 +45,7 @@ pub(crate) fn prepare(record: &ContainerRecord, edits: &LayerEdits, first_id: Op
     overlay::in_private_mounts(|| {
         umask(Mode::from_bits_truncate(0o022));
         [&staged, &work, &rootfs, &upper].into_iter().try_for_each(fs::create_dir_all)?;
-        std::env::set_current_dir(&record.snapshots)?;
-        overlay::mount_overlay(&rootfs, &overlay::options(&record.layers, &staged, &work))?;
+        overlay::mount_layers(&record.snapshots, &record.layers, &staging)?;
         // Opening a device node of the image must not reach the host's device.
         let none: Option<&str> = None;
         mount(none, &rootfs, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV, none)?;
@@ -100,7 +92,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 struct Location {
     dir: OwnedFd,
     name: OsString,
-    /// Relative to the root, without symbolic links in the directory part.
+    /// Without symbolic links in the directory part.
     resolved: PathBuf,
 }
 
@@ -141,43 +133,6 @@ fn create_link(root: &File, path: &Path, target: &Path, mounted: &BTreeSet<PathB
     Ok(symlinkat(target, Some(location.dir.as_raw_fd()), location.name.as_os_str())?)
 }
 
-fn open_dir(root: &File, resolved: &Path) -> io::Result<OwnedFd> {
-    open_confined(root, resolved, libc::O_PATH | libc::O_DIRECTORY, 0, Confine::NoLinks)
-}
-
-/// Creates a directory and its parents, including the targets of dangling links. Returns its path relative to the root,
-/// without symbolic links.
-fn create_dirs(root: &File, path: &Path) -> io::Result<PathBuf> {
-    let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
-    let (mut pending, mut resolved, mut links) = (reversed(path), PathBuf::new(), 0);
-    for _ in 0..=MAX_COMPONENTS {
-        let Some(name) = pending.pop() else { return Ok(resolved) };
-        if name == "/" {
-            resolved.clear();
-        } else if name == ".." {
-            resolved.pop();
-        } else if name != "." {
-            let dir = open_dir(root, &resolved)?;
-            match readlinkat(Some(dir.as_raw_fd()), name.as_os_str()) {
-                Ok(_) if links == MAX_LINKS => return Err(Errno::ELOOP.into()),
-                Ok(target) => {
-                    links += 1;
-                    pending.extend(reversed(Path::new(&target)));
-                    continue;
-                }
-                Err(Errno::ENOENT) => {
-                    mkdirat(Some(dir.as_raw_fd()), name.as_os_str(), Mode::from_bits_truncate(0o755))?
-                }
-                // It exists and is not a link.
-                Err(Errno::EINVAL) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-            resolved.push(name);
-        }
-    }
-    Err(Errno::ENAMETOOLONG.into())
-}
-
 /// Gives the files below `top` the owners that the shim's idmapped mount gives to the image's files.
 fn shift_owners(top: &Path, first_id: u32) -> io::Result<()> {
     let shift = |id: u32| (id < userns_ids::SIZE).then(|| first_id + id);
@@ -198,6 +153,7 @@ fn shift_owners(top: &Path, first_id: u32) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::container_path::MAX_COMPONENTS;
     use std::os::unix::fs::symlink;
 
     fn link(root: &Path, path: &str, target: &str) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! Test images built from Debian's static busybox: docker-archive and OCI tars, and registry responses.
 
 use crate::http_server::Pages;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 fn file(builder: &mut tar::Builder<Vec<u8>>, path: &str, mode: u32, content: &[u8]) {
@@ -24,11 +26,31 @@ pub fn busybox(archive: &Path, name: &str) {
     std::fs::write(archive, Image::busybox().docker_archive(name)).expect("write the archive");
 }
 
-/// An image of one layer.
+/// An archive of several named images, as `docker save` writes it.
+pub fn docker_archive<'a>(images: impl IntoIterator<Item = (String, &'a Image)>) -> Vec<u8> {
+    let (mut archive, mut manifest, mut written) = (tar::Builder::new(Vec::new()), Vec::new(), BTreeSet::new());
+    for (name, image) in images {
+        let mut add = |content: &[u8], extension: &str| {
+            let path = format!("{}.{extension}", digest(content));
+            if written.insert(path.clone()) {
+                file(&mut archive, &path, 0o644, content);
+            }
+            path
+        };
+        let config = add(image.config().as_bytes(), "json");
+        let layers: Vec<_> = image.layers.iter().map(|layer| add(layer, "tar")).collect();
+        manifest.push(json!({"Config": config, "RepoTags": [name], "Layers": layers}));
+    }
+    file(&mut archive, "manifest.json", 0o644, Value::from(manifest).to_string().as_bytes());
+    archive.into_inner().expect("finish a tar in memory")
+}
+
 #[derive(Debug, Clone)]
 pub struct Image {
-    layer: Vec<u8>,
-    config: String,
+    /// Uncompressed, the lowest first.
+    layers: Vec<Vec<u8>>,
+    /// The member `config` of the image's configuration.
+    run_config: Value,
 }
 
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -40,8 +62,24 @@ impl Image {
 
     /// The busybox image with more files and directories of this machine, at the same paths.
     pub fn busybox_with(paths: &[&Path]) -> Self {
-        let layer = busybox_layer(paths);
-        let config = serde_json::json!({
+        Self { layers: vec![busybox_layer(paths)], run_config: json!({"Env": ["PATH=/bin"], "Cmd": ["sh"]}) }
+    }
+
+    #[must_use]
+    pub fn with_layer(mut self, tar: Vec<u8>) -> Self {
+        self.layers.push(tar);
+        self
+    }
+
+    /// Replaces the settings for containers, such as `Cmd` and `Env`.
+    #[must_use]
+    pub fn with_config(self, run_config: Value) -> Self {
+        Self { run_config, ..self }
+    }
+
+    fn config(&self) -> String {
+        let diff_ids: Vec<_> = self.layers.iter().map(|layer| format!("sha256:{}", digest(layer))).collect();
+        let config = json!({
             "architecture": match std::env::consts::ARCH {
                 "x86_64" => "amd64",
                 "aarch64" => "arm64",
@@ -49,27 +87,26 @@ impl Image {
                 other => other,
             },
             "os": "linux",
-            "config": {"Env": ["PATH=/bin"], "Cmd": ["sh"]},
-            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", digest(&layer))]},
+            "config": self.run_config,
+            "rootfs": {"type": "layers", "diff_ids": diff_ids},
         });
-        Self { layer, config: config.to_string() }
+        config.to_string()
     }
 
     /// As `docker save` writes it.
     pub fn docker_archive(&self, name: &str) -> Vec<u8> {
-        let config_name = format!("{}.json", digest(self.config.as_bytes()));
-        let manifest = serde_json::json!([{"Config": config_name, "RepoTags": [name], "Layers": ["layer.tar"]}]);
-        let mut image = tar::Builder::new(Vec::new());
-        file(&mut image, &config_name, 0o644, self.config.as_bytes());
-        file(&mut image, "layer.tar", 0o644, &self.layer);
-        file(&mut image, "manifest.json", 0o644, manifest.to_string().as_bytes());
-        image.into_inner().expect("finish a tar in memory")
+        docker_archive([(name.to_owned(), self)])
+    }
+
+    /// The configuration and the layers.
+    fn blobs(&self) -> Vec<Vec<u8>> {
+        [vec![self.config().into_bytes()], self.layers.clone()].concat()
     }
 
     /// An OCI image layout in a tar.
     pub fn oci_archive(&self, name: &str) -> Vec<u8> {
         let manifest = self.manifest();
-        let index = serde_json::json!({
+        let index = json!({
             "schemaVersion": 2,
             "manifests": [{
                 "mediaType": OCI_MANIFEST,
@@ -81,7 +118,7 @@ impl Image {
         let mut image = tar::Builder::new(Vec::new());
         file(&mut image, "oci-layout", 0o644, br#"{"imageLayoutVersion":"1.0.0"}"#);
         file(&mut image, "index.json", 0o644, index.to_string().as_bytes());
-        for blob in [manifest.as_bytes(), self.config.as_bytes(), &self.layer] {
+        for blob in &[vec![manifest.into_bytes()], self.blobs()].concat() {
             file(&mut image, &format!("blobs/sha256/{}", digest(blob)), 0o644, blob);
         }
         image.into_inner().expect("finish a tar in memory")
@@ -95,27 +132,22 @@ impl Image {
         pages.add(format!("/v2/{repository}/manifests/{tag}"), OCI_MANIFEST, manifest.clone());
         let by_digest = format!("/v2/{repository}/manifests/sha256:{}", digest(manifest.as_bytes()));
         pages.add(by_digest, OCI_MANIFEST, manifest);
-        for blob in [self.config.as_bytes(), &self.layer] {
-            pages.add(format!("/v2/{repository}/blobs/sha256:{}", digest(blob)), "application/octet-stream", blob);
+        for blob in self.blobs() {
+            pages.add(format!("/v2/{repository}/blobs/sha256:{}", digest(&blob)), "application/octet-stream", blob);
         }
         pages
     }
 
     fn manifest(&self) -> String {
-        let (config, layer) = (self.config.as_bytes(), &self.layer);
-        serde_json::json!({
+        let descriptor = |kind: &str, blob: &[u8]| {
+            let media_type = format!("application/vnd.oci.image.{kind}");
+            json!({"mediaType": media_type, "digest": format!("sha256:{}", digest(blob)), "size": blob.len()})
+        };
+        json!({
             "schemaVersion": 2,
             "mediaType": OCI_MANIFEST,
-            "config": {
-                "mediaType": "application/vnd.oci.image.config.v1+json",
-                "digest": format!("sha256:{}", digest(config)),
-                "size": config.len(),
-            },
-            "layers": [{
-                "mediaType": "application/vnd.oci.image.layer.v1.tar",
-                "digest": format!("sha256:{}", digest(layer)),
-                "size": layer.len(),
-            }],
+            "config": descriptor("config.v1+json", self.config().as_bytes()),
+            "layers": self.layers.iter().map(|layer| descriptor("layer.v1.tar", layer)).collect::<Vec<_>>(),
         })
         .to_string()
     }

@@ -10,6 +10,7 @@ pub mod host;
 pub mod http_server;
 pub mod image;
 pub mod kubectl;
+pub mod kubelet;
 pub mod members;
 pub mod namespace;
 pub mod need;

@@ -1,4 +1,4 @@
-//! Tests of the WireGuard backend. If the kernel lacks WireGuard, `net/tests/in-guest` runs them in a virtual machine.
+//! Tests of the WireGuard backend. If the kernel lacks WireGuard, `tests/in-guest` runs them in a virtual machine.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -74,10 +74,15 @@ pub(crate) fn bit(name: &str) -> Option<u64> {
     NAMES.iter().position(|n| *n == name).map(|number| 1 << number)
 }
 
-/// The default set after additions and drops. The error is the first unknown name.
-pub(crate) fn resolve(changes: &Capabilities, privileged: bool) -> Result<u64, String> {
+/// Whether the name has a meaning in a container's `capabilities`.
+pub fn is_known(name: &str) -> bool {
+    name.eq_ignore_ascii_case("all") || bit(name).is_some()
+}
+
+/// The default set after additions and drops. Unknown names are ignored, as in runc.
+pub(crate) fn resolve(changes: &Capabilities, privileged: bool) -> u64 {
     if privileged {
-        return Ok(ALL);
+        return ALL;
     }
     let is_all = |name: &&String| name.eq_ignore_ascii_case("all");
     let mut set = DEFAULT.iter().filter_map(|name| bit(name)).fold(0, |set, bit| set | bit);
@@ -87,13 +92,8 @@ pub(crate) fn resolve(changes: &Capabilities, privileged: bool) -> Result<u64, S
     if changes.drop.iter().any(|n| is_all(&n)) {
         set = 0;
     }
-    for name in changes.add.iter().filter(|n| !is_all(n)) {
-        set |= bit(name).ok_or_else(|| name.clone())?;
-    }
-    for name in changes.drop.iter().filter(|n| !is_all(n)) {
-        set &= !bit(name).ok_or_else(|| name.clone())?;
-    }
-    Ok(set)
+    let bits = |names: &[String]| names.iter().filter_map(|name| bit(name)).fold(0, |set, bit| set | bit);
+    (set | bits(&changes.add)) & !bits(&changes.drop)
 }
 
 #[cfg(test)]
@@ -107,18 +107,19 @@ mod tests {
 
     #[test]
     fn dropping_all_and_adding_one_leaves_one() {
-        assert_eq!(resolve(&changes(&["NET_BIND_SERVICE"], &["ALL"]), false), Ok(1 << 10));
+        assert_eq!(resolve(&changes(&["NET_BIND_SERVICE"], &["ALL"]), false), 1 << 10);
     }
 
     #[test]
     fn adding_all_respects_individual_drops() {
-        let set = resolve(&changes(&["all"], &["CAP_SYS_ADMIN"]), false).unwrap();
+        let set = resolve(&changes(&["all"], &["CAP_SYS_ADMIN"]), false);
         assert_eq!(set, ALL & !bit("SYS_ADMIN").unwrap());
     }
 
     #[test]
-    fn reports_unknown_capability() {
-        assert_eq!(resolve(&changes(&["FLY"], &[]), false), Err("FLY".to_owned()));
+    fn ignores_unknown_names() {
+        assert_eq!(resolve(&changes(&["FLY", "KILL"], &["ALL", "SWIM"]), false), bit("KILL").unwrap());
+        assert_eq!(["all", "cap_kill", "FLY"].map(is_known), [true, true, false]);
     }
 
     #[test]

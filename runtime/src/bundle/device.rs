@@ -111,7 +111,6 @@ pub(crate) fn is_default(node: &Node) -> bool {
 pub(super) fn nodes_to_make(nodes: &[Node]) -> Result<Vec<LinuxDevice>, OciSpecError> {
     nodes
         .iter()
-        .filter(|node| !is_default(node))
         .map(|node| {
             LinuxDeviceBuilder::default()
                 .path(path_via_dev(&node.path))

@@ -1,40 +1,55 @@
-//! A container's mounts: kernel file systems first, then the requested mounts, parents before children.
+//! A container's mounts: kernel file systems first, then the requested mounts in their order.
 
-use super::BundleInputs;
+use super::{BundleInputs, CgroupView};
 use crate::spec::{ContainerSpec, Mount, MountKind, Propagation};
 use libcontainer::oci_spec::OciSpecError;
 use libcontainer::oci_spec::runtime::{Mount as OciMount, MountBuilder};
-use std::path::Path;
-
-/// Where a host directory destined for `/dev` is staged until the container is set up.
-pub(crate) const STAGED_DEV: &str = "/dev/.machine";
+use std::path::{Path, PathBuf};
 
 pub(crate) const CGROUP_DIR: &str = "/sys/fs/cgroup";
 
-/// Where a mount is first made: its destination, except for a bind mount at `/dev`.
-pub(crate) fn initial_target(mount: &Mount) -> &Path {
-    let waits = mount.destination == Path::new("/dev") && matches!(mount.kind, MountKind::Bind { .. });
-    if waits { Path::new(STAGED_DEV) } else { &mount.destination }
+/// Where libcontainer makes one of the mounts. A volume in `/dev` or in another volume is staged, and
+/// `shim::staged_mounts` moves it.
+pub(crate) fn initial_target(mounts: &[Mount], index: usize) -> PathBuf {
+    let destination = &mounts[index].destination;
+    let is_bind = |mount: &Mount| matches!(mount.kind, MountKind::Bind { .. });
+    let is_in_dev = destination.starts_with("/dev") && (is_bind(&mounts[index]) || destination != Path::new("/dev"));
+    let is_nested = mounts[..index].iter().any(|outer| is_bind(outer) && destination.starts_with(&outer.destination));
+    if is_in_dev || is_nested { format!("/dev/.staged-{index}").into() } else { destination.clone() }
 }
 
 pub(super) fn all(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {
-    let mut own: Vec<&Mount> = spec.mounts.iter().collect();
-    own.sort_by_key(|m| m.destination.components().count());
     let mut mounts = kernel_mounts(spec, inputs)?;
-    mounts.retain(|m| !own.iter().any(|o| initial_target(o) == m.destination()));
-    for mount in own {
-        mounts.push(convert(mount)?);
+    for (index, mount) in spec.mounts.iter().enumerate() {
+        let target = initial_target(&spec.mounts, index);
+        mounts.retain(|default| *default.destination() != target);
+        mounts.push(convert(mount, &target)?);
     }
     Ok(mounts)
 }
 
 /// Whether the container's cgroups are mounted at [`CGROUP_DIR`], which is then a directory of sysfs.
-pub(crate) fn has_cgroup_mount(spec: &ContainerSpec, inputs: &BundleInputs) -> bool {
-    // A volume at `/sys` replaces sysfs, so a symbolic link in the image could lead the cgroups to any other path.
-    let is_covered = spec.mounts.iter().any(|mount| Path::new(CGROUP_DIR).starts_with(&mount.destination));
-    // With cgroup v1, libcontainer looks up the init process in the host's `/proc` by its PID in the container. PID 1
-    // always exists, but a PID in a shared namespace may be another process or none.
-    !is_covered && (inputs.unified_cgroups || inputs.shared_pid.is_none())
+pub(crate) fn has_cgroup_mount(spec: &ContainerSpec) -> bool {
+    // A volume at `/sys` replaces sysfs, so a symbolic link in it could lead the cgroups to any other path.
+    !spec.mounts.iter().any(|mount| Path::new(CGROUP_DIR).starts_with(&mount.destination))
+}
+
+/// libcontainer's own cgroup v1 mounts are always writable, and fail in a shared PID namespace.
+fn cgroup_mounts(view: &CgroupView, access: &str) -> Result<Vec<OciMount>, OciSpecError> {
+    let dir = Path::new(CGROUP_DIR);
+    let options = || owned(&["rbind", "nosuid", "noexec", "nodev", access]);
+    match view {
+        CgroupView::V1(hierarchies) => {
+            let tmpfs = mount(CGROUP_DIR, "tmpfs", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"]);
+            let binds = hierarchies.iter().map(|(name, source)| bind(&dir.join(name), source, options()));
+            std::iter::once(tmpfs).chain(binds).collect()
+        }
+        CgroupView::Own => {
+            Ok(vec![mount(CGROUP_DIR, "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])?])
+        }
+        // A new mount in the host's cgroup namespace would reset options of the host's mount, such as nsdelegate.
+        CgroupView::Host => Ok(vec![bind(dir, dir, options())?]),
+    }
 }
 
 fn kernel_mounts(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {
@@ -47,15 +62,15 @@ fn kernel_mounts(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciM
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
         mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access])?,
     ];
-    if has_cgroup_mount(spec, inputs) {
-        mounts.push(mount(CGROUP_DIR, "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])?);
+    if has_cgroup_mount(spec) {
+        mounts.extend(cgroup_mounts(&inputs.cgroups, access)?);
     }
     mounts.push(
         MountBuilder::default()
             .destination("/dev/shm")
             .typ("bind")
             .source(inputs.shm.clone())
-            .options(owned(&["rbind", "nosuid", "noexec", "nodev"]))
+            .options(owned(&["rbind", "nosuid", "nodev"]))
             .build()?,
     );
     Ok(mounts)
@@ -69,7 +84,7 @@ fn owned(options: &[&str]) -> Vec<String> {
     options.iter().map(|o| (*o).to_owned()).collect()
 }
 
-fn convert(mount: &Mount) -> Result<OciMount, OciSpecError> {
+fn convert(mount: &Mount, at: &Path) -> Result<OciMount, OciSpecError> {
     let access = if mount.readonly { "ro" } else { "rw" };
     match &mount.kind {
         MountKind::Bind { source, recursive_readonly } => {
@@ -79,21 +94,15 @@ fn convert(mount: &Mount) -> Result<OciMount, OciSpecError> {
                 Propagation::Bidirectional => "rshared",
             };
             let access = if mount.readonly && *recursive_readonly { "rro" } else { access };
-            let at = initial_target(mount);
-            // A staged mount becomes read-only once it is complete.
-            let access = if at == Path::new(STAGED_DEV) { "rw" } else { access };
+            // A volume at `/dev` becomes read-only after the mounts in it.
+            let access = if mount.destination == Path::new("/dev") { "rw" } else { access };
             bind(at, source, owned(&["rbind", propagation, access]))
         }
         MountKind::Tmpfs { size, mode } => {
             let mut options = owned(&["nosuid", "nodev", access]);
             options.extend(size.map(|bytes| format!("size={bytes}")));
             options.push(format!("mode={:o}", mode.unwrap_or(0o1777)));
-            MountBuilder::default()
-                .destination(mount.destination.clone())
-                .typ("tmpfs")
-                .source("tmpfs")
-                .options(options)
-                .build()
+            MountBuilder::default().destination(at).typ("tmpfs").source("tmpfs").options(options).build()
         }
     }
 }
@@ -123,24 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn parent_mounts_precede_nested_mounts() {
-        let spec = ContainerSpec { mounts: vec![bind_at("/a/b"), bind_at("/a")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &inputs()).unwrap();
-        let last: Vec<_> = mounts.iter().rev().take(2).map(|m| m.destination().to_str().unwrap()).collect();
-        assert_eq!(last, ["/a/b", "/a"]);
-    }
-
-    #[test]
-    fn skips_cgroup_v1_mount_with_shared_pid_namespace() {
-        let is_seen = |shared_pid: Option<&str>, unified_cgroups| {
-            let facts = BundleInputs { shared_pid: shared_pid.map(Into::into), unified_cgroups, ..inputs() };
-            all(&ContainerSpec::default(), &facts)
-                .unwrap()
-                .iter()
-                .any(|m| m.destination() == Path::new("/sys/fs/cgroup"))
-        };
-        assert!(is_seen(None, false) && is_seen(Some("/proc/7/ns/pid"), true));
-        assert!(!is_seen(Some("/proc/7/ns/pid"), false));
+    fn only_privileged_containers_may_write_to_their_v1_cgroups() {
+        for (privileged, access) in [(false, "ro"), (true, "rw")] {
+            let inputs = BundleInputs { shared_pid: Some("/proc/7/ns/pid".into()), ..inputs() };
+            let mounts = all(&ContainerSpec { privileged, ..ContainerSpec::default() }, &inputs).unwrap();
+            let pids = mounts.iter().find(|m| m.destination() == Path::new("/sys/fs/cgroup/pids")).unwrap();
+            assert!(pids.options().as_ref().unwrap().iter().any(|option| option == access));
+        }
     }
 
     #[test]
@@ -148,27 +146,15 @@ mod tests {
         for (volume, is_mounted) in [("/sys", false), ("/sys/.", false), ("/sys/fs/", false), ("/sys/kernel", true)] {
             let spec = ContainerSpec { mounts: vec![bind_at(volume)], ..ContainerSpec::default() };
             let mounts = all(&spec, &inputs()).unwrap();
-            assert_eq!(mounts.iter().any(|m| m.typ().as_deref() == Some("cgroup")), is_mounted, "{volume}");
+            assert_eq!(mounts.iter().any(|m| m.destination() == Path::new(CGROUP_DIR)), is_mounted, "{volume}");
         }
     }
 
     #[test]
-    fn requested_mount_replaces_default_mount() {
-        let spec = ContainerSpec { mounts: vec![bind_at("/dev/shm")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &inputs()).unwrap();
-        let shm: Vec<_> = mounts.iter().filter(|m| m.destination() == Path::new("/dev/shm")).collect();
-        assert_eq!(shm.len(), 1);
-        assert_eq!(shm[0].source().as_deref(), Some(Path::new("/src")));
-    }
-
-    #[test]
-    fn host_dev_mount_is_staged() {
-        let spec = ContainerSpec { mounts: vec![bind_at("/dev")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &inputs()).unwrap();
-        let find = |path: &str| mounts.iter().find(|m| m.destination() == Path::new(path)).unwrap();
-        assert_eq!(find("/dev").typ().as_deref(), Some("tmpfs"));
-        assert_eq!(find(STAGED_DEV).source().as_deref(), Some(Path::new("/src")));
-        assert!(find(STAGED_DEV).options().as_ref().unwrap().iter().any(|o| o == "rw"));
+    fn volumes_in_dev_and_in_other_volumes_are_staged() {
+        let mounts = ["/dev", "/data", "/device", "/data/inner", "/dev/shm/x", "/database"].map(bind_at);
+        let targets = [0, 1, 2, 3, 4, 5].map(|index| initial_target(&mounts, index).display().to_string());
+        assert_eq!(targets, ["/dev/.staged-0", "/data", "/device", "/dev/.staged-3", "/dev/.staged-4", "/database"]);
     }
 
     #[test]

@@ -20,6 +20,10 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
     let layers = layer_dirs(&image.diff_ids);
     let _lease = Store::lease(store, &layers);
     let options = options(&layers);
+    if options.as_ref().is_some_and(|options| options.len() > overlay::MAX_OPTIONS_BYTES) {
+        let count = layers.len();
+        return Err(io::Error::other(format!("the image has {count} layers; this use of an image allows at most 145")));
+    }
     let snapshots = store.snapshots_dir();
     let mark = mount_source(&snapshots)?;
     let at = at.to_owned();
@@ -98,6 +102,8 @@ mod tests {
         assert_eq!(of(&["b", "a"]).as_deref(), Some("lowerdir=b/fs:a/fs"));
         assert_eq!(of(&["a"]).as_deref(), Some("lowerdir=a/fs:empty/fs"));
         assert_eq!(of(&[EMPTY]), None);
+        let fits = |count| of(&vec!["0123456789abcdef01234567"; count]).unwrap().len() <= overlay::MAX_OPTIONS_BYTES;
+        assert!(fits(145) && !fits(146), "the error message states this limit");
     }
 
     #[test]

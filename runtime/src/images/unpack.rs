@@ -17,9 +17,12 @@ use crate::dir_tree;
 use crate::sys::fs::{Confine, get_xattr, open_confined, set_xattr};
 use deferred_hardlinks::DeferredLink;
 use nix::fcntl::AtFlags;
-use nix::sys::stat::{FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, makedev, mkdirat, mknodat, utimensat};
+use nix::sys::stat::{
+    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, fstatat, makedev, mkdirat, mknodat, utimensat,
+};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -82,9 +85,11 @@ struct Unpacker<'a> {
     /// The previous entry's directory, kept open because siblings are consecutive.
     current_dir: Option<(PathBuf, OwnedFd)>,
     deferred_links: Vec<DeferredLink>,
+    /// The files of lower layers that were copied as targets of hard links.
+    copied_up: BTreeSet<PathBuf>,
     /// Directory times are set last, because adding entries changes them.
     dir_times: Vec<(PathBuf, TimeSpec)>,
-    /// The total size of the paths in `dir_times`.
+    /// The total size of the paths in `dir_times` and `copied_up`.
     dir_name_bytes: usize,
     /// The number of lower-layer directories visited.
     steps: usize,
@@ -115,6 +120,12 @@ fn parse_or_zero(field: &[u8], parse: impl Fn() -> io::Result<u64>) -> io::Resul
     if field.iter().all(|b| matches!(b, 0 | b' ')) { Ok(0) } else { parse() }
 }
 
+/// Old tar programs mark a directory only with a slash at the end of its name.
+fn entry_type<R: Read>(entry: &Entry<'_, R>) -> EntryType {
+    let is_old_directory = entry.header().as_old().linkflag == [0] && entry.path_bytes().ends_with(b"/");
+    if is_old_directory { EntryType::Directory } else { entry.header().entry_type() }
+}
+
 /// Whether the path is an overlayfs whiteout: a character device 0/0.
 fn is_whiteout(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_char_device() && metadata.rdev() == 0)
@@ -131,6 +142,7 @@ impl<'a> Unpacker<'a> {
             budget: DiskBudget::new(path),
             current_dir: None,
             deferred_links: Vec::new(),
+            copied_up: BTreeSet::new(),
             dir_times: Vec::new(),
             dir_name_bytes: 0,
             steps: 0,
@@ -144,6 +156,15 @@ impl<'a> Unpacker<'a> {
             return Err(invalid(&format!("the layer has more than {} entries", archive_limits::MAX_LAYER_ENTRIES)));
         }
         self.budget.entry()
+    }
+
+    /// Call for each path that stays in memory.
+    fn remember(&mut self, path: &Path) -> io::Result<()> {
+        self.dir_name_bytes += path.as_os_str().len();
+        if self.dir_name_bytes > MAX_DIR_NAME_BYTES {
+            return Err(invalid("the total length of the layer's directory names exceeds the limit"));
+        }
+        Ok(())
     }
 
     fn entry<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> io::Result<()> {
@@ -183,7 +204,15 @@ impl<'a> Unpacker<'a> {
             return Err(invalid("it is a whiteout without a valid name"));
         }
         self.enter(dir)?;
-        self.clear(hidden, false)?;
+        // A whiteout hides only the lower layers, not what its own layer has added.
+        let (own, path) = (self.proc_fd_path(hidden), dir.join(hidden));
+        let is_copied = self.copied_up.range(path.clone()..).next().is_some_and(|copy| copy.starts_with(&path));
+        match fs::symlink_metadata(&own) {
+            Ok(_) if is_copied => self.clear(hidden, false)?,
+            Ok(metadata) if metadata.is_dir() => return set_xattr(&own, OVERLAY_OPAQUE, b"y"),
+            Ok(_) => return Ok(()),
+            Err(_) => {}
+        }
         mknodat(self.here(), hidden, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?;
         Ok(())
     }
@@ -281,9 +310,13 @@ impl<'a> Unpacker<'a> {
     }
 
     fn make<R: Read>(&mut self, entry: &mut Entry<'_, R>, dir: &Path, name: &OsStr) -> io::Result<()> {
-        let kind = entry.header().entry_type();
-        let was_hidden = is_whiteout(&self.proc_fd_path(name));
-        self.clear(name, kind.is_dir())?;
+        let kind = entry_type(entry);
+        // Most names are new, and this lookup is cheaper than one through /proc.
+        let is_new = fstatat(self.here(), name, AtFlags::AT_SYMLINK_NOFOLLOW).err() == Some(nix::errno::Errno::ENOENT);
+        let was_hidden = !is_new && is_whiteout(&self.proc_fd_path(name));
+        if !is_new {
+            self.clear(name, kind.is_dir())?;
+        }
         match kind {
             EntryType::Directory => {
                 self.create_dir(dir, name)?;
@@ -327,6 +360,8 @@ impl<'a> Unpacker<'a> {
                 if !self.copy_up(&target)? {
                     return self.postpone(target, dir, name);
                 }
+                self.remember(&target)?;
+                self.copied_up.insert(target.clone());
                 self.enter(dir)?;
                 self.link(&target, name)
             }
@@ -363,7 +398,7 @@ impl<'a> Unpacker<'a> {
     }
 
     fn attributes<R: Read>(&mut self, entry: &mut Entry<'_, R>, path: &Path) -> io::Result<()> {
-        let kind = entry.header().entry_type();
+        let kind = entry_type(entry);
         if kind == EntryType::Link {
             return Ok(());
         }
@@ -386,10 +421,7 @@ impl<'a> Unpacker<'a> {
             fchmodat(self.here(), name.as_os_str(), mode, FchmodatFlags::FollowSymlink)?;
         }
         if kind.is_dir() {
-            self.dir_name_bytes += path.as_os_str().len();
-            if self.dir_name_bytes > MAX_DIR_NAME_BYTES {
-                return Err(invalid("the total length of the layer's directory names exceeds the limit"));
-            }
+            self.remember(path)?;
             self.dir_times.push((path.to_path_buf(), time));
         } else {
             let at = self.here();
@@ -399,8 +431,8 @@ impl<'a> Unpacker<'a> {
     }
 
     fn extended_attributes<R: Read>(&self, entry: &mut Entry<'_, R>, name: &OsStr) -> io::Result<()> {
-        let path = self.proc_fd_path(name);
         let Some(extensions) = entry.pax_extensions()? else { return Ok(()) };
+        let path = self.proc_fd_path(name);
         for extension in extensions {
             let extension = extension?;
             let Some(attribute) = extension.key().ok().and_then(|key| key.strip_prefix(PAX_XATTR)) else { continue };

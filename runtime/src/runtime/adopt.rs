@@ -149,13 +149,15 @@ fn sweep(inner: &Arc<Inner>) {
         let containers = pods.values().flat_map(|pod| pod.container_ids()).map(|id| id.to_string()).collect();
         (containers, pods.keys().map(ToString::to_string).collect())
     };
-    for (folder, known) in [(inner.containers_dir(), &containers), (inner.netns_dir(), &pods)] {
-        for path in unknown_entries(&folder, known) {
-            tracing::info!(?path, "removing orphaned container layer or network namespace");
-            cleanup::unmount(&path.join("rootfs"));
-            cleanup::unmount(&path);
-            discard(&path);
-        }
+    for path in unknown_entries(&inner.containers_dir(), &containers) {
+        tracing::info!(?path, "removing orphaned container layer");
+        cleanup::unmount(&path.join("rootfs"));
+        cleanup::unmount(&path);
+        discard(&path);
+    }
+    for path in unknown_entries(&inner.netns_dir(), &pods) {
+        tracing::info!(?path, "removing orphaned network namespace");
+        crate::netns::release(&path);
     }
 }
 

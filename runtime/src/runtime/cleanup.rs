@@ -4,6 +4,7 @@ use super::{Inner, Result};
 use crate::block_in_place;
 use crate::dir_tree::discard;
 use crate::error::RuntimeError;
+use crate::netns;
 use crate::pod::Pod;
 use crate::protocol::Call;
 use crate::records::{self, ContainerRecord};
@@ -15,7 +16,6 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(super) async fn stop(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
         }
     }
     kill_leftovers(inner, pod).await;
-    block_in_place::run(|| release_namespaces(pod));
+    block_in_place::run(|| release_namespaces(inner, pod));
     Ok(())
 }
 
@@ -112,15 +112,8 @@ pub(super) async fn kill_leftovers(inner: &Arc<Inner>, pod: &Arc<Pod>) {
     }
 }
 
-fn release_namespaces(pod: &Pod) {
-    if let Some(netns) = &pod.record.netns {
-        unmount(netns);
-        if let Err(error) = fs::remove_file(netns)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(path = ?netns, %error, "cannot remove the pod's network namespace file");
-        }
-    }
+fn release_namespaces(inner: &Inner, pod: &Pod) {
+    netns::release(&inner.netns_link(&pod.record.spec.id));
     unmount(&pod.dir.shm());
 }
 
@@ -128,7 +121,7 @@ fn release_namespaces(pod: &Pod) {
 pub(super) async fn remove(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
     let (inner, pod) = (Arc::clone(inner), Arc::clone(pod));
     let removed = tokio::task::spawn_blocking(move || {
-        release_namespaces(&pod);
+        release_namespaces(&inner, &pod);
         for id in pod.container_ids() {
             if let Some(record) = pod.container_record(&id) {
                 container_files(&inner, &pod, &record);
@@ -164,7 +157,7 @@ pub(super) fn writable_layer(record: &ContainerRecord) {
 }
 
 /// Detaches all mounts stacked at the path.
-pub(super) fn unmount(path: &Path) {
+pub(crate) fn unmount(path: &Path) {
     loop {
         match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) => {}

@@ -4,6 +4,7 @@ use super::{Result, Runtime, cleanup, io_error};
 use crate::block_in_place;
 use crate::error::RuntimeError;
 use crate::images::ImageError;
+use crate::lifecycle::Transition;
 use crate::pod::{Entry, Pod};
 use crate::private_files;
 use crate::protocol::{Call, Reply, StateRecord};
@@ -96,6 +97,7 @@ impl Runtime {
             self.discard(&pod, &id).await;
             return Err(error);
         }
+        self.inner.publish_change(&pod, id.clone(), Transition::Created);
         Ok(id)
     }
 
@@ -110,7 +112,7 @@ impl Runtime {
         let record = pod.container_record(id);
         let status = self.container_status(id)?;
         if status.state == ContainerState::Running && !grace.is_zero() {
-            let own = record.as_ref().and_then(|r| r.image.stop_signal.as_deref()).and_then(parse_signal);
+            let own = record.as_ref().and_then(|r| r.image.stop_signal.as_deref()).and_then(crate::signals::number);
             match self.kill(id, signal.or(own).unwrap_or(libc::SIGTERM)).await {
                 Ok(()) | Err(RuntimeError::NotRunning(_)) => {}
                 Err(error) => return Err(error),
@@ -125,6 +127,8 @@ impl Runtime {
             Err(RuntimeError::NotRunning(_) | RuntimeError::NoSuchContainer(_) | RuntimeError::ShimGone { .. }) => {
                 return Ok(());
             }
+            // The shim is exiting, which ends its containers.
+            Err(RuntimeError::Channel { .. }) => {}
             Err(error) => return Err(error),
         }
         match tokio::time::timeout(KILL_TIMEOUT, self.wait_container(id)).await {
@@ -142,10 +146,13 @@ impl Runtime {
     pub async fn remove_container(&self, id: &ContainerId) -> Result<()> {
         let Ok(pod) = self.inner.owner(id) else { return Ok(()) };
         self.stop_container(id, None, Duration::ZERO).await?;
-        if pod.phase() == PodPhase::Ready {
-            call(&pod, Call::Forget(id.clone())).await?;
+        match call(&pod, Call::Forget(id.clone())).await {
+            // The pod can stop at any time, for example because this was its last container.
+            Ok(_) | Err(RuntimeError::ShimGone { .. } | RuntimeError::Channel { .. }) => {}
+            Err(error) => return Err(error),
         }
         self.discard(&pod, id).await;
+        self.inner.publish_change(&pod, id.clone(), Transition::Removed);
         Ok(())
     }
 
@@ -221,32 +228,9 @@ impl Runtime {
     }
 }
 
-/// Parses an image's stop signal: `SIGTERM`, `TERM` or a number.
-fn parse_signal(text: &str) -> Option<i32> {
-    let name = text.trim().to_ascii_uppercase();
-    if let Ok(number) = name.parse::<i32>() {
-        return (1..=64).contains(&number).then_some(number);
-    }
-    let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-    if let Some(offset) = name.strip_prefix("SIGRTMIN") {
-        let offset: i32 = if offset.is_empty() { 0 } else { offset.parse().ok()? };
-        return Some(libc::SIGRTMIN() + offset);
-    }
-    name.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_stop_signal_spellings() {
-        assert_eq!(parse_signal("SIGQUIT"), Some(libc::SIGQUIT));
-        assert_eq!(parse_signal("term"), Some(libc::SIGTERM));
-        assert_eq!(parse_signal("9"), Some(9));
-        assert_eq!(parse_signal("SIGRTMIN+3"), Some(libc::SIGRTMIN() + 3));
-        assert_eq!(parse_signal("SIGNOPE"), None);
-    }
 
     #[test]
     fn container_ids_are_long_hexadecimal() {

@@ -3,6 +3,7 @@
 use super::{Inner, Result, cleanup, io_error};
 use crate::block_in_place;
 use crate::error::RuntimeError;
+use crate::netns;
 use crate::open_files;
 use crate::pod::Pod;
 use crate::private_files;
@@ -32,7 +33,7 @@ pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
             spec.cgroup_path.clone()
         },
         shim_cgroup: inner.shim_cgroup(),
-        netns: (!spec.host_network).then(|| inner.netns_dir().join(id.as_str())),
+        netns: (!spec.host_network).then(netns::new_path),
         first_id: ids.as_ref().map(|ids| ids.first),
         stopped: false,
         spec,
@@ -73,6 +74,9 @@ fn prepare(inner: &Inner, dir: &PodDir, record: &PodRecord) -> Result<()> {
         private_files::create_dir(&folder).map_err(io_error(&folder))?;
     }
     records::write(&dir.record(), record).map_err(io_error(&dir.record()))?;
+    if let Some(path) = &record.netns {
+        netns::register(&inner.netns_link(&record.spec.id), path).map_err(io_error(path))?;
+    }
     inner
         .cgroups
         .create(&record.cgroup_path)

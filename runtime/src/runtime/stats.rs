@@ -3,6 +3,7 @@
 use super::{Result, Runtime};
 use crate::dir_tree;
 use crate::error::RuntimeError;
+use crate::records::ContainerRecord;
 use crate::spec::{ContainerId, PodId};
 use crate::status::{ContainerState, ContainerStats, FsStats, IoStats, PodStats};
 use nix::sys::statvfs::fstatvfs;
@@ -17,9 +18,14 @@ impl Runtime {
     pub async fn stats(&self, id: &ContainerId) -> Result<ContainerStats> {
         let pod = self.inner.owner(id)?;
         let record = pod.container_record(id).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))?;
-        let upper = record.writable.join("upper");
-        let measured =
-            tokio::task::spawn_blocking(move || measure(&upper, Some(Instant::now() + MEASURE_TIMEOUT))).await;
+        let (dirs, until) = (written_dirs(&record), Some(Instant::now() + MEASURE_TIMEOUT));
+        let sum = move || {
+            let [layer, volumes] = dirs.map(|dir| measure(&dir, until));
+            let (used_bytes, inodes_used) =
+                (layer.used_bytes + volumes.used_bytes, layer.inodes_used + volumes.inodes_used);
+            FsStats { used_bytes, inodes_used }
+        };
+        let measured = tokio::task::spawn_blocking(sum).await;
         let filesystem = measured.unwrap_or_default();
         Ok(ContainerStats { filesystem, ..self.cgroup_stats(&record.cgroup_path) })
     }
@@ -49,6 +55,13 @@ impl Runtime {
         record.map(|record| record.writable.join("upper")).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))
     }
 
+    /// The directories that hold what the container writes outside the pod's volumes. They need not exist.
+    #[doc(hidden)]
+    pub fn ephemeral_dirs(&self, id: &ContainerId) -> Vec<PathBuf> {
+        let record = self.inner.owner(id).ok().and_then(|pod| pod.container_record(id));
+        record.iter().flat_map(|record| written_dirs(record)).collect()
+    }
+
     /// The whole pod's usage, and that of its running containers.
     pub async fn pod_stats(&self, id: &PodId) -> Result<PodStats> {
         let pod = self.inner.pod(id)?;
@@ -75,6 +88,10 @@ impl Runtime {
         let all = self.cgroup_stats(&status.cgroup_path);
         Ok(PodStats { cpu: all.cpu, memory: all.memory, pids: all.pids, containers })
     }
+}
+
+fn written_dirs(record: &ContainerRecord) -> [PathBuf; 2] {
+    [record.writable.join("upper"), record.image_volumes()]
 }
 
 /// Limits the hard-linked inodes that are tracked while measuring a directory.

@@ -1,16 +1,18 @@
 //! Creates a container in a forked child of the shim: mounts its rootfs, resolves its user, writes the bundle, applies
 //! its limits, and has libcontainer set it up to wait for the start.
 
-use super::cgroup_v1_mounts::CgroupV1Mounts;
 use super::diagnostics::Diagnostics;
 use super::fork_job::SpawnedProcess;
-use super::host_dev::HostDevMount;
 use super::idmapped_staging;
+use super::image_volumes;
+use super::mount_points::FileTree;
 use super::process_setup::Launcher;
+use super::root_setup::RootSetup;
 use super::rootfs;
 use super::streams::ChildEnds;
+use super::sysctls;
 use super::user_namespace::UserNamespace;
-use crate::bundle::{self, BundleInputs, ProcessPlan, device, user};
+use crate::bundle::{self, BundleInputs, CgroupView, ProcessPlan, device, user};
 use crate::cgroup::Cgroups;
 use crate::libraries;
 use crate::private_files;
@@ -71,6 +73,7 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     // With a user namespace, the sources of the mounts are rewritten below.
     let proc_files = crate::generated_files::proc_files(&record.spec, plan.dir.path());
     check_sources(&record.spec)?;
+    sysctls::set_for_interfaces(plan.pod).map_err(|message| Failure::new(FailureKind::CannotRun, message))?;
     if plan.users.is_some() {
         idmapped_staging::unshare_mounts().map_err(cannot("cannot create a mount namespace"))?;
     }
@@ -80,15 +83,31 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
         .map_err(cannot("cannot update the dynamic loader's cache"))?;
     let mut inputs = gather_inputs(&plan, &record, rootfs)?;
     let process = bundle::plan(&plan.pod.spec, &record.spec, &record.image, &inputs).map_err(cannot("container"))?;
-    rootfs::ensure_dir(&inputs.rootfs, &process.cwd, owner).map_err(cannot("cannot create the working directory"))?;
+    limit(&plan, &record, &inputs)?;
+    place_mounts(&mut record, &mut inputs, owner)?;
     if let Some(users) = plan.users {
         check_ids(&process.user)?;
-        idmapped_staging::stage_mounts(users, plan.pod_dir.path(), &mut record.spec, &mut inputs)
+        let shifted = record.image_volumes();
+        idmapped_staging::stage_mounts(users, plan.pod_dir.path(), &shifted, &mut record.spec, &mut inputs)
             .map_err(cannot("volumes"))?;
     }
     write_bundle(&plan, &record, &process, &inputs)?;
-    limit(&plan, &record, &inputs)?;
+    plan.cgroups.join_named(&record.cgroup_path).map_err(cannot("cannot join the cgroup"))?;
     build(plan, &record, &inputs, process, proc_files)
+}
+
+/// Replaces the spec's mounts with those to make, in their order, and omits the device nodes that a volume covers.
+fn place_mounts(record: &mut ContainerRecord, inputs: &mut BundleInputs, owner: Option<u32>) -> Result<(), Failure> {
+    let mut tree = FileTree::new(&inputs.rootfs).map_err(cannot("cannot use the image"))?;
+    let added = tree.add_all(std::mem::take(&mut record.spec.mounts));
+    added.map_err(|error| Failure::new(FailureKind::CannotRun, error.to_string()))?;
+    // libcontainer creates a device by its path on the host, which must not lead through a volume.
+    let is_in_volume = |path: &Path| tree.resolve(path).is_ok_and(|path| tree.volume_at(&path).is_some());
+    inputs.devices.retain(|node| !is_in_volume(&node.path));
+    let volumes = image_volumes::create(record, &inputs.rootfs, &tree, owner);
+    record.spec.mounts = volumes.map_err(cannot("cannot create a volume that the image declares"))?;
+    record.spec.mounts.extend(tree.into_mounts());
+    Ok(())
 }
 
 fn check_sources(spec: &ContainerSpec) -> Result<(), Failure> {
@@ -145,12 +164,25 @@ fn gather_inputs(plan: &CreateParams<'_>, record: &ContainerRecord, rootfs: Path
             .transpose()
             .map_err(cannot("cannot open the PID namespace"))?,
         available_capabilities: sys::caps::permitted().map_err(cannot("capabilities"))?,
-        unified_cgroups: matches!(plan.cgroups, Cgroups::V2(_)),
+        cgroups: match plan.cgroups.v1_directories(&record.cgroup_path) {
+            Some(directories) => CgroupView::V1(directories),
+            // As with containerd. Node agents such as Cilium need the host's hierarchy.
+            None if record.spec.privileged && plan.users.is_none() => CgroupView::Host,
+            None => CgroupView::Own,
+        },
         devices,
         user,
         oom_score_adj: apply_oom_score(record.spec.resources.oom_score_adj),
         apparmor: record.apparmor.clone(),
+        masked_on_host: thermal_throttle_dirs(),
     })
+}
+
+/// The kubelet masks these counters, because they are a side channel between containers.
+fn thermal_throttle_dirs() -> Vec<String> {
+    let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let dirs = cpus.map(|cpu| cpu.path().join("thermal_throttle")).filter(|dir| dir.exists());
+    dirs.map(|dir| dir.display().to_string()).collect()
 }
 
 /// Opens the PID namespace and returns a path that child processes can use. The container's root may not be allowed to
@@ -219,13 +251,8 @@ fn build(
         .map_err(cannot("cannot change the owner of the standard streams"))?;
     let filters =
         seccomp::compile(&process.seccomp, process.capabilities, process.compat).map_err(cannot("seccomp profile"))?;
-    let binds = record.spec.mounts.iter().filter(|m| matches!(m.kind, MountKind::Bind { .. }));
-    let propagation = binds.map(|m| (bundle::initial_target(m).to_owned(), m.propagation)).collect();
-    let launcher = Launcher::new(process, filters, plan.status)
-        .with_propagation(propagation)
-        .with_cgroup_v1(CgroupV1Mounts::to_protect(&record.spec, inputs))
-        .with_proc_files(proc_files)
-        .with_host_dev(HostDevMount::from_mounts(&record.spec.mounts));
+    let root_setup = RootSetup::new(&record.spec, inputs, proc_files);
+    let launcher = Launcher::new(process, filters, plan.status).with_root_setup(root_setup);
     let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };
     let mut builder = ContainerBuilder::new(record.id.to_string(), SyscallType::default())
@@ -247,7 +274,7 @@ fn build(
         .with_systemd(false)
         .with_detach(true)
         .build()
-        .map_err(|error| Failure::new(FailureKind::CannotRun, user_message(&chain(&error), &diagnostics)))?;
+        .map_err(|error| Failure::new(FailureKind::CannotRun, diagnostics.explain(&chain(&error))))?;
     diagnostics.discard();
     let master = console.map(|console| console.receive()).transpose()?;
     Ok(SpawnedProcess { pid: first_process(&container)?, master })
@@ -258,16 +285,6 @@ fn first_process(container: &Container) -> Result<i32, Failure> {
         .pid()
         .map(nix::unistd::Pid::as_raw)
         .ok_or_else(|| Failure::new(FailureKind::Refused, "the container has no process"))
-}
-
-/// Reduces libcontainer's error to what the user needs: the executor's own message for a missing program, or else the
-/// innermost cause.
-fn user_message(text: &str, diagnostics: &Diagnostics) -> String {
-    match (text.find("exec: \""), diagnostics.innermost()) {
-        (Some(start), _) => text[start..].to_owned(),
-        (None, Some(cause)) => format!("{text}: {cause}"),
-        (None, None) => text.to_owned(),
-    }
 }
 
 /// The socket over which libcontainer sends the master of the container's terminal.

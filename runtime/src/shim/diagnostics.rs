@@ -10,6 +10,9 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+/// The prefix of an error event whose message is complete.
+pub(super) const OWN_MESSAGE: &str = "rk: ";
+
 pub(super) struct Diagnostics {
     path: PathBuf,
 }
@@ -22,14 +25,35 @@ impl Diagnostics {
         Ok(Self { path })
     }
 
-    /// The first error logged, if any.
-    pub(super) fn innermost(&self) -> Option<String> {
-        let text = fs::read_to_string(&self.path).ok()?;
-        text.lines().next().map(str::to_owned)
+    /// The message for the container's status. `error` is what libcontainer returned.
+    pub(super) fn explain(&self, error: &str) -> String {
+        explain(error, &fs::read_to_string(&self.path).unwrap_or_default())
     }
 
     pub(super) fn discard(self) {
         remove(&self.path);
+    }
+}
+
+fn explain(error: &str, log: &str) -> String {
+    if let Some(own) = log.lines().find_map(|line| line.strip_prefix(OWN_MESSAGE)) {
+        return own.to_owned();
+    }
+    // For a mount, libcontainer logs the whole request but not the kernel's error.
+    let failed_mount = log.lines().find_map(|line| {
+        let (_, rest) = line.split_once("failed to mount Mount { destination: \"")?;
+        Some((rest.split_once('"')?.0, rest.rsplit_once("}: ")?.1))
+    });
+    match (failed_mount, log.lines().next()) {
+        (Some((path, "syscall" | "io error" | "nix error")), _) => {
+            format!("cannot mount {path}: the kernel refused the mount")
+        }
+        (Some((path, cause)), _) if cause.starts_with("create next directory") => {
+            format!("cannot mount {path}: the path does not exist and cannot be created; its parent may be read-only")
+        }
+        (Some((path, cause)), _) => format!("cannot mount {path}: {cause}"),
+        (None, Some(cause)) => format!("{error}: {cause}"),
+        (None, None) => error.to_owned(),
     }
 }
 
@@ -86,4 +110,17 @@ impl Subscriber for Collector {
     fn enter(&self, _: &Id) {}
 
     fn exit(&self, _: &Id) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_mount_is_named_by_its_path() {
+        let log = "failed to mount Mount { destination: \"/sys/x\", typ: Some(\"bind\") }: syscall\nfailed to prepare rootfs\n";
+        assert_eq!(explain("outer", log), "cannot mount /sys/x: the kernel refused the mount");
+        assert_eq!(explain("outer", "inner\nmiddle\n"), "outer: inner");
+        assert_eq!(explain("outer", "rk: own\n"), "own");
+    }
 }

@@ -44,7 +44,7 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     let filters = seccomp::compile(&init.seccomp, init.capabilities, init.compat).map_err(cannot("seccomp profile"))?;
     let pidfd = process::pidfd_open(Pid::from_raw(plan.init)).map_err(cannot("container process"))?;
     process::set_undumpable().map_err(cannot("dumpable"))?;
-    plan.cgroups.join(&record.cgroup_path).map_err(cannot("cannot join the cgroup"))?;
+    plan.cgroups.join_container(&record.cgroup_path, plan.init).map_err(cannot("cannot join the cgroup"))?;
     if let Some(score) = init.oom_score_adj
         && let Err(error) = fs::write("/proc/self/oom_score_adj", score.to_string())
     {
@@ -125,9 +125,6 @@ fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>) -
     for limit in &plan.rlimits {
         set_rlimit(limit)?;
     }
-    nix::unistd::chdir(plan.cwd.as_str()).map_err(|errno| {
-        Failure::new(FailureKind::CannotRun, format!("chdir to cwd ({:?}) set in exec: {}", plan.cwd, errno.desc()))
-    })?;
     if plan.no_new_privs {
         process::set_no_new_privs().map_err(cannot("no_new_privs"))?;
     }
@@ -140,7 +137,10 @@ fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>) -
     sys::caps::keep_on_setuid(false).map_err(cannot("capabilities"))?;
     // Changing the user cleared the effective capabilities, which the launcher still needs.
     let all = sys::caps::permitted().map_err(cannot("capabilities"))?;
-    sys::caps::set(all, all, 0).map_err(cannot("capabilities"))
+    sys::caps::set(all, all, 0).map_err(cannot("capabilities"))?;
+    crate::container_path::enter(Path::new(&plan.cwd)).map_err(|error| {
+        Failure::new(FailureKind::CannotRun, format!("chdir to cwd ({:?}) set in exec: {error}", plan.cwd))
+    })
 }
 
 fn connect_pipes(ends: &ChildEnds) -> Result<(), Failure> {

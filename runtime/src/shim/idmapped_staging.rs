@@ -31,9 +31,11 @@ pub(super) fn unshare_mounts() -> io::Result<()> {
 }
 
 /// Stages all mounts and rewrites their paths in `spec` and `inputs`. The directory `needed` stays visible.
+/// The files below `shifted` already belong to the pod's IDs.
 pub(super) fn stage_mounts(
     users: &UserNamespace,
     needed: &Path,
+    shifted: &Path,
     spec: &mut ContainerSpec,
     inputs: &mut BundleInputs,
 ) -> io::Result<()> {
@@ -43,7 +45,12 @@ pub(super) fn stage_mounts(
     let mut volumes = Vec::new();
     for mount in &mut spec.mounts {
         if let MountKind::Bind { source, .. } = &mut mount.kind {
-            let copy = DetachedMount { tree: users.idmapped_mount(source)?, is_dir: fs::metadata(&*source)?.is_dir() };
+            let copy = match source.starts_with(shifted) {
+                true => DetachedMount::plain(source)?,
+                false => {
+                    DetachedMount { tree: users.idmapped_mount(source)?, is_dir: fs::metadata(&*source)?.is_dir() }
+                }
+            };
             volumes.push((source, copy));
         }
     }

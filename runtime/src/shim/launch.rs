@@ -3,7 +3,8 @@
 
 use super::pause;
 use super::server::Server;
-use super::user_namespace::{self, UserNamespace};
+use super::sysctls;
+use super::user_namespace::UserNamespace;
 use crate::cgroup::Cgroups;
 use crate::private_files;
 use crate::records::{self, PodDir, PodRecord};
@@ -107,7 +108,11 @@ fn become_shim(dir: &PodDir) -> Result<Server, String> {
     protect_from_oom();
     let (users, pid_holder) = enter_namespaces(dir, &record).map_err(context("cannot create the pod's namespaces"))?;
     set_up_network(&record).map_err(context("cannot configure the pod's namespaces"))?;
-    set_sysctls(&record)?;
+    sysctls::set_for_pod(&record)?;
+    // systemd gives a service one keyring, which all pods would share.
+    if let Err(error) = sys::process::new_session_keyring() {
+        eprintln!("cannot create a session keyring: {error}");
+    }
     mount_shm(dir, &record).map_err(context("cannot mount /dev/shm"))?;
     let listener = listen(dir, &record).map_err(context("socket"))?;
     Server::new(dir.clone(), record, cgroups, listener, users, pid_holder).map_err(context("signals"))
@@ -169,19 +174,6 @@ fn set_up_network(record: &PodRecord) -> io::Result<()> {
     Ok(())
 }
 
-fn set_sysctls(record: &PodRecord) -> Result<(), String> {
-    for (name, value) in &record.spec.sysctls {
-        if name.split(['.', '/']).any(|part| part.is_empty() || part == "..") {
-            return Err(format!("sysctl {name:?} is malformed"));
-        }
-        // A name with slashes is used as a path, so that components may contain dots (net/ipv4/conf/eth0.1).
-        let path: String = if name.contains('/') { name.clone() } else { name.replace('.', "/") };
-        let host_value = user_namespace::sysctl(&path, value, record.first_id);
-        fs::write(Path::new("/proc/sys").join(path), host_value).map_err(|e| format!("sysctl {name}={value}: {e}"))?;
-    }
-    Ok(())
-}
-
 fn mount_shm(dir: &PodDir, record: &PodRecord) -> io::Result<()> {
     let spec = &record.spec;
     fs::create_dir_all(dir.shm())?;
@@ -191,7 +183,8 @@ fn mount_shm(dir: &PodDir, record: &PodRecord) -> io::Result<()> {
         return Ok(());
     }
     let size = if spec.shm_size == 0 { DEFAULT_SHM } else { spec.shm_size };
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    // As with runc, programs may execute files here.
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let root = record.first_id.unwrap_or(0);
     let options = format!("mode=1777,size={size},uid={root},gid={root}");
     mount(Some("shm"), &dir.shm(), Some("tmpfs"), flags, Some(options.as_str()))?;

@@ -68,8 +68,7 @@ fn reap_forever() -> ! {
         sys::process::exit_now(1);
     }
     loop {
-        use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-        while matches!(waitpid(None, Some(WaitPidFlag::WNOHANG)), Ok(status) if status != WaitStatus::StillAlive) {}
+        while sys::process::reap_child().is_some() {}
         if signals.wait().is_err() {
             sys::process::exit_now(1);
         }

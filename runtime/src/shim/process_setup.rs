@@ -4,15 +4,13 @@
 //! filter without no_new_privs needs CAP_SYS_ADMIN, so the process arrives with all capabilities and drops them
 //! afterwards.
 
-use super::cgroup_v1_mounts::CgroupV1Mounts;
-use super::host_dev::HostDevMount;
+use super::diagnostics::OWN_MESSAGE;
+use super::root_setup::RootSetup;
 use crate::bundle::ProcessPlan;
-use crate::spec::Propagation;
 use crate::sys::{self, process};
 use libcontainer::apparmor::{self, AppArmorError};
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
-use nix::mount::{MsFlags, mount};
 use nix::unistd::{AccessFlags, access};
 use seccompiler::BpfProgram;
 use std::collections::HashMap;
@@ -29,12 +27,8 @@ pub(super) struct Launcher {
     plan: Arc<ProcessPlan>,
     filters: Arc<Vec<BpfProgram>>,
     last_capability: u32,
-    /// The requested propagation of each bind mount. libcontainer leaves each like its source.
-    propagation: Arc<Vec<(PathBuf, Propagation)>>,
-    host_dev: Option<HostDevMount>,
-    cgroup_v1: Option<CgroupV1Mounts>,
-    /// The generated files that cover files in `/proc`.
-    proc_files: Vec<PathBuf>,
+    /// Only for the init process.
+    root: Option<Arc<RootSetup>>,
     /// The close-on-exec status pipe. It closes when the program starts, or carries the error text.
     status: RawFd,
 }
@@ -61,64 +55,11 @@ impl Launcher {
     /// `filters` is the plan's seccomp profile, compiled while its file was still accessible.
     pub(super) fn new(plan: ProcessPlan, filters: Vec<BpfProgram>, status: RawFd) -> Self {
         let last_capability = sys::caps::last_capability();
-        let propagation = Arc::default();
-        let host_dev = None;
-        let (plan, filters) = (Arc::new(plan), Arc::new(filters));
-        Self { plan, filters, last_capability, propagation, host_dev, cgroup_v1: None, proc_files: Vec::new(), status }
+        Self { plan: Arc::new(plan), filters: Arc::new(filters), last_capability, root: None, status }
     }
 
-    pub(super) fn with_propagation(self, mounts: Vec<(PathBuf, Propagation)>) -> Self {
-        Self { propagation: Arc::new(mounts), ..self }
-    }
-
-    pub(super) fn with_host_dev(self, host_dev: Option<HostDevMount>) -> Self {
-        Self { host_dev, ..self }
-    }
-
-    pub(super) fn with_cgroup_v1(self, cgroup_v1: Option<CgroupV1Mounts>) -> Self {
-        Self { cgroup_v1, ..self }
-    }
-
-    pub(super) fn with_proc_files(self, proc_files: Vec<PathBuf>) -> Self {
-        Self { proc_files, ..self }
-    }
-
-    fn cover_proc_files(&self) -> Result<(), ExecutorValidationError> {
-        self.proc_files.iter().try_for_each(|path| {
-            crate::generated_files::cover_proc_file(path).map_err(|errno| {
-                ExecutorValidationError::ArgValidationError(format!("cannot mount /proc/{}: {errno}", path.display()))
-            })
-        })
-    }
-
-    fn mount_host_dev(&self) -> Result<(), ExecutorValidationError> {
-        self.host_dev.as_ref().map_or(Ok(()), HostDevMount::apply).map_err(|error| {
-            ExecutorValidationError::ArgValidationError(format!("cannot mount the host's /dev: {error}"))
-        })
-    }
-
-    fn protect_cgroups(&self) -> Result<(), ExecutorValidationError> {
-        self.cgroup_v1.as_ref().map_or(Ok(()), CgroupV1Mounts::set_read_only).map_err(|error| {
-            ExecutorValidationError::ArgValidationError(format!("cannot make /sys/fs/cgroup read-only: {error}"))
-        })
-    }
-
-    fn apply_propagation(&self) -> Result<(), ExecutorValidationError> {
-        for (path, propagation) in self.propagation.iter() {
-            let flag = match propagation {
-                Propagation::Private => MsFlags::MS_PRIVATE,
-                Propagation::HostToContainer => MsFlags::MS_SLAVE,
-                Propagation::Bidirectional => MsFlags::MS_SHARED,
-            };
-            let none: Option<&str> = None;
-            mount(none, path, none, flag | MsFlags::MS_REC, none).map_err(|errno| {
-                ExecutorValidationError::ArgValidationError(format!(
-                    "cannot set the mount propagation of {}: {errno}",
-                    path.display()
-                ))
-            })?;
-        }
-        Ok(())
+    pub(super) fn with_root_setup(self, root: RootSetup) -> Self {
+        Self { root: Some(Arc::new(root)), ..self }
     }
 
     /// Executes the program. The user, working directory and namespaces must already be set.
@@ -233,11 +174,12 @@ impl Executor for Launcher {
 
     /// Runs inside the container during creation, so that a missing program fails the create call.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
-        self.apply_propagation()?;
-        self.protect_cgroups()?;
-        self.cover_proc_files()?;
-        self.mount_host_dev()?;
-        self.find_program().map(drop).map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
+        let set_up = self.root.as_ref().map_or(Ok(()), |root| root.apply(&self.plan));
+        set_up.and_then(|()| self.find_program().map(drop).map_err(|error| error.to_string())).map_err(|message| {
+            // The diagnostics pass it on without libcontainer's prefixes.
+            tracing::error!("{OWN_MESSAGE}{message}");
+            ExecutorValidationError::ArgValidationError(message)
+        })
     }
 
     /// The environment is handed to execve.

@@ -8,7 +8,6 @@ use crate::spec::ContainerId;
 use crate::status::{ContainerState, Exit};
 use crate::sys;
 use jiff::Timestamp;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use std::time::{Duration, Instant};
 
 /// Exit code of a container whose program could not be executed.
@@ -17,13 +16,7 @@ const SIGNALLED: i32 = 128;
 
 impl Server {
     pub(super) fn reap_children(&mut self) {
-        loop {
-            let (pid, code) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid.as_raw(), code),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid.as_raw(), SIGNALLED + signal as i32),
-                Ok(WaitStatus::StillAlive) | Err(_) => break,
-                Ok(_) => continue,
-            };
+        while let Some((pid, code)) = sys::process::reap_child() {
             if !self.handle_exit(pid, code) && !self.jobs.is_empty() {
                 self.unclaimed.insert(pid, code);
             }
@@ -178,7 +171,7 @@ fn describe_exit(code: i32, oom_kills: u64, start_error: Option<String>) -> Exit
         return Exit { code: START_ERROR, signal: None, finished_at, reason: "StartError".into(), message };
     }
     let reason = match (code, oom_kills) {
-        (0, _) => "Completed",
+        (0, 0) => "Completed",
         (_, 0) => "Error",
         _ => "OOMKilled",
     };
@@ -192,7 +185,8 @@ mod tests {
 
     #[test]
     fn exit_reason_reflects_cause() {
-        assert_eq!(describe_exit(0, 1, None).reason, "Completed");
+        assert_eq!(describe_exit(0, 0, None).reason, "Completed");
+        assert_eq!(describe_exit(0, 1, None).reason, "OOMKilled", "as with containerd");
         assert_eq!(describe_exit(137, 1, None).reason, "OOMKilled");
         assert_eq!(describe_exit(137, 0, None).signal, Some(9));
         assert_eq!(describe_exit(255, 0, Some("no".into())).code, START_ERROR);

@@ -32,13 +32,9 @@ pub(super) fn mount_overlay(record: &ContainerRecord, users: Option<&UserNamespa
         sys::mount::attach(shifted, &snapshots)?;
         chown(subdir("upper"), Some(users.first), Some(users.first))?;
     }
-    // The mount options must fit in one page, so lower directories are relative to the snapshots directory.
-    std::env::set_current_dir(&snapshots)?;
-    let options = overlay::options(&record.layers, &subdir("upper"), &subdir("work"));
-    let rootfs = subdir("rootfs");
-    overlay::mount_overlay(&rootfs, &options)?;
+    overlay::mount_layers(&snapshots, &record.layers, &record.writable)?;
     std::env::set_current_dir("/")?;
-    Ok(rootfs)
+    Ok(subdir("rootfs"))
 }
 
 /// Reads a text file in the container. Empty if it does not exist.

@@ -21,6 +21,8 @@ pub(super) struct Streams {
     stdout: Option<File>,
     stderr: Option<File>,
     terminal: bool,
+    /// Keeps the terminal open. Programs such as systemd close it and open it again for each message.
+    _peer: Option<OwnedFd>,
     /// A size that was requested before the terminal existed.
     size: Option<TtySize>,
 }
@@ -72,6 +74,7 @@ impl Streams {
         if let Some(size) = self.size {
             sys::tty::set_size(&master, size)?;
         }
+        self._peer = Some(sys::tty::open_peer(&master)?);
         self.stdout = Some(master);
         Ok(())
     }
@@ -151,7 +154,6 @@ impl Streams {
             }
             Ok(count) => Some(&buffer[..count]),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => None,
-            // A terminal's master reports EIO when the last slave is closed.
             Err(_) => {
                 *slot = None;
                 None

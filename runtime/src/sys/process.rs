@@ -19,6 +19,22 @@ pub(crate) fn fork() -> io::Result<Fork> {
     }
 }
 
+/// Reaps a child that has ended, if there is one. Returns its PID, and its exit code or 128 plus its signal. nix's `waitpid`
+/// would fail for a real-time signal, after it has reaped the child.
+pub(crate) fn reap_child() -> Option<(i32, i32)> {
+    let mut status = 0;
+    // SAFETY: the pointer lives through the call.
+    let pid = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) };
+    let code = if libc::WIFSIGNALED(status) { 128 + libc::WTERMSIG(status) } else { libc::WEXITSTATUS(status) };
+    (pid > 0).then_some((pid, code))
+}
+
+/// Replaces the inherited session keyring with an empty one.
+pub(crate) fn new_session_keyring() -> io::Result<()> {
+    // SAFETY: a null name is allowed, and selects an anonymous keyring.
+    check(unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, 0usize) }).map(drop)
+}
+
 /// Forks with clone flags that need no further argument (`CLONE_PARENT`, `CLONE_NEWPID`).
 pub(crate) fn fork_with(flags: CloneFlags) -> io::Result<Fork> {
     let bits = libc::c_long::from(flags.bits() | libc::SIGCHLD);
@@ -59,8 +75,11 @@ pub(crate) fn join_namespaces(pidfd: impl AsFd, flags: CloneFlags) -> io::Result
 /// Gives all signals their default action and unblocks them, so that a program about to be executed starts clean.
 pub(crate) fn reset_signals() {
     for signal in 1..=64 {
-        // SAFETY: SIG_DFL is a valid disposition; signals that cannot be changed only yield an error.
-        unsafe { libc::signal(signal, libc::SIG_DFL) };
+        // The C library would refuse the two signals that it reserves, which `posix_spawn` leaves ignored.
+        let default = [0u64; 4];
+        // SAFETY: all zeros are the kernel's `struct sigaction` for SIG_DFL, which is no larger than this array. Its
+        // signal set has 8 bytes. Signals that cannot be changed only yield an error.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), 0usize, 8usize) };
     }
     // SAFETY: an all-zero sigset_t is an empty set on Linux; the pointer lives through the call.
     unsafe {

@@ -22,16 +22,21 @@ pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let unlocked: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads an int, which lives through the call.
     check_int(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlocked) })?;
-    // SAFETY: TIOCGPTPEER takes open flags and returns a descriptor.
-    let slave = check_int(unsafe {
-        libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)
-    })?;
-    // SAFETY: the kernel has just handed us this descriptor.
-    Ok((master, unsafe { OwnedFd::from_raw_fd(slave) }))
+    let slave = open_peer(&master)?;
+    Ok((master, slave))
 }
 
 /// Makes `slave` the controlling terminal of this session leader.
 pub(crate) fn take_control(slave: impl AsFd) -> io::Result<()> {
     // SAFETY: takes integers only.
     check_int(unsafe { libc::ioctl(slave.as_fd().as_raw_fd(), libc::TIOCSCTTY, 0) }).map(drop)
+}
+
+/// Opens the other end of a terminal, without making it the controlling terminal.
+pub(crate) fn open_peer(master: impl AsFd) -> io::Result<OwnedFd> {
+    let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
+    // SAFETY: the request takes its argument by value.
+    let peer = check_int(unsafe { libc::ioctl(master.as_fd().as_raw_fd(), libc::TIOCGPTPEER, flags) })?;
+    // SAFETY: the kernel has just created this descriptor.
+    Ok(unsafe { OwnedFd::from_raw_fd(peer) })
 }

@@ -208,7 +208,7 @@ async fn container_can_mount_host_dev() {
     }
     let mut left: Vec<_> = fs::read_dir(&dev).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     left.sort();
-    assert_eq!(left, ["disk", "fd", "note", "ptmx"]);
+    assert_eq!(left, ["disk", "fd", "note", "ptmx", "shm"]);
     assert_eq!(fs::read_to_string(dev.join("note")).unwrap(), "");
     host.close().await;
 }

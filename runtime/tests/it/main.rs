@@ -10,6 +10,7 @@ mod crash_recovery;
 mod devices;
 mod file_permissions;
 mod image;
+mod image_forms;
 mod limits;
 mod registry;
 mod sessions;

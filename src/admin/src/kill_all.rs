@@ -14,6 +14,10 @@ use runtime::sandbox::Sandboxes;
 use runtime::{Runtime, RuntimeConfig};
 use std::path::{Path, PathBuf};
 
+/// The cgroup of rk's own processes without `--cgroup-root`. The pods are then in `/kubepods`.
+#[doc(hidden)]
+pub const DEFAULT_CGROUP_ROOT: &str = "/rk";
+
 /// The options of `rk kill-all`. Each field holds the flag with the same name.
 #[derive(Debug)]
 pub struct KillAllOptions {
@@ -48,7 +52,10 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
     // Another kubelet may share this directory, so unmount only rk's volumes.
     let volumes = node::storage_folders(&kubelet_dir);
     let folders: Vec<&Path> = mounting.iter().chain([&state_dir]).chain(&volumes).map(PathBuf::as_path).collect();
-    failed.record(unmount_below(&folders));
+    if failed.record(unmount_below(&folders)).is_some() && failed.0.is_empty() {
+        let moved = node::move_pod_directories_back(&data_dir.join("agent"), &kubelet_dir);
+        failed.record(moved.context("move the pods' directories to the data directory"));
+    }
     let network = Net::remove(&NetConfig { state_dir: data_dir.join("agent/net"), ..NetConfig::default() }).await;
     failed.record(network.context("remove the pod network"));
     failed.report()
@@ -63,6 +70,10 @@ async fn remove_pods(runtime: &Runtime, cgroup_root: &str, failed: &mut Failures
         }
     }
     failed.record(runtime.remove_cgroup(cgroup_root).context("remove the cgroups"));
+    // If it still has processes, they belong to another kubelet.
+    if cgroup_root == DEFAULT_CGROUP_ROOT && !runtime.is_cgroup_in_use("/kubepods") {
+        failed.record(runtime.remove_cgroup("/kubepods").context("remove the pods' cgroups"));
+    }
 }
 
 /// The errors so far.
@@ -88,10 +99,10 @@ impl Failures {
 
 /// The subdirectories of the data directory in which rk mounts. Other mounts, such as a disk for `server` or `storage`,
 /// belong to the administrator. Unmounting them would make the next start create a new cluster or lose volume data.
-fn mount_parents(data_dir: &Path) -> anyhow::Result<[PathBuf; 2]> {
+fn mount_parents(data_dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     // Each may be a symlink to another disk.
-    let pods = host::paths::real_path(&data_dir.join("agent/pods"))?;
-    Ok([pods, host::paths::real_path(&images::store_path(data_dir))?])
+    let pods = node::pod_directories(&host::paths::real_path(&data_dir.join("agent/pods"))?);
+    Ok([pods, vec![host::paths::real_path(&images::store_path(data_dir))?]].concat())
 }
 
 /// Unmounts everything below the given directories: pod volumes and root file systems. Succeeds if no mount remains.
@@ -156,14 +167,16 @@ mod tests {
 
     #[test]
     fn keeps_user_mounts_in_the_data_directory() {
-        let line = |point: &&str| format!("23 1 0:22 / /no-such-disk/{point} rw - ext4 x rw\n");
+        let data = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(data.path().join("agent/pods/u")).unwrap();
+        let line = |point: &&str| format!("23 1 0:22 / {} rw - ext4 x rw\n", data.path().join(point).display());
         let own = ["agent/pods/u/volumes/v", "agent/containers/containers/c/rootfs"];
         let theirs =
             ["server", "server/db", "storage", "storage/v", "agent", "agent/pods", "agent/containers", "photos"];
         let table = theirs.iter().chain(&own).map(line).collect::<Vec<_>>().concat();
-        let folders = mount_parents(Path::new("/no-such-disk")).unwrap();
-        let found = points_below(&table, &folders.each_ref().map(PathBuf::as_path));
-        assert_eq!(found, own.map(|point| Path::new("/no-such-disk").join(point)));
+        let folders = mount_parents(data.path()).unwrap();
+        let found = points_below(&table, &folders.iter().map(PathBuf::as_path).collect::<Vec<_>>());
+        assert_eq!(found, own.map(|point| data.path().join(point)));
     }
 
     #[test]

@@ -434,8 +434,12 @@ mod start {
             StartOptions { launcher, runtime_handler_aliases }: StartOptions,
             stop: CancellationToken,
         ) -> Result<Node, StartError> {
-            let options =
-                LaunchOptions { launcher, runtime_handler_aliases, usage_sample_interval: USAGE_SAMPLE_INTERVAL };
+            let options = LaunchOptions {
+                launcher,
+                runtime_handler_aliases,
+                usage_sample_interval: USAGE_SAMPLE_INTERVAL,
+                is_upgrade_trial: false,
+            };
             Self::launch(config, client, informers, runtime, net, options, stop).await
         }
     }

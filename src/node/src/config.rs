@@ -47,7 +47,7 @@ pub struct NodeConfig {
     pub pod_logs: PathBuf,
     pub container_logs: PathBuf,
     pub log_limits: LogLimits,
-    /// Absolute path in the cgroup hierarchies; must be the runtime's.
+    /// The parent of the cgroup `kubepods`: an absolute path in the cgroup hierarchies, or empty for their root.
     pub cgroup_parent: String,
     /// The kubelet's root directory. Plugins find the kubelet's sockets in `device-plugins` and `pod-resources`, and
     /// create their own in `plugins_registry`. CSI drivers mount volumes below it.
@@ -243,8 +243,10 @@ impl NodeConfig {
         [self.external_ip, self.second_external_ip].into_iter().flatten()
     }
 
+    /// The directory of the pods' volumes and files, as the mount table names it.
     pub fn pods_root(&self) -> PathBuf {
-        self.root.join("pods")
+        let path = self.root.join("pods");
+        path.read_link().and_then(|_| path.canonicalize()).unwrap_or(path)
     }
 
     pub fn pod_root(&self, uid: &str) -> PathBuf {

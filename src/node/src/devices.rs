@@ -524,8 +524,8 @@ mod tests {
     use super::topology::TopologyPolicy;
     use super::{DeviceManager, DeviceProvider, ProviderError, device_plugins, pod_resources_api};
     use crate::config::NodeConfig;
+    use crate::grpc::client::Connection;
     use crate::plan::PodFailure;
-    use crate::plugin_watcher::grpc::client::Connection;
 
     use super::fake_plugin::{Allocated, Node, Plugin};
 

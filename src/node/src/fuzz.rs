@@ -22,10 +22,11 @@ pub fn variables(text: &str, value: &str) -> bool {
         assert!(expand(text, |_| None).contains(&format!("$({name})")));
     }
     // The value has no NUL, so it cannot appear again in or around its replacement.
-    let spec = ContainerSpec { cwd: value.replace('\0', ""), ..ContainerSpec::default() };
-    let container = Container { working_dir: Some("\0".to_owned()), ..Container::default() };
-    let message = format!("{text}{0}: {0:?}", spec.cwd);
-    assert!(spec.cwd.len() < 2 || !unexpand(&message, &container, &spec).contains(&spec.cwd));
+    let program = value.replace('\0', "");
+    let spec = ContainerSpec { args: vec![program.clone()], ..ContainerSpec::default() };
+    let container = Container { command: Some(vec!["\0".to_owned()]), ..Container::default() };
+    let message = format!("{text}{program}: {program:?}");
+    assert!(program.len() < 2 || !unexpand(&message, &container, &spec).contains(&program));
     unknown.is_none()
 }
 

@@ -15,6 +15,7 @@ mod exec;
 mod history;
 mod images;
 pub(crate) mod interface_counters;
+mod journal;
 pub mod kubelet_port;
 pub(crate) mod logs;
 mod metrics;
@@ -24,6 +25,7 @@ mod query;
 mod responses;
 mod route;
 mod stats;
+pub(crate) mod stream_urls;
 pub(crate) mod streaming;
 mod system_logs;
 mod volumes;
@@ -104,7 +106,9 @@ async fn handle(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
         Route::CadvisorMetrics => metrics::cadvisor(&*api.host).await,
         Route::ProbeMetrics => metrics::probes(&*api.host),
         Route::HealthMetrics => metrics::health(),
-        Route::SystemLogs(path) => system_logs::serve(api.host.logs(), path).await,
+        Route::SystemLogs(path) => {
+            journal::serve(api.host.logs(), path, request.uri().query().unwrap_or_default()).await
+        }
         Route::Configz => responses::json(&api.host.configuration()),
         Route::Diagnostics => responses::json(&api.host.diagnostics().await),
         Route::History => history::serve(&*api.host, request.uri().query().unwrap_or_default()).await,

@@ -5,7 +5,7 @@
 //! | [`spec`], [`plan`], [`status`] | Pure functions: a pod's runtime configuration, next actions and status |
 //! | `pods` | One event-driven worker task per pod UID; admission, probes and static pods |
 //! | `volumes`, `images`, `devices` | The volume manager, image pulls and the device manager |
-//! | `plugin_watcher` | Registration of CSI, DRA and device plugins over gRPC |
+//! | `plugin_watcher`, `cri`, `grpc` | Registration of CSI, DRA and device plugins; the CRI socket; gRPC for both |
 //! | [`network`] | The pod network, CNI plugins, Services, DNS, NetworkPolicies and the Ingress proxy |
 //! | `node_status` | Node registration, status and Lease |
 //! | `eviction` | Node-pressure eviction, ephemeral storage limits and reserved memory |
@@ -26,9 +26,11 @@ pub mod fuzz;
 mod compat;
 pub mod config;
 mod context;
+mod cri;
 mod data_plane_events;
 mod devices;
 mod eviction;
+mod grpc;
 pub mod http;
 mod images;
 mod metrics;
@@ -55,6 +57,8 @@ pub use network::self_test::SelfTestMarker;
 pub use node::{ContainerHandle, LookupError, Node, StartError};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
+#[doc(hidden)]
+pub use pods::directory::{list as pod_directories, move_back as move_pod_directories_back};
 pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
 pub use volumes::csi::storage_folders;
 #[doc(hidden)]

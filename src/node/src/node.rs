@@ -18,7 +18,7 @@ use client::restart_on_panic::run_with_restart;
 use client::{Informers, format_error};
 use dataplane::{DataPlane, Launcher};
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use net::{Net, NetError};
 use runtime::spec::Resources;
 use runtime::{ContainerId, ContainerState, Runtime};
@@ -30,6 +30,7 @@ use crate::context::Context;
 use crate::eviction::reserved_memory::{self, KUBEPODS_CGROUP};
 use crate::http::Api;
 use crate::http::kubelet_port::ServingCertIssuer;
+use crate::http::stream_urls::StreamUrls;
 use crate::node_status::machine::MachineInfo;
 use crate::node_status::registration::{self, RegistrationError};
 use crate::pods::PodContext;
@@ -81,6 +82,8 @@ pub struct LaunchOptions {
     /// Further RuntimeClass handler names that select rk's runtime.
     pub runtime_handler_aliases: Vec<String>,
     pub usage_sample_interval: std::time::Duration,
+    /// An earlier release may take over again, so the pods' directories must not move.
+    pub is_upgrade_trial: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +136,14 @@ impl Node {
         options: LaunchOptions,
         stop: CancellationToken,
     ) -> Result<Node, StartError> {
+        if !options.is_upgrade_trial && runtime.list_pods().iter().all(|pod| pod.phase != runtime::PodPhase::Ready) {
+            let stays = crate::pods::directory::move_to_kubelet_dir(&config.root, &config.kubelet_root);
+            let stays =
+                stays.map_err(|source| StartError::Folder { path: config.kubelet_root.join("pods"), source })?;
+            if let Some(reason) = stays {
+                tracing::warn!(reason, path = ?config.pods_root(), "pod volumes are not in the kubelet directory");
+            }
+        }
         for path in [config.pods_root(), config.pod_logs.clone(), config.container_logs.clone()] {
             std::fs::create_dir_all(&path).map_err(|source| StartError::Folder { path, source })?;
         }
@@ -223,6 +234,19 @@ impl Node {
     /// Serves the kubelet port until the node stops. If the port is in use, the node runs without it.
     pub fn serve_kubelet_port(&self, authority: ServingCertIssuer) {
         crate::http::kubelet_port::spawn(&self.subsystems.kubelet_port, Api::for_node(self), authority);
+    }
+
+    /// Serves CRI on this socket until the node stops.
+    #[doc(hidden)]
+    pub fn serve_cri(&self, socket: PathBuf) {
+        let cri = crate::cri::Cri {
+            runtime: self.runtime().clone(),
+            network: self.subsystems.network.clone(),
+            puller: self.subsystems.pods.puller.clone(),
+            stream_urls: StreamUrls::new(Api::for_node(self)),
+        };
+        let serving = crate::cri::run(Arc::new(cri), socket);
+        self.tasks().spawn(self.stopping().clone().run_until_cancelled_owned(serving));
     }
 
     /// The users and the utilization of each GPU on this node.
@@ -328,7 +352,17 @@ impl Node {
         };
         let none = || LookupError::NoPrevious { pod: name.to_owned(), container: container.to_owned() };
         let mut started = instances.iter().filter(|c| c.state != ContainerState::Created);
-        let newest = started.next().ok_or_else(|| if previous { none() } else { waits() })?;
+        let Some(newest) = started.next() else {
+            // A container that was removed from the runtime may have left its log.
+            let status =
+                status_of(&pod, container).filter(|s| s.state.as_ref().is_some_and(|s| s.terminated.is_some()));
+            let Some(attempt) = status.and_then(|status| u32::try_from(status.restart_count).ok()) else {
+                return Err(if previous { none() } else { waits() });
+            };
+            let (logs, next) = (&self.context.config.pod_logs, attempt + u32::from(!previous));
+            let log = previous_instance_from_log(logs, &pod, container, next);
+            return log.ok_or_else(|| if previous { none() } else { missing() });
+        };
         let found = match previous.then(|| started.find(|c| c.state == ContainerState::Exited)) {
             None => newest,
             Some(Some(former)) => former,
@@ -413,12 +447,15 @@ fn default_container(pod: &Pod) -> &str {
     annotated.map(String::as_str).or(first).unwrap_or_default()
 }
 
-fn waiting_reason(pod: &Pod, container: &str) -> String {
+fn status_of<'p>(pod: &'p Pod, container: &str) -> Option<&'p ContainerStatus> {
     let status = pod.status.as_ref();
     let lists = status.map(|s| [&s.container_statuses, &s.init_container_statuses, &s.ephemeral_container_statuses]);
     let mut all = lists.into_iter().flatten().flat_map(|l| l.iter().flatten());
-    let found = all.find(|s| s.name == container);
-    let waiting = found.and_then(|s| s.state.as_ref()).and_then(|s| s.waiting.as_ref());
+    all.find(|s| s.name == container)
+}
+
+fn waiting_reason(pod: &Pod, container: &str) -> String {
+    let waiting = status_of(pod, container).and_then(|s| s.state.as_ref()).and_then(|s| s.waiting.as_ref());
     waiting.and_then(|w| w.reason.clone()).unwrap_or_else(|| "ContainerCreating".to_owned())
 }
 

@@ -5,7 +5,6 @@
 //! plugin. At startup, all existing sockets are registered. Changes are detected with inotify. A plugin that does not
 //! respond is retried with back-off and does not delay the others.
 
-pub(crate) mod grpc;
 pub(crate) mod proto;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +20,12 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::grpc::client::{CallError, Connection};
-use self::grpc::{Code, Status};
 use self::proto::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 use crate::context::{Context, deref_to_base};
 use crate::devices::dra::DraManager;
 use crate::devices::{self, DeviceManager};
+use crate::grpc::client::{CallError, Connection};
+use crate::grpc::{Code, Status};
 use crate::http::logs::watch::{self, DirWatch};
 use crate::volumes::csi::CsiManager;
 

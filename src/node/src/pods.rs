@@ -12,6 +12,7 @@ mod condition_admission;
 mod container_users;
 mod critical_pod_preemption;
 mod deferred_resize;
+pub(crate) mod directory;
 pub(crate) mod graceful_node_shutdown;
 mod hooks;
 mod observe;
@@ -118,8 +119,8 @@ async fn run(context: Arc<PodContext>) {
         crate::offline::restore_pod_ips(&context, &context.net);
     }
     let devices = context.devices.changes();
-    let mut health =
-        Box::pin(rate_limited(devices, || context.devices.holders().iter().for_each(|uid| context.workers.wake(uid))));
+    let users = || [context.devices.holders(), context.claims.users()].concat();
+    let mut health = Box::pin(rate_limited(devices, || users().iter().for_each(|uid| context.workers.wake(uid))));
     loop {
         tokio::select! {
             // While no server responds, a pod that is unknown here may still be meant to run.

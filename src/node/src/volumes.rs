@@ -61,6 +61,9 @@ use payload::{PayloadError, PayloadInput};
 /// The plugin directory in which PersistentVolumes of every type can be found by name.
 pub(crate) const PV_LINK_KIND: &str = "claim";
 
+/// The plugin directory of CSI volumes. Only their drivers unmount them, and only `csi` deletes their files.
+pub(crate) const CSI_KIND_DIR: &str = "kubernetes.io~csi";
+
 /// The handles that the volume manager needs.
 pub(crate) struct VolumeContext {
     pub(crate) base: Arc<Context>,
@@ -374,7 +377,8 @@ impl PodVolumes {
             self.tmpfs_volumes.reserve(&volume.name, &files)?;
         }
         let write = || {
-            create_dir(&path, 0o755)?;
+            // As upstream. Containers mount it read-only.
+            create_dir(&path, 0o777)?;
             if in_memory {
                 mountinfo::mount_tmpfs(&path, None)?;
             }

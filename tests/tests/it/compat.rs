@@ -4,6 +4,7 @@
 
 mod api_shape;
 mod cel;
+mod containers;
 mod dns;
 mod http;
 mod migration;

@@ -363,7 +363,7 @@ fn flags_and_variables_are_passed_unchanged() {
     let unit = place.read("systemd/rk.service");
     let expected = r#" server --node-label "room=edge box" "--node-label=a=$$word%%1" "--node-label=it's \"x\"" --config-file "*""#;
     assert!(unit.lines().any(|line| line.starts_with("ExecStart=") && line.ends_with(expected)), "{unit}");
-    assert!(!unit.contains("LimitNOFILE"), "containers get the usual limit of open files");
+    assert!(unit.contains("LimitNOFILE=1048576\n"), "containers get k3s's limit of open files");
     let environment = place.read("config/rk.env");
     for line in ["https_proxy='http://p:1'\n", "No_Proxy='a b'\n", "RK_S3='it'\\''s'\n"] {
         assert!(environment.contains(line), "no {line} in {environment}");
@@ -375,7 +375,7 @@ fn flags_and_variables_are_passed_unchanged() {
     let expected =
         "server\n--node-label\nroom=edge box\n--node-label=a=$word%1\n--node-label=it's \"x\"\n--config-file\n*\n";
     assert!(words.ends_with(expected), "{words}");
-    assert!(place.read("openrc/rk").contains("rc_ulimit=\"-Hn 524288\"\n"));
+    assert!(place.read("openrc/rk").contains("rc_ulimit=\"-n 1048576\"\n"));
 }
 
 #[test]

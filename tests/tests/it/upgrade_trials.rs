@@ -132,7 +132,8 @@ fn only_a_healthy_executable_is_installed() {
         return;
     }
     let mut site = Site::start();
-    assert_eq!(site.run_pod("before"), "1024\n");
+    let open_files = site.run_pod("before");
+    assert!(open_files.trim().parse::<u64>().unwrap() > 1024, "{open_files}");
     let container = site.container();
 
     site.upgrade(&site.releases.release(Kind::DoesNotStart), &[]);
@@ -167,7 +168,7 @@ fn only_a_healthy_executable_is_installed() {
     assert_eq!(site.files(), ["rk", "rk.previous"]);
     assert_eq!(probe(&site.executable.with_extension("previous"))["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(site.container(), container);
-    assert_eq!(site.run_pod("after"), "1024\n");
+    assert_eq!(site.run_pod("after"), open_files);
 
     // The installed version crash-loops, and there is no other server to notice that.
     for _ in 0..3 {

@@ -145,7 +145,7 @@ fn cgroup(kubectl: &Kubectl<'_>, pod: &str, class: &str, file: &str) -> String {
     let path = "jsonpath={.metadata.uid} {.status.containerStatuses[0].containerID}";
     let ids = kubectl.ok(&["get", "pod", pod, "-o", path]);
     let (uid, container) = ids.split_once(" rk://").expect("an ID of rk's");
-    let path = format!("/host/sys/fs/cgroup/rk/kubepods/{class}/pod{uid}/{container}/{file}");
+    let path = format!("/host/sys/fs/cgroup/kubepods/{class}/pod{uid}/{container}/{file}");
     kubectl.ok(&["exec", "observer", "--", "cat", &path]).trim().to_owned()
 }
 
@@ -158,7 +158,7 @@ fn limits_are_in_force(kubectl: &Kubectl<'_>) {
     assert_eq!(limited("memory.swap.max"), "0");
     assert_eq!(cgroup(kubectl, "free", "besteffort", "memory.max"), "max");
     assert_eq!(cgroup(kubectl, "free", "besteffort", "memory.swap.max"), "0", "no limit is no leave to swap");
-    let all = ["exec", "observer", "--", "cat", "/host/sys/fs/cgroup/rk/kubepods/memory.max"];
+    let all = ["exec", "observer", "--", "cat", "/host/sys/fs/cgroup/kubepods/memory.max"];
     assert!(kubectl.ok(&all).trim().parse::<u64>().is_ok(), "all pods together leave some memory to the machine");
     // In its own cgroup namespace the container's cgroup is the root; an exec in another cgroup would show another
     // path.

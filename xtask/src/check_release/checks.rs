@@ -65,8 +65,12 @@ pub(super) fn all(dist: &Path, previous: Option<&Path>) -> anyhow::Result<Vec<Ch
 
     checks.push(script("tests-long", &["RK_LONG_FORM=1", "tests/run"]));
     checks.push(script("tests-ignored", &["RK_LONG_FORM=1", "tests/run", "--run-ignored=only", "-E", IGNORED_TESTS]));
-    checks.push(script("wireguard-network", &["net/tests/in-guest"]));
-    checks.push(with_release(script("wireguard-cluster", &[&format!("RK={rk}"), "net/tests/in-guest", "cluster"])));
+    checks.push(script("wireguard-network", &["tests/in-guest"]));
+    checks.push(with_release(script("wireguard-cluster", &[&format!("RK={rk}"), "tests/in-guest", "cluster"])));
+    checks.push(with_release(script(
+        "containers",
+        &[&format!("RK={rk}"), "RK_LONG_FORM=1", "tests/in-guest", "containers"],
+    )));
     let missing = (!Path::new("/proc/driver/nvidia/version").exists()).then_some("needs an NVIDIA GPU");
     checks.push(Check { missing, ..with_release(script("gpu", &["tests/gpu/run", &rk])) });
 

@@ -28,9 +28,9 @@ use super::proto::{
 };
 use super::{DeviceManager, DeviceProvider, ProviderError};
 use crate::devices::DeviceContext;
-use crate::plugin_watcher::grpc::client::{CallError, Connection};
-use crate::plugin_watcher::grpc::server::{self, Methods};
-use crate::plugin_watcher::grpc::{Code, Status};
+use crate::grpc::client::{CallError, Connection};
+use crate::grpc::server::{self, Methods};
+use crate::grpc::{Code, Status};
 use crate::plugin_watcher::proto::PluginInfo;
 
 const VERSION: &str = "v1beta1";

@@ -8,6 +8,7 @@
 mod checkpoint;
 mod drivers;
 pub(crate) mod gpus;
+mod health;
 pub(crate) mod pod_claims;
 mod proto;
 pub(crate) mod resource_slices;
@@ -42,8 +43,11 @@ pub(crate) enum ClaimError {
     Fetch { name: String, pod: String, source: kube::Error },
     #[error("pod {pod} is not allowed to use ResourceClaim {name}: it is not reserved for it")]
     NotReserved { name: String, pod: String },
-    #[error("the devices of an older ResourceClaim {0} are still prepared on this node")]
-    Older(String),
+    /// The kubelet's wording.
+    #[error(
+        "old ResourceClaim with same name {name} and different UID {uid} still exists (previous pod force-deleted?)"
+    )]
+    Older { name: String, uid: String },
     #[error("DRA driver {0} is not registered")]
     NoDriver(String),
     #[error("{driver}: {why}")]
@@ -125,7 +129,7 @@ impl DraManager {
         if info.name == gpus::DRIVER && self.gpus.current().driver.is_some() {
             return Err(format!("DRA driver {} is not needed: rk has built-in support for these GPUs", info.name));
         }
-        self.drivers.add(info, endpoint, socket)?;
+        self.drivers.add(info, endpoint, socket, self.devices.changes.clone())?;
         tracing::info!(driver = %info.name, "registered DRA driver");
         self.unprepare_needed.notify_one();
         Ok(())
@@ -135,6 +139,7 @@ impl DraManager {
     pub(crate) fn unregister_driver(&self, socket: &Path) {
         if self.drivers.remove(socket) {
             self.driver_removed.notify_one();
+            self.devices.changes.send_replace(());
         }
     }
 
@@ -173,7 +178,7 @@ impl DraManager {
         let claim_uid = claim.metadata.uid.clone().unwrap_or_default();
         if ready {
             let joined = self.change(|checkpoint| checkpoint.add_pod(&key, &claim_uid, uid))?;
-            return if joined { Ok(()) } else { Err(ClaimError::Older(reference.name.clone())) };
+            return if joined { Ok(()) } else { Err(self.older_claim(&key)) };
         }
         let results = allocation_results(&claim);
         let mut of_driver: BTreeMap<&str, Vec<&DeviceRequestAllocationResult>> = BTreeMap::new();
@@ -186,7 +191,7 @@ impl DraManager {
         let names = drivers.iter().map(|(name, ..)| (*name).to_owned()).collect();
         if !self.change(|checkpoint| checkpoint.begin_prepare(&key, &claim_uid, uid, names))? {
             self.unprepare_needed.notify_one();
-            return Err(ClaimError::Older(reference.name.clone()));
+            return Err(self.older_claim(&key));
         }
         self.unprepare_conflicting(&results).await?;
         let mut given = Vec::new();
@@ -198,6 +203,10 @@ impl DraManager {
             given.extend(prepared.map_err(|why| ClaimError::Driver { driver: name.to_owned(), why })?);
         }
         self.change(|checkpoint| checkpoint.mark_prepared(&key, given))
+    }
+
+    fn older_claim(&self, key: &ClaimKey) -> ClaimError {
+        ClaimError::Older { name: key.1.clone(), uid: self.lock().uid(key).unwrap_or_default().to_owned() }
     }
 
     /// Unprepares unused claims that still hold the requested devices because their driver was down or failed. The
@@ -400,7 +409,7 @@ mod tests {
 
     use bytes::Bytes;
     use client::testing::FakeApi;
-    use futures::FutureExt;
+    use futures::{FutureExt, StreamExt};
     use k8s_openapi::api::core::v1::Pod;
     use k8s_openapi::api::resource::v1::ResourceClaim;
     use runtime::ContainerSpec;
@@ -412,8 +421,8 @@ mod tests {
         NodeUnprepareResourcesResponse, PreparedDevice,
     };
     use super::*;
-    use crate::plugin_watcher::grpc::server::{self, Methods};
-    use crate::plugin_watcher::grpc::{Code, Status};
+    use crate::grpc::server::{self, Methods, Streams};
+    use crate::grpc::{Code, Status};
 
     const DRIVER: &str = "v.com";
 
@@ -458,8 +467,16 @@ mod tests {
                 std::future::ready(handle_call(&method, message, broken.load(Ordering::Relaxed))).boxed()
             });
             let listener = server::listen(&dir.path().join("driver.sock")).unwrap();
-            let driver =
-                AbortOnDropHandle::new(tokio::spawn(async move { drop(server::serve(listener, methods).await) }));
+            let streams: Streams = Arc::new(|method| {
+                let device = Some(proto::DeviceIdentifier { pool_name: "pool".into(), device_name: "device".into() });
+                let (health, message) = (proto::UNHEALTHY, "95°C".to_owned());
+                let devices = vec![proto::DeviceHealth { device, health, message, health_check_timeout_seconds: 600 }];
+                let report = server::encode_response(&proto::NodeWatchResourcesResponse { devices });
+                let reports = futures::stream::iter([report]).chain(futures::stream::pending());
+                (method == "v1alpha1.DRAResourceHealth/NodeWatchResources").then(|| reports.boxed())
+            });
+            let serving = server::serve_with_streams(listener, methods, streams);
+            let driver = AbortOnDropHandle::new(tokio::spawn(serving.map(drop)));
             let cdi = json!({"cdiVersion": "0.6.0", "kind": "v.com/fpga",
                          "devices": [{"name": "one", "containerEdits": {"env": ["FPGA=one"]}}]});
             std::fs::create_dir(dir.path().join("cdi")).unwrap();
@@ -562,10 +579,32 @@ mod tests {
         machine.register(&claims);
         machine.claim("other", &["n"]);
         let older = claims.prepare(&pod("n")).await.unwrap_err();
-        assert!(older.to_string().contains("are still prepared on this node"), "{older}");
+        assert!(older.to_string().contains("old ResourceClaim with same name c and different UID "), "{older}");
         machine.fails.store(false, Ordering::Relaxed);
         assert!(claims.unprepare_unused().await);
         claims.prepare(&pod("n")).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn pod_status_has_the_health_that_the_driver_reports() {
+        let machine = TestNode::new();
+        let claims = machine.start();
+        let mut changes = claims.devices.changes();
+        machine.register(&claims);
+        machine.claim("u", &["a"]);
+        claims.prepare(&pod("a")).await.unwrap();
+        let reported = || {
+            let mut status = serde_json::from_value(json!({"containerStatuses": [{"name": "main"}]})).unwrap();
+            claims.add_health_to_status(&pod("a"), &mut status);
+            json!(status)["containerStatuses"][0]["allocatedResourcesStatus"].clone()
+        };
+        changes.changed().await.unwrap();
+        let device = json!({"resourceID": "v.com/fpga=one", "health": "Unhealthy", "message": "95°C"});
+        assert_eq!(reported(), json!([{"name": "claim:fpga", "resources": [device]}]));
+        assert_eq!(claims.users(), ["a"]);
+        claims.unregister_driver(&machine.dir.path().join("driver.sock"));
+        assert!(changes.has_changed().unwrap());
+        assert_eq!(reported()[0]["resources"], json!([{"resourceID": "v.com/fpga=one", "health": "Unknown"}]));
     }
 
     #[tokio::test]

@@ -17,8 +17,8 @@ use super::proto::{
     GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
 };
 use crate::devices::DeviceContext;
-use crate::plugin_watcher::grpc::server::{self, Methods};
-use crate::plugin_watcher::grpc::{Code, Status};
+use crate::grpc::server::{self, Methods};
+use crate::grpc::{Code, Status};
 use crate::spec::{self, ContainerRole};
 use crate::status::phase;
 

@@ -156,7 +156,7 @@ pub(super) fn history(query: &str) -> Result<HistoryQuery, QueryError> {
     Ok(HistoryQuery { seconds, points, namespace: text("namespace"), pod: text("pod"), machine, pods })
 }
 
-struct QueryString<'a>(&'a str);
+pub(super) struct QueryString<'a>(pub(super) &'a str);
 
 impl<'a> QueryString<'a> {
     fn pairs(&self) -> impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)> + use<'a> {
@@ -166,11 +166,11 @@ impl<'a> QueryString<'a> {
         })
     }
 
-    fn get(&self, name: &str) -> Option<Cow<'a, str>> {
+    pub(super) fn get(&self, name: &str) -> Option<Cow<'a, str>> {
         self.pairs().find(|(n, _)| n == name).map(|(_, value)| value)
     }
 
-    fn all(&self, name: &str) -> Vec<String> {
+    pub(super) fn all(&self, name: &str) -> Vec<String> {
         self.pairs().filter(|(n, _)| n == name).map(|(_, value)| value.into_owned()).collect()
     }
 
@@ -179,12 +179,12 @@ impl<'a> QueryString<'a> {
         boolean::parse(&value).ok_or_else(|| QueryError::Value { name, value: value.into_owned() })
     }
 
-    fn number(&self, name: &'static str) -> Result<Option<i64>, QueryError> {
+    pub(super) fn number(&self, name: &'static str) -> Result<Option<i64>, QueryError> {
         let Some(value) = self.get(name).filter(|v| !v.is_empty()) else { return Ok(None) };
         value.parse().map(Some).map_err(|_| QueryError::Value { name, value: value.into_owned() })
     }
 
-    fn time(&self, name: &'static str) -> Result<Option<Timestamp>, QueryError> {
+    pub(super) fn time(&self, name: &'static str) -> Result<Option<Timestamp>, QueryError> {
         let Some(value) = self.get(name).filter(|v| !v.is_empty()) else { return Ok(None) };
         value.parse().map(Some).map_err(|_| QueryError::Value { name, value: value.into_owned() })
     }

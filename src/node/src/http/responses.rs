@@ -4,9 +4,11 @@ use std::fmt::Display;
 use std::io;
 
 use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use http::{Response, StatusCode, header};
+use http_body::Frame;
 use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, StreamBody};
 use serde::Serialize;
 
 pub(super) type Body = BoxBody<Bytes, io::Error>;
@@ -17,6 +19,16 @@ pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
 
 pub(super) fn text(status: StatusCode, text: impl Display) -> Response<Body> {
     with_content_type(status, "text/plain; charset=utf-8", text.to_string())
+}
+
+/// A text response that is sent as it is read.
+pub(super) fn stream(parts: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Response<Body> {
+    // A body must be `Sync`. The mutex is never contended.
+    let mut parts = std::sync::Mutex::new(Box::pin(parts.map_ok(Frame::data)));
+    let frames = futures::stream::poll_fn(move |context| {
+        parts.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).as_mut().poll_next(context)
+    });
+    text(StatusCode::OK, "").map(|_| StreamBody::new(frames).boxed())
 }
 
 pub(super) fn with_content_type(

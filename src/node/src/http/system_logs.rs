@@ -5,10 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use futures::TryStreamExt;
-use http::{Response, StatusCode, header};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use bytes::Bytes;
+use futures::Stream;
+use http::{Response, StatusCode};
 use tokio_util::io::ReaderStream;
 
 use super::responses::{self, Body};
@@ -27,19 +26,27 @@ pub(super) async fn serve(root: PathBuf, path: String) -> Response<Body> {
         Ok(LogTarget::Directory(names)) => {
             responses::with_content_type(StatusCode::OK, "text/html; charset=utf-8", page(&names))
         }
-        Ok(LogTarget::File(file, size)) => {
-            // Data that is appended from now on is not part of this response.
-            let bytes = ReaderStream::new(tokio::io::AsyncReadExt::take(tokio::fs::File::from_std(file), size));
-            let mut response = Response::new(StreamBody::new(bytes.map_ok(Frame::data)).boxed());
-            let kind = header::HeaderValue::from_static("text/plain; charset=utf-8");
-            response.headers_mut().insert(header::CONTENT_TYPE, kind);
-            response
-        }
+        Ok(LogTarget::File(file, size)) => responses::stream(contents(file, size)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             responses::text(StatusCode::NOT_FOUND, "404 page not found")
         }
         Err(error) => responses::text(StatusCode::FORBIDDEN, error),
     }
+}
+
+/// The contents of the first of `paths` that is a file.
+pub(super) async fn first_file(root: PathBuf, paths: Vec<String>) -> Option<impl Stream<Item = io::Result<Bytes>>> {
+    let find_file = move |path: &String| match find(&root, path) {
+        Ok(LogTarget::File(file, size)) => Some((file, size)),
+        _ => None,
+    };
+    let (file, size) = tokio::task::spawn_blocking(move || paths.iter().find_map(find_file)).await.ok()??;
+    Some(contents(file, size))
+}
+
+/// Data that is appended from now on is not included.
+fn contents(file: File, size: u64) -> impl Stream<Item = io::Result<Bytes>> {
+    ReaderStream::new(tokio::io::AsyncReadExt::take(tokio::fs::File::from_std(file), size))
 }
 
 fn find(root: &Path, path: &str) -> io::Result<LogTarget> {
@@ -76,6 +83,7 @@ fn page(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use http_body_util::BodyExt;
     use std::os::unix::fs::symlink;
 
     #[tokio::test]

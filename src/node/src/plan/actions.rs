@@ -1,12 +1,14 @@
 //! Computes the next actions for a pod that should be running, like upstream's `computePodActions`. Pure.
 
 pub use crate::compat::in_plan_actions::*;
+use std::collections::HashMap;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 
 use super::backoff::Backoff;
-use super::restart::should_restart;
-use super::restart_all::{self, RestartAllStep};
+use super::restart::{has_succeeded, should_restart, should_restart_after};
+use super::restart_all::{self, RestartAllStep, Runs};
 use super::view::{ContainerExit, ContainerView, InstanceState, PodView, SandboxState};
 use super::{PodSyncState, WaitingState};
 use crate::spec::{self, ContainerRole};
@@ -78,7 +80,18 @@ struct ActionPlanner<'a> {
 
 /// Computes the actions. The pod must be neither terminating nor finished.
 pub fn decide(pod: &Pod, view: &PodView, memory: &PodSyncState, now: Timestamp) -> PodActions {
-    match restart_all::next_step(pod, view, memory) {
+    decide_in_run(pod, view, memory, &Runs::new(pod, view, &HashMap::new()), now)
+}
+
+/// Like [`decide`], with the runs that the containers have recorded.
+pub(crate) fn decide_in_run(
+    pod: &Pod,
+    view: &PodView,
+    memory: &PodSyncState,
+    runs: &Runs,
+    now: Timestamp,
+) -> PodActions {
+    match restart_all::next_step(pod, view, memory, runs) {
         None => decide_on(pod, view, memory, now),
         Some(RestartAllStep::KillPrevious(kill)) => PodActions { kill, ..PodActions::default() },
         Some(RestartAllStep::Continue(life)) => decide_on(pod, &life.0, &life.1, now),
@@ -175,9 +188,9 @@ impl ActionPlanner<'_> {
     /// Only instances in the current sandbox count: a new sandbox runs the init containers again.
     fn run_to_completion(&mut self, container: &Container) -> bool {
         match self.view.latest(&container.name).map(|v| &v.state) {
-            Some(InstanceState::Exited(exit)) if exit.code == 0 => true,
+            Some(InstanceState::Exited(exit)) if has_succeeded(exit.code, Some(&exit.reason)) => true,
             Some(InstanceState::Exited(exit)) => {
-                if should_restart(self.pod, ContainerRole::Init, container, exit.code) {
+                if should_restart_after(self.pod, ContainerRole::Init, container, exit.code, Some(&exit.reason)) {
                     let exit = exit.clone();
                     self.start_after(ContainerRole::Init, container, Some(&exit));
                 }

@@ -22,6 +22,23 @@ pub(super) fn matching_action(container: &Container, code: i32) -> Option<&str> 
     matching.map(|rule| rule.action.as_str())
 }
 
+/// Whether an init container has succeeded. As upstream, it has not if one of its processes was OOM-killed.
+pub(crate) fn has_succeeded(code: i32, reason: Option<&str>) -> bool {
+    code == 0 && reason != Some("OOMKilled")
+}
+
+/// Like [`should_restart`], but an init container that has not succeeded counts as killed.
+pub(crate) fn should_restart_after(
+    pod: &Pod,
+    role: ContainerRole,
+    container: &Container,
+    code: i32,
+    reason: Option<&str>,
+) -> bool {
+    let was_killed = role == ContainerRole::Init && code == 0 && !has_succeeded(code, reason);
+    should_restart(pod, role, container, if was_killed { 137 } else { code })
+}
+
 /// Whether `container`, having ended with `code`, is started again.
 pub fn should_restart(pod: &Pod, role: ContainerRole, container: &Container, code: i32) -> bool {
     match role {

@@ -68,8 +68,9 @@ pub(crate) fn stop_orphans(context: &Arc<PodContext>, is_meant: impl Fn(&str) ->
 
 /// Removes the directories and volumes of unknown pods, and returns their UIDs.
 fn remove_orphaned_dirs(context: &Arc<PodContext>, known: &BTreeSet<String>) -> BTreeSet<String> {
-    let dirs = fs::read_dir(context.config.pods_root()).into_iter().flatten().flatten();
-    let mut orphaned: BTreeSet<String> = dirs.filter_map(|dir| dir.file_name().into_string().ok()).collect();
+    let dirs = super::directory::list(&context.config.pods_root());
+    let mut orphaned: BTreeSet<String> =
+        dirs.iter().filter_map(|dir| Some(dir.file_name()?.to_str()?.into())).collect();
     orphaned.retain(|uid| !known.contains(uid));
     for uid in orphaned.clone() {
         let owned = context.clone();

@@ -29,6 +29,8 @@ pub(super) struct PodObserver {
     /// The image IDs as they are reported to the API, by runtime image ID.
     images: HashMap<String, String>,
     pub(super) users: ContainerUsers,
+    /// The runs that the containers have recorded, by container ID.
+    pub(super) runs: HashMap<String, u32>,
 }
 
 impl PodObserver {
@@ -43,8 +45,10 @@ impl PodObserver {
             finished_at: Some(now),
         };
         self.failed_starts.retain(|s| s.name != spec.name || s.attempt + 1 >= spec.attempt);
+        let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+        self.runs.extend(recorded_run(spec).map(|run| (id.clone(), run)));
         self.failed_starts.push(ContainerView {
-            id: format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()),
+            id,
             name: spec.name.clone(),
             attempt: spec.attempt,
             state: InstanceState::Exited(exit),
@@ -73,8 +77,15 @@ impl PodObserver {
         self.failed_starts.retain(|s| view.latest(&s.name).is_none_or(|latest| latest.attempt <= s.attempt + 1));
         view.containers.extend(self.failed_starts.iter().cloned());
         view.containers.sort_by_key(|c| c.attempt);
+        let containers = status.iter().flat_map(|status| &status.containers);
+        self.runs.extend(containers.filter_map(|c| recorded_run(&c.spec).map(|run| (c.id.to_string(), run))));
+        self.runs.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
         view
     }
+}
+
+fn recorded_run(spec: &ContainerSpec) -> Option<u32> {
+    spec.annotations.get(labels::RUN)?.parse().ok()
 }
 
 /// Returns `name@sha256:…` if the image came from a registry, and otherwise its ID.

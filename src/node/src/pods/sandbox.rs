@@ -121,6 +121,8 @@ impl PodWorker {
     async fn prepare(&mut self, pod: &Arc<Pod>) -> Result<Hostname, SandboxError> {
         runtime_class::check(&self.context, pod).await?;
         let hostname = hosts_and_dns::hostname(pod, &self.context.config.cluster_domain)?;
+        let directory = self.context.config.pod_root(&self.uid);
+        block_in_place::run(|| super::directory::create(&directory)).map_err(SandboxError::Files)?;
         self.ensure_volumes(pod).await?;
         let host_network = pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
         if !host_network && !self.context.policies.wait_for_pod(&self.uid).await {
@@ -143,7 +145,7 @@ impl PodWorker {
         block_in_place::run(|| mark_incomplete(&self.hosts_file(), &view)).map_err(SandboxError::Files)?;
         block_in_place::run(|| self.write_files(pod, hostname)).map_err(SandboxError::Files)?;
         let config = &self.context.config;
-        let mut wanted = spec::runtime_spec(pod, hostname, &self.context.machine.hostname, &config.cgroup_parent);
+        let mut wanted = spec::runtime_spec(pod, hostname, &self.host_hostname(), &config.cgroup_parent);
         wanted.annotations.insert("rk.io/node".to_owned(), config.name.clone());
         let status =
             self.context.metrics.runtime_operation("run_podsandbox", self.context.runtime.run_pod(wanted)).await?;
@@ -232,12 +234,18 @@ impl PodWorker {
         Ok(())
     }
 
+    /// The kernel's host name, which a pod on the host's network shares. It can differ from the node's name.
+    fn host_hostname(&self) -> String {
+        let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+        name.unwrap_or_else(|| self.context.machine.hostname.clone())
+    }
+
     fn write_files(&self, pod: &Pod, hostname: &Hostname) -> io::Result<()> {
         let config = &self.context.config;
         let root = config.pod_root(&self.uid);
         fs::create_dir_all(&root)?;
         let host_network = pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
-        let kernel = if host_network { &self.context.machine.hostname } else { &hostname.kernel };
+        let kernel = if host_network { self.host_hostname() } else { hostname.kernel.clone() };
         fs::write(root.join("hostname"), format!("{kernel}\n"))?;
         let own_dns = replacement::find(&self.context.services.list()).map(|(address, _)| vec![address]);
         let servers: Vec<String> =

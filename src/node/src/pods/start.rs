@@ -21,9 +21,10 @@ use crate::images::{self, ImageUnavailable};
 use crate::plan::WaitingState;
 use crate::plan::actions::ContainerToStart;
 use crate::plan::backoff::Backoff;
+use crate::plan::restart_all;
 use crate::spec::container::{self as spec, ContainerInput};
 use crate::spec::env::{self, EnvError, EnvInput, EnvSources};
-use crate::spec::pod::has_user_namespace;
+use crate::spec::pod::{has_user_namespace, labels};
 use crate::spec::security::SecurityError;
 use crate::spec::unexpand::unexpand;
 use crate::volumes::{self, VolumeError, bound_files, mounts};
@@ -335,7 +336,16 @@ impl PodWorker {
             node_memory: self.context.machine.memory,
         })?;
         self.volumes.add_supplemental_groups(&mut wanted.user.supplementary);
+        if restart_all::has_rule(pod) {
+            wanted.annotations.insert(labels::RUN.to_owned(), self.runs.current.to_string());
+        }
         self.warn_if_apparmor_disabled(pod, container);
+        let capabilities = wanted.capabilities.add.iter().chain(&wanted.capabilities.drop);
+        let unknown: Vec<_> = capabilities.filter(|name| !runtime::is_known_capability(name)).collect();
+        if !unknown.is_empty() {
+            let text = format!("Ignoring unknown capabilities {unknown:?}");
+            self.context.container_event(pod, &container.name, EventType::Warning, "UnknownCapability", text);
+        }
         Ok(ContainerSpec { processes_of, ..wanted })
     }
 
@@ -398,10 +408,8 @@ impl PodWorker {
                 tracing::debug!(container = %old.id, error = %format_error(&error), "cannot remove an old container");
                 continue;
             }
-            let files = [
-                old.spec.log_path.as_deref(),
-                old.spec.annotations.get(crate::spec::pod::labels::TERMINATION_LOG).map(Path::new),
-            ];
+            let files =
+                [old.spec.log_path.as_deref(), old.spec.annotations.get(labels::TERMINATION_LOG).map(Path::new)];
             block_in_place::run(|| {
                 for file in files.into_iter().flatten() {
                     drop(fs::remove_file(file));

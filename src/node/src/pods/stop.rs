@@ -80,7 +80,8 @@ impl ContainerStop {
     async fn stop(&self, mut deadline: watch::Receiver<Instant>) {
         let ContainerStop { context, container, id, .. } = self;
         let grace = deadline.borrow_and_update().saturating_duration_since(Instant::now()).max(MIN_GRACE_PERIOD);
-        let signal = container.lifecycle.as_ref().and_then(|l| l.stop_signal.as_deref()).and_then(signal_number);
+        let signal =
+            container.lifecycle.as_ref().and_then(|l| l.stop_signal.as_deref()).and_then(runtime::signals::number);
         let stop =
             context.metrics.runtime_operation("stop_container", context.runtime.stop_container(id, signal, grace));
         tokio::pin!(stop);
@@ -148,15 +149,6 @@ async fn deadline_shortened(mut deadline: watch::Receiver<Instant>) {
     deadline_passed(deadline).await;
 }
 
-/// Converts a signal name, such as `SIGTERM` or `SIGRTMIN+3`, to its number.
-fn signal_number(name: &str) -> Option<i32> {
-    if let Some(offset) = name.strip_prefix("SIGRTMIN") {
-        let offset = if offset.is_empty() { Some(0) } else { offset.trim_start_matches('+').parse().ok() };
-        return offset.filter(|offset| (0..=30).contains(offset)).map(|offset: i32| 34 + offset);
-    }
-    name.parse::<nix::sys::signal::Signal>().ok().map(|s| s as i32)
-}
-
 impl PodWorker {
     fn container_stop(
         &self,
@@ -194,6 +186,8 @@ impl PodWorker {
             let own = probe.and_then(|p| p.termination_grace_period_seconds);
             let grace = own.unwrap_or_else(|| container_spec::grace_seconds(pod));
             let grace = grace.clamp(1, container_spec::MAX_GRACE_SECONDS).unsigned_abs();
+            // As upstream, `RestartAllContainers` runs no hook and allows only the minimum grace period.
+            let grace = if self.runs.is_previous(&kill.id) { 0 } else { grace };
             let ending = self.container_stop(pod, container, &kill.id, "Killing", kill.message.clone());
             let (sender, deadline) = watch::channel(Instant::now() + Duration::from_secs(grace));
             deadlines.push(sender);
@@ -395,17 +389,6 @@ fn pod_grace(pod: &Pod, gone: bool) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn parses_signal_names() {
-        assert_eq!(signal_number("SIGTERM"), Some(15));
-        assert_eq!(signal_number("SIGUSR1"), Some(10));
-        assert_eq!(signal_number("SIGRTMIN+3"), Some(37));
-        assert_eq!(signal_number("SIGRTMIN"), Some(34));
-        for nonsense in ["NONSENSE", "SIGRTMIN+2147483647", "SIGRTMIN-40", "SIGRTMINX"] {
-            assert_eq!(signal_number(nonsense), None, "{nonsense}");
-        }
-    }
 
     #[test]
     fn sidecar_stops_after_its_dependents() {

@@ -23,6 +23,7 @@ use super::worker_registry::DesiredPodState;
 use crate::network::cni_networks;
 use crate::offline;
 use crate::plan::actions::{self, PodActions};
+use crate::plan::restart_all::Runs;
 use crate::plan::view::{PodView, SandboxState};
 use crate::plan::{PodFailure, PodSyncState};
 use crate::pods::PodContext;
@@ -49,6 +50,8 @@ pub(super) struct PodWorker {
     pub(super) volumes_ready: bool,
     pub(super) probes: PodProbes,
     pub(super) observer: PodObserver,
+    /// As of the last plan.
+    pub(super) runs: Runs,
     pub(super) reporter: StatusReporter,
     /// When to retry the sandbox or the volumes, and the delay for the attempt after that.
     pub(super) sandbox_retry: Option<(Timestamp, SignedDuration)>,
@@ -88,6 +91,7 @@ impl PodWorker {
             volumes: PodVolumes::new(wake.clone()),
             volumes_ready: false,
             observer: PodObserver::default(),
+            runs: Runs::default(),
             sandbox_retry: None,
             needs_network: false,
             refresh_at: None,
@@ -212,7 +216,8 @@ impl PodWorker {
             if let Some((at, _)) = self.sandbox_retry.filter(|(at, _)| *at > now) {
                 return SyncOutcome::Wait(self.next_wake(&pod, Some(at)));
             }
-            let plan = actions::decide(&pod, &view, &self.sync_state, now);
+            self.runs = Runs::new(&pod, &view, &self.observer.runs);
+            let plan = actions::decide_in_run(&pod, &view, &self.sync_state, &self.runs, now);
             self.record_waiting(&pod, &plan);
             if plan.sandbox.is_none() && plan.kill.is_empty() && plan.start.is_empty() {
                 self.observe(&pod, now);
@@ -318,6 +323,7 @@ impl PodWorker {
     pub(super) fn publish(&mut self, pod: &Pod, mut status: PodStatus) {
         self.observer.users.add_to_status(&mut status, &self.sync_state.last_status);
         self.context.devices.add_health_to_status(&self.uid, &mut status, &self.sync_state.last_status);
+        self.context.claims.add_health_to_status(pod, &mut status);
         // Take other components' conditions from the current object in the API.
         let others = pod.status.iter().flat_map(|s| s.conditions.iter().flatten());
         status::conditions::pass_through(&mut status, others);

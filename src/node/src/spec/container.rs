@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use runtime::spec::{Device, LogLimits, Mount, MountKind, Propagation};
 use runtime::{ContainerSpec, ImageRecord};
 
-use super::expand::expand;
 use super::pod::labels;
 use super::security::{self, SecurityError};
 use super::{env, resources};
@@ -37,7 +36,6 @@ pub const TERMINATION_LOG: &str = "/dev/termination-log";
 pub fn spec(input: ContainerInput<'_>) -> Result<ContainerSpec, SecurityError> {
     let ContainerInput { pod, container, image, env, .. } = input;
     let privileges = security::privileges(pod, container, &image.config.user, input.seccomp_root)?;
-    let lookup = |name: &str| env.get(name).map(String::as_str);
     let mut mounts = input.mounts;
     let mut annotations = BTreeMap::from([
         (labels::IMAGE.to_owned(), container.image.clone().unwrap_or_default()),
@@ -48,7 +46,7 @@ pub fn spec(input: ContainerInput<'_>) -> Result<ContainerSpec, SecurityError> {
         let policy = container.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned());
         annotations.insert(labels::TERMINATION_POLICY.to_owned(), policy);
         let path = container.termination_message_path.as_deref().filter(|p| !p.is_empty()).unwrap_or(TERMINATION_LOG);
-        mounts.push(bind(host, path, false));
+        mounts.push(bind(host, Path::new("/").join(path), false));
     }
     Ok(ContainerSpec {
         name: container.name.clone(),
@@ -56,7 +54,7 @@ pub fn spec(input: ContainerInput<'_>) -> Result<ContainerSpec, SecurityError> {
         image: image.id.clone(),
         args: env::arguments(container, env, &image.config.entrypoint, &image.config.cmd),
         env: env.iter().map(|(name, value)| format!("{name}={value}")).collect(),
-        cwd: container.working_dir.as_deref().map(|d| expand(d, lookup)).unwrap_or_default(),
+        cwd: container.working_dir.clone().unwrap_or_default(),
         mounts,
         user: privileges.user,
         capabilities: privileges.capabilities,
@@ -159,7 +157,7 @@ mod tests {
         })
         .unwrap();
         assert_eq!(got.args, ["sh", "-c", "1"]);
-        assert_eq!((got.cwd.as_str(), got.attempt, got.tty), ("/w/1", 3, true));
+        assert_eq!((got.cwd.as_str(), got.attempt, got.tty), ("/w/$(X)", 3, true));
         assert_eq!(got.log_path.unwrap(), Path::new("/l/n_p_u/c/3.log"));
         assert_eq!(got.annotations[labels::IMAGE], "busybox");
         assert_eq!(got.annotations[labels::GRACE], "5");

@@ -229,6 +229,8 @@ pub fn arguments(
     };
     let command = expanded(&container.command);
     let args = expanded(&container.args);
+    // Docker writes an entrypoint that was cleared as one empty string.
+    let entrypoint = if entrypoint == [""] { &[] } else { entrypoint };
     match (command.is_empty(), args.is_empty()) {
         (false, _) => command.into_iter().chain(args).collect(),
         (true, false) => entrypoint.iter().cloned().chain(args).collect(),

@@ -23,6 +23,8 @@ pub mod labels {
     pub const IMAGE: &str = "rk.io/image";
     /// The container's grace period in seconds, for when its Pod object no longer exists.
     pub const GRACE: &str = "rk.io/grace-seconds";
+    /// The number of times that a `RestartAllContainers` rule had restarted the pod when the container was planned.
+    pub(crate) const RUN: &str = "rk.io/run";
     pub const TERMINATION_LOG: &str = "rk.io/termination-log";
     pub const TERMINATION_POLICY: &str = "rk.io/termination-message-policy";
 }
@@ -57,7 +59,7 @@ pub fn runtime_spec(pod: &Pod, hostname: &Hostname, node_name: &str, cgroup_pare
         host_ipc: spec.host_ipc == Some(true),
         share_process_namespace: spec.share_process_namespace == Some(true),
         own_users: has_user_namespace(pod),
-        sysctls: sysctls.into_iter().flatten().map(|s| (s.name.replace('/', "."), s.value.clone())).collect(),
+        sysctls: sysctls.into_iter().flatten().map(|s| (sysctl_name(&s.name), s.value.clone())).collect(),
         cgroup_path: cgroup_path(pod, cgroup_parent),
         labels: [
             (labels::POD_NAME.to_owned(), name.clone()),
@@ -68,6 +70,17 @@ pub fn runtime_spec(pod: &Pod, hostname: &Hostname, node_name: &str, cgroup_pare
         name,
         namespace,
         ..PodSpec::default()
+    }
+}
+
+/// If the first separator is a dot, a slash stands for a dot in a name, as in `net.ipv4.conf.eth0/1.forwarding`. The
+/// runtime expects such a name as a path.
+fn sysctl_name(name: &str) -> String {
+    let is_dotted = name.split('/').next().is_some_and(|first| first.contains('.'));
+    match (is_dotted, name.contains('/')) {
+        (true, true) => name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/"),
+        (false, true) if !name.contains('.') => name.replace('/', "."),
+        _ => name.to_owned(),
     }
 }
 
@@ -172,6 +185,12 @@ mod tests {
         assert_eq!((limits, told.len()), (Bandwidth::default(), 1));
         assert!(told[0].starts_with("kubernetes.io/egress-bandwidth: "), "{told:?}");
         assert_eq!(bandwidth(&pod(json!({}))), (Bandwidth::default(), Vec::new()));
+    }
+
+    #[test]
+    fn a_sysctl_can_name_an_interface_with_a_dot() {
+        let names = ["net/ipv4/tcp_rmem", "net.ipv4.conf.eth0/1.forwarding", "net/ipv4/conf/eth0.1/forwarding"];
+        assert_eq!(names.map(sysctl_name), ["net.ipv4.tcp_rmem", names[2], names[2]]);
     }
 
     #[test]

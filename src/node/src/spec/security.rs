@@ -71,7 +71,8 @@ pub fn privileges(
         user: UserSpec {
             uid: uid.map(id).transpose()?,
             gid: gid.map(id).transpose()?,
-            username: None,
+            // The kubelet passes only the user of the image's `USER`, so a group there has no effect.
+            username: image_user.split_once(':').filter(|_| uid.is_none()).map(|(user, _)| user.to_owned()),
             supplementary: supplementary.into_iter().map(id).collect::<Result<_, _>>()?,
             strict_supplementary: of_pod.supplemental_groups_policy.as_deref() == Some("Strict"),
         },

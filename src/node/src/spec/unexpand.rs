@@ -1,6 +1,6 @@
 //! Removes expanded variables from the runtime's errors. Pure.
 //!
-//! An error can quote a container's program or working directory, whose variables may come from Secrets. Errors become
+//! An error can quote a container's program, whose variables may come from Secrets. Errors become
 //! events and statuses, which users without access to Secrets can read. So they quote the text of the pod spec instead.
 
 use k8s_openapi::api::core::v1::Container;
@@ -15,13 +15,12 @@ pub(crate) fn unexpand(message: &str, container: &Container, spec: &ContainerSpe
     let args = container.args.as_deref().unwrap_or_default();
     // The first argument is the program if the image has no entrypoint.
     let program = command.first().or(args.first().filter(|_| args.len() == spec.args.len()));
-    let fields = [(program, spec.args.first()), (container.working_dir.as_ref(), Some(&spec.cwd))];
-    fields.into_iter().fold(message.to_owned(), |message, field| match field {
+    match (program, spec.args.first()) {
         (Some(written), Some(expanded)) if written != expanded && expanded.len() > 1 => {
-            replace_quotations(&message, expanded, written)
+            replace_quotations(message, expanded, written)
         }
-        _ => message,
-    })
+        _ => message.to_owned(),
+    }
 }
 
 fn replace_quotations(mut message: &str, expanded: &str, written: &str) -> String {
@@ -52,16 +51,15 @@ mod tests {
     #[test]
     fn errors_quote_the_pod_spec() {
         let secret = "a long \"pass\"\nwörd";
-        let spec = ContainerSpec { args: vec![format!("/db {secret}")], cwd: "pin".into(), ..ContainerSpec::default() };
+        let spec = ContainerSpec { args: vec![format!("/db {secret}")], ..ContainerSpec::default() };
         let clean =
             |container: Value, message: &str| unexpand(message, &serde_json::from_value(container).unwrap(), &spec);
         for field in ["command", "args"] {
-            let container = || json!({"name": "c", field: ["/db $(A)"], "workingDir": "$(B)"});
+            let container = || json!({"name": "c", field: ["/db $(A)"]});
             for (message, expected) in [
                 (format!("exec: \"/db {secret}\": stat /db {secret}: no"), "exec: \"/db $(A)\": stat /db $(A): no"),
                 (format!("{:?} failed", spec.args[0]), "\"/db $(A)\" failed"),
                 ("cut off: /db a long \"pass\"".to_owned(), "cut off: /db $(A)"),
-                ("working directory \"pin\"".to_owned(), "working directory \"$(B)\""),
             ] {
                 assert_eq!(clean(container(), &message), expected);
             }

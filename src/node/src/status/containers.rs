@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::plan::actions::{is_started, old_status};
-use crate::plan::restart::should_restart;
+use crate::plan::restart::{has_succeeded, should_restart_after};
 use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
 use crate::plan::{PodSyncState, WaitingState};
 use crate::spec::ContainerRole;
@@ -63,7 +63,7 @@ pub fn status(
     if let Some(ended) = &state.terminated
         && !finished
         && sync_state.waiting.contains_key(&container.name)
-        && should_restart(pod, role, container, ended.exit_code)
+        && should_restart_after(pod, role, container, ended.exit_code, ended.reason.as_deref())
     {
         let waiting = waiting();
         status.last_state = Some(std::mem::replace(&mut state, waiting));
@@ -159,7 +159,7 @@ fn readiness(
     state: &ContainerState,
 ) {
     if role == ContainerRole::Init {
-        status.ready = state.terminated.as_ref().is_some_and(|t| t.exit_code == 0);
+        status.ready = state.terminated.as_ref().is_some_and(|t| has_succeeded(t.exit_code, t.reason.as_deref()));
         status.started = Some(state.running.is_some());
         return;
     }

@@ -4,7 +4,7 @@ pub use crate::compat::in_status_phase::*;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
 use crate::plan::PodSyncState;
-use crate::plan::restart::should_restart;
+use crate::plan::restart::{has_succeeded, should_restart, should_restart_after};
 use crate::spec::ContainerRole;
 use crate::status::conditions::PREEMPTING;
 
@@ -101,9 +101,11 @@ impl ContainerCounts {
             return;
         }
         if role == ContainerRole::Init {
-            match terminated.map(|t| t.exit_code) {
-                Some(0) => {}
-                Some(code) if !should_restart(pod, role, container, code) => self.failed_permanently += 1,
+            match terminated.map(|t| (t.exit_code, t.reason.as_deref())) {
+                Some((code, reason)) if has_succeeded(code, reason) => {}
+                Some((code, reason)) if !should_restart_after(pod, role, container, code, reason) => {
+                    self.failed_permanently += 1;
+                }
                 _ => self.waiting += 1,
             }
             return;

@@ -47,9 +47,9 @@ use self::mount::CsiMount;
 use self::not_found::NotFoundRetries;
 use self::paths::CsiPaths;
 pub(crate) use self::volume_spec::CsiVolumeSpec;
+use crate::grpc::client::CallError;
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::PodFailure;
-use crate::plugin_watcher::grpc::client::CallError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CsiError {
@@ -313,7 +313,7 @@ mod tests {
     use crate::config::NodeConfig;
     use crate::devices::DeviceManager;
     use crate::devices::dra::DraManager;
-    use crate::plugin_watcher::grpc::Code;
+    use crate::grpc::Code;
     use crate::plugin_watcher::{self, PluginHandlers};
     use crate::volumes::VolumeError;
     use crate::volumes::referenced_objects::ReferenceCache;
@@ -711,8 +711,8 @@ mod tests {
         use tokio::sync::watch;
         use tokio_util::task::AbortOnDropHandle;
 
-        use crate::plugin_watcher::grpc::server::{self, Methods};
-        use crate::plugin_watcher::grpc::{Code, Status};
+        use crate::grpc::server::{self, Methods};
+        use crate::grpc::{Code, Status};
 
         pub(super) const NAME: &str = "d.example";
 

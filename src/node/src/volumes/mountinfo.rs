@@ -9,6 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
@@ -79,7 +80,17 @@ pub(crate) fn mount_tmpfs(path: &Path, size: Option<u64>) -> io::Result<()> {
         Some(size) => format!("mode=1777,size={size}"),
         None => "mode=1777".to_owned(),
     };
-    mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
+    let attempt = |options: &str| mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options));
+    // Secrets must not reach the disk through swap. Kernels before 6.4 reject the option, and log that each time.
+    static LACKS_NOSWAP: AtomicBool = AtomicBool::new(false);
+    if !LACKS_NOSWAP.load(Ordering::Relaxed) {
+        match attempt(&format!("{options},noswap")) {
+            Err(nix::errno::Errno::EINVAL) => {}
+            mounted => return Ok(mounted?),
+        }
+    }
+    attempt(&options)?;
+    LACKS_NOSWAP.store(true, Ordering::Relaxed);
     Ok(())
 }
 

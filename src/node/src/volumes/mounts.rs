@@ -68,7 +68,7 @@ pub(crate) async fn container_mounts(
     }
     let is_root_read_only = container.security_context.as_ref().and_then(|own| own.read_only_root_filesystem);
     for (path, file) in bound_files::SHARED_FILES {
-        let taken = mounts.iter().any(|m| m.destination.as_os_str() == path);
+        let taken = mounts.iter().any(|m| m.destination == Path::new(path));
         let source = root.join(file);
         if !taken && source.exists() {
             // As with the kubelet and containerd, only `/etc/hosts` stays writable.
@@ -157,7 +157,7 @@ fn sub_path(mount: &VolumeMount, env: &BTreeMap<String, String>) -> Result<Optio
 fn mount(wanted: &VolumeMount, volume: &MountedVolume, source: PathBuf) -> Mount {
     let recursive = matches!(wanted.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
     Mount {
-        destination: PathBuf::from(&wanted.mount_path),
+        destination: Path::new("/").join(&wanted.mount_path),
         kind: MountKind::Bind { source, recursive_readonly: recursive && wanted.read_only == Some(true) },
         readonly: wanted.read_only == Some(true) || volume.read_only,
         propagation: match wanted.mount_propagation.as_deref() {

@@ -4,6 +4,7 @@
 //! busy volume is retried until it is unmounted, and blocks only its own pod. Nothing is deleted while anything is
 //! still mounted, and the contents of mount point directories are never deleted.
 
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 use runtime::{block_in_place, dir_tree};
 
-use super::{PV_LINK_KIND, hung_io, iscsi, mountinfo, volume_plugins};
+use super::{CSI_KIND_DIR, PV_LINK_KIND, hung_io, iscsi, mountinfo, volume_plugins};
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::volumes::VolumeContext;
 
@@ -52,14 +53,14 @@ async fn retry_until_done(context: &VolumeContext, uid: &str, whole: bool) {
 
 async fn attempt(metrics: &KubeletMetrics, pod: &Path, whole: bool) -> io::Result<()> {
     let stuck = is_stuck(pod);
-    unmount_below(metrics, &pod.join(SUBPATHS_DIR), stuck).await?;
+    unmount_below(metrics, pod, SUBPATHS_DIR, stuck).await?;
     // CSI drivers unmount their own volumes after this step, when nothing is mounted on top of them.
-    unmount_below(metrics, &pod.join(VOLUMES_DIR), stuck).await?;
+    unmount_below(metrics, pod, VOLUMES_DIR, stuck).await?;
     // A hung mount call may still succeed.
     if hung_io::is_busy(pod) {
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a volume is still being set up"));
     }
-    if let Some(left) = mounts_below(pod)?.first() {
+    if let Some(left) = mounts_below(pod, pod)?.first() {
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is still mounted", left.display())));
     }
     iscsi::log_out_pod(pod).await?;
@@ -74,8 +75,8 @@ fn is_stuck(pod: &Path) -> bool {
     hung_io::is_busy(pod) || ["look", "group", "stats"].iter().any(|work| hung_io::is_busy(&Path::new(work).join(uid)))
 }
 
-async fn unmount_below(metrics: &KubeletMetrics, dir: &Path, stuck: bool) -> io::Result<()> {
-    for point in mounts_below(dir)? {
+async fn unmount_below(metrics: &KubeletMetrics, pod: &Path, dir: &str, stuck: bool) -> io::Result<()> {
+    for point in mounts_below(pod, &pod.join(dir))? {
         let work = unmount(&point, stuck);
         match volume_plugins::plugin_of_mount(&point) {
             Some(kind) => metrics.volume_unmount(kind, work).await?,
@@ -85,9 +86,12 @@ async fn unmount_below(metrics: &KubeletMetrics, dir: &Path, stuck: bool) -> io:
     Ok(())
 }
 
-/// Reading the mount table blocks while mounts are being changed.
-fn mounts_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    block_in_place::run(|| mountinfo::mounts_below(dir))
+/// The mounts at or below `dir`, except CSI volumes. Reading the mount table blocks while mounts are being changed.
+fn mounts_below(pod: &Path, dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut mounts = block_in_place::run(|| mountinfo::mounts_below(dir))?;
+    let csi = pod.join(VOLUMES_DIR).join(CSI_KIND_DIR);
+    mounts.retain(|point| !point.starts_with(&csi));
+    Ok(mounts)
 }
 
 /// Forces the unmount of an unresponsive file server, which fails the calls that are waiting for it.
@@ -117,15 +121,49 @@ fn delete(pod: &Path, whole: bool) -> io::Result<()> {
         // Remove only empty directories, so that no data is lost if something is still mounted.
         dir_tree::remove_empty_dirs(&pod.join(format!("volumes/kubernetes.io~{kind}")))?;
     }
-    let to_remove: Vec<PathBuf> =
-        if whole { vec![pod.to_owned()] } else { vec![pod.join(SUBPATHS_DIR), pod.join(VOLUMES_DIR)] };
-    to_remove.iter().try_for_each(|dir| dir_tree::remove(dir))
+    delete_except(&pod.join(VOLUMES_DIR), &[CSI_KIND_DIR])?;
+    if !whole {
+        return dir_tree::remove(&pod.join(SUBPATHS_DIR));
+    }
+    // The marker is deleted last, so that the next start finds an interrupted deletion.
+    delete_except(pod, &[VOLUMES_DIR, "volumeDevices", crate::pods::directory::MARKER])?;
+    delete_except(pod, &[VOLUMES_DIR, "volumeDevices"])
+}
+
+/// Deletes the other entries of `dir`, and then `dir` if it is empty.
+fn delete_except(dir: &Path, kept: &[&str]) -> io::Result<()> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let path = entry?.path();
+        if !kept.iter().any(|name| path.ends_with(name)) {
+            dir_tree::remove(&path)?;
+        }
+    }
+    match fs::remove_dir(dir) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound) => Ok(()),
+        result => result,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs;
+
+    #[tokio::test]
+    async fn csi_volumes_are_left_to_their_drivers() {
+        let root = tempfile::tempdir().unwrap();
+        let kept = ["volumes/kubernetes.io~csi/pv/mount/data", "volumeDevices/kubernetes.io~csi/pv/vol_data.json"];
+        for file in kept.iter().chain(&["volumes/kubernetes.io~empty-dir/cache/file", "etc-hosts"]) {
+            fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
+            fs::write(root.path().join(file), "").unwrap();
+        }
+        attempt(&KubeletMetrics::default(), root.path(), true).await.unwrap();
+        assert!(kept.iter().all(|file| root.path().join(file).exists()));
+        assert_eq!(["", "volumes"].map(|dir| fs::read_dir(root.path().join(dir)).unwrap().count()), [2, 1]);
+    }
 
     #[tokio::test]
     async fn volumes_are_removed_and_other_pod_files_stay() {

@@ -173,7 +173,8 @@ pub(super) async fn set_up_persistent(
 /// failure does not affect the pod.
 pub(super) async fn expose_for_backup(volume: &PersistentVolume, mounted: &MountedVolume, target: &VolumeTarget) {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    let is_there = mounted.path.starts_with(&target.pod) && mounted.path.ends_with(name);
+    let is_named = mounted.path.ends_with(name) || mounted.path.ends_with(Path::new(name).join("mount"));
+    let is_there = mounted.path.starts_with(&target.pod) && is_named;
     if mounted.block || is_there {
         return;
     }

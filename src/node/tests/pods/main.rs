@@ -16,6 +16,7 @@ mod nvidia;
 mod offline;
 mod plugin;
 mod probes;
+mod restarts;
 mod static_pods;
 mod termination;
 mod test_host;

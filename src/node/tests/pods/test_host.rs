@@ -187,6 +187,7 @@ impl TestHost {
         let own_pods = informers.scoped::<Pod>(Scope::fields(format!("spec.nodeName={NODE}")));
         let launcher = Launcher::sandboxed(self.sandboxes()).unwrap();
         let options = LaunchOptions {
+            is_upgrade_trial: false,
             launcher,
             runtime_handler_aliases: Vec::new(),
             usage_sample_interval: USAGE_SAMPLE_INTERVAL,

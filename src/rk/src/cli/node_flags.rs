@@ -95,13 +95,13 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "RK_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_gc_low_threshold: u8,
-    /// Parent cgroup of all pods
-    #[arg(long, env = "RK_CGROUP_ROOT", default_value = "/rk", help_heading = heading::NODE)]
-    pub(crate) cgroup_root: String,
+    /// Parent cgroup of all pods and of rk's own processes [default: /kubepods for pods, and /rk]
+    #[arg(long, env = "RK_CGROUP_ROOT", help_heading = heading::NODE)]
+    pub(crate) cgroup_root: Option<String>,
     /// Directory for container logs, which go into its subdirectories `pods` and `containers`
     #[arg(long, env = "RK_LOG_DIR", default_value = "/var/log", help_heading = heading::DATA)]
     pub(crate) log_dir: PathBuf,
-    /// Kubelet directory, where device plugins, CSI drivers and monitoring agents expect it
+    /// Directory of pod volumes and plugin sockets, where add-ons expect it
     #[arg(long, env = "RK_KUBELET_DIR", default_value = "/var/lib/kubelet", help_heading = heading::DATA)]
     pub(crate) kubelet_dir: PathBuf,
     /// Path to the GPU sharing and MIG configuration, in the format of NVIDIA's device plugin; the file is optional

@@ -6,6 +6,7 @@ use super::{kubelet, tls};
 use crate::address::{self, AddressSource};
 use crate::cli::node_flags::{NodeArgs, VerificationPolicy};
 use admin::check::NodeOptions;
+use admin::kill_all::DEFAULT_CGROUP_ROOT;
 use anyhow::{Context, ensure};
 use host::machine_name;
 use host::paths::real_path;
@@ -46,6 +47,8 @@ pub(crate) struct NodeConfig {
     pub(crate) image_verification: ImageVerification,
     pub(crate) image_gc: ImageGc,
     pub(crate) cgroup_root: String,
+    /// Whether `--cgroup-root` was given.
+    pub(crate) has_cgroup_root: bool,
     pub(crate) log_dir: PathBuf,
     pub(crate) kubelet_dir: PathBuf,
     pub(crate) gpu_config: PathBuf,
@@ -152,6 +155,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     kubelet::apply(&kubelet_arg, &mut node::NodeConfig { image_gc: image_gc.clone(), ..node::NodeConfig::default() })?;
     let suites = kubelet_arg.iter().filter_map(|one| one.trim_start_matches('-').strip_prefix("tls-cipher-suites="));
     suites.for_each(tls::warn_of_weak);
+    let (has_cgroup_root, cgroup_root) = (cgroup_root.is_some(), cgroup_root.unwrap_or(DEFAULT_CGROUP_ROOT.into()));
     ensure!(cgroup_root.starts_with('/'), "--cgroup-root {cgroup_root:?} must be an absolute cgroup path");
     let node = NodeConfig {
         name,
@@ -177,6 +181,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         )?,
         image_gc,
         cgroup_root,
+        has_cgroup_root,
         log_dir: real_path(&log_dir)?,
         kubelet_dir: real_path(&kubelet_dir)?,
         gpu_config,

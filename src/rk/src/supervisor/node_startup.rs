@@ -14,7 +14,7 @@ use net::cni::Cni;
 use net::{Backend, Net, NetConfig};
 use node::Node;
 use runtime::sandbox::Sandboxes;
-use runtime::{Runtime, RuntimeConfig};
+use runtime::{PodPhase, Runtime, RuntimeConfig};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -79,6 +79,31 @@ fn addresses(config: &NodeConfig, network: &ClusterNetwork) -> anyhow::Result<(I
              addresses, as in --node-ip 192.0.2.1,{ip}"
         ),
     }
+}
+
+/// By default, `kubepods` is a top-level cgroup, where Cilium and cAdvisor look for it. It holds the limits of all pods
+/// together, so it stays below rk's cgroup while pods of an earlier release run there, or another kubelet uses it.
+fn pods_cgroup_parent(config: &NodeConfig, runtime: &Runtime) -> String {
+    let pods = runtime.list_pods();
+    let has_pods_in = |cgroup: &str| {
+        pods.iter().any(|pod| pod.phase == PodPhase::Ready && Path::new(&pod.cgroup_path).starts_with(cgroup))
+    };
+    let is_taken = || !has_pods_in("/kubepods") && runtime.is_cgroup_in_use("/kubepods");
+    if config.has_cgroup_root || has_pods_in(&config.cgroup_root) || is_taken() {
+        config.cgroup_root.clone()
+    } else {
+        String::new()
+    }
+}
+
+fn launch_options(config: &NodeConfig) -> anyhow::Result<node::LaunchOptions> {
+    let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
+    Ok(node::LaunchOptions {
+        launcher: launcher.context("prepare the data plane processes")?,
+        runtime_handler_aliases: config.runtime_handler_aliases.clone(),
+        usage_sample_interval: config.timings.usage_sample,
+        is_upgrade_trial: membership::members::data_formats::is_trial(),
+    })
 }
 
 /// Starts the node and adopts its existing pods. `pods_scope` is the scope of a pod informer that this process already
@@ -163,7 +188,7 @@ pub(crate) async fn start(
         root: config.data_dir.join("agent"),
         pod_logs: config.log_dir.join("pods"),
         container_logs: config.log_dir.join("containers"),
-        cgroup_parent: config.cgroup_root.clone(),
+        cgroup_parent: pods_cgroup_parent(config, &runtime),
         kubelet_root: config.kubelet_dir.clone(),
         gpus: gpu::Settings { config: Some(config.gpu_config.clone()), ..gpu::Settings::default() },
         seccomp_root: config.data_dir.join("agent/seccomp"),
@@ -182,15 +207,9 @@ pub(crate) async fn start(
     };
     kubelet::apply(&config.kubelet_args, &mut settings)?;
     record_data_plane_owner(&config.data_dir, &config.state_dir)?;
-    let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
-    let launcher = launcher.context("prepare the data plane processes")?;
-    let options = node::LaunchOptions {
-        launcher,
-        runtime_handler_aliases: config.runtime_handler_aliases.clone(),
-        usage_sample_interval: config.timings.usage_sample,
-    };
-    let node = Node::launch(settings, client, informers, runtime.clone(), net, options, stop);
+    let node = Node::launch(settings, client, informers, runtime.clone(), net, launch_options(config)?, stop);
     let node = node.await.context("start the node")?;
+    node.serve_cri(config.state_dir.join("cri.sock"));
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })
 }

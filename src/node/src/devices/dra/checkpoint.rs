@@ -97,6 +97,15 @@ impl DraCheckpoint {
         self.all().any(|(_, claim)| claim.uid == uid)
     }
 
+    pub(super) fn uid(&self, key: &ClaimKey) -> Option<&str> {
+        self.get(key).map(|claim| claim.uid.as_str())
+    }
+
+    /// The UIDs of the pods that use a claim.
+    pub(super) fn pods(&self) -> Vec<String> {
+        self.all().flat_map(|(_, claim)| claim.pods.iter().cloned()).collect()
+    }
+
     pub(super) fn uses(&self, pod: &str) -> bool {
         self.all().any(|(_, claim)| claim.pods.contains(pod))
     }

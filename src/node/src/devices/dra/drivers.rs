@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use client::format_error;
 use prost::Message;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::ClaimKey;
 use super::checkpoint::ClaimDevice;
+use super::health::HealthWatch;
 use super::proto::{Claim, NodePrepareResourcesResponse, NodeResourcesRequest, NodeUnprepareResourcesResponse};
-use crate::plugin_watcher::grpc::client::Connection;
+use crate::grpc::client::Connection;
 use crate::plugin_watcher::proto::PluginInfo;
 
 /// Upstream's timeout.
@@ -31,6 +33,7 @@ struct RegisteredDriver {
     name: String,
     socket: PathBuf,
     remote: DriverClient,
+    health: HealthWatch,
 }
 
 pub(super) enum Driver {
@@ -50,7 +53,13 @@ impl Drivers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, info: &PluginInfo, endpoint: PathBuf, socket: &Path) -> Result<(), String> {
+    pub(super) fn add(
+        &self,
+        info: &PluginInfo,
+        endpoint: PathBuf,
+        socket: &Path,
+        health_changes: watch::Sender<()>,
+    ) -> Result<(), String> {
         if info.name.is_empty() {
             return Err("DRA driver name is empty".to_owned());
         }
@@ -64,6 +73,7 @@ impl Drivers {
         all.push(RegisteredDriver {
             name: info.name.clone(),
             socket: socket.to_owned(),
+            health: HealthWatch::start(endpoint.clone(), &info.supported_versions, health_changes),
             remote: DriverClient { endpoint, service },
         });
         Ok(())
@@ -80,6 +90,14 @@ impl Drivers {
     pub(super) fn get(&self, name: &str) -> Option<Driver> {
         let all = self.lock();
         all.iter().rev().find(|known| known.name == name).map(|known| Driver::Remote(known.remote.clone()))
+    }
+
+    pub(super) fn health(&self, device: &ClaimDevice) -> Option<(&'static str, Option<String>)> {
+        self.lock()
+            .iter()
+            .rev()
+            .filter(|known| known.name == device.driver)
+            .find_map(|known| known.health.health(device))
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Finds the ResourceClaims that a pod uses and the requests that a container uses, through `resources.claims` or
 //! through an extended resource that the scheduler has converted to a claim. Pure.
 
-use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
+use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, ResourceClaim};
 use objects::devices::{ClaimError, Reference, reference};
 
 fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
@@ -19,16 +19,21 @@ pub(super) fn claims(pod: &Pod) -> Result<Vec<Reference>, ClaimError> {
     Ok(found)
 }
 
+/// The entries of the container's `resources.claims`: the name in the pod, the ResourceClaim and the request.
+pub(super) fn named_claims(pod: &Pod, container: &str) -> Vec<(String, String, Option<String>)> {
+    let requested = crate::spec::find(pod, container).and_then(|(_, container)| container.resources.clone()?.claims);
+    let resolve = |requested: ResourceClaim| {
+        let mut claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
+        let claim = reference(pod, claims.find(|claim| claim.name == requested.name)?).ok()??;
+        Some((requested.name, claim.name, requested.request.filter(|request| !request.is_empty())))
+    };
+    requested.into_iter().flatten().filter_map(resolve).collect()
+}
+
 /// The container's claims, each with the request that it uses. `None` means all requests.
 pub(super) fn container_claims(pod: &Pod, container: &str) -> Vec<(String, Option<String>)> {
-    let mut found = Vec::new();
-    let requested = crate::spec::find(pod, container).and_then(|(_, container)| container.resources.clone()?.claims);
-    for requested in requested.into_iter().flatten() {
-        let claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
-        let named = claims.filter(|claim| claim.name == requested.name);
-        let request = requested.request.filter(|request| !request.is_empty());
-        found.extend(named.filter_map(|claim| Some((reference(pod, claim).ok()??.name, request.clone()))));
-    }
+    let mut found: Vec<_> =
+        named_claims(pod, container).into_iter().map(|(_, claim, request)| (claim, request)).collect();
     if let Some(status) = extended(pod) {
         let own = status.request_mappings.iter().filter(|mapping| mapping.container_name == container);
         found.extend(own.map(|one| (status.resource_claim_name.clone(), Some(one.request_name.clone()))));

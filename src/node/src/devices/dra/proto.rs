@@ -59,3 +59,34 @@ pub(super) struct NodeUnprepareResourceResponse {
     #[prost(string, tag = "1")]
     pub(super) error: String,
 }
+
+/// The values of [`DeviceHealth::health`].
+pub(super) const HEALTHY: i32 = 1;
+pub(super) const UNHEALTHY: i32 = 2;
+
+/// A message of the `DRAResourceHealth` service.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct NodeWatchResourcesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) devices: Vec<DeviceHealth>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DeviceHealth {
+    #[prost(message, optional, tag = "1")]
+    pub(super) device: Option<DeviceIdentifier>,
+    #[prost(int32, tag = "2")]
+    pub(super) health: i32,
+    #[prost(int64, tag = "4")]
+    pub(super) health_check_timeout_seconds: i64,
+    #[prost(string, tag = "5")]
+    pub(super) message: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DeviceIdentifier {
+    #[prost(string, tag = "1")]
+    pub(super) pool_name: String,
+    #[prost(string, tag = "2")]
+    pub(super) device_name: String,
+}

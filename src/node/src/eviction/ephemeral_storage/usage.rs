@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::eviction::node_pressure::EvictionContext;
 use crate::spec::container::log_directory;
-use crate::volumes::{PV_LINK_KIND, bound_files, mountinfo};
+use crate::volumes::{CSI_KIND_DIR, PV_LINK_KIND, bound_files, mountinfo};
 
 /// Bytes by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,8 +38,8 @@ pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<D
     let mut containers = context.runtime.pod_status(&PodId::new(uid)).map(|s| s.containers).unwrap_or_default();
     // The newest instance of each container comes last and overwrites the others.
     containers.sort_by_key(|container| container.spec.attempt);
-    let layers: BTreeMap<String, Option<PathBuf>> =
-        containers.iter().map(|c| (c.spec.name.clone(), context.runtime.writable_layer(&c.id).ok())).collect();
+    let layers: BTreeMap<String, Vec<PathBuf>> =
+        containers.iter().map(|c| (c.spec.name.clone(), context.runtime.ephemeral_dirs(&c.id))).collect();
     let walk = move || {
         let end = time_limit.map(|time_limit| Instant::now() + time_limit);
         let disk = |path: &Path| match end {
@@ -49,7 +49,7 @@ pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<D
         let files = bound_files::measure(&root);
         let mut containers = files.termination_logs;
         for (name, layer) in layers {
-            let bytes = layer.map_or(0, |layer| disk(&layer)) + disk(&logs.join(&name));
+            let bytes = layer.iter().map(|dir| disk(dir)).sum::<u64>() + disk(&logs.join(&name));
             *containers.entry(name).or_default() += bytes;
         }
         let volumes = on_disk(&root.join("volumes")).into_iter().map(|(name, path)| (name, disk(&path))).collect();
@@ -65,7 +65,7 @@ fn on_disk(root: &Path) -> Vec<(String, PathBuf)> {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     // CSI volumes are mounted one directory deeper.
     let shown = format!("kubernetes.io~{PV_LINK_KIND}");
-    let kinds = entries(root).filter(|kind| !kind.ends_with(&shown));
+    let kinds = entries(root).filter(|kind| !kind.ends_with(&shown) && !kind.ends_with(CSI_KIND_DIR));
     let volumes = kinds.flat_map(|kind| entries(&kind).collect::<Vec<_>>()).filter(|path| !mounts.contains(path));
     volumes.filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path))).collect()
 }
@@ -77,7 +77,9 @@ mod tests {
     #[test]
     fn csi_volumes_do_not_count_as_ephemeral_storage() {
         let root = tempfile::tempdir().unwrap();
-        fs::create_dir_all(root.path().join("kubernetes.io~claim/pv/mount")).unwrap();
+        for kind in ["claim", "csi"] {
+            fs::create_dir_all(root.path().join(format!("kubernetes.io~{kind}/pv/mount"))).unwrap();
+        }
         let cache = root.path().join("kubernetes.io~empty-dir/cache");
         fs::create_dir_all(&cache).unwrap();
         assert_eq!(on_disk(root.path()), [("cache".to_owned(), cache)]);

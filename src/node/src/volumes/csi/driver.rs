@@ -8,8 +8,8 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::proto::{Capabilities, EmptyMessage, NodeInfo};
-use crate::plugin_watcher::grpc::client::{CallError, Connection};
-use crate::plugin_watcher::grpc::{Code, Status};
+use crate::grpc::client::{CallError, Connection};
+use crate::grpc::{Code, Status};
 
 /// For volume operations, which may include formatting.
 pub(super) const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);

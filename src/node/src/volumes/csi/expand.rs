@@ -23,8 +23,8 @@ use super::driver::{DriverClient, LONG_CALL_TIMEOUT};
 use super::mount::{CsiMount, path_string};
 use super::proto::{self, CapacityRange, ExpandRequest, ExpandResponse};
 use super::{CsiError, CsiManager};
-use crate::plugin_watcher::grpc::client::CallError;
-use crate::plugin_watcher::grpc::{Code, Status};
+use crate::grpc::client::CallError;
+use crate::grpc::{Code, Status};
 use crate::spec::quantities;
 
 const NODE_RESIZE_ERROR: &str = "NodeResizeError";

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::proto::EmptyMessage;
-use crate::plugin_watcher::grpc::Code;
-use crate::plugin_watcher::grpc::client::CallError;
+use crate::grpc::Code;
+use crate::grpc::client::CallError;
 
 /// After this time, a volume that its driver still does not find counts as deleted.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::plugin_watcher::grpc::Status;
+    use crate::grpc::Status;
 
     async fn is_done(retries: &NotFoundRetries, path: &str, code: Code, is_mounted: bool) -> bool {
         let call = ready(Err(Status::new(code, "no such volume").into()));

@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use super::driver::DriverClient;
 use super::proto::{self, AccessMode, EmptyMessage, MountVolume, VolumeCapability};
 use super::volume_spec::CsiVolumeSpec;
-use crate::plugin_watcher::grpc::Code;
+use crate::grpc::Code;
 
 /// The key under which the driver gets the ServiceAccount tokens.
 pub(super) const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";

@@ -49,7 +49,9 @@ impl StaticDir {
         if others.iter().any(|other| other.starts_with(&dir)) {
             return refuse(&dir, "also holds the data of another volume");
         }
-        let is_own = dir.starts_with(&agent_dir) || dir.starts_with(agent_dir.with_file_name("server"));
+        let holds_pods =
+            agent_dir.join("pods").canonicalize().is_ok_and(|pods| pods.starts_with(&dir) || dir.starts_with(pods));
+        let is_own = holds_pods || dir.starts_with(&agent_dir) || dir.starts_with(agent_dir.with_file_name("server"));
         // The directory itself stays, so it may be a mount point such as /data.
         if is_own || !may_remove(&dir.join("file")) {
             return refuse(&dir, "is a system directory, which rk does not replace: restore the volume with --into");

@@ -1,6 +1,6 @@
-//! gRPC over Unix sockets for the kubelet's plugin APIs, built on `prost` and hyper's HTTP/2.
+//! gRPC over Unix sockets for the kubelet's plugin APIs and CRI, built on `prost` and hyper's HTTP/2.
 //!
-//! [`client`] calls a plugin, and [`server`] serves unary calls. Messages are uncompressed and limited in size.
+//! [`client`] calls a plugin, and [`server`] serves calls. Messages are uncompressed and limited in size.
 
 mod authority;
 pub(crate) mod client;

@@ -1,4 +1,4 @@
-//! A gRPC server for unary methods on a Unix socket.
+//! A gRPC server for unary and server-streaming methods on a Unix socket.
 
 use std::convert::Infallible;
 use std::io;
@@ -7,10 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Empty, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Empty, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -33,6 +35,11 @@ type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>;
 
 /// The request handler: maps `package.Service/Method` and the request message to the response message.
 pub(crate) type Methods = Arc<dyn Fn(String, Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
+
+type Responses = BoxStream<'static, Result<Bytes, Status>>;
+
+/// Returns the responses of a server-streaming method, or `None` for any other method. An error ends the call.
+pub(crate) type Streams = Arc<dyn Fn(&str) -> Option<Responses> + Send + Sync>;
 
 /// Decodes a request.
 pub(crate) fn decode_request<Q: Message + Default>(message: Bytes) -> Result<Q, Status> {
@@ -70,6 +77,10 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
 
 /// Serves until accepting fails. Dropping the future closes all connections.
 pub(crate) async fn serve(listener: UnixListener, methods: Methods) -> io::Error {
+    serve_with_streams(listener, methods, Arc::new(|_| None)).await
+}
+
+pub(crate) async fn serve_with_streams(listener: UnixListener, methods: Methods, streams: Streams) -> io::Error {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
@@ -81,18 +92,18 @@ pub(crate) async fn serve(listener: UnixListener, methods: Methods) -> io::Error
             },
             Some(_) = connections.join_next() => continue,
         };
-        let methods = methods.clone();
+        let (methods, streams) = (methods.clone(), streams.clone());
         connections.spawn(async move {
-            connection(stream, methods).await;
+            connection(stream, methods, streams).await;
             drop(permit);
         });
     }
 }
 
-async fn connection(stream: UnixStream, methods: Methods) {
+async fn connection(stream: UnixStream, methods: Methods, streams: Streams) {
     let service = service_fn(move |request| {
-        let methods = methods.clone();
-        async move { Ok::<_, Infallible>(respond(request, &methods).await) }
+        let (methods, streams) = (methods.clone(), streams.clone());
+        async move { Ok::<_, Infallible>(respond(request, &methods, &streams).await) }
     });
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new()).max_concurrent_streams(MAX_CALLS);
@@ -101,28 +112,40 @@ async fn connection(stream: UnixStream, methods: Methods) {
     }
 }
 
-async fn respond(request: Request<Incoming>, methods: &Methods) -> Response<Body> {
+async fn respond(request: Request<Incoming>, methods: &Methods, streams: &Streams) -> Response<Body> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let result = match Limited::new(request.into_body(), MAX_MESSAGE_BYTES).collect().await {
         Ok(body) => match frames::take(&mut BytesMut::from(&*body.to_bytes())) {
-            Ok(Some(message)) => methods(method, message).await,
+            Ok(Some(message)) => match streams(&method) {
+                Some(responses) => Ok(responses),
+                None => methods(method, message).await.map(|response| futures::stream::iter([Ok(response)]).boxed()),
+            },
             Ok(None) => Err(Status::new(Code::INTERNAL, "truncated gRPC request")),
             Err(error) => Err(Status::new(Code::UNIMPLEMENTED, error.to_string())),
         },
         Err(error) => Err(Status::new(Code::INTERNAL, error.to_string())),
     };
     let (mut headers, body) = match result {
-        Ok(message) => {
-            let body =
-                Full::new(frames::frame(&message)).with_trailers(async { Some(Ok(status_trailers(&Code::OK, ""))) });
-            (HeaderMap::new(), body.boxed_unsync())
-        }
+        Ok(responses) => (HeaderMap::new(), response_body(responses)),
         Err(status) => (status_trailers(&status.code, &status.message), Empty::new().boxed_unsync()),
     };
     headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut response = Response::new(body);
     *response.headers_mut() = headers;
     response
+}
+
+fn response_body(responses: Responses) -> Body {
+    let frames = futures::stream::unfold(Some(responses), |responses| async move {
+        let mut responses = responses?;
+        let trailers = match responses.next().await {
+            Some(Ok(message)) => return Some((Ok(Frame::data(frames::frame(&message))), Some(responses))),
+            Some(Err(status)) => status_trailers(&status.code, &status.message),
+            None => status_trailers(&Code::OK, ""),
+        };
+        Some((Ok(Frame::trailers(trailers)), None))
+    });
+    StreamBody::new(frames).boxed_unsync()
 }
 
 fn status_trailers(code: &Code, message: &str) -> HeaderMap {

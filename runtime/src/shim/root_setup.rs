@@ -1,0 +1,111 @@
+//! Completes a container's file system after libcontainer has entered it. These steps run in the init process, which has
+//! the container's user and still has all capabilities.
+
+use super::staged_mounts::StagedMounts;
+use crate::bundle::{self, BundleInputs, CGROUP_DIR, CgroupView, ProcessPlan};
+use crate::spec::ContainerSpec;
+use crate::{container_path, generated_files, sys};
+use nix::unistd::{Gid, Uid, fchown, setfsgid, setfsuid};
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+#[derive(Debug)]
+pub(super) struct RootSetup {
+    volumes: StagedMounts,
+    /// The names of the cgroup v1 hierarchies, if they are mounted.
+    hierarchies: Option<Vec<String>>,
+    /// The generated files that cover files in `/proc`.
+    proc_files: Vec<PathBuf>,
+    /// The directories in `/dev` that libcontainer creates for devices. It makes them writable for all users.
+    device_dirs: BTreeSet<PathBuf>,
+    is_privileged: bool,
+    is_read_only: bool,
+    has_terminal: bool,
+}
+
+impl RootSetup {
+    pub(super) fn new(spec: &ContainerSpec, inputs: &BundleInputs, proc_files: Vec<PathBuf>) -> Self {
+        let is_created =
+            |dir: &&Path| dir.starts_with("/dev") && !["/dev", "/dev/shm", "/dev/mqueue"].map(Path::new).contains(dir);
+        let parents = inputs.devices.iter().flat_map(|device| device.path.ancestors().skip(1));
+        Self {
+            device_dirs: parents.filter(is_created).map(Path::to_owned).collect(),
+            volumes: StagedMounts::new(&spec.mounts),
+            hierarchies: match &inputs.cgroups {
+                CgroupView::V1(all) if bundle::has_cgroup_mount(spec) => {
+                    Some(all.iter().map(|(name, _)| name.clone()).collect())
+                }
+                _ => None,
+            },
+            proc_files,
+            is_privileged: spec.privileged,
+            is_read_only: spec.readonly_rootfs,
+            has_terminal: spec.tty,
+        }
+    }
+
+    /// Returns the message for the container's status.
+    pub(super) fn apply(&self, plan: &ProcessPlan) -> Result<(), String> {
+        let (uid, gid) = (Uid::from_raw(plan.user.uid), Gid::from_raw(plan.user.gid));
+        let cwd = Path::new(&plan.cwd);
+        // What is created here belongs to root, as with runc.
+        set_file_owner(Uid::from_raw(0), Gid::from_raw(0));
+        self.finish_mounts()?;
+        let entered = File::open("/").and_then(|root| container_path::create_dirs(&root, cwd));
+        let entered = entered.and_then(|_| container_path::enter(cwd));
+        if self.is_read_only {
+            set_read_only("/").map_err(|error| format!("cannot make the root file system read-only: {error}"))?;
+        }
+        if self.has_terminal {
+            // Programs open `/dev/stdout` by name.
+            fchown(0, Some(uid), None).map_err(|errno| format!("cannot change the terminal's owner: {errno}"))?;
+        }
+        set_file_owner(uid, gid);
+        // A file server may refuse root, but not the container's user.
+        let entered = entered.or_else(|error| container_path::enter(cwd).map_err(|_| error));
+        entered.map_err(|error| format!("cannot use {} as the working directory: {error}", plan.cwd))
+    }
+
+    fn finish_mounts(&self) -> Result<(), String> {
+        let failed = |path: &Path, error: io::Error| format!("cannot mount {}: {error}", path.display());
+        // runc's name for this link. It does not exist if the kernel has no `/proc/kcore`.
+        drop(fs::rename("/dev/kcore", "/dev/core"));
+        for dir in &self.device_dirs {
+            fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(|error| failed(dir, error))?;
+        }
+        self.volumes.apply().map_err(|(destination, error)| failed(destination, error))?;
+        self.finish_cgroup_v1().map_err(|error| failed(Path::new(CGROUP_DIR), error))?;
+        for path in &self.proc_files {
+            generated_files::cover_proc_file(path)
+                .map_err(|errno| failed(&Path::new("/proc").join(path), errno.into()))?;
+        }
+        Ok(())
+    }
+
+    /// Adds links such as `cpu` for a hierarchy `cpu,cpuacct`.
+    fn finish_cgroup_v1(&self) -> io::Result<()> {
+        let Some(hierarchies) = &self.hierarchies else { return Ok(()) };
+        for name in hierarchies.iter().filter(|name| name.contains(',')) {
+            for controller in name.split(',') {
+                match symlink(name, Path::new(CGROUP_DIR).join(controller)) {
+                    // A volume is mounted there.
+                    Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                    result => result?,
+                }
+            }
+        }
+        if self.is_privileged { Ok(()) } else { set_read_only(CGROUP_DIR) }
+    }
+}
+
+fn set_file_owner(uid: Uid, gid: Gid) {
+    // Both return the previous ID.
+    let _ = (setfsuid(uid), setfsgid(gid));
+}
+
+fn set_read_only(path: &str) -> io::Result<()> {
+    sys::mount::set_read_only(File::open(path)?)
+}
