@@ -18,9 +18,9 @@ use crate::dist::Commit;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The checks to run: names from the table, or groups such as `vm`, `chaos` and `fuzz` [default: all]
+    /// The checks to run: names that `--report` prints, or groups such as `vm`, `chaos` and `fuzz` [default: all]
     checks: Vec<String>,
-    /// Run nothing, and print the table
+    /// Run nothing, and print the table of all checks
     #[arg(long, conflicts_with_all = ["checks", "again", "upgrade_from"])]
     report: bool,
     /// Also run the checks that have already passed on this commit
