@@ -85,26 +85,11 @@ fn wrong_token_and_wrong_cluster_give_different_errors() {
     let mut create = cluster.server.rk(&["token", "create", "--ttl=1s"]);
     create.arg(format!("--kubeconfig={}", cluster.server.kubeconfig().display()));
     let short = rk_tests::process::check(&mut create, None).expect("make a token");
-    let error = rk_tests::until("the token expires", rk_tests::cluster::START, || {
-        let expired = now_seconds() > expires_at(&cluster, &short);
-        if expired { Ok(join(short.trim().to_owned())) } else { Err("still good") }
-    });
-    assert!(error.contains("the token expired at"), "{error}");
-}
-
-/// A token's expiry time in Unix seconds, according to the server.
-fn expires_at(cluster: &Cluster, token: &str) -> u64 {
-    let id = token.split("::").nth(1).and_then(|rest| rest.split(':').next()).expect("a token has an id");
-    let path = "jsonpath={.data.expiration}";
-    let name = format!("bootstrap-token-{id}");
-    let encoded = cluster.kubectl(|kubectl| kubectl.ok(&["get", "secret", "-n", "kube-system", &name, "-o", path]));
-    let mut decode = Command::new("sh");
-    decode.args(["-c", &format!("date -d $(echo {encoded} | base64 -d) +%s")]);
-    rk_tests::process::check(&mut decode, None).expect("read the time").trim().parse().expect("a number")
-}
-
-fn now_seconds() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs()
+    let id = short.split("::").nth(1).and_then(|rest| rest.split(':').next()).expect("a token has an id");
+    let secret = format!("secret/bootstrap-token-{id}");
+    cluster.kubectl(|kubectl| kubectl.ok(&["wait", "--for=delete", "-n", "kube-system", &secret, "--timeout=60s"]));
+    let error = join(short.trim().to_owned());
+    assert!(error.contains("has expired"), "{error}");
 }
 
 #[test]

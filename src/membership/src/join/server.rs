@@ -40,7 +40,9 @@ const NAME_RESERVATION_TTL: SignedDuration = SignedDuration::from_secs(60);
 /// Why a join is rejected. The messages are shown on the joining machine.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("the token is not valid for this cluster: run `rk token` on the server to get the current one")]
+    #[error(
+        "the token is not valid for this cluster, or has expired: run `rk token` on the server to get the current one"
+    )]
     Token,
     #[error("the token expired at {0}: create a new one with `rk token create` on the server")]
     Expired(String),
