@@ -27,6 +27,9 @@ fn is_known(key: &str, rk: Option<&str>, upstream: Option<&str>, case: &Case) ->
     match key {
         "mount /dev/shm" | "mount /dev/mqueue" if has("volumes=host-dev") => true,
         _ if key.starts_with("mount /proc/") && has("volumes=host-dev") => rk.is_some() == upstream.is_some(),
+        "mount /dev/shm" if has("namespaces=user-namespace") => {
+            rk == upstream.map(|text| text.replacen("noexec,", "", 1)).as_deref()
+        }
         "mount /dev/shm" => equal_without("nosuid,nodev,"),
         "mount /sys/fs/cgroup" => rk.zip(upstream).is_some_and(|(rk, upstream)| rk == upstream.replacen("rw", "ro", 1)),
         "file /dev/shm" | "file /dev/mqueue" => has("namespaces=user-namespace"),
