@@ -185,6 +185,11 @@ impl Controller {
     }
 }
 
+/// The kinds of objects that the quota resource `name` counts.
+fn sources(name: &str) -> impl Iterator<Item = Source> + use<> {
+    Source::of(name).into_iter().chain(quota::extended::counts_claims(name).then_some(Source::DeviceClaims))
+}
+
 /// The quota's desired status. It lists every supported resource, even if unused. A resource that cannot be counted now
 /// keeps its value from `before`.
 fn status(
@@ -194,7 +199,8 @@ fn status(
 ) -> ResourceQuotaStatus {
     let previous = |name: &str| before?.used.as_ref()?.get(name).cloned();
     let used = hard.keys().filter_map(|name| {
-        let amount = if count.unknown.contains(&Source::of(name)?) {
+        Source::of(name)?;
+        let amount = if sources(name).any(|source| count.unknown.contains(&source)) {
             previous(name)?
         } else {
             count.used.get(name).copied().unwrap_or(Quantity::ZERO).to_wire()
@@ -218,7 +224,7 @@ impl Reconcile for Controller {
         };
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
-        let sources = hard.keys().filter_map(|name| Source::of(name)).collect();
+        let sources = hard.keys().flat_map(|name| sources(name)).collect();
         let now = Timestamp::now();
         let count = self.count(&quota, &Scopes::of(&spec), sources, now).await;
         let wanted = status(&hard, &count, quota.status.as_ref());

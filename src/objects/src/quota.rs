@@ -1,6 +1,8 @@
 //! ResourceQuota usage of objects, and which quota counts which object. Shared by quota admission and the quota
 //! controller so that both count alike.
 
+#[doc(hidden)]
+pub mod extended;
 mod scopes;
 
 use std::borrow::Cow;

@@ -12,10 +12,11 @@ use std::{
 use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota};
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use objects::{
     decode::decode_ref,
     quantity::Quantity,
-    quota::{self, Scopes, Source},
+    quota::{self, Scopes, Source, extended},
     resources::{self, Amounts},
     status::Status,
 };
@@ -156,10 +157,8 @@ pub(crate) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> R
         return Ok(None);
     }
     // Read the store, which the request has already synchronized with, so that a quota that was just created applies.
-    let quotas: Vec<Quota> = quotas(review)?
-        .into_iter()
-        .filter(|quota| quota.hard.keys().any(|name| Source::of(name).as_ref() == Some(&source)))
-        .collect();
+    let quotas: Vec<Quota> =
+        quotas(review)?.into_iter().filter(|quota| quota.hard.keys().any(|name| counts(name, &source))).collect();
     if quotas.is_empty() {
         return Ok(None);
     }
@@ -177,7 +176,8 @@ pub(crate) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> R
         }
     }
     let old = review.old.map(|old| ObjectUsage::from_json(&source, old)).transpose()?;
-    let requested: Vec<Amounts> = quotas.iter().map(|quota| added_usage(&new, old.as_ref(), &quota.scopes)).collect();
+    let mut requested: Vec<Amounts> =
+        quotas.iter().map(|quota| added_usage(&new, old.as_ref(), &quota.scopes)).collect();
     let negative: BTreeSet<&str> =
         requested.iter().flatten().filter(|(_, amount)| amount.is_negative()).map(|(name, _)| name.as_str()).collect();
     if !negative.is_empty() {
@@ -186,15 +186,61 @@ pub(crate) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> R
         return Err(review.forbid(name, &why));
     }
     let touches = |(quota, requested): (&Quota, &Amounts)| requested.keys().any(|name| quota.hard.contains_key(name));
-    if !quotas.iter().zip(&requested).any(touches) {
+    let is_claim = source == Source::DeviceClaims;
+    if !is_claim && !quotas.iter().zip(&requested).any(touches) {
         return Ok(None);
     }
     let lock = acquire_lock(review).await?;
-    let used = usage(review, &source, &quotas)?;
+    let mut used = usage(review, &source, &quotas)?;
+    let limits_devices = |(quota, requested): (&Quota, &Amounts)| {
+        quota.hard.keys().any(|name| extended::counts_claims(name) && (is_claim || requested.contains_key(name)))
+    };
+    if quotas.iter().zip(&requested).any(limits_devices) {
+        let (by_claims, added) = claimed_devices(review, is_claim.then(|| object.read()).transpose()?.as_ref())?;
+        if is_claim {
+            used.iter_mut()
+                .zip(usage(review, &Source::Pods, &quotas)?)
+                .for_each(|(sum, pods)| resources::add(sum, &pods));
+        }
+        for ((quota, requested), used) in quotas.iter().zip(&mut requested).zip(&mut used) {
+            if quota.scopes.cover_others() {
+                resources::add(used, &by_claims);
+                resources::add(requested, &added);
+            }
+        }
+    }
     for ((quota, requested), used) in quotas.iter().zip(&requested).zip(&used) {
         check_within_quota(quota, requested, used).map_err(|why| review.forbid(name, &why))?;
     }
     Ok(Some(lock))
+}
+
+/// Whether the quota resource `name` counts objects of this source.
+fn counts(name: &str, source: &Source) -> bool {
+    Source::of(name).as_ref() == Some(source) || (*source == Source::DeviceClaims && extended::counts_claims(name))
+}
+
+/// The extended resources that the namespace's ResourceClaims use, and the nonzero amounts that a `new` claim adds.
+fn claimed_devices(review: &AdmissionContext<'_>, new: Option<&ResourceClaim>) -> Result<(Amounts, Amounts), Status> {
+    fn list<T: DeserializeOwned>(review: &AdmissionContext<'_>, kind: &str, namespace: &str) -> Result<Vec<T>, Status> {
+        review.api.watch_cache.kind(kind)?.list(namespace, |_| true).entries.iter().map(|entry| entry.typed()).collect()
+    }
+    let namespace = review.scope.namespace;
+    let claims: Vec<ResourceClaim> = list(review, "resourceclaims", namespace)?;
+    let classes: Vec<DeviceClass> = list(review, "deviceclasses", "")?;
+    let classes: Vec<&DeviceClass> = classes.iter().collect();
+    let (pods, now) = (review.api.watch_cache.kind("pods")?, Timestamp::now());
+    let pod_usage = |name: &str| {
+        let entry = pods.get_in(namespace, name);
+        entry.and_then(|entry| Some(entry.pod()?.quota.used(now).into_owned())).unwrap_or_default()
+    };
+    let used = extended::of_claims(&claims, &classes, pod_usage);
+    let mut added = extended::of_claims(claims.iter().chain(new), &classes, pod_usage);
+    added.retain(|name, amount| {
+        *amount -= used.get(name).copied().unwrap_or_default();
+        !amount.is_zero()
+    });
+    Ok((used, added))
 }
 
 fn quotas(review: &AdmissionContext<'_>) -> Result<Vec<Quota>, Status> {
@@ -237,7 +283,10 @@ async fn acquire_lock(review: &AdmissionContext<'_>) -> Result<QuotaLock, Status
 
 /// The current usage of each quota by the namespace's objects of this kind.
 fn usage(review: &AdmissionContext<'_>, source: &Source, quotas: &[Quota]) -> Result<Vec<Amounts>, Status> {
-    let cache = review.api.watch_cache.for_resource(&review.scope.resource)?;
+    let cache = match source {
+        Source::Pods => review.api.watch_cache.kind("pods")?,
+        _ => review.api.watch_cache.for_resource(&review.scope.resource)?,
+    };
     let mut sums = vec![Amounts::new(); quotas.len()];
     let mut count = |used: &Amounts, in_scope: &dyn Fn(&Scopes) -> bool| {
         for (_, sum) in quotas.iter().zip(&mut sums).filter(|(quota, _)| in_scope(&quota.scopes)) {

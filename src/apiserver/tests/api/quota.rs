@@ -188,3 +188,27 @@ async fn limit_ranges_apply_defaults_and_limits() {
         "{answer:?}"
     );
 }
+
+#[tokio::test]
+async fn pods_and_resource_claims_share_the_quota_of_an_extended_resource() {
+    const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let (_server, admin) = start().await;
+    let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "v.com/gpu"}});
+    admin.create("/apis/resource.k8s.io/v1/deviceclasses", class).await;
+    limit(&admin, json!({"hard": {"requests.v.com/gpu": "2"}})).await;
+    let claim = |metadata: Value| {
+        let requests = json!([{"name": "r", "exactly": {"deviceClassName": "gpu"}}]);
+        json!({"metadata": metadata, "spec": {"devices": {"requests": requests}}})
+    };
+    let gpu = json!({"limits": {"v.com/gpu": "1"}});
+    admin.create(PODS, pod("p", gpu.clone())).await;
+    admin.create(CLAIMS, claim(json!({"name": "first"}))).await;
+    for refused in [admin.post(CLAIMS, claim(json!({"name": "second"}))).await, admin.post(PODS, pod("q", gpu)).await] {
+        let expected = "requested: requests.v.com/gpu=1, used: requests.v.com/gpu=2, limited: requests.v.com/gpu=2";
+        assert!(message(&refused).ends_with(expected), "{refused:?}");
+    }
+    // The scheduler's claim for a pod's own request needs no further quota.
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true});
+    let annotations = json!({"resource.kubernetes.io/extended-resource-claim": "true"});
+    admin.create(CLAIMS, claim(json!({"name": "own", "ownerReferences": [owner], "annotations": annotations}))).await;
+}

@@ -2,13 +2,14 @@
 //! resource.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use client::informer::Observed;
 use client::{Change, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::ResourceQuota;
-use k8s_openapi::api::resource::v1::ResourceClaim;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kube::core::DynamicObject;
 use kube::core::metadata::PartialObjectMeta;
 use objects::crd_summary::Definition;
@@ -55,7 +56,7 @@ pub(super) struct ObjectCounter {
     quotas: Informer<ResourceQuota>,
     queue: Queue,
     kinds: Shared,
-    devices: Mutex<Option<Informer<ResourceClaim>>>,
+    devices: OnceLock<(Informer<ResourceClaim>, Informer<DeviceClass>)>,
 }
 
 impl ObjectCounter {
@@ -77,13 +78,7 @@ impl ObjectCounter {
             }
             Vec::new()
         });
-        Self {
-            context: context.clone(),
-            quotas: quotas.clone(),
-            queue: queue.clone(),
-            kinds,
-            devices: Mutex::default(),
-        }
+        Self { context: context.clone(), quotas: quotas.clone(), queue: queue.clone(), kinds, devices: OnceLock::new() }
     }
 
     /// The usage of `source` in a namespace. Does not wait for the informer to sync: a resource may never be listable,
@@ -103,19 +98,25 @@ impl ObjectCounter {
     }
 
     fn devices(&self, namespace: &str) -> Result<Amounts, ReconcileError> {
-        let informer = {
-            let mut devices = self.devices.lock().unwrap_or_else(PoisonError::into_inner);
-            devices
-                .get_or_insert_with(|| {
-                    let informer = self.context.informers.of::<ResourceClaim>();
-                    feed(&self.context, &informer, &self.quotas, &self.queue, |old, new| old.spec != new.spec);
-                    informer
-                })
-                .clone()
-        };
-        check_listed(&informer, "resourceclaims")?;
-        let mut used = Amounts::new();
-        informer.in_namespace(namespace).iter().for_each(|claim| add(&mut used, &quota::of_device_claim(claim)));
+        let (claims, classes) = self.devices.get_or_init(|| {
+            let claims = self.context.informers.of::<ResourceClaim>();
+            feed(&self.context, &claims, &self.quotas, &self.queue, |old, new| {
+                old.spec != new.spec || old.metadata.owner_references != new.metadata.owner_references
+            });
+            let (classes, quotas) = (self.context.informers.of::<DeviceClass>(), self.quotas.clone());
+            self.context.feed(&classes, &self.queue, move |_| {
+                quotas.list().iter().map(|quota| ObjectKey::of(&**quota)).collect()
+            });
+            (claims, classes)
+        });
+        check_listed(claims, "resourceclaims")?;
+        check_listed(classes, "deviceclasses")?;
+        let (claims, classes) = (claims.in_namespace(namespace), classes.list());
+        let classes: Vec<&DeviceClass> = classes.iter().map(AsRef::as_ref).collect();
+        let (pods, now) = (self.context.informers.of::<Pod>(), Timestamp::now());
+        let pod_usage = |name: &str| pods.get(namespace, name).map(|pod| quota::of_pod(&pod, now)).unwrap_or_default();
+        let mut used = quota::extended::of_claims(claims.iter().map(AsRef::as_ref), &classes, pod_usage);
+        claims.iter().for_each(|claim| add(&mut used, &quota::of_device_claim(claim)));
         Ok(used)
     }
 

@@ -674,6 +674,26 @@ mod tests {
     }
 
     #[test]
+    fn init_containers_use_the_devices_of_later_containers() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "a", "a"]);
+        let container =
+            |name: &str, count: &str| json!({"name": name, "resources": {"requests": {"v.com/gpu": count}}});
+        let mut sidecar = container("sidecar", "1");
+        sidecar["restartPolicy"] = json!("Always");
+        let init = json!([container("first", "3"), sidecar, container("second", "2")]);
+        let pod = pod(json!({"initContainers": init, "containers": [container("main", "1")]}));
+        let grants = reservations(&pod, &world.0, "n1");
+        assert_eq!(results(&grants).count(), 3);
+        let requests = |container: &str| -> Vec<&str> {
+            let own = grants[0].extended.iter().flatten().filter(|one| one.container_name == container);
+            own.map(|one| one.request_name.as_str()).collect()
+        };
+        assert_eq!(requests("first"), ["container-1-request-0", "container-3-request-0", "container-0-request-0"]);
+        assert_eq!(requests("second"), ["container-3-request-0", "container-0-request-0"]);
+    }
+
+    #[test]
     fn plugin_units_count_unless_published_as_devices() {
         let mut world = TestCluster::new();
         let node = json!({"metadata": {"name": "n1"},

@@ -32,6 +32,9 @@ fn is_known(key: &str, rk: Option<&str>, upstream: Option<&str>, case: &Case) ->
         }
         "mount /dev/shm" => equal_without("nosuid,nodev,"),
         "mount /sys/fs/cgroup" => rk.zip(upstream).is_some_and(|(rk, upstream)| rk == upstream.replacen("rw", "ro", 1)),
+        _ if key.starts_with("mount ") && case.choices.iter().any(|choice| choice.starts_with("image=volume")) => {
+            rk == upstream.map(|text| text.replacen(",idmapped", "", 1)).as_deref()
+        }
         "file /dev/shm" | "file /dev/mqueue" => has("namespaces=user-namespace"),
         _ => false,
     }

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use objects::devices::{EXTENDED_CLAIM, EXTENDED_RESOURCES_ANNOTATION, is_extended_resource};
 use objects::quantity::Quantity;
 use objects::resources::is_sidecar;
+use std::cmp::Reverse;
 
 /// A requested extended resource and its DeviceClass.
 #[derive(Debug, Clone)]
@@ -75,8 +76,8 @@ pub(super) fn claim(
     (ResourceClaim { metadata, spec: Some(ResourceClaimSpec { devices }), status: None }, mappings)
 }
 
-/// Adds one request per container that uses the resource. An init container reuses the devices of a container with the
-/// same count, because it exits first.
+/// Adds a request for each container and sidecar that uses the resource. An init container uses the devices of the
+/// containers that start after it. If these are too few, all init containers share one further request.
 fn add(
     pod: &PodInfo,
     extended: &ExtendedResource<'_>,
@@ -84,40 +85,51 @@ fn add(
     mappings: &mut Vec<ContainerExtendedResourceRequest>,
 ) {
     let Some(spec) = pod.spec() else { return };
-    let init = spec.init_containers.iter().flatten();
-    let numbered: Vec<(usize, &Container)> = init.chain(&spec.containers).enumerate().collect();
-    let first = spec.init_containers.as_ref().map_or(0, Vec::len);
-    let lasts = |(n, container): &(usize, &Container)| *n >= first || is_sidecar(container);
-    let (lasting, passing): (Vec<_>, Vec<_>) = numbered.into_iter().partition(lasts);
-    let mut known: Vec<(i64, String)> = Vec::new();
-    for (passes, (n, container)) in
-        lasting.into_iter().map(|one| (false, one)).chain(passing.into_iter().map(|one| (true, one)))
-    {
-        let asked = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-        let Some(count) = asked.and_then(|asked| asked.get(extended.resource)).map(|count| Quantity::of(count).value())
-        else {
-            continue;
-        };
-        let place = asked.into_iter().flatten().position(|(name, _)| name == extended.resource).unwrap_or(0);
-        let former = known.iter().find(|(size, _)| passes && *size == count).map(|(_, name)| name.clone());
-        let name = former.clone().unwrap_or_else(|| format!("container-{n}-request-{place}"));
-        if count <= 0 {
-            continue;
-        }
-        if former.is_none() {
-            known.push((count, name.clone()));
-            let exact = ExactDeviceRequest {
-                allocation_mode: Some("ExactCount".to_owned()),
-                count: Some(count),
-                device_class_name: extended.class.metadata.name.clone().unwrap_or_default(),
-                ..ExactDeviceRequest::default()
-            };
-            requests.push(DeviceRequest { name: name.clone(), exactly: Some(exact), first_available: None });
-        }
+    let init = spec.init_containers.as_deref().unwrap_or_default();
+    let needs = init.iter().chain(&spec.containers).enumerate().filter_map(|(index, container)| {
+        let requested = container.resources.as_ref()?.requests.as_ref()?;
+        let position = requested.keys().position(|name| name == extended.resource)?;
+        let count = Quantity::of(requested.get(extended.resource)?).value();
+        let request = format!("container-{index}-request-{position}");
+        (count > 0).then_some(Need { index, container, request, count })
+    });
+    let (long_lived, mut short_lived): (Vec<Need<'_>>, Vec<Need<'_>>) =
+        needs.partition(|need| need.index >= init.len() || is_sidecar(need.container));
+    let mut assign = |user: &Need<'_>, owner: &Need<'_>| {
         mappings.push(ContainerExtendedResourceRequest {
-            container_name: container.name.clone(),
-            request_name: name,
+            container_name: user.container.name.clone(),
+            request_name: owner.request.clone(),
             resource_name: extended.resource.to_owned(),
         });
+    };
+    long_lived.iter().for_each(|need| assign(need, need));
+    for need in &mut short_lived {
+        for later in &long_lived {
+            if later.index > need.index && need.count > 0 {
+                assign(need, later);
+                need.count -= later.count;
+            }
+        }
     }
+    short_lived.retain(|need| need.count > 0);
+    let largest = short_lived.iter().min_by_key(|need| Reverse(need.count));
+    largest.iter().for_each(|largest| short_lived.iter().for_each(|need| assign(need, largest)));
+    requests.extend(long_lived.iter().chain(largest).map(|need| {
+        let exactly = ExactDeviceRequest {
+            allocation_mode: Some("ExactCount".to_owned()),
+            count: Some(need.count),
+            device_class_name: extended.class.metadata.name.clone().unwrap_or_default(),
+            ..ExactDeviceRequest::default()
+        };
+        DeviceRequest { name: need.request.clone(), exactly: Some(exactly), first_available: None }
+    }));
+}
+
+/// The devices that one container requests.
+struct Need<'a> {
+    /// The position among the init containers and containers.
+    index: usize,
+    container: &'a Container,
+    request: String,
+    count: i64,
 }
