@@ -222,12 +222,24 @@ fn counts(name: &str, source: &Source) -> bool {
 
 /// The extended resources that the namespace's ResourceClaims use, and the nonzero amounts that a `new` claim adds.
 fn claimed_devices(review: &AdmissionContext<'_>, new: Option<&ResourceClaim>) -> Result<(Amounts, Amounts), Status> {
-    fn list<T: DeserializeOwned>(review: &AdmissionContext<'_>, kind: &str, namespace: &str) -> Result<Vec<T>, Status> {
-        review.api.watch_cache.kind(kind)?.list(namespace, |_| true).entries.iter().map(|entry| entry.typed()).collect()
+    fn list<T: DeserializeOwned>(
+        review: &AdmissionContext<'_>,
+        prefix: &str,
+        namespace: &str,
+    ) -> Result<Vec<T>, Status> {
+        review
+            .api
+            .watch_cache
+            .kind(prefix)?
+            .list(namespace, |_| true)
+            .entries
+            .iter()
+            .map(|entry| entry.typed())
+            .collect()
     }
     let namespace = review.scope.namespace;
-    let claims: Vec<ResourceClaim> = list(review, "resourceclaims", namespace)?;
-    let classes: Vec<DeviceClass> = list(review, "deviceclasses", "")?;
+    let claims: Vec<ResourceClaim> = list(review, "resource.k8s.io/resourceclaims", namespace)?;
+    let classes: Vec<DeviceClass> = list(review, "resource.k8s.io/deviceclasses", "")?;
     let classes: Vec<&DeviceClass> = classes.iter().collect();
     let (pods, now) = (review.api.watch_cache.kind("pods")?, Timestamp::now());
     let pod_usage = |name: &str| {
