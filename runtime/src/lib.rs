@@ -56,12 +56,16 @@ pub use error::RuntimeError;
 pub use images::{Auth, ImageConfig, ImageError, ImageRecord, ImageRef, Images, Progress};
 pub use libraries::link_destination;
 pub use runtime::{Runtime, RuntimeConfig};
+#[doc(hidden)]
+pub use self_test::container::try_container;
 pub use self_test::{try_cgroup, try_overlay};
 pub use session::{Session, SessionControl, SessionExit};
 pub use spec::{ContainerId, ContainerSpec, ExecSpec, PodId, PodSpec};
 pub use status::{
     ContainerState, ContainerStats, ContainerStatus, Event, GroupMemory, IoStats, PodPhase, PodStats, PodStatus,
 };
+#[doc(hidden)]
+pub use sys::mount::has_mount_setattr;
 pub use userns_ids::{UserNamespacesUnavailable, check_user_namespaces};
 pub use writable_layer::LayerEdits;
 

@@ -3,6 +3,8 @@
 //! Which file systems overlayfs can write to depends on their version and the kernel's, so trying is more reliable than
 //! a list. Nothing is left behind. Called by `rk` before a node starts, and by `rk check`.
 
+pub(crate) mod container;
+
 use crate::cgroup::Cgroups;
 use crate::overlay::mount_overlay;
 use crate::spec::Resources;

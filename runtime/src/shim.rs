@@ -18,6 +18,7 @@ mod process_setup;
 pub(crate) use launch::{READY, SERVING};
 mod idmapped_staging;
 mod image_volumes;
+mod legacy_mounts;
 mod log;
 mod mount_points;
 mod reap;
@@ -30,6 +31,7 @@ mod streams;
 mod sysctls;
 mod user_namespace;
 
+use crate::self_test::container as self_test;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -41,6 +43,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     }
     let mut args = args.into_iter();
     let code = match (args.next(), args.next()) {
+        (Some(flag), None) if flag == self_test::WAIT => {
+            std::thread::sleep(self_test::TIMEOUT);
+            1
+        }
+        (Some(flag), None) if flag == self_test::SUCCEED => 0,
+        (Some(container_dir), Some(flag)) if flag == legacy_mounts::FLAG => legacy_mounts::run(container_dir.as_ref()),
         (Some(pod_dir), None) => launch::from_runtime(&PathBuf::from(pod_dir)),
         (Some(pod_dir), Some(flag)) if flag == launch::SEALED => launch::sealed(&PathBuf::from(pod_dir)),
         _ => {

@@ -1,10 +1,11 @@
 //! Creates a container in a forked child of the shim: mounts its rootfs, resolves its user, writes the bundle, applies
 //! its limits, and has libcontainer set it up to wait for the start.
 
-use super::diagnostics::Diagnostics;
+use super::diagnostics::{self, Diagnostics};
 use super::fork_job::SpawnedProcess;
 use super::idmapped_staging;
 use super::image_volumes;
+use super::legacy_mounts;
 use super::mount_points::FileTree;
 use super::process_setup::Launcher;
 use super::root_setup::RootSetup;
@@ -211,7 +212,11 @@ fn write_bundle(
     process: &ProcessPlan,
     inputs: &BundleInputs,
 ) -> Result<(), Failure> {
-    let spec = bundle::runtime_spec(&plan.pod.spec, &record.spec, process, inputs).map_err(cannot("runtime spec"))?;
+    let mut spec =
+        bundle::runtime_spec(&plan.pod.spec, &record.spec, process, inputs).map_err(cannot("runtime spec"))?;
+    if !sys::mount::has_mount_setattr() {
+        legacy_mounts::replace_with_hook(&mut spec, &inputs.rootfs, plan.dir.path()).map_err(cannot("mounts"))?;
+    }
     private_files::create_dir(&plan.dir.bundle()).map_err(cannot("bundle"))?;
     records::write(&plan.dir.bundle().join("config.json"), &spec).map_err(cannot("bundle"))?;
     records::write(&plan.dir.plan(), process).map_err(cannot("cannot write the process record"))
@@ -253,7 +258,7 @@ fn build(
         seccomp::compile(&process.seccomp, process.capabilities, process.compat).map_err(cannot("seccomp profile"))?;
     let root_setup = RootSetup::new(&record.spec, inputs, proc_files);
     let launcher = Launcher::new(process, filters, plan.status).with_root_setup(root_setup);
-    let diagnostics = Diagnostics::start(plan.dir.path().join("create.log")).map_err(cannot("diagnostics"))?;
+    let diagnostics = Diagnostics::start(plan.dir.path().join(diagnostics::FILE)).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };
     let mut builder = ContainerBuilder::new(record.id.to_string(), SyscallType::default())
         .with_root_path(plan.pod_dir.oci_root())

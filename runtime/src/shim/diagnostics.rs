@@ -10,6 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+/// The name of the file in the container's directory.
+pub(super) const FILE: &str = "create.log";
 /// The prefix of an error event whose message is complete.
 pub(super) const OWN_MESSAGE: &str = "rk: ";
 

@@ -50,6 +50,7 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     {
         eprintln!("cannot set oom_score_adj to {score}: {error}");
     }
+    let highest = process::highest_descriptor().map_err(cannot("open files"))?;
     let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID;
     namespaces.set(CloneFlags::CLONE_NEWCGROUP, matches!(plan.cgroups, Cgroups::V2(_)));
     if let Some(first) = plan.first_id {
@@ -73,7 +74,7 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
         Fork::Parent(pid) => Ok(SpawnedProcess { pid: pid.as_raw(), master }),
         Fork::Child => {
             drop(master);
-            match become_process(&process, plan.stdio, slave) {
+            match become_process(&process, plan.stdio, slave, highest) {
                 Ok(()) => match launcher.launch() {
                     Ok(never) => match never {},
                     Err(error) => launcher.report_text(&error.to_string()),
@@ -109,7 +110,7 @@ fn adapt(mut plan: ProcessPlan, spec: &ExecSpec, record: &ContainerRecord) -> Re
     Ok(plan)
 }
 
-fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>) -> Result<(), Failure> {
+fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>, highest: u32) -> Result<(), Failure> {
     nix::unistd::setsid().map_err(cannot("setsid"))?;
     match slave {
         Some(slave) => {
@@ -121,7 +122,7 @@ fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>) -
         }
         None => connect_pipes(&ends)?,
     }
-    process::cloexec_from(3).map_err(cannot("open files"))?;
+    process::cloexec_from(3, highest).map_err(cannot("open files"))?;
     for limit in &plan.rlimits {
         set_rlimit(limit)?;
     }

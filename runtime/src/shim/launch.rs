@@ -42,8 +42,8 @@ pub(super) fn from_runtime(pod_dir: &Path) -> i32 {
     let Ok(dir_arg) = CString::new(pod_dir.as_os_str().as_bytes()) else {
         return fail("the pod directory's path contains a NUL byte");
     };
-    let error = sys::exe::reexec_sealed(&[c"rk".into(), c"shim".into(), dir_arg, c"--sealed".into()]);
-    // Kernels before 5.12 do not support this. The shim still works, but its executable is less protected.
+    let error = sys::exe::reexec_sealed(pod_dir, &[c"rk".into(), c"shim".into(), dir_arg, c"--sealed".into()]);
+    // The shim still works, but its executable is less protected.
     eprintln!("cannot seal the executable: {error}");
     sealed(pod_dir)
 }

@@ -7,7 +7,7 @@
 use crate::bundle;
 use crate::container_path;
 use crate::spec::{Mount, MountKind, Propagation};
-use crate::sys;
+use crate::sys::{self, mount::descriptor_path};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, SFlag, mkdirat, mknodat};
@@ -99,10 +99,6 @@ impl StagedMounts {
     }
 }
 
-fn descriptor_path(file: &impl AsRawFd) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// Removes a link or device of libcontainer that the volume cannot cover.
 fn remove_default_entry(path: &Path, is_for_dir: bool) -> io::Result<()> {
     match fs::symlink_metadata(path) {
@@ -112,7 +108,7 @@ fn remove_default_entry(path: &Path, is_for_dir: bool) -> io::Result<()> {
 }
 
 /// Opens a resolved path, and creates it if necessary. A link in it is an error.
-fn open_mount_point(root: &File, path: &Path, is_dir: bool) -> io::Result<File> {
+pub(super) fn open_mount_point(root: &File, path: &Path, is_dir: bool) -> io::Result<File> {
     let (parent, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
     container_path::create_dirs(root, parent)?;
     let parent = container_path::open_dir(root, parent)?;

@@ -4,21 +4,30 @@
 //! and, as root, overwrite it once it is no longer running. On a read-only mount that write fails with EROFS.
 
 use super::{check_int, mount};
+use nix::mount::{MntFlags, umount2};
 use std::ffi::CString;
-use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
+use std::{fs, io};
 
 /// Opens this executable on a detached read-only mount.
-fn sealed_executable() -> io::Result<OwnedFd> {
+fn sealed_executable(dir: &Path) -> io::Result<OwnedFd> {
     let tree = mount::clone_tree(Path::new("/proc/self/exe"), false)?;
-    mount::set_read_only(&tree)?;
-    Ok(tree)
+    if mount::has_mount_setattr() {
+        return mount::set_read_only(&tree).map(|()| tree);
+    }
+    // An older kernel changes only an attached mount.
+    let path = dir.join("executable");
+    fs::write(&path, "")?;
+    mount::attach(&tree, &path)?;
+    let sealed = mount::set_read_only(&tree);
+    umount2(&path, MntFlags::MNT_DETACH)?;
+    fs::remove_file(path).and(sealed).map(|()| tree)
 }
 
-/// Executes this executable again from its sealed view. Returns only on failure.
-pub(crate) fn reexec_sealed(args: &[CString]) -> io::Error {
-    let tree = match sealed_executable() {
+/// Executes this executable again from its sealed view. Returns only on failure. `dir` is for a temporary file.
+pub(crate) fn reexec_sealed(dir: &Path, args: &[CString]) -> io::Error {
+    let tree = match sealed_executable(dir) {
         Ok(tree) => tree,
         Err(error) => return error,
     };

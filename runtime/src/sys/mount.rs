@@ -2,9 +2,11 @@
 
 use super::fs::c_path;
 use super::{check, fd};
+use nix::mount::{MsFlags, mount};
+use nix::sys::statvfs::fstatvfs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The kernel's `struct mount_attr`.
 #[derive(Default)]
@@ -33,7 +35,34 @@ pub(crate) fn clone_tree(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
 
 /// Makes a mount read-only, but not its submounts.
 pub(crate) fn set_read_only(tree: impl AsFd) -> io::Result<()> {
+    if !has_mount_setattr() {
+        return restrict(tree, MsFlags::MS_RDONLY);
+    }
     change(tree, &Attributes { set: MOUNT_ATTR_RDONLY, ..Attributes::default() })
+}
+
+/// Whether the kernel has this system call of Linux 5.12, which recursive read-only mounts need.
+#[doc(hidden)]
+pub fn has_mount_setattr() -> bool {
+    // SAFETY: the kernel rejects a size of zero before it reads any pointer.
+    let result = check(unsafe { libc::syscall(libc::SYS_mount_setattr, -1, 0usize, 0, 0usize, 0usize) });
+    result.err().and_then(|error| error.raw_os_error()) != Some(libc::ENOSYS)
+}
+
+/// Adds those of `ro`, `nosuid`, `nodev` and `noexec` that are in `flags` to an attached mount, without `mount_setattr`.
+pub(crate) fn restrict(tree: impl AsFd, flags: MsFlags) -> io::Result<()> {
+    let restrictions = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    // statvfs(3) has the same values for these four.
+    let present = MsFlags::from_bits_truncate(fstatvfs(&tree)?.flags().bits()) & restrictions;
+    if present.contains(flags & restrictions) {
+        return Ok(());
+    }
+    let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | present | (flags & restrictions);
+    Ok(mount(None::<&str>, &descriptor_path(&tree.as_fd()), None::<&str>, flags, None::<&str>)?)
+}
+
+pub(crate) fn descriptor_path(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// Idmaps a detached mount, but not its submounts, to a user namespace.

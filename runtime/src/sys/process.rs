@@ -88,10 +88,26 @@ pub(crate) fn reset_signals() {
     }
 }
 
-/// Marks all descriptors from `first` on close-on-exec.
-pub(crate) fn cloexec_from(first: u32) -> io::Result<()> {
+/// The highest open descriptor. Call it where `/proc` is still the host's.
+pub(crate) fn highest_descriptor() -> io::Result<u32> {
+    let open = std::fs::read_dir("/proc/self/fd")?.flatten();
+    Ok(open.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).max().unwrap_or(0))
+}
+
+/// Marks all descriptors from `first` on close-on-exec. Those above `highest` must have that flag already.
+pub(crate) fn cloexec_from(first: u32, highest: u32) -> io::Result<()> {
     // SAFETY: takes three integers; descriptors stay open.
-    check(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) }).map(drop)
+    match check(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) }) {
+        // The flag is new in Linux 5.11.
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+            for fd in first..=highest {
+                // SAFETY: takes integers only, and fails for a descriptor that is not open.
+                unsafe { libc::fcntl(fd.cast_signed(), libc::F_SETFD, libc::FD_CLOEXEC) };
+            }
+            Ok(())
+        }
+        result => result.map(drop),
+    }
 }
 
 /// Closes all descriptors from `first` on.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 const STATUS: &str = "grep -E '^(CapBnd|CapEff|NoNewPrivs|Seccomp|Seccomp_filters):' /proc/self/status; id";
 
 /// The output of a script run as the init process, and by exec in a container with the same spec.
-async fn both(host: &Host, pod: &PodId, name: &str, spec: ContainerSpec, script: &str) -> [String; 2] {
+pub(crate) async fn both(host: &Host, pod: &PodId, name: &str, spec: ContainerSpec, script: &str) -> [String; 2] {
     let first = ContainerSpec { args: shell("", script).args, name: format!("{name}-first"), ..spec.clone() };
     let (_, log) = host.run(pod, first).await;
     let log: String = log.lines().map(|l| format!("{}\n", l.splitn(3, ' ').nth(2).unwrap_or_default())).collect();

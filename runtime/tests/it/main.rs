@@ -12,6 +12,7 @@ mod file_permissions;
 mod image;
 mod image_forms;
 mod limits;
+mod old_kernel;
 mod registry;
 mod sessions;
 mod support;

@@ -7,12 +7,16 @@
 mod cgroups;
 mod clock;
 mod conflicts;
+mod container;
 mod disk;
 mod hardware;
 mod host_network;
 mod kernel;
 mod node_name;
 mod report;
+
+#[doc(hidden)]
+pub use clock::last_write_time;
 
 use anyhow::bail;
 use host::machine_name;
@@ -150,11 +154,20 @@ fn run_checks(plan: &CheckConfig, depth: Depth) -> Vec<Finding> {
         let nothing = if found.is_empty() { vec![Finding::note("")] } else { Vec::new() };
         findings.extend(found.into_iter().chain(nothing).map(|finding| Finding { check, ..finding }));
     };
+    let mut can_run_container = plan.node && depth >= Depth::Probe && nix::unistd::geteuid().is_root();
+    let mut add_requirement = |check, found: Vec<Finding>| {
+        can_run_container &= found.iter().all(|finding| finding.result != Level::Error);
+        add(check, found);
+    };
     if plan.node {
-        add("cgroups", cgroups::CgroupCheck::read(&plan.cgroup_root, depth).evaluate());
-        add("kernel", kernel::KernelCheck::read(depth, plan.pods == Some(PodNetwork::Wireguard)).evaluate());
+        add_requirement("cgroups", cgroups::CgroupCheck::read(&plan.cgroup_root, depth).evaluate());
+        let is_wireguard = plan.pods == Some(PodNetwork::Wireguard);
+        add_requirement("kernel", kernel::KernelCheck::read(depth, is_wireguard).evaluate());
     }
-    add(DATA_DIRECTORY, disk::DiskCheck::read(plan, depth).evaluate());
+    add_requirement(DATA_DIRECTORY, disk::DiskCheck::read(plan, depth).evaluate());
+    if can_run_container {
+        add("container", container::run(plan));
+    }
     add("clock", clock::evaluate(clock::now(), clock::last_write_time(&plan.data_dir)));
     if plan.node {
         add("network", host_network::NetworkCheck::read().evaluate(&plan.ranges));

@@ -4,8 +4,6 @@ use super::Finding;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// 1 April 2026. A correct clock cannot be earlier than this release.
-const EARLIEST_PLAUSIBLE_TIME: i64 = 1_775_001_600;
 const THIRTY_YEARS: i64 = 30 * 365 * 86_400;
 /// How far the clock may be set back without a warning.
 const TOLERANCE_SECONDS: i64 = 300;
@@ -24,7 +22,8 @@ fn seconds(time: SystemTime) -> i64 {
 }
 
 /// The latest modification time in the data directory, or 0 if there is none.
-pub(super) fn last_write_time(data_dir: &Path) -> i64 {
+#[doc(hidden)]
+pub fn last_write_time(data_dir: &Path) -> i64 {
     let folders = ["server/db", "agent"].into_iter().filter_map(|name| data_dir.join(name).read_dir().ok());
     let times = folders.flatten().flatten().filter_map(|entry| entry.metadata().ok()?.modified().ok());
     times.map(seconds).max().unwrap_or(0)
@@ -35,7 +34,8 @@ pub(super) fn evaluate(now: i64, written: i64) -> Vec<Finding> {
         let day = jiff::Timestamp::from_second(second).map(|time| time.strftime("%Y-%m-%d %H:%M UTC").to_string());
         day.unwrap_or_else(|_| format!("{second} s after 1970"))
     };
-    let message = if !(EARLIEST_PLAUSIBLE_TIME..EARLIEST_PLAUSIBLE_TIME + THIRTY_YEARS).contains(&now) {
+    let earliest = client::clock::EARLIEST_PLAUSIBLE_TIME.as_second();
+    let message = if !(earliest..earliest + THIRTY_YEARS).contains(&now) {
         format!(
             "the system clock is wrong ({}); certificates issued now will be invalid, and other nodes will \
              reject this one",
@@ -59,16 +59,18 @@ mod tests {
 
     #[test]
     fn warns_about_a_clock_that_is_years_off() {
-        assert!(evaluate(EARLIEST_PLAUSIBLE_TIME + 86_400, 0).is_empty());
+        assert!(evaluate(client::clock::EARLIEST_PLAUSIBLE_TIME.as_second() + 86_400, 0).is_empty());
         assert!(evaluate(0, 0).first().unwrap().message.contains("1970-01-01"));
-        assert_eq!(evaluate(EARLIEST_PLAUSIBLE_TIME + 2 * THIRTY_YEARS, 0).len(), 1);
+        assert_eq!(evaluate(client::clock::EARLIEST_PLAUSIBLE_TIME.as_second() + 2 * THIRTY_YEARS, 0).len(), 1);
         assert_eq!(evaluate(i64::MAX, 0).len(), 1);
     }
 
     #[test]
     fn warns_about_a_clock_earlier_than_the_last_write() {
-        let (now, folder) =
-            (EARLIEST_PLAUSIBLE_TIME + 86_400, std::env::temp_dir().join(format!("rk-clock-{}", std::process::id())));
+        let (now, folder) = (
+            client::clock::EARLIEST_PLAUSIBLE_TIME.as_second() + 86_400,
+            std::env::temp_dir().join(format!("rk-clock-{}", std::process::id())),
+        );
         assert!(evaluate(now, now + TOLERANCE_SECONDS).is_empty());
         assert!(evaluate(now, now + 86_400).first().unwrap().message.contains("2026-04-03 00:00 UTC"));
         assert_eq!(last_write_time(&folder), 0);

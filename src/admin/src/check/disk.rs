@@ -39,12 +39,16 @@ pub(super) struct DiskCheck {
     flush: Option<Duration>,
 }
 
+/// The image store, which may be on a separate disk, or the nearest of its parents that exists.
+pub(super) fn existing_store_parent(data_dir: &Path) -> PathBuf {
+    let store = crate::images::store_path(data_dir);
+    let store = host::paths::real_path(&store).unwrap_or(store);
+    store.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/")).to_owned()
+}
+
 impl DiskCheck {
     pub(super) fn read(plan: &CheckConfig, depth: Depth) -> Self {
-        // The image store may be on a separate disk.
-        let store = crate::images::store_path(&plan.data_dir);
-        let store = host::paths::real_path(&store).unwrap_or(store);
-        let place = store.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
+        let place = &existing_store_parent(&plan.data_dir);
         let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
         let table = String::from_utf8_lossy(&table);
         let mut facts =

@@ -7,6 +7,8 @@ use std::path::Path;
 #[derive(Debug, Clone, Default)]
 pub(super) struct KernelCheck {
     missing: Vec<Missing>,
+    /// Features without which rk still runs.
+    optional: Vec<net::MissingFeature>,
     /// Only read if a feature is missing.
     modules: Modules,
 }
@@ -34,7 +36,7 @@ struct Modules {
 
 impl KernelCheck {
     pub(super) fn read(depth: Depth, wireguard: bool) -> Self {
-        let mut missing = Vec::new();
+        let (mut missing, mut optional) = (Vec::new(), Vec::new());
         if !runtime::filesystem_exists("overlay").unwrap_or(true) {
             missing.push(lacks("overlayfs", "overlay", "CONFIG_OVERLAY_FS"));
         }
@@ -44,6 +46,7 @@ impl KernelCheck {
             }
         }
         if depth >= Depth::Probe && nix::unistd::geteuid().is_root() {
+            optional = net::probe_optional();
             let besides = if wireguard { net::probe_wireguard() } else { Vec::new() };
             missing.extend(net::probe().into_iter().chain(besides).map(|one| Missing {
                 feature: format!("{} ({})", one.feature, one.reason),
@@ -52,7 +55,7 @@ impl KernelCheck {
             }));
         }
         let modules = if missing.is_empty() { Modules::default() } else { Modules::read() };
-        Self { missing, modules }
+        Self { missing, optional, modules }
     }
 
     pub(super) fn evaluate(&self) -> Vec<Finding> {
@@ -60,7 +63,10 @@ impl KernelCheck {
             let fix = if one.module.is_empty() { one.fix.clone() } else { self.modules.remedy(one.module, &one.fix) };
             Finding::error(format!("the kernel has no {}", one.feature), fix)
         };
-        self.missing.iter().map(finding).collect()
+        let limit = |one: &net::MissingFeature| {
+            Finding::warning(format!("the kernel has no {}, so {}", one.feature, one.reason), one.fix.clone())
+        };
+        self.missing.iter().map(finding).chain(self.optional.iter().map(limit)).collect()
     }
 }
 
@@ -111,6 +117,8 @@ impl Modules {
         };
         let mut names = [value("ID"), value("ID_LIKE")].into_iter().flatten().flat_map(str::split_whitespace);
         names.find_map(|name| match name {
+            // NVIDIA builds no further modules.
+            _ if self.release.contains("-tegra") => None,
             "ubuntu" if self.release.ends_with("-raspi") => Some("linux-modules-extra-raspi".to_owned()),
             "ubuntu" => Some(format!("linux-modules-extra-{}", self.release)),
             "debian" if self.release.contains("-cloud-") => {
@@ -145,7 +153,7 @@ mod tests {
 
     fn remedy(modules: &Modules, module: &'static str) -> String {
         let missing = vec![Missing { feature: module.to_owned(), module, fix: "use another kernel".into() }];
-        KernelCheck { missing, modules: modules.clone() }.evaluate().remove(0).fix
+        KernelCheck { missing, optional: Vec::new(), modules: modules.clone() }.evaluate().remove(0).fix
     }
 
     #[test]
@@ -156,6 +164,7 @@ mod tests {
         assert!(remedy(&server, "vxlan").contains("linux-modules-extra-6.8.0-31-generic"));
         let derived = modules("6.1.0", "ID=mint\nID_LIKE=\"ubuntu debian\"\n");
         assert!(remedy(&derived, "vxlan").contains("linux-modules-extra-6.1.0"));
+        assert_eq!(remedy(&modules("5.15.148-tegra", "ID=ubuntu\n"), "vxlan"), "use another kernel");
         assert_eq!(remedy(&modules("6.1.0", "ID=none\n"), "vxlan"), "use another kernel");
     }
 

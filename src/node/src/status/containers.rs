@@ -190,12 +190,8 @@ fn describe_mounts(status: &mut ContainerStatus, container: &Container) {
     status.volume_mounts = (!mounts.is_empty()).then_some(mounts);
 }
 
-/// The effective mode. Every kernel that can run rk's containers supports recursive read-only mounts.
 fn recursive_read_only(mount: &VolumeMount) -> &'static str {
-    match mount.recursive_read_only.as_deref() {
-        Some("Enabled" | "IfPossible") => "Enabled",
-        _ => "Disabled",
-    }
+    if crate::volumes::mounts::is_recursive_read_only(mount) { "Enabled" } else { "Disabled" }
 }
 
 /// Sets the allocated and actual resources, which may differ from those in the spec.

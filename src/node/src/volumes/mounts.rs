@@ -154,8 +154,16 @@ fn sub_path(mount: &VolumeMount, env: &BTreeMap<String, String>) -> Result<Optio
     Ok(mount.sub_path.clone().filter(|s| !s.is_empty()))
 }
 
+/// With `Enabled`, the container does not start on a kernel that lacks the feature.
+pub(crate) fn is_recursive_read_only(mount: &VolumeMount) -> bool {
+    match mount.recursive_read_only.as_deref() {
+        Some("IfPossible") => runtime::has_mount_setattr(),
+        mode => mode == Some("Enabled"),
+    }
+}
+
 fn mount(wanted: &VolumeMount, volume: &MountedVolume, source: PathBuf) -> Mount {
-    let recursive = matches!(wanted.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
+    let recursive = is_recursive_read_only(wanted);
     Mount {
         destination: Path::new("/").join(&wanted.mount_path),
         kind: MountKind::Bind { source, recursive_readonly: recursive && wanted.read_only == Some(true) },

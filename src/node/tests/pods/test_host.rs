@@ -188,6 +188,7 @@ impl TestHost {
         let launcher = Launcher::sandboxed(self.sandboxes()).unwrap();
         let options = LaunchOptions {
             is_upgrade_trial: false,
+            network_external_ip: false,
             launcher,
             runtime_handler_aliases: Vec::new(),
             usage_sample_interval: USAGE_SAMPLE_INTERVAL,
