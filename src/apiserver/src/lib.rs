@@ -28,6 +28,8 @@ pub use access::audit::{
     policy::{Policy as AuditPolicy, PolicyError as AuditPolicyError},
     webhook::AuditWebhook,
 };
+#[doc(hidden)]
+pub use access::authn::certificate::EXPIRED_WITNESS;
 pub use access::authn::{
     User,
     certificate::EXPIRED_NODE,

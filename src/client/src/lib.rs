@@ -9,6 +9,8 @@
 
 pub mod api;
 pub mod backoff;
+#[doc(hidden)]
+pub mod clock;
 mod compat;
 pub mod dial;
 pub mod election;

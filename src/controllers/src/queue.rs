@@ -56,6 +56,8 @@ struct QueueState {
     busy_until: Option<Instant>,
     /// Like `busy_until`, by namespace.
     namespaces_busy_until: HashMap<String, Instant>,
+    /// The number of clock jumps that have been handled.
+    clock_jumps: u64,
 }
 
 impl QueueState {
@@ -130,6 +132,14 @@ impl QueueState {
         let delay = INITIAL_BACKOFF.saturating_mul(1 << (*failures).min(20)).min(MAX_BACKOFF);
         *failures += 1;
         self.add_at(key, now + delay);
+    }
+
+    /// After a jump of the wall clock, makes all delayed keys due, because many delays were computed from it.
+    fn handle_clock_jumps(&mut self, count: u64, now: Instant) {
+        if std::mem::replace(&mut self.clock_jumps, count) != count {
+            self.due.clear();
+            std::mem::take(&mut self.delayed).into_iter().for_each(|(_, key)| self.add(key, now));
+        }
     }
 
     /// A key, and how long it has waited.
@@ -291,10 +301,12 @@ impl Queue {
 
     /// The next key to work on. Cancel-safe: a key is taken only by the call that returns it.
     pub(crate) async fn next(&self) -> ObjectKey {
+        let mut clock_jumps = client::clock::jumps();
         loop {
             let changed = self.shared.changed.notified();
             let (key, due) = {
                 let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+                state.handle_clock_jumps(*clock_jumps.borrow_and_update(), Instant::now());
                 let key = state.take(Instant::now());
                 self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));
                 (key, state.next_due())
@@ -308,6 +320,7 @@ impl Queue {
                 (None, Some(due)) => {
                     tokio::select! {
                         () = changed => {}
+                        Ok(()) = clock_jumps.changed() => {}
                         () = tokio::time::sleep_until(due) => {}
                     }
                 }
@@ -326,6 +339,16 @@ mod tests {
 
     fn taken(state: &mut QueueState, now: Instant) -> Option<ObjectKey> {
         state.take(now).map(|(key, _)| key)
+    }
+
+    #[test]
+    fn a_clock_jump_ends_all_delays() {
+        let (mut state, now, key) = (QueueState::default(), Instant::now(), ObjectKey::new("ns", "a"));
+        state.add_at(key.clone(), now + Duration::from_secs(600));
+        state.handle_clock_jumps(0, now);
+        assert!(state.take(now).is_none());
+        state.handle_clock_jumps(1, now);
+        assert_eq!((state.take(now).map(|(key, _)| key), state.next_due()), (Some(key), None));
     }
 
     #[test]

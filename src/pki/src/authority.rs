@@ -58,6 +58,8 @@ pub enum CaError {
 #[derive(Clone)]
 pub struct Ca {
     first: Arc<Inner>,
+    /// See [`Ca::with_last_known_time`].
+    last_known_time: Timestamp,
 }
 
 pub(crate) struct Inner {
@@ -132,7 +134,14 @@ impl Ca {
     }
 
     pub fn from_pem(pair: &KeyCert) -> Result<Self, CaError> {
-        Ok(Self { first: Arc::new(Inner::new(pair, Timestamp::MIN)?) })
+        Ok(Self { first: Arc::new(Inner::new(pair, Timestamp::MIN)?), last_known_time: Timestamp::MIN })
+    }
+
+    /// Sets a time that is known to have passed. It counts instead of a clock that is earlier than the CA's creation,
+    /// so that a host that boots in 1970 does not issue certificates that have already expired.
+    #[doc(hidden)]
+    pub fn with_last_known_time(self, last_known_time: Timestamp) -> Self {
+        Self { last_known_time, ..self }
     }
 
     /// The current generation.
@@ -191,7 +200,8 @@ impl Ca {
         lifetime: SignedDuration,
     ) -> Result<(), CaError> {
         let start = now.saturating_sub(skew).map_err(|_| CaError::Time(now))?;
-        set_validity(params, start, now.max(self.current().created), lifetime)
+        let created = self.current().created;
+        set_validity(params, start, if now < created { created.max(self.last_known_time) } else { now }, lifetime)
     }
 
     /// Generates a key and issues a certificate for it.
@@ -357,6 +367,14 @@ mod tests {
 
     fn der(pem: &str) -> Vec<u8> {
         CertificateDer::from_pem_slice(pem.as_bytes()).unwrap().to_vec()
+    }
+
+    #[test]
+    fn a_certificate_from_1970_is_valid_at_the_last_known_time() {
+        let last = now() + SignedDuration::from_hours(24 * 1000);
+        let (ca, leaf) = (ca().with_last_known_time(last), Leaf::Client(Identity::new("a", &[])));
+        let end = |at| validity(&ca.issue(&leaf, at).unwrap().cert_pem).unwrap().1;
+        assert_eq!([end(Timestamp::UNIX_EPOCH), end(now())], [last + LEAF_LIFE, now() + LEAF_LIFE]);
     }
 
     #[test]

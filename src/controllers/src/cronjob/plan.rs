@@ -19,6 +19,8 @@ use crate::controller_ref::controller_reference;
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More consecutive missed starts than this cause a warning event.
 const MANY_MISSED: i64 = 100;
+/// A last start that is less far in the future comes from another server's clock.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PlannedEvent(pub(super) EventType, pub(super) &'static str, pub(super) String);
@@ -226,6 +228,10 @@ fn start(
     let last = plan.status.last_schedule_time.as_ref().or(cron.metadata.creation_timestamp.as_ref());
     let deadline = spec.starting_deadline_seconds.map(SignedDuration::from_secs);
     let mut earliest = last.map_or(now, |t| t.0).max(edited.unwrap_or(Timestamp::MIN));
+    // The clock was set back. If it is obviously wrong, as after a boot in 1970, wait until it is corrected.
+    if earliest.duration_since(now) > MAX_CLOCK_SKEW && now >= client::clock::EARLIEST_PLAUSIBLE_TIME {
+        earliest = now - SignedDuration::from_mins(1);
+    }
     if let Some(limit) = deadline.and_then(|deadline| now.checked_sub(deadline).ok()) {
         earliest = earliest.max(limit);
     }
@@ -357,6 +363,16 @@ mod tests {
 
     fn deleted(plan: &CronJobPlan) -> Vec<&str> {
         plan.delete.iter().map(|job| name(job)).collect()
+    }
+
+    #[test]
+    fn the_schedule_continues_after_the_clock_was_set_back() {
+        let at = |text: &str| text.parse::<Timestamp>().unwrap();
+        let status = CronJobStatus { last_schedule_time: Some(Time(at("2090-01-01T00:00:00Z"))), ..Default::default() };
+        let cron = CronJob { status: Some(status), ..cron(|_| ()) };
+        let started = |now| created(&plan(&cron, &[], Ok(&TimeZone::UTC), None, at(now)));
+        assert_eq!(started("2027-01-01T00:10:02Z"), Some(at("2027-01-01T00:10:00Z")));
+        assert_eq!(["2027-01-01T00:15:00Z", "1970-01-01T00:10:02Z"].map(started), [None; 2]);
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub async fn run_renewal(
     let name = config.name.clone();
     let mut changes = nodes.subscribe();
     let has_node = || nodes.get("", &name).is_some();
-    let mut had_node = false;
+    let (mut had_node, mut clock_jumps) = (false, client::clock::jumps());
     loop {
         let is_lost = std::mem::replace(&mut had_node, has_node()) && !had_node;
         let triggers = RenewalTriggers::from_nodes(&nodes, &name);
@@ -70,6 +70,7 @@ pub async fn run_renewal(
                 }
             }
             () = tokio::time::sleep(pause), if !is_lost => {}
+            Ok(()) = clock_jumps.changed(), if !is_lost => {}
             () = until(&mut changes, has_changed), if !is_lost => {}
             () = wait_for_rejoin(&config, &servers, &membership, informers.offline_cache()) => return ExitAction::Restart,
         }

@@ -112,7 +112,7 @@ impl Enrollment {
     }
 
     /// Gets new certificates from one server, without saving them. Falls back to the token, because the current
-    /// certificate may have expired or its CA may have been removed.
+    /// certificate's CA may have been removed.
     pub async fn renew(&self, options: &ServerOptions, server: &str) -> anyhow::Result<Self> {
         let https = HttpsClient::new(server, self.credentials()?.client_tls()?).by_name();
         match (request(&https, None, &self.name, self.id, None).await, parse_token(options)) {

@@ -64,6 +64,7 @@ pub(super) struct PodWorker {
     volumes_revision: Option<String>,
     /// The wall clock and the monotonic clock at the last sync.
     clocks: (Timestamp, Instant),
+    clock_jumps: watch::Receiver<u64>,
     /// When the node first saw the pod; `None` once it has run.
     first_seen: Option<Instant>,
 }
@@ -98,6 +99,7 @@ impl PodWorker {
             applied_resources: AppliedResources::default(),
             volumes_revision: None,
             clocks: (Timestamp::now(), Instant::now()),
+            clock_jumps: client::clock::jumps(),
             first_seen: Some(Instant::now()),
             context,
             uid,
@@ -430,6 +432,7 @@ impl PodWorker {
         tokio::select! {
             () = sleep => {}
             () = self.wake.notified() => {}
+            Ok(()) = self.clock_jumps.changed() => {}
             changed = self.desired.changed() => {
                 if changed.is_err() {
                     // The worker registry was dropped with the node, and this task is about to be stopped.

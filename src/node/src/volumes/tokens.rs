@@ -15,6 +15,8 @@ use crate::context::Context;
 /// The API's default lifetime, and the longest time that a token is kept without renewal.
 const DEFAULT_SECONDS: i64 = 3600;
 const MAX_AGE_SECONDS: i64 = 24 * 3600;
+const MAX_SKEW_SECONDS: i64 = 300;
+const SKEWED_LIFETIME_SECONDS: i64 = 60;
 /// The interval between checks for a reachable server.
 const OFFLINE_SECONDS: i64 = 10;
 
@@ -107,8 +109,15 @@ async fn request(
     let api: Api<ServiceAccount> = Api::namespaced(client.clone(), namespace);
     let answer = api.create_token_request(account, &wanted).await?;
     let lifetime = answer.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_SECONDS);
-    let text = answer.status.unwrap_or_default().token.unwrap_or_default();
-    Ok(CachedToken { text, refresh_at: refresh_time(now, lifetime) })
+    let status = answer.status.unwrap_or_default();
+    let lifetime = usable_lifetime(now, lifetime, status.expiration_timestamp.map(|time| time.0));
+    Ok(CachedToken { text: status.token.unwrap_or_default(), refresh_at: refresh_time(now, lifetime) })
+}
+
+/// If the server's clock differs from this node's, it may be corrected at any time. That invalidates the token.
+fn usable_lifetime(now: Timestamp, lifetime: i64, expires: Option<Timestamp>) -> i64 {
+    let skew = expires.map_or(0, |at| at.as_second().saturating_sub(lifetime).saturating_sub(now.as_second()));
+    if skew.saturating_abs() > MAX_SKEW_SECONDS { SKEWED_LIFETIME_SECONDS } else { lifetime }
 }
 
 /// Counted from the response, because the token's expiry is in the API server's clock.
@@ -127,6 +136,13 @@ mod tests {
         assert_eq!(refresh_time(at(0), 1000), at(800));
         assert_eq!(refresh_time(at(0), 10_000_000), at(24 * 3600));
         assert_eq!(refresh_time(at(100), -5), at(100));
+    }
+
+    #[test]
+    fn a_token_from_a_server_with_another_time_is_replaced_soon() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let lifetime = |expires| usable_lifetime(at(1_000_000), 3600, Some(at(expires)));
+        assert_eq!([1_003_700, 3600, 2_000_000].map(lifetime), [3600, 60, 60]);
     }
 
     #[test]

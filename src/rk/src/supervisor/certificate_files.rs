@@ -64,11 +64,13 @@ pub(super) async fn run_renewal(
     mut authorities: watch::Receiver<()>,
     stop: CancellationToken,
 ) {
+    let mut clock_jumps = client::clock::jumps();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(interval) => {}
             Ok(()) = authorities.changed() => {}
+            Ok(()) = clock_jumps.changed() => {}
         }
         let now = clock();
         all.iter_mut().for_each(|issued| issued.refresh(now));

@@ -221,7 +221,12 @@ impl Routes {
         let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Ok(_room) = self.joining.try_acquire() else { return busy() };
-        let certified = witness::member_name(&user.name, &user.groups);
+        // A certificate that has expired while the witness was off still allows a renewal, as for an agent.
+        let expired = user.name.strip_prefix(apiserver::EXPIRED_WITNESS).filter(|_| user.groups.is_empty());
+        let certified = match expired {
+            Some(name) => witness::member_name(name, &[apiserver::SERVERS.to_owned()]),
+            None => witness::member_name(&user.name, &user.groups),
+        };
         membership_response(self.membership.admit_witness(authorization, certified, &body).await)
     }
 

@@ -31,7 +31,7 @@ const SLOW_JOIN: Duration = Duration::from_secs(5);
 const WRITEBACK_TIME: Duration = Duration::from_secs(45);
 const FIRST_RENEWAL_RETRY: Duration = Duration::from_secs(1);
 const LAST_RENEWAL_RETRY: Duration = Duration::from_secs(60);
-/// The longest wait before the certificate's age is checked again, because the clock may be corrected.
+/// The longest wait before the certificate's age is checked again.
 const MAX_RENEWAL_WAIT: Duration = Duration::from_secs(3600);
 
 pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
@@ -160,6 +160,7 @@ async fn renew_when_needed(
     listener: &Listener,
 ) -> anyhow::Result<()> {
     let is_due = || pki::leaf::due_for_renewal(current.cert_pem(), Timestamp::now());
+    let mut clock_jumps = client::clock::jumps();
     let mut renewed = request_certificates(options, current, registrar).await;
     // A wrong clock makes every certificate due. Restarting would not help then.
     let helps = |renewed: &Enrollment| !pki::leaf::due_for_renewal(renewed.cert_pem(), Timestamp::now());
@@ -167,7 +168,11 @@ async fn renew_when_needed(
         let lifetime = pki::leaf::validity(current.cert_pem()).map(|(_, end)| Timestamp::now().duration_until(end));
         let wait = lifetime.and_then(|left| Duration::try_from(left / 4).ok()).unwrap_or(MAX_RENEWAL_WAIT);
         let wait = wait.clamp(FIRST_RENEWAL_RETRY, MAX_RENEWAL_WAIT);
-        let requested = tokio::time::timeout(wait, listener.renewal_requested.notified()).await.is_ok();
+        let requested = tokio::select! {
+            () = listener.renewal_requested.notified() => true,
+            () = tokio::time::sleep(wait) => false,
+            Ok(()) = clock_jumps.changed() => false,
+        };
         if requested || is_due() {
             renewed = request_certificates(options, current, registrar).await;
         }

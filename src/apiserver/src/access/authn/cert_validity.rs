@@ -3,7 +3,7 @@
 //! A certificate that is not yet valid is accepted. A host without a real-time clock boots in 1970, or at the time it
 //! lost power, so all existing certificates appear to be from the future, and rejecting them gains nothing.
 //!
-//! An expired certificate is rejected unless it belongs to a node. A node that was off until after its certificate
+//! An expired certificate is rejected unless it belongs to a node or a witness. One that was off until its certificate
 //! expired can still prove its identity with it; [`super::certificate`] describes what that permits.
 
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl ClientCertVerifier for LenientValidityVerifier {
                 verifier.verify_client_cert(leaf, chain, not_before)
             }
             Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))
-                if is_node_certificate(leaf) =>
+                if is_renewable(leaf) =>
             {
                 verifier.verify_client_cert(leaf, chain, not_after)
             }
@@ -88,8 +88,9 @@ impl ClientCertVerifier for LenientValidityVerifier {
     }
 }
 
-fn is_node_certificate(leaf: &CertificateDer<'_>) -> bool {
-    Identity::of_certificate(leaf).is_some_and(|identity| identity.node_name().is_some())
+fn is_renewable(leaf: &CertificateDer<'_>) -> bool {
+    Identity::of_certificate(leaf)
+        .is_some_and(|identity| super::certificate::expired_user(&identity.user, &identity.groups).is_some())
 }
 
 #[cfg(test)]

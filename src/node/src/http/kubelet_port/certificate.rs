@@ -63,6 +63,7 @@ struct CachedTlsConfig {
     ca_bundle: String,
     addresses: Vec<IpAddr>,
     renew_at: Instant,
+    clock_jumps: u64,
 }
 
 impl ServingCertificate {
@@ -77,12 +78,15 @@ impl ServingCertificate {
             ServingCertIssuer::Own(ca) => ca.cert_pem(),
             ServingCertIssuer::ControlPlane(pem) => pem.as_str(),
         };
-        let now = Instant::now();
+        let (now, clock_jumps) = (Instant::now(), *client::clock::jumps().borrow());
         // The node's address may have changed.
         let mut addresses = self.context.ips();
         addresses.extend(self.context.config.external_ips());
         let is_good = |cached: &&CachedTlsConfig| {
-            cached.ca_bundle == authorities && cached.addresses == addresses && cached.renew_at > now
+            cached.ca_bundle == authorities
+                && cached.addresses == addresses
+                && cached.renew_at > now
+                && cached.clock_jumps == clock_jumps
         };
         if let Some(cached) = cached.as_ref().filter(is_good) {
             return Ok(cached.tls.clone());
@@ -95,6 +99,7 @@ impl ServingCertificate {
             ca_bundle: authorities.to_owned(),
             addresses,
             renew_at: now + good_for,
+            clock_jumps,
         });
         Ok(tls)
     }

@@ -82,6 +82,7 @@ impl Server {
         api_vip::check_changed_flag(config, &store)?;
         custom_ca::import(&tls)?;
         let ca = Ca::load_or_create(&tls, "ca", &format!("rk-{:016x}", store.cluster_id()), now)?;
+        let ca = ca.with_last_known_time(Timestamp::from_second(admin::check::last_write_time(&config.data_dir))?);
         let credentials = PeerCredentials::issue(&ca, &config.name)?;
         peers.start(credentials.clone())?;
         let key_path = tls.join("service-account.key");
