@@ -15,6 +15,7 @@ pub(crate) mod reachability;
 pub(crate) mod reads;
 pub(crate) mod receive_snapshot;
 pub(crate) mod serve;
+mod slow_disk;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -247,7 +248,7 @@ impl Cluster {
     /// election, or one heartbeat if that time has already passed.
     fn leader_wait_deadline(&self, arrived: Instant) -> Instant {
         let hope = (self.timing.election.1 * 2).saturating_sub(self.time_since_contact());
-        (arrived + self.timing.request).min((Instant::now() + hope).max(arrived + self.timing.heartbeat))
+        (arrived + self.request_timeout()).min((Instant::now() + hope).max(arrived + self.timing.heartbeat))
     }
 
     /// Waits until the leader may have changed. Returns false once `deadline` has passed.

@@ -83,11 +83,15 @@ impl Writer {
             match self.event().await {
                 Event::Request(first) if self.held.is_empty() && self.cluster.leads_alone() => self.write(first).await,
                 Event::Request(first) => {
+                    self.wait_for_slow_disk().await;
                     let batch = self.gather(first);
                     self.dispatch(batch).await;
                 }
                 Event::Written(proposal, proposed, outcome) => self.written(proposal, proposed, outcome),
-                Event::HoldExpired => self.dispatch(Vec::new()).await,
+                Event::HoldExpired => {
+                    let arrived = if self.wait_for_slow_disk().await { self.lane.gather(|_| true) } else { Vec::new() };
+                    self.dispatch(arrived).await;
+                }
                 Event::TimeoutCheck => self.fail_timed_out(),
                 Event::Closing => self.lane.close(),
                 Event::End => break,
@@ -102,7 +106,7 @@ impl Writer {
     }
 
     async fn event(&mut self) -> Event {
-        let due = self.last_entry + self.cluster.timing.hold;
+        let due = self.last_entry + self.cluster.hold();
         loop {
             while self.unanswered.pop_front_if(|(proposal, _)| proposal.is_answered()).is_some() {}
             if !self.open.is_empty() || !self.unanswered.is_empty() {
@@ -185,6 +189,17 @@ impl Writer {
         }
     }
 
+    /// Each entry costs a flush, so on a slow disk the leader writes one at a time, with all requests that have waited.
+    /// Returns whether it has waited.
+    async fn wait_for_slow_disk(&mut self) -> bool {
+        let is_leader = self.cluster.lead() == LeaderLocation::Local;
+        let Some(flush) = self.cluster.slow_flush().filter(|_| is_leader) else { return false };
+        while self.in_flight.join_next().await.is_some() {}
+        // The clients that have just got their responses send their next requests.
+        tokio::time::sleep(flush / 10).await;
+        true
+    }
+
     fn gather(&mut self, first: Pending) -> Vec<Pending> {
         let here_only = first.local_only;
         let size = first.size;
@@ -212,7 +227,7 @@ impl Writer {
         }
         let urgent = others.iter().any(|pending| pending.command.synced());
         self.held.extend(others);
-        if urgent || self.last_entry.elapsed() >= self.cluster.timing.hold || self.held.len() >= MAX_BATCH {
+        if urgent || self.last_entry.elapsed() >= self.cluster.hold() || self.held.len() >= MAX_BATCH {
             self.send_held().await;
         }
     }

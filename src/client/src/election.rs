@@ -5,6 +5,8 @@
 //!   measured on its own monotonic clock. The timestamps in the Lease are informational.
 //! - The leader stops before another candidate may start: it counts from when it sent its last renewal, not from when
 //!   the renewal succeeded.
+//! - On a slow disk, the leader writes a longer duration into the Lease. It relies on that only after the write has
+//!   succeeded, and on a shorter duration as soon as it sends it.
 //! - A sole candidate starts immediately, takes the Lease regardless of its holder, and does not renew it until another
 //!   candidate can exist.
 //!
@@ -12,6 +14,7 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -20,6 +23,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use kube::Resource;
 use kube::api::PostParams;
 use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -33,6 +37,9 @@ use crate::retry::{is_already_exists, is_conflict};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Timeout for releasing the Lease at shutdown.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The limit of [`Election::with_slowdown`].
+const MAX_SLOWDOWN: u32 = 4;
 
 /// Leader election timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +68,7 @@ pub struct Election {
     identity: String,
     alone: watch::Receiver<bool>,
     timing: Timing,
+    slowdown: Arc<dyn Fn() -> u32 + Send + Sync>,
 }
 
 /// The Lease as this candidate last wrote it.
@@ -124,13 +132,34 @@ impl Election {
         alone: watch::Receiver<bool>,
     ) -> Self {
         let (namespace, name, identity) = (namespace.into(), name.into(), identity.into());
-        Self { client, namespace, name, identity, alone, timing: Timing::default() }
+        Self { client, namespace, name, identity, alone, timing: Timing::default(), slowdown: Arc::new(|| 1) }
     }
 
     #[must_use]
     pub fn with_timing(mut self, timing: Timing) -> Self {
         self.timing = timing;
         self
+    }
+
+    /// Multiplies the lease duration and the timeouts by the current result of `factor`, which is limited to 4.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_slowdown(mut self, factor: impl Fn() -> u32 + Send + Sync + 'static) -> Self {
+        self.slowdown = Arc::new(factor);
+        self
+    }
+
+    fn slowdown(&self) -> u32 {
+        (self.slowdown)().clamp(1, MAX_SLOWDOWN)
+    }
+
+    /// Waits for an attempt until it times out. The timeout grows if the disk becomes slow meanwhile.
+    async fn limit<T>(&self, attempt: impl Future<Output = T>) -> Result<T, Elapsed> {
+        let mut attempt = pin!(attempt);
+        match timeout(ATTEMPT_TIMEOUT, &mut attempt).await {
+            Err(_) if self.slowdown() > 1 => timeout(ATTEMPT_TIMEOUT * (self.slowdown() - 1), attempt).await,
+            result => result,
+        }
     }
 
     /// Campaigns until `stop`, and runs `work` after each win. The token passed to `work` is cancelled when the Lease
@@ -195,7 +224,7 @@ impl Election {
         let mut seen = ObservedLease::default();
         let mut watching = None;
         loop {
-            let failed = match timeout(ATTEMPT_TIMEOUT, self.attempt(&mut seen)).await {
+            let failed = match self.limit(self.attempt(&mut seen)).await {
                 Ok(Ok(Some(held))) => {
                     tracing::info!(lease = %self.name, identity = %self.identity, "acquired the leader lease");
                     return held;
@@ -264,7 +293,7 @@ impl Election {
                     namespace: Some(self.namespace.clone()),
                     ..ObjectMeta::default()
                 };
-                let lease = Lease { metadata, spec: Some(self.acquired_spec(None)) };
+                let lease = Lease { metadata, spec: Some(self.acquired_spec(None, self.slowdown())) };
                 api.create(&PostParams::default(), &lease).await
             }
             Some(mut lease) => {
@@ -273,7 +302,7 @@ impl Election {
                 if !mine && !self.is_alone() && seen.expires_at().is_some_and(|ends| ends > Instant::now()) {
                     return Ok(None);
                 }
-                lease.spec = Some(self.acquired_spec(lease.spec.as_ref()));
+                lease.spec = Some(self.acquired_spec(lease.spec.as_ref(), self.slowdown()));
                 api.replace(&self.name, &PostParams::default(), &lease).await
             }
         };
@@ -291,13 +320,13 @@ impl Election {
     }
 
     /// The spec to write to acquire or renew the Lease.
-    fn acquired_spec(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
+    fn acquired_spec(&self, before: Option<&LeaseSpec>, slowdown: u32) -> LeaseSpec {
         let now = Some(MicroTime(Timestamp::now()));
         let same = before.filter(|before| holder(before) == Some(self.identity.as_str()));
         let transitions = before.map_or(0, |before| before.lease_transitions.unwrap_or(0));
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
-            lease_duration_seconds: i32::try_from(self.timing.lease.as_secs()).ok(),
+            lease_duration_seconds: i32::try_from((self.timing.lease * slowdown).as_secs()).ok(),
             acquire_time: same.map_or_else(|| now.clone(), |same| same.acquire_time.clone()),
             renew_time: now,
             lease_transitions: Some(if before.is_none() || same.is_some() { transitions } else { transitions + 1 }),
@@ -314,7 +343,7 @@ impl Election {
                     return std::future::pending().await;
                 }
                 held.since = Instant::now();
-            } else {
+            } else if (self.timing.lease * self.slowdown()).as_secs() <= self.duration_of(held).as_secs() {
                 tokio::select! {
                     () = sleep(self.timing.retry) => {}
                     changed = self.alone.changed() => match changed {
@@ -323,19 +352,25 @@ impl Election {
                     },
                 }
             }
-            let patience = self.timing.lease.saturating_sub(self.timing.retry);
-            let give_up = (Instant::now() + self.timing.renew).min(held.since + patience);
-            if !timeout_at(give_up, self.renew_until_done(held)).await.unwrap_or(false) {
+            let (patience, slowdown) = (self.duration_of(held).saturating_sub(self.timing.retry), self.slowdown());
+            let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + patience);
+            if !timeout_at(give_up, self.renew_until_done(held, slowdown)).await.unwrap_or(false) {
                 return;
             }
         }
     }
 
+    /// The duration in the Lease, which has only whole seconds.
+    fn duration_of(&self, held: &HeldLease) -> Duration {
+        let seconds = held.lease.spec.as_ref().and_then(|spec| u64::try_from(spec.lease_duration_seconds?).ok());
+        Duration::from_secs(seconds.unwrap_or(0)).max(self.timing.lease)
+    }
+
     /// Retries until the Lease is renewed. Returns false if another candidate holds it.
-    async fn renew_until_done(&self, held: &mut HeldLease) -> bool {
+    async fn renew_until_done(&self, held: &mut HeldLease, slowdown: u32) -> bool {
         loop {
             let since = Instant::now();
-            match timeout(ATTEMPT_TIMEOUT, self.renew(&mut held.lease)).await {
+            match self.limit(self.renew(&mut held.lease, slowdown)).await {
                 Ok(Ok(())) => {
                     held.since = since;
                     return true;
@@ -351,10 +386,10 @@ impl Election {
         }
     }
 
-    async fn renew(&self, lease: &mut Lease) -> Result<(), RenewError> {
+    async fn renew(&self, lease: &mut Lease, slowdown: u32) -> Result<(), RenewError> {
         let api = self.api();
         let mut wanted = lease.clone();
-        wanted.spec = Some(self.acquired_spec(lease.spec.as_ref()));
+        wanted.spec = Some(self.acquired_spec(lease.spec.as_ref(), slowdown));
         match api.replace(&self.name, &PostParams::default(), &wanted).await {
             Ok(written) => *lease = written,
             // The conflict may come from this candidate's own earlier attempt.
@@ -365,7 +400,7 @@ impl Election {
                     return Err(RenewError::Lost(holder.to_owned()));
                 }
                 wanted = found.clone();
-                wanted.spec = Some(self.acquired_spec(found.spec.as_ref()));
+                wanted.spec = Some(self.acquired_spec(found.spec.as_ref(), slowdown));
                 *lease = api.replace(&self.name, &PostParams::default(), &wanted).await?;
             }
             Err(error) => return Err(error.into()),
@@ -411,7 +446,7 @@ impl Election {
 /// Leader election tests against the fake API server, with paused time.
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
     use std::sync::{Arc, Mutex};
 
     use jiff::SignedDuration;
@@ -451,16 +486,21 @@ mod tests {
         stop: CancellationToken,
         /// While set, this candidate's requests get no response.
         cut: Arc<AtomicBool>,
+        /// The slowdown factor. Each step above 1 delays the requests by three seconds.
+        slowdown: Arc<AtomicU32>,
         alone: watch::Sender<bool>,
         task: JoinHandle<()>,
     }
 
     fn start_candidate(fake: &FakeApi, who: &'static str, record: &Record, alone: bool) -> Candidate {
         let cut = Arc::new(AtomicBool::new(false));
-        let (server, is_cut) = (fake.client(), cut.clone());
+        let slowdown = Arc::new(AtomicU32::new(1));
+        let (server, is_cut, steps, factor) = (fake.client(), cut.clone(), slowdown.clone(), slowdown.clone());
         let client = crate::in_process(tower::service_fn(move |request| {
             let (server, is_cut) = (server.clone(), is_cut.clone());
+            let delay = Duration::from_secs(3) * (steps.load(Ordering::SeqCst) - 1);
             async move {
+                sleep(delay).await;
                 if is_cut.load(Ordering::SeqCst) {
                     std::future::pending::<()>().await;
                 }
@@ -469,7 +509,8 @@ mod tests {
         }));
         let (alone, is_alone) = watch::channel(alone);
         let (stop, record) = (CancellationToken::new(), record.clone());
-        let election = Election::new(client, "kube-system", NAME, who, is_alone);
+        let election = Election::new(client, "kube-system", NAME, who, is_alone)
+            .with_slowdown(move || factor.load(Ordering::SeqCst));
         let running = election.run(stop.clone(), move |leading| {
             let record = record.clone();
             async move {
@@ -478,7 +519,7 @@ mod tests {
                 record.note(who, false);
             }
         });
-        Candidate { stop, cut, alone, task: tokio::spawn(running) }
+        Candidate { stop, cut, slowdown, alone, task: tokio::spawn(running) }
     }
 
     fn spec(fake: &FakeApi) -> LeaseSpec {
@@ -524,6 +565,21 @@ mod tests {
         let killed = Instant::now();
         let waited = record.until("b", true).await - killed;
         assert!(waited > Duration::from_secs(12) && waited < Duration::from_secs(18), "{waited:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_with_a_slow_disk_keeps_the_lease_and_still_stops_before_the_next_starts() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let first = start_candidate(&fake, "a", &record, false);
+        record.until("a", true).await;
+        let _second = start_candidate(&fake, "b", &record, false);
+        for (slowdown, seconds) in [(4, 60), (1, 15), (4, 60)] {
+            first.slowdown.store(slowdown, Ordering::SeqCst);
+            sleep(Duration::from_secs(100)).await;
+            assert_eq!((record.all().len(), spec(&fake).lease_duration_seconds), (1, Some(seconds)));
+        }
+        first.cut.store(true, Ordering::SeqCst);
+        assert!(record.until("a", false).await < record.until("b", true).await);
     }
 
     #[tokio::test(start_paused = true)]

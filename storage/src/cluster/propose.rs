@@ -72,7 +72,7 @@ impl Cluster {
         start: Instant,
         here_only: bool,
     ) -> Result<Outcomes, StoreError> {
-        let deadline = start + self.timing.request;
+        let deadline = start + self.request_timeout();
         loop {
             if let Some(exclusion) = *self.link.excluded.borrow() {
                 return Err(StoreError::Excluded(exclusion));

@@ -28,7 +28,7 @@ impl Cluster {
 
     /// Waits until this member has applied everything acknowledged before the call.
     pub(crate) async fn barrier(&self) -> Result<(), StoreError> {
-        let deadline = Instant::now() + self.timing.request;
+        let deadline = Instant::now() + self.request_timeout();
         let index = tokio::time::timeout_at(deadline, self.read_index()).await;
         let index = index.unwrap_or_else(|_| Err(self.unavailable_error()))?;
         if self.has_applied(index, deadline).await {
@@ -84,7 +84,8 @@ impl Cluster {
                     Err(RaftError::Fatal(_)) => return Err(StoreError::Failed),
                 },
                 LeaderLocation::Remote { id, member, .. } => {
-                    match self.link.call(id, &member, &Request::ReadIndex, self.timing.heartbeat * 4).await {
+                    let limit = self.timing.heartbeat * 4 + self.slow_flush().unwrap_or_default() * 2;
+                    match self.link.call(id, &member, &Request::ReadIndex, limit).await {
                         Ok(Response::Index(index)) => Some(index),
                         Ok(_) | Err(_) => None,
                     }

@@ -1,4 +1,6 @@
-//! The API of [`Store`] that reports a full disk.
+//! The API of [`Store`] that reports a full or slow disk.
+
+use std::time::Duration;
 
 use super::Store;
 
@@ -6,6 +8,18 @@ impl Store {
     /// Whether a write has failed because this member's disk is full, and there is still no space for it.
     pub fn is_disk_full(&self) -> bool {
         self.inner.cluster.is_disk_full()
+    }
+
+    /// The duration of this member's latest flush, if it was slow.
+    #[doc(hidden)]
+    pub fn slow_flush(&self) -> Option<Duration> {
+        self.inner.cluster.slow_flush()
+    }
+
+    /// How long this member's current flush has been running.
+    #[doc(hidden)]
+    pub fn flushing_for(&self) -> Option<Duration> {
+        self.inner.cluster.files.flushing_for()
     }
 
     /// Waits until [`Store::is_disk_full`] returns `full`. Cancel-safe.

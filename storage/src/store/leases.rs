@@ -58,7 +58,7 @@ impl Store {
         let outcome = match cluster.lead() {
             LeaderLocation::Local => here.await,
             LeaderLocation::Remote { id: leader, member, .. } => {
-                match cluster.link.call(leader, &member, &request, cluster.timing.request).await {
+                match cluster.link.call(leader, &member, &request, cluster.request_timeout()).await {
                     Ok(Response::Lease(outcome)) => outcome,
                     Ok(_) | Err(CallError::Unreachable | CallError::Refused(_)) => Err(StoreError::NoLeader),
                     Err(CallError::Lost) => Err(StoreError::Unknown),

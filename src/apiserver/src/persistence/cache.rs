@@ -43,8 +43,6 @@ const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(100);
 /// The minimum time that a change stays in the event history for resumed watches. As upstream, it is a little longer
 /// than the bookmark interval. Later watches read the store's log.
 const EVENT_HISTORY_TTL: Duration = Duration::from_secs(75);
-/// The timeout of a read barrier. It leaves time for a leader election.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(7);
 /// The Retry-After value while the store is closed.
 const RETRY_AFTER_SECONDS: u32 = 1;
 /// The parsed objects of recent updates may use the limit for encodings divided by this: at most 16 MiB.
@@ -189,8 +187,7 @@ impl WatchCache {
     /// A read barrier: waits until this member's store has every write acknowledged before the call, and returns that
     /// revision. Returns immediately on a single-member cluster.
     pub(crate) async fn barrier(&self) -> Result<Revision, Status> {
-        let passed = tokio::time::timeout(BARRIER_TIMEOUT, self.store.read_barrier()).await;
-        passed.unwrap_or(Err(StoreError::NoLeader)).map_err(|error| store_status(&error))
+        self.store.read_barrier().await.map_err(|error| request_status(&self.store, &error))
     }
 
     /// Waits until the caches have applied all writes that were acknowledged before this call.
@@ -247,6 +244,24 @@ impl WatchCache {
     }
 }
 
+/// Like [`store_status`], but a timeout names the disk if that is slow.
+pub(crate) fn request_status(store: &storage::Store, error: &StoreError) -> Status {
+    let slow = store.slow_flush().max(store.flushing_for()).filter(|took| *took >= Duration::from_secs(1));
+    slow.and_then(|took| slow_disk_status(took, error)).unwrap_or_else(|| store_status(error))
+}
+
+fn slow_disk_status(flush: Duration, error: &StoreError) -> Option<Status> {
+    let cause = format!("this server's disk needs {:.1} s to flush a write", flush.as_secs_f64());
+    match error {
+        StoreError::NoLeader => Some(Status::unavailable(format!("the datastore is unavailable: {cause}"))),
+        StoreError::Unknown => Some(Status::timeout(
+            &format!("the datastore did not respond in time, so the outcome is unknown: {cause}"),
+            0,
+        )),
+        _ => None,
+    }
+}
+
 /// Maps a store error to a Status. Only a closed store gets `Retry-After`, because the server may be restarting.
 /// Otherwise the store has already waited for a leader, and clients would retry ten times before they report the error.
 pub(crate) fn store_status(error: &StoreError) -> Status {
@@ -270,6 +285,16 @@ mod tests {
     use storage::Exclusion;
 
     use super::*;
+
+    #[test]
+    fn only_timeouts_name_a_slow_disk() {
+        let flush = Duration::from_millis(2040);
+        for error in [StoreError::NoLeader, StoreError::Unknown] {
+            let status = slow_disk_status(flush, &error).unwrap();
+            assert!(status.message().ends_with("this server's disk needs 2.0 s to flush a write"), "{status:?}");
+        }
+        assert!(slow_disk_status(flush, &StoreError::Failed).is_none());
+    }
 
     #[test]
     fn no_retry_after_when_the_store_has_already_waited() {

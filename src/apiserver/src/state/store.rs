@@ -6,7 +6,7 @@ use storage::{Compare, Durability, KeyValue, Op, RangeRequest, Revision, StoreEr
 
 use crate::{
     persistence::{
-        cache::store_status,
+        cache::request_status,
         encryption::{DecryptError, EncryptedValue, name_only_stub},
         registry::Resource,
     },
@@ -153,7 +153,7 @@ async fn write_event(
             state.event_leases.forget(lost).await;
             run(state, txn(state.event_leases.current().await?)).await
         }
-        done => Ok(written(&done.map_err(|error| store_status(&error))?)),
+        done => Ok(written(&done.map_err(|error| request_status(&state.config.store, &error))?)),
     }
 }
 
@@ -189,7 +189,8 @@ pub(crate) async fn remove_unreadable(state: &ServerState, key: &Bytes) -> Resul
 /// Commits the transaction and waits for the caches, so that the next request sees the write, also in authorization.
 async fn run(state: &ServerState, txn: Txn) -> Result<WriteOutcome, Status> {
     let synced = txn.durability == Durability::Synced;
-    let done = written(&state.config.store.txn(txn).await.map_err(|error| store_status(&error))?);
+    let done =
+        written(&state.config.store.txn(txn).await.map_err(|error| request_status(&state.config.store, &error))?);
     if let WriteOutcome::At(revision) = done
         && synced
         && let Err(status) = state.watch_cache.wait_for(revision).await

@@ -256,6 +256,8 @@ fn time_limit_per_pod(pods: usize) -> Duration {
 
 /// Evicts a pod with this message.
 pub(crate) fn evict_pod(context: &EvictionContext, pod: &Pod, signal: EvictionSignal, message: String) {
+    let (namespace, name) = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref());
+    tracing::warn!(namespace, pod = name, reason = message.trim_end(), "evicting the pod");
     context.metrics.record_eviction(signal);
     context.pod_event(pod, EventType::Warning, "Evicted", message.clone());
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();

@@ -21,6 +21,7 @@ const HEAP_TRIM_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct Candidate {
     identity: String,
     alone: watch::Receiver<bool>,
+    store: Store,
     stop: CancellationToken,
 }
 
@@ -29,6 +30,7 @@ impl Candidate {
         Self {
             identity: identity(name, store.cluster_id(), store.node_id()),
             alone: watch_sole_member(store),
+            store: store.clone(),
             stop: stop.clone(),
         }
     }
@@ -39,8 +41,10 @@ impl Candidate {
         W: FnMut(CancellationToken) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let election =
-            Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone()).with_timing(timing);
+        let store = self.store.clone();
+        let election = Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone())
+            .with_timing(timing)
+            .with_slowdown(move || slowdown(store.slow_flush(), store.flushing_for()));
         let work = move |leading| {
             let work = work(leading);
             async move {
@@ -49,6 +53,15 @@ impl Candidate {
             }
         };
         tokio::spawn(election.run(self.stop.clone(), work))
+    }
+}
+
+/// How much longer the Leases last on a slow disk. A server whose disk hangs must not keep them.
+fn slowdown(slow_flush: Option<Duration>, flushing_for: Option<Duration>) -> u32 {
+    const HANGS: Duration = Duration::from_secs(10);
+    match slow_flush {
+        Some(took) if flushing_for < Some(HANGS) => 2 + u32::try_from(took.as_secs()).unwrap_or(0),
+        _ => 1,
     }
 }
 
@@ -80,6 +93,15 @@ fn watch_sole_member(store: &Store) -> watch::Receiver<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_disk_extends_the_leases_unless_it_hangs() {
+        let seconds = |count| Some(Duration::from_secs(count));
+        assert_eq!(slowdown(None, seconds(3)), 1);
+        assert_eq!(slowdown(seconds(2), None), 4);
+        assert_eq!(slowdown(seconds(2), seconds(1)), 4);
+        assert_eq!(slowdown(seconds(2), seconds(11)), 1);
+    }
 
     #[test]
     fn identity_is_the_name_and_a_stable_uuid() {

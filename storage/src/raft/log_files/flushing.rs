@@ -14,6 +14,8 @@ use crate::log::Flush;
 /// Small flushes run inline if the average flush is at most this slow.
 const QUICK_FLUSH: Duration = Duration::from_millis(1);
 const QUICK_BYTES: u64 = 32 << 10;
+/// etcd warns at the same duration.
+const WARN_FLUSH: Duration = Duration::from_secs(1);
 
 /// Flush latency statistics.
 #[derive(Debug)]
@@ -22,6 +24,10 @@ pub(super) struct FlushStats {
     began: Option<Instant>,
     /// When the slowest recent flush ended, and its duration.
     slowest: Option<(Instant, Duration)>,
+    /// The duration of the latest finished flush.
+    last: Duration,
+    /// When a slow flush was last logged.
+    warned: Option<Instant>,
     /// An exponential moving average with weight 1/8.
     average: Duration,
 }
@@ -29,7 +35,7 @@ pub(super) struct FlushStats {
 impl Default for FlushStats {
     fn default() -> Self {
         // Assume a slow disk until it is measured.
-        Self { began: None, slowest: None, average: QUICK_FLUSH * 2 }
+        Self { began: None, slowest: None, last: Duration::ZERO, warned: None, average: QUICK_FLUSH * 2 }
     }
 }
 
@@ -40,6 +46,11 @@ impl FlushStats {
     fn end(&mut self) {
         let Some(began) = self.began.take() else { return };
         let (now, took) = (Instant::now(), began.elapsed());
+        self.last = took;
+        if took >= WARN_FLUSH && self.warned.is_none_or(|at| now - at > SLOWEST_FLUSH_WINDOW) {
+            self.warned = Some(now);
+            tracing::warn!(?took, "the datastore's disk is slow to flush, which delays every write");
+        }
         self.average = (self.average * 7 + took) / 8;
         if self.slowest.is_none_or(|(at, slowest)| took >= slowest || now - at > SLOWEST_FLUSH_WINDOW) {
             self.slowest = Some((now, took));
@@ -120,6 +131,10 @@ impl LogFiles {
     /// How long the current flush has been running. The Raft core is blocked until it ends.
     pub(crate) fn flushing_for(&self) -> Option<Duration> {
         lock(&self.flushes).began.map(|began| began.elapsed())
+    }
+
+    pub(crate) fn last_flush(&self) -> Duration {
+        lock(&self.flushes).last
     }
 
     /// The duration of the slowest recent flush, including one in progress.

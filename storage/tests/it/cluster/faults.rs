@@ -211,6 +211,28 @@ async fn disks_that_flush_for_three_seconds_cause_no_elections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_request_of_many_clients_fails_on_disks_that_flush_for_two_seconds() {
+    let members = Members::in_memory(3, Timing::default()).await;
+    members.leader().await;
+    (1..=3).for_each(|id| members.disk(id).set_slow(Duration::from_secs(2)));
+    put_until_acknowledged(&members.store(1), "before", "x").await;
+    let mut clients = tokio::task::JoinSet::new();
+    for client in 0..30 {
+        let store = members.store(client % 3 + 1);
+        clients.spawn(async move {
+            sleep(Duration::from_millis(client * 170)).await;
+            for round in 0..10 {
+                let began = Instant::now();
+                store.txn(put("key", round.to_string())).await.unwrap();
+                assert!(began.elapsed() < Duration::from_secs(12), "{:?}", began.elapsed());
+                store.read_barrier().await.unwrap();
+            }
+        });
+    }
+    clients.join_all().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_with_slow_disks_elect_a_leader() {
     let members = Members::in_memory(3, Timing::default()).await;
     let leader = members.leader().await;
