@@ -14,7 +14,7 @@ link set eth0 up
 address add $address/24 dev eth0
 route add default via 192.168.76.254
 END
-    echo 'nameserver 192.168.76.254' >/etc/resolv.conf
+    [ -L /etc/resolv.conf ] || echo 'nameserver 192.168.76.254' >/etc/resolv.conf
     # The maintainer script of base-files would create this link. Docker's client needs it.
     [ -L /var/run ] || { rmdir /var/run && ln -s /run /var/run; }
     mkdir -p /var/lib/test/www

@@ -52,6 +52,7 @@ show() { # COMMAND...
 diagnostics() {
     show systemctl --failed --no-legend
     show journalctl --boot --lines=40 --no-hostname
+    if [ -e /var/log/rk.log ]; then show cat /var/log/rk.log; fi
     if command -v rk >/dev/null && [ -e /etc/rk/rk.yaml ]; then
         show rk kubectl get nodes,pods --all-namespaces --output=wide
         show rk kubectl get events --all-namespaces --field-selector=type=Warning

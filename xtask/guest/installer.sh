@@ -10,8 +10,13 @@ install_from() { # DIRECTORY [ARGUMENT...]
 
 install_release() {
     install_from release
-    systemctl is-active rk
-    systemctl is-enabled rk
+    if [ "$PROFILE" = openrc ]; then
+        rc-service rk status
+        prints rk rc-update show default
+    else
+        systemctl is-active rk
+        systemctl is-enabled rk
+    fi
 }
 
 check_version() { prints "^rk ${VERSION//./\\.}" rk --version; }

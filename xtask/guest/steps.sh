@@ -14,4 +14,5 @@ cd /mnt/test
 . ./workload.sh
 . ./cluster.sh
 . ./packages.sh
+. ./profiles.sh
 "$@"

@@ -2,9 +2,12 @@
 # Checks of the guest itself, and of what rk leaves on it.
 
 check_system() {
-    prints '^running$' systemctl is-system-running --wait
-    prints '^cgroup2fs$' stat --file-system --format=%T /sys/fs/cgroup
-    prints 'cpu .*memory .*pids' cat /sys/fs/cgroup/cgroup.controllers
+    [ "$PROFILE" = openrc ] || prints '^running$' systemctl is-system-running --wait
+    if [ "$PROFILE" = jetpack-5 ]; then
+        prints '^cgroupfs$' stat --file-system --format=%T /sys/fs/cgroup/memory
+    else
+        prints 'cpu .*memory .*pids' cat /sys/fs/cgroup/cgroup.controllers
+    fi
     prints '^Y$' cat /sys/module/apparmor/parameters/enabled
     if [ "$ARCH" = ppc64le ]; then prints '^65536$' getconf PAGESIZE; fi
     [ ! -e /run/docker.pid ] || fail "Docker is running"

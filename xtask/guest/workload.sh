@@ -102,3 +102,39 @@ replace_pod() {
     kubectl delete pods --selector=app=web --timeout="${WAIT}s"
     check_workload
 }
+
+check_ingress() {
+    kubectl apply --filename=network.yaml
+    retry prints '^stored-value$' fetch --header 'Host: web.example' http://192.168.76.1/data/value
+}
+
+check_network_policy() {
+    local request
+    request=(fetch_from client "$(service_address)" 80 /data/value)
+    retry prints stored-value "${request[@]}"
+    kubectl apply --filename=- <<END
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: web}
+spec:
+  podSelector: {matchLabels: {app: web}}
+  ingress: [{from: [{podSelector: {matchLabels: {allowed: "yes"}}}]}]
+END
+    retry fails_with 'refused|timed out' "${request[@]}"
+    kubectl label pod client allowed=yes
+    retry prints stored-value "${request[@]}"
+    kubectl label pod client allowed-
+    kubectl delete networkpolicy web
+}
+
+# The token of a pod that started with a wrong clock must be valid again.
+check_pod_token() {
+    retry prints '"authenticated": *true' review_pod_token
+}
+
+review_pod_token() {
+    local token
+    token=$(in_pod 'cat /var/run/secrets/kubernetes.io/serviceaccount/token') || return
+    printf 'apiVersion: authentication.k8s.io/v1\nkind: TokenReview\nspec: {token: %s}\n' "$token" |
+        kubectl create --output=json --filename=-
+}

@@ -6,6 +6,7 @@ mod busybox_image;
 mod channel;
 mod guest;
 mod host;
+mod profile;
 mod qemu;
 mod report;
 mod root_image;
@@ -16,11 +17,13 @@ mod test_disk;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use clap::builder::PossibleValuesParser;
 
 use crate::arch::Arch;
+use profile::PROFILES;
 use qemu::Accelerator;
 use report::{Outcome, Report};
-use scenarios::Scenario;
+use scenarios::{Plan, Scenario};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -36,6 +39,9 @@ pub(crate) struct Args {
     /// The scenarios to run.
     #[arg(long, value_name = "SCENARIO", value_delimiter = ',', default_value = "lifecycle,upgrade,packages,mixed")]
     only: Vec<Scenario>,
+    /// The systems that the `profiles` scenario imitates [default: all]
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(PROFILES.iter().map(|one| one.name)))]
+    profile: Vec<String>,
     /// The QEMU accelerator for guests of the host's architecture. Other guests are always emulated.
     #[arg(long, default_value = "tcg")]
     accel: Accelerator,
@@ -49,10 +55,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(previous) = &args.upgrade_from {
         ensure!(previous.is_file(), "--upgrade-from: {} is not a file", previous.display());
     }
+    let is_selected = |plan: &Plan| {
+        plan.scenario != Scenario::Profiles
+            || args.profile.is_empty()
+            || args.profile.iter().any(|name| name == plan.profile.name)
+    };
     let mut report = Report::default();
     for scenario in &args.only {
         match scenario.plans(&args.arch, args.upgrade_from.is_some()) {
-            Ok(plans) => plans.iter().for_each(|plan| runner::run(plan, args, &mut report)),
+            Ok(plans) => {
+                plans.iter().filter(|plan| is_selected(plan)).for_each(|plan| runner::run(plan, args, &mut report))
+            }
             Err(reason) => report.add(scenario.name(), &reason, Outcome::Skipped),
         }
     }

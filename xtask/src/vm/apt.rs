@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use super::host;
 use crate::arch::Arch;
 
-const SUITE: &str = "bookworm";
+pub(super) const SUITE: &str = "bookworm";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const DEFAULT_MIRROR: &str = "http://deb.debian.org/debian";
 
@@ -19,12 +19,12 @@ pub(super) struct Apt {
 }
 
 impl Apt {
-    /// Fetches the package index of an architecture.
-    pub(super) fn update(arch: Arch) -> anyhow::Result<Self> {
+    /// Fetches the package index of a release and an architecture.
+    pub(super) fn update(suite: &str, arch: Arch) -> anyhow::Result<Self> {
         ensure!(Path::new(KEYRING).exists(), "{KEYRING} is missing: install debian-archive-keyring");
-        let apt = Self { state: host::cache_directory()?.join(format!("apt-{arch}")) };
+        let apt = Self { state: host::cache_directory()?.join(format!("apt-{suite}-{arch}")) };
         fs::create_dir_all(apt.state.join("lists/partial"))?;
-        let source = format!("deb [signed-by={KEYRING}] {} {SUITE} main\n", mirror()?);
+        let source = format!("deb [signed-by={KEYRING}] {} {suite} main\n", mirror()?);
         host::write(&apt.state.join("sources.list"), 0o644, source)?;
         host::write(&apt.state.join("status"), 0o644, "")?;
         host::write(&apt.state.join("apt.conf"), 0o644, configuration(&apt.state, arch))?;
@@ -41,6 +41,14 @@ impl Apt {
         let mut files = host::list(archives)?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == "deb"));
         Ok(files)
+    }
+
+    /// Downloads only the package that a metapackage stands for, into the new directory `archives`.
+    pub(super) fn download_target(&self, metapackage: &str, archives: &Path) -> anyhow::Result<PathBuf> {
+        fs::create_dir_all(archives)?;
+        let pattern = format!("?reverse-depends(?exact-name({metapackage}))");
+        host::run(self.command().args(["download", &pattern]).current_dir(archives))?;
+        host::list(archives)?.into_iter().next().with_context(|| format!("{metapackage} depends on no package"))
     }
 
     fn command(&self) -> Command {

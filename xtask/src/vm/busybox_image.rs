@@ -17,7 +17,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(super) fn executable(arch: Arch) -> anyhow::Result<Vec<u8>> {
     let directory = host::cached(&format!("busybox-{arch}"), |directory| {
         let work = tempfile::tempdir_in(directory)?;
-        let packages = Apt::update(arch)?.download(&["busybox-static"], work.path())?;
+        let packages = Apt::update(apt::SUITE, arch)?.download(&["busybox-static"], work.path())?;
         packages.iter().try_for_each(|package| apt::extract(package, directory))
     })?;
     Ok(fs::read(directory.join("bin/busybox"))?)

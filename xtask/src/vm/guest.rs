@@ -71,10 +71,10 @@ impl Guest {
         response.success()
     }
 
-    /// Reboots through systemd. QEMU exits when the guest resets, and is started again.
+    /// Reboots through the init system. QEMU exits when the guest resets, and is started again.
     pub(super) fn reboot(&mut self) -> anyhow::Result<()> {
         let mut channel = self.channel.take().context("the guest does not accept commands")?;
-        channel.send("systemctl reboot", TIMEOUT)?;
+        channel.send("if [ -d /run/openrc ]; then busybox reboot; else systemctl reboot; fi", TIMEOUT)?;
         let qemu = self.qemu.as_mut().context("the guest is not running")?;
         until("the guest to shut down", || Ok(qemu.0.try_wait()?))?;
         // A kernel panic also ends QEMU.

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::profile::Profile;
 use crate::arch::Arch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -40,6 +41,7 @@ impl Role {
 pub(super) struct Machine {
     pub(super) arch: Arch,
     pub(super) role: Role,
+    pub(super) profile: Profile,
     pub(super) accelerator: Accelerator,
     pub(super) kernel: PathBuf,
     pub(super) initramfs: PathBuf,
@@ -79,11 +81,28 @@ impl Machine {
         // The oldest CPU models that Debian supports are the cheapest to emulate, except that POWER9 has a faster MMU.
         let (program, board, cpu, console) = match self.arch {
             Arch::Amd64 => ("qemu-system-x86_64", "pc", "qemu64", "ttyS0"),
+            // The processor of the Raspberry Pi 5. Older ones do not support 16 KiB pages.
+            Arch::Arm64 if self.profile.is_small_board => {
+                ("qemu-system-aarch64", "virt,gic-version=max", "cortex-a76", "ttyAMA0")
+            }
             Arch::Arm64 => ("qemu-system-aarch64", "virt,gic-version=max", "cortex-a72", "ttyAMA0"),
             Arch::Ppc64le => ("qemu-system-ppc64", PSERIES, "power9", "hvc0"),
         };
         let mut command = Command::new(program);
-        command.args(["-machine", board, "-m", "2048", "-nodefaults", "-no-reboot", "-display", "none"]);
+        let Profile { memory_mib, is_small_board, kernel_options, .. } = self.profile;
+        command.args([
+            "-machine",
+            board,
+            "-m",
+            &memory_mib.to_string(),
+            "-nodefaults",
+            "-no-reboot",
+            "-display",
+            "none",
+        ]);
+        if is_small_board {
+            command.args(["-rtc", "base=1970-01-02"]);
+        }
         if self.accelerator == Accelerator::Kvm && self.arch.machine() == host_machine() {
             command.args(["-accel", "kvm", "-cpu", "host", "-smp", "2"]);
         } else {
@@ -91,14 +110,15 @@ impl Machine {
         }
         command.arg("-kernel").arg(&self.kernel).arg("-initrd").arg(&self.initramfs);
         let hostname = self.role.name();
-        command.arg("-append").arg(format!("console={console} {KERNEL_OPTIONS} systemd.hostname={hostname}"));
+        command
+            .arg("-append")
+            .arg(format!("console={console} {KERNEL_OPTIONS} {kernel_options} systemd.hostname={hostname}"));
         command.args(["-serial", "stdio", "-device", "virtio-serial-pci", "-device", "virtio-rng-pci"]);
         command.arg("-chardev").arg(format!("socket,id=channel,path={}", escape(&self.channel_socket())));
         command.args(["-device", "virtserialport,chardev=channel"]);
         // QEMU does not buffer writes to a raw image, so SIGKILL loses exactly what is still in the guest's memory.
-        for (id, disk, mode) in
-            [("root", self.root_disk(), "cache=writeback"), ("test", self.test_disk(), "readonly=on")]
-        {
+        let root = if is_small_board { SD_CARD } else { "cache=writeback" };
+        for (id, disk, mode) in [("root", self.root_disk(), root), ("test", self.test_disk(), "readonly=on")] {
             command.arg("-drive").arg(format!("if=none,id={id},format=raw,{mode},file={}", escape(&disk)));
             command.arg("-device").arg(format!("virtio-blk-pci,drive={id}"));
         }
@@ -111,11 +131,15 @@ impl Machine {
     }
 }
 
+/// The minimum of an A1 card: 1,500 reads and 500 writes per second, and 10 MB/s.
+const SD_CARD: &str =
+    "cache=writeback,throttling.iops-read=1500,throttling.iops-write=500,throttling.bps-write=10000000";
+
 /// Virtual Open Firmware starts the kernel much sooner than SLOF. An emulated CPU has no Spectre workarounds.
 const PSERIES: &str = "pseries,x-vof=on,cap-cfpc=broken,cap-sbbc=broken,cap-ibs=broken,cap-ccf-assist=off";
 
 /// The guest needs no systemd generators. They would take a third of the boot time, and run at each `daemon-reload`.
-const KERNEL_OPTIONS: &str = "quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog no_timer_check \
+const KERNEL_OPTIONS: &str = "quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog no_timer_check net.ifnames=0 \
     systemd.unit=multi-user.target systemd.default_timeout_start_sec=600 SYSTEMD_GENERATOR_PATH=/nonexistent";
 
 /// The host's architecture, as `uname -m` prints it.
@@ -139,6 +163,7 @@ mod tests {
         let machine = Machine {
             arch,
             role,
+            profile: crate::vm::profile::DEBIAN,
             accelerator: Accelerator::Kvm,
             kernel: "kernel".into(),
             initramfs: "initramfs".into(),

@@ -11,17 +11,18 @@ use anyhow::Context as _;
 
 use super::apt::{self, Apt};
 use super::host;
+use super::profile::{DEBIAN, Profile};
 use crate::arch::Arch;
 
 /// Increase this number to rebuild cached images after a change to the functions below.
-const REVISION: u32 = 1;
+const REVISION: u32 = 2;
 
 const INIT: &str = include_str!("../../guest/init.sh");
 const AGENT_UNIT: &str = include_str!("../../guest/test-agent.service");
 
-/// A trailing `-` excludes a package. `tiny-initramfs` is the smallest package that satisfies the kernel's dependency.
+/// A trailing `-` excludes a package.
 const PACKAGES: &str = "?essential systemd systemd-sysv kmod apparmor curl openssl iproute2 nftables procps mawk \
-    busybox-static tiny-initramfs usr-is-merged usrmerge-";
+    busybox-static usr-is-merged usrmerge-";
 
 /// The modules for the root disk and the other virtio devices. The kernel loads all other modules on demand.
 const BOOT_MODULES: &str = "virtio_pci virtio_blk virtio_console virtio_net virtio_rng crc32c_generic ext4";
@@ -34,11 +35,13 @@ const MASKED_UNITS: &str = "getty.target timers.target systemd-logind.service ld
     systemd-update-utmp.service systemd-update-utmp-runlevel.service";
 
 /// The links that `update-alternatives` would create.
-const ALTERNATIVES: [(&str, &str); 4] = [
+const ALTERNATIVES: [(&str, &str); 6] = [
     ("usr/bin/awk", "mawk"),
     ("usr/bin/which", "which.debianutils"),
     ("usr/sbin/iptables", "iptables-nft"),
     ("usr/sbin/ip6tables", "ip6tables-nft"),
+    ("usr/sbin/iptables-restore", "iptables-nft-restore"),
+    ("usr/sbin/ip6tables-restore", "ip6tables-nft-restore"),
 ];
 
 pub(super) struct RootImage {
@@ -47,11 +50,11 @@ pub(super) struct RootImage {
 
 impl RootImage {
     /// Returns the cached image, and builds it first if necessary.
-    pub(super) fn get(arch: Arch) -> anyhow::Result<Self> {
-        let packages = packages(arch);
-        let inputs = format!("{REVISION} {packages:?} {BOOT_MODULES} {MASKED_UNITS} {INIT} {AGENT_UNIT}");
-        let name = format!("debian-{arch}-{}", &host::sha256(inputs.as_bytes())[..12]);
-        Ok(Self { directory: host::cached(&name, |directory| build(arch, &packages, directory))? })
+    pub(super) fn get(arch: Arch, profile: &Profile) -> anyhow::Result<Self> {
+        let packages = packages(arch, profile);
+        let inputs = format!("{REVISION} {profile:?} {packages:?} {BOOT_MODULES} {MASKED_UNITS} {INIT} {AGENT_UNIT}");
+        let name = format!("{}-{arch}-{}", profile.name, &host::sha256(inputs.as_bytes())[..12]);
+        Ok(Self { directory: host::cached(&name, |directory| build(arch, profile, directory))? })
     }
 
     pub(super) fn kernel(&self) -> PathBuf {
@@ -67,16 +70,20 @@ impl RootImage {
     }
 }
 
-fn packages(arch: Arch) -> Vec<&'static str> {
-    let specific = match arch {
-        Arch::Amd64 => "linux-image-cloud-amd64 docker.io rpm",
-        Arch::Arm64 => "linux-image-cloud-arm64",
-        Arch::Ppc64le => "linux-image-powerpc64le",
-    };
-    PACKAGES.split_whitespace().chain(specific.split_whitespace()).collect()
+fn packages(arch: Arch, profile: &Profile) -> Vec<&'static str> {
+    let installers = if arch == Arch::Amd64 && profile.name == DEBIAN.name { "docker.io rpm" } else { "" };
+    [PACKAGES, installers, profile.packages].into_iter().flat_map(str::split_whitespace).collect()
 }
 
-fn build(arch: Arch, packages: &[&str], directory: &Path) -> anyhow::Result<()> {
+fn kernel_package(arch: Arch, profile: &Profile) -> &'static str {
+    profile.kernel_package.unwrap_or(match arch {
+        Arch::Amd64 => "linux-image-cloud-amd64",
+        Arch::Arm64 => "linux-image-cloud-arm64",
+        Arch::Ppc64le => "linux-image-powerpc64le",
+    })
+}
+
+fn build(arch: Arch, profile: &Profile, directory: &Path) -> anyhow::Result<()> {
     let image = RootImage { directory: directory.to_owned() };
     let work = tempfile::tempdir_in(directory)?;
     let root = work.path().join("root");
@@ -84,11 +91,17 @@ fn build(arch: Arch, packages: &[&str], directory: &Path) -> anyhow::Result<()> 
         fs::create_dir_all(root.join("usr").join(name))?;
         host::symlink(&root.join(name), &format!("usr/{name}"))?;
     }
-    let files = Apt::update(arch)?.download(packages, &work.path().join("archives"))?;
+    let files = Apt::update(apt::SUITE, arch)?.download(&packages(arch, profile), &work.path().join("archives"))?;
     files.iter().try_for_each(|file| apt::extract(file, &root))?;
     apt::register(&files, &root)?;
     configure(&root)?;
 
+    let kernels = Apt::update(profile.kernel_suite, arch)?;
+    apt::extract(&kernels.download_target(kernel_package(arch, profile), &work.path().join("kernel"))?, &root)?;
+    for module in profile.removed_modules.join(" ").split_whitespace() {
+        let mut find = Command::new("find");
+        host::run(find.arg(root.join("lib/modules/")).args(["-name", &format!("{module}.ko*"), "-delete"]))?;
+    }
     let modules = host::list(&root.join("lib/modules"))?;
     let version = modules.first().and_then(|path| path.file_name()?.to_str()).context("no kernel was unpacked")?;
     host::run(Command::new(host::system_program("depmod")).arg("--basedir").arg(&root).arg(version))?;
@@ -100,11 +113,14 @@ fn build(arch: Arch, packages: &[&str], directory: &Path) -> anyhow::Result<()> 
 
 fn configure(root: &Path) -> anyhow::Result<()> {
     let master = |name: &str| fs::read_to_string(root.join(format!("usr/share/base-passwd/{name}.master")));
-    let system_users = "systemd-network:*:998:998::/:/usr/sbin/nologin\n";
-    let system_groups = "systemd-journal:*:999:\nsystemd-network:*:998:\ndocker:*:997:\n";
+    let (mut users, mut groups) = (master("passwd")?, master("group")? + "systemd-journal:*:999:\ndocker:*:997:\n");
+    for (name, id) in [("systemd-network", 998), ("systemd-resolve", 996), ("messagebus", 995)] {
+        users += &format!("{name}:*:{id}:{id}::/:/usr/sbin/nologin\n");
+        groups += &format!("{name}:*:{id}:\n");
+    }
     for (path, content) in [
-        ("etc/passwd", master("passwd")? + system_users),
-        ("etc/group", master("group")? + system_groups),
+        ("etc/passwd", users),
+        ("etc/group", groups),
         ("etc/hosts", "127.0.0.1 localhost\n::1 localhost\n".to_owned()),
         // An empty file makes systemd generate an ID, without the unit presets of a first boot.
         ("etc/machine-id", String::new()),

@@ -64,10 +64,11 @@ impl Guests {
         let sockets = tempfile::tempdir()?;
         let mut by_role = BTreeMap::new();
         for &(role, arch) in &plan.guests {
-            let image = RootImage::get(arch)?;
+            let image = RootImage::get(arch, &plan.profile)?;
             let machine = Machine {
                 arch,
                 role,
+                profile: plan.profile,
                 accelerator: args.accel,
                 kernel: image.kernel(),
                 initramfs: image.initramfs(),
@@ -75,7 +76,7 @@ impl Guests {
                 sockets: sockets.path().to_owned(),
             };
             host::run(Command::new("cp").arg("--reflink=auto").arg(image.disk()).arg(machine.root_disk()))?;
-            test_disk::write(plan.scenario, arch, args, &machine.test_disk())?;
+            test_disk::write(plan, arch, args, &machine.test_disk())?;
             by_role.insert(role, Guest::new(machine));
         }
         Ok(Self { by_role, _directories: [disks, sockets] })

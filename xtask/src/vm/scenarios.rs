@@ -1,5 +1,6 @@
 //! The scenarios, as lists of steps. A step calls a shell function of xtask/guest, or controls the guest's power.
 
+use super::profile::{DEBIAN, PROFILES, Profile};
 use super::qemu::Role;
 use crate::arch::Arch;
 
@@ -16,6 +17,8 @@ pub(super) enum Scenario {
     Packages,
     /// Join an arm64 agent to an amd64 server.
     Mixed,
+    /// Run one workload on imitations of other kernels and distributions.
+    Profiles,
     /// Test only the guests and their network. This needs no release.
     Guests,
 }
@@ -24,6 +27,7 @@ pub(super) enum Scenario {
 pub(super) struct Plan {
     pub(super) scenario: Scenario,
     pub(super) name: String,
+    pub(super) profile: Profile,
     pub(super) guests: Vec<(Role, Arch)>,
     pub(super) steps: Vec<Step>,
 }
@@ -141,6 +145,27 @@ const MIXED: &[Step] = &[
     check("the demo responds through the agent", "check_demo agent"),
 ];
 
+const APPLY_PROFILE: Step = require("the guest imitates the system", "apply_profile");
+const PROFILE: &[Step] = &[
+    BOOT,
+    APPLY_PROFILE,
+    require("install with curl | sh", "install_release"),
+    NODE_READY,
+    IMPORT,
+    DEPLOY,
+    check("Service and NodePort", "check_service"),
+    check("DNS", "check_dns"),
+    check("Ingress", "check_ingress"),
+    check("NetworkPolicy", "check_network_policy"),
+    check("exec and logs", "check_exec_and_logs"),
+    REBOOT,
+    APPLY_PROFILE,
+    require("the workload and its data are back after the reboot", "check_workload"),
+    check("DNS after the reboot", "check_dns"),
+    check("the pod's token is valid", "check_pod_token"),
+    check("uninstall", "uninstall"),
+];
+
 const GUEST: &[Step] =
     &[BOOT, check("kernel modules and tools", "check_tools"), REBOOT, check("the journal", "check_previous_boot")];
 const NETWORK: &[Step] = &[
@@ -157,6 +182,7 @@ impl Scenario {
             Self::Upgrade => "upgrade",
             Self::Packages => "packages",
             Self::Mixed => "mixed",
+            Self::Profiles => "profiles",
             Self::Guests => "guests",
         }
     }
@@ -179,6 +205,14 @@ impl Scenario {
                 (formats.map(|(format, arch, steps)| self.plan(format, &[arch], steps)).collect(), "amd64 or arm64")
             }
             Self::Mixed => (vec![self.plan("", &[Amd64, Arm64], MIXED)], "amd64 and arm64"),
+            Self::Profiles => {
+                let plan = |profile: &Profile| {
+                    let arch = *profile.architectures.iter().find(|arch| selected.contains(arch))?;
+                    let variant = format!("/{}", profile.name);
+                    Some(Plan { profile: profile.on(arch), ..self.plan(&variant, &[arch], PROFILE) })
+                };
+                (PROFILES.iter().filter_map(plan).collect(), "amd64 or arm64")
+            }
             Self::Guests => {
                 let network = self.plan("", &[Amd64, Arm64], NETWORK);
                 (on_each(GUEST).into_iter().chain([network]).collect::<Vec<_>>(), "any architecture")
@@ -194,6 +228,7 @@ impl Scenario {
         Plan {
             scenario: self,
             name: format!("{}{variant} {}", self.name(), names.join("+")),
+            profile: DEBIAN,
             guests: [Role::Server, Role::Agent].into_iter().zip(architectures.iter().copied()).collect(),
             steps: steps.to_vec(),
         }
@@ -225,6 +260,14 @@ mod tests {
         assert_eq!(names(Scenario::Packages, &[Arch::Arm64]).unwrap(), ["packages/deb arm64"]);
         assert_eq!(names(Scenario::Mixed, &Arch::ALL).unwrap(), ["mixed amd64+arm64"]);
         assert_eq!(names(Scenario::Mixed, &[Arch::Amd64]).unwrap_err(), "--arch must include amd64 and arm64");
+    }
+
+    #[test]
+    fn a_profile_runs_once_on_its_preferred_architecture() {
+        let all = names(Scenario::Profiles, &Arch::ALL).unwrap();
+        assert_eq!(all.len(), PROFILES.len());
+        assert_eq!(all[..2], ["profiles/linux-5.10 amd64", "profiles/jetpack-5 arm64"]);
+        assert_eq!(names(Scenario::Profiles, &[Arch::Amd64]).unwrap()[1], "profiles/jetpack-5 amd64");
     }
 
     #[test]

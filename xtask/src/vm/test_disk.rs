@@ -4,19 +4,27 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 
-use super::scenarios::{PREVIOUS_RELEASE, Scenario};
+use super::scenarios::{PREVIOUS_RELEASE, Plan, Scenario};
 use super::{Args, busybox_image, host};
 use crate::arch::Arch;
 use crate::cargo;
 
-pub(super) fn write(scenario: Scenario, arch: Arch, args: &Args, disk: &Path) -> anyhow::Result<()> {
+pub(super) fn write(plan: &Plan, arch: Arch, args: &Args, disk: &Path) -> anyhow::Result<()> {
     let work = tempfile::tempdir_in(host::cache_directory()?)?;
     let tree = work.path();
     copy_files(&cargo::workspace().join("xtask/guest"), tree, |_| true)?;
-    let variables = format!("ARCH={arch}\nVERSION={}\n", env!("CARGO_PKG_VERSION"));
+    let Plan { scenario, profile, .. } = plan;
+    let variables = format!(
+        "ARCH={arch}\nVERSION={}\nPROFILE={}\nREMOVED_MODULES='{}'\nHOST_TIME={}\n",
+        env!("CARGO_PKG_VERSION"),
+        profile.name,
+        profile.removed_modules.join(" "),
+        UNIX_EPOCH.elapsed()?.as_secs(),
+    );
     host::write(&tree.join("variables"), 0o644, variables)?;
     if scenario.needs_release() {
         copy_files(&args.dist, &tree.join("release"), |name| is_for(arch, name))?;
