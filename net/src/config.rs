@@ -279,6 +279,11 @@ pub struct Tunnel {
     pub by_relay: bool,
 }
 
+/// The port on which the node's DNS server listens, so that another program can have port 53 on all addresses.
+/// NetworkPolicies treat it as port 53.
+#[doc(hidden)]
+pub const DNS_LISTEN_PORT: u16 = 10253;
+
 /// The redirect of the cluster DNS IP to the node's DNS server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsRedirect<A: Address = Ipv4Addr> {

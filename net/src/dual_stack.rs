@@ -21,6 +21,7 @@ use crate::netlink::nftables::Family;
 use crate::netns::Netns;
 use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
+use crate::packet_filter::PacketFilter;
 use crate::pods::host_ports;
 use crate::policies::{AttachedPods, PodNetwork, Policies, PolicyTable};
 use crate::service::{ServiceTable, ServiceUpdates};
@@ -46,13 +47,18 @@ struct State {
 
 impl Ipv6Network {
     /// Must be called in the host's network namespace.
-    pub(crate) fn new(config: &NetConfig, ranges: Ipv6Cidrs, host: &Netns) -> Result<Self, NetError> {
+    pub(crate) fn new(
+        config: &NetConfig,
+        ranges: Ipv6Cidrs,
+        host: &Netns,
+        filter: PacketFilter,
+    ) -> Result<Self, NetError> {
         let opening = || "open a netlink socket".to_owned();
         let node_ip = config.node_ip6.unwrap_or(Ipv6Addr::UNSPECIFIED);
         let inputs = Inputs::new(&config.bridge, ranges.cluster_cidr, ranges.service_cidr, node_ip);
-        let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip6, config.table.clone());
+        let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip6, config.table.clone(), filter);
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, true);
-        let pods = PodNetwork::new(config, ranges.cluster_cidr, ranges.service_cidr);
+        let pods = PodNetwork::new(config, ranges.cluster_cidr, ranges.service_cidr, filter);
         let policies = Policies::new(host, &config.table, pods, config.ipv6_alone).doing(opening)?;
         Ok(Self {
             ranges,
@@ -351,7 +357,7 @@ impl Net {
             warn!("the IPv6 NetworkPolicy rules were removed externally; restored them");
         }
         if second.rules.lock().await.repair().await? {
-            warn!(table = %self.inner.config.table, "the IPv6 nftables table was removed externally; restored it");
+            warn!(table = %self.inner.config.table, "the IPv6 Service rules were removed externally; restored them");
         }
         Ok(())
     }

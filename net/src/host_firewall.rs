@@ -45,6 +45,8 @@ pub(crate) struct HostFirewall {
     state: Mutex<State>,
     conflicts: watch::Sender<Vec<FirewallConflict>>,
     changes: Arc<Notify>,
+    /// Whether rk's own rules are in legacy iptables.
+    uses_iptables: bool,
 }
 
 struct State {
@@ -57,13 +59,18 @@ struct State {
 
 impl HostFirewall {
     /// Watches for ruleset changes until the guard is dropped.
-    pub(crate) fn start(config: &NetConfig, host: &Netns) -> netlink::Result<(Arc<Self>, DropGuard)> {
+    pub(crate) fn start(
+        config: &NetConfig,
+        host: &Netns,
+        uses_iptables: bool,
+    ) -> netlink::Result<(Arc<Self>, DropGuard)> {
         let passage = Arc::new(Self {
             config: config.clone(),
             host: host.clone(),
             state: Mutex::new(State { connection: host.nftables()?, links: None, conflicts: Vec::new() }),
             conflicts: watch::channel(Vec::new()).0,
             changes: Arc::default(),
+            uses_iptables,
         });
         let stop = CancellationToken::new();
         let (own, stopped) = (Arc::clone(&passage), stop.clone());
@@ -120,7 +127,12 @@ impl HostFirewall {
                     self.reconcile(true).await;
                 }
                 Ok(false) => return,
-                Err(_) => self.reconcile(false).await,
+                Err(_) => {
+                    if self.uses_iptables {
+                        self.changes.notify_one();
+                    }
+                    self.reconcile(false).await;
+                }
             }
         }
     }
@@ -138,7 +150,7 @@ impl HostFirewall {
             }
         }
         let mut all = conflicts.clone();
-        all.extend(iptables_legacy::reconcile(Some(links)).await);
+        all.extend(iptables_legacy::reconcile(&self.config.table, Some(links)).await);
         self.publish_conflicts(all);
     }
 
@@ -190,6 +202,6 @@ async fn reconcile_nftables(
 /// Removes rk's rules from all other firewalls.
 pub(crate) async fn remove(connection: &Nftables, own: &str) -> netlink::Result<Vec<FirewallConflict>> {
     let mut left = reconcile_nftables(connection, own, None).await?;
-    left.extend(iptables_legacy::reconcile(None).await);
+    left.extend(iptables_legacy::reconcile(own, None).await);
     Ok(left)
 }

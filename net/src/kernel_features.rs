@@ -13,13 +13,14 @@ use rtnetlink::{LinkVxlan, LinkWireguard};
 
 use crate::Net;
 use crate::error::NetError;
+use crate::iptables::{self, Extensions};
 use crate::links::{NetlinkContext as _, index_of, pod};
 use crate::netlink::conntrack::FlowFilter;
 use crate::netlink::nftables::{Batch, Family};
 use crate::netlink::route::{Change as Link, bridge, pair};
 use crate::netlink::{self, Conntrack, Nftables, RouteSocket};
 use crate::netns::Netns;
-use crate::nft::apply::commit;
+use crate::nft::apply::append;
 use crate::nft::diff::Change;
 use crate::nft::encode::TableRef;
 use crate::nft::model::{Action, ChainKind, Fields, Hook, Match, Rule, SetName};
@@ -39,17 +40,80 @@ pub struct MissingFeature {
 
 /// Returns all missing features. Blocks for a few milliseconds.
 pub fn probe() -> Vec<MissingFeature> {
-    probe_on_new_thread(FEATURES)
+    probe_on_new_thread(async || {
+        let (mut missing, mut nftables) = (try_all(FEATURES).await, try_all(NFTABLES).await);
+        if !nftables.is_empty()
+            && let Err(reason) = iptables::check(Family::Ip).await
+        {
+            // Without nftables all rules fail, so report only the first.
+            if nftables[0].feature == NFTABLES[0].name {
+                nftables.truncate(1);
+            }
+            nftables[0].fix =
+                format!("{}. rk can also use the iptables package instead, but {reason}", nftables[0].fix);
+            missing.extend(nftables);
+        }
+        missing
+    })
+}
+
+/// Returns the missing features without which rk still runs. Each `reason` says what does not work.
+#[doc(hidden)]
+pub fn probe_optional() -> Vec<MissingFeature> {
+    probe_on_new_thread(async || {
+        let mut missing = Vec::new();
+        let mut lacks = |feature, module, option: &str, effect: &str| {
+            missing.push(MissingFeature { feature, module, reason: effect.to_owned(), fix: fix(module, option) });
+        };
+        if attempt(Attempt::BridgeRules).await.is_err() {
+            let effect = "a pod with CAP_NET_RAW can use another pod's IP address, and pods on this node can bypass \
+                NetworkPolicies between them with multicast, IPv6 link-local addresses or forged frames";
+            lacks("nftables bridge family", "nf_tables", "CONFIG_NF_TABLES_BRIDGE", effect);
+        }
+        if attempt(Attempt::Shaping).await.is_err() {
+            lacks("token bucket filter", "sch_tbf", "CONFIG_NET_SCH_TBF", "pods cannot have bandwidth limits");
+        }
+        let Ok(connection) = Nftables::open() else { return missing };
+        if try_nftables(&connection, Family::Ip).await.is_err() && iptables::check(Family::Ip).await.is_ok() {
+            let Extensions { owner, recent, rpfilter } = Extensions::detect(Family::Ip).await;
+            if !recent {
+                let effect = "sessionAffinity is ignored";
+                lacks("iptables match `recent`", "xt_recent", "CONFIG_NETFILTER_XT_MATCH_RECENT", effect);
+            }
+            if !rpfilter {
+                let effect = "a pod with CAP_NET_RAW can use source addresses from outside the cluster";
+                lacks("iptables match `rpfilter`", "ipt_rpfilter", "CONFIG_IP_NF_MATCH_RPFILTER", effect);
+            }
+            if !owner {
+                let effect = "NetworkPolicies on other nodes treat all processes of this host like the Ingress proxy";
+                lacks("iptables match `owner`", "xt_owner", "CONFIG_NETFILTER_XT_MATCH_OWNER", effect);
+            }
+        }
+        missing
+    })
+}
+
+fn fix(module: &str, option: &str) -> String {
+    format!("try `modprobe {module}`, or a kernel with {option}")
 }
 
 /// Returns the additional features that are missing for [`crate::Backend::Wireguard`].
 pub fn probe_wireguard() -> Vec<MissingFeature> {
     const WIREGUARD: &[Feature] = &[needed("WireGuard", "wireguard", "CONFIG_WIREGUARD", Attempt::Wireguard)];
-    probe_on_new_thread(WIREGUARD)
+    probe_on_new_thread(async || try_all(WIREGUARD).await)
 }
 
-fn probe_on_new_thread(features: &'static [Feature]) -> Vec<MissingFeature> {
-    let tried = std::thread::Builder::new().name("probe".into()).spawn(move || try_all(features)).map(JoinHandle::join);
+fn probe_on_new_thread(probe: impl AsyncFnOnce() -> Vec<MissingFeature> + Send + 'static) -> Vec<MissingFeature> {
+    let in_namespace = move || {
+        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+            return vec![no_namespace(&error)];
+        }
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(probe()),
+            Err(error) => vec![no_namespace(&error)],
+        }
+    };
+    let tried = std::thread::Builder::new().name("probe".into()).spawn(in_namespace).map(JoinHandle::join);
     match tried {
         Ok(Ok(missing)) => missing,
         Ok(Err(_)) => vec![no_namespace(&"the probing thread failed")],
@@ -66,35 +130,35 @@ fn no_namespace(error: &dyn std::fmt::Display) -> MissingFeature {
     }
 }
 
-/// Must run on its own thread, which permanently leaves the host's namespace.
-fn try_all(features: &[Feature]) -> Vec<MissingFeature> {
-    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-        return vec![no_namespace(&error)];
-    }
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return vec![no_namespace(&error)],
-    };
-    runtime.block_on(async {
-        let mut missing = Vec::new();
-        for feature in features {
-            // Without nftables all rules fail, so report only the first.
-            if matches!(feature.attempt, Attempt::Rule(_))
-                && missing.iter().any(|m: &MissingFeature| m.feature == NFTABLES)
-            {
-                continue;
-            }
-            if let Err(error) = attempt(feature.attempt).await {
-                missing.push(MissingFeature {
-                    feature: feature.name,
-                    module: feature.module,
-                    reason: error.to_string(),
-                    fix: format!("try `modprobe {}`, or a kernel with {}", feature.module, feature.option),
-                });
-            }
+async fn try_all(features: &[Feature]) -> Vec<MissingFeature> {
+    let mut missing = Vec::new();
+    for Feature { name, module, option, attempt: what } in features {
+        if let Err(error) = attempt(*what).await {
+            missing.push(MissingFeature { feature: name, module, reason: error.to_string(), fix: fix(module, option) });
         }
-        missing
-    })
+    }
+    missing
+}
+
+/// Tries all kinds of rules that rk needs.
+pub(crate) async fn try_nftables(connection: &Nftables, family: Family) -> netlink::Result<()> {
+    let rules = NFTABLES.iter().filter_map(|feature| match feature.attempt {
+        Attempt::Rule(make) => Some(make()),
+        _ => None,
+    });
+    try_rules(connection, family, &rules.collect::<Vec<_>>()).await
+}
+
+/// Adds the rules to a table that the same transaction deletes, so that they never apply to a packet.
+async fn try_rules(connection: &Nftables, family: Family, rules: &[(ChainKind, Rule)]) -> netlink::Result<()> {
+    let table = "rk-probe";
+    let names: Vec<String> = (0..rules.len()).map(|number| format!("chain-{number}")).collect();
+    let mut changes: Vec<Change<'_>> = SetName::ALL.map(Change::AddSet).into();
+    for (name, (kind, rule)) in names.iter().zip(rules) {
+        changes.extend([Change::AddChain(name, *kind), Change::AddRule(name, rule)]);
+    }
+    let batch = append(Batch::new().add_table(family, table), TableRef { family, table }, &changes);
+    connection.commit(batch.delete_table(family, table)).await
 }
 
 impl Net {
@@ -144,6 +208,8 @@ enum Attempt {
     Vxlan,
     Wireguard,
     Conntrack,
+    BridgeRules,
+    Shaping,
     Rule(fn() -> (ChainKind, Rule)),
 }
 
@@ -151,20 +217,21 @@ const fn needed(name: &'static str, module: &'static str, option: &'static str, 
     Feature { name, module, option, attempt }
 }
 
-const NFTABLES: &str = "nftables";
-
 const FEATURES: &[Feature] = &[
     needed("bridge interfaces", "bridge", "CONFIG_BRIDGE", Attempt::Bridge),
     needed("veth interfaces", "veth", "CONFIG_VETH", Attempt::Veth),
     needed("vxlan interfaces", "vxlan", "CONFIG_VXLAN", Attempt::Vxlan),
-    needed(NFTABLES, "nf_tables", "CONFIG_NF_TABLES and CONFIG_NF_TABLES_IPV4", Attempt::Rule(plain)),
+    needed("connection tracking over netlink", "nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK", Attempt::Conntrack),
+];
+
+const NFTABLES: &[Feature] = &[
+    needed("nftables", "nf_tables", "CONFIG_NF_TABLES and CONFIG_NF_TABLES_IPV4", Attempt::Rule(plain)),
     needed("nftables connection tracking", "nft_ct", "CONFIG_NFT_CT", Attempt::Rule(tracked)),
     needed("nftables address translation", "nft_chain_nat", "CONFIG_NFT_NAT", Attempt::Rule(translated)),
     needed("nftables masquerade", "nft_masq", "CONFIG_NFT_MASQ", Attempt::Rule(masqueraded)),
     needed("nftables route lookups", "nft_fib_ipv4", "CONFIG_NFT_FIB_IPV4", Attempt::Rule(local)),
     needed("nftables number generator", "nft_numgen", "CONFIG_NFT_NUMGEN", Attempt::Rule(balanced)),
     needed("nftables reject", "nft_reject_ipv4", "CONFIG_NFT_REJECT_IPV4", Attempt::Rule(rejected)),
-    needed("connection tracking over netlink", "nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK", Attempt::Conntrack),
 ];
 
 const FORWARD: ChainKind = ChainKind::Filter(Hook::Forward, 0);
@@ -200,6 +267,7 @@ fn rejected() -> (ChainKind, Rule) {
 
 async fn attempt(what: Attempt) -> netlink::Result<()> {
     const ID: u32 = 1;
+    const LOOPBACK_INDEX: u32 = 1;
     match what {
         Attempt::Bridge => RouteSocket::open()?.add_link(bridge("probe-br")).await,
         Attempt::Veth => RouteSocket::open()?.add_link(pair("probe-a", Link::new().name("probe-b"))).await,
@@ -209,16 +277,11 @@ async fn attempt(what: Attempt) -> netlink::Result<()> {
         }
         Attempt::Wireguard => RouteSocket::open()?.add_link(LinkWireguard::new("probe-wg")).await,
         Attempt::Conntrack => Conntrack::open()?.flows(false, FlowFilter::Unanswered, |_| false).await.map(drop),
-        Attempt::Rule(make) => {
-            let (kind, rule) = make();
-            let connection = Nftables::open()?;
-            let (family, table) = (Family::Ip, "probe");
-            connection.remove_table(family, table).await?;
-            let mut changes: Vec<Change<'_>> = SetName::ALL.map(Change::AddSet).into();
-            changes.extend([Change::AddChain("chain", kind), Change::AddRule("chain", &rule)]);
-            let batch = Batch::new().add_table(family, table);
-            commit(&connection, TableRef { family, table }, batch, &changes).await
+        Attempt::BridgeRules => {
+            try_rules(&Nftables::open()?, Family::Bridge, &[(FORWARD, Rule::new([], Action::Drop))]).await
         }
+        Attempt::Shaping => RouteSocket::open()?.set_rate_limit(LOOPBACK_INDEX, 1 << 20).await,
+        Attempt::Rule(make) => try_rules(&Nftables::open()?, Family::Ip, &[make()]).await,
     }
 }
 
@@ -234,6 +297,15 @@ mod tests {
             return;
         }
         assert_eq!(probe(), []);
+        assert_eq!(
+            probe_on_new_thread(async || iptables::check(Family::Ip)
+                .await
+                .err()
+                .iter()
+                .map(|error| no_namespace(error))
+                .collect()),
+            []
+        );
     }
 
     #[test]

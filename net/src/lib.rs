@@ -3,7 +3,7 @@
 //! [`Net`] owns the bridge, the pods' veth pairs and IP leases, the VXLAN or WireGuard device with its routes, and one
 //! nftables table per IP family (IPv6 state is in `dual_stack`; see also [`NetConfig::ipv6_alone`]). [`dns::Dns`] is
 //! the DNS server. Both operate on the network namespace of the thread that starts them, through netlink and
-//! `/proc/sys`. The only external programs are `iptables-legacy`, if its tables are in use, and third-party CNI plugins
+//! `/proc/sys`. The only external programs are `iptables-legacy`, if the host uses it or lacks nftables NAT, and third-party CNI plugins
 //! ([`cni`]).
 //!
 //! Invariants: rk never changes a table, chain, link or route that it did not create, except to add its own accept
@@ -26,6 +26,7 @@ mod error;
 mod family;
 mod host_firewall;
 mod ipam;
+mod iptables;
 mod kernel_features;
 mod l2_announcer;
 mod links;
@@ -33,6 +34,7 @@ mod listening_ports;
 mod netlink;
 mod netns;
 mod nft;
+mod packet_filter;
 mod peer_probes;
 mod pod_network;
 mod pods;
@@ -48,6 +50,8 @@ mod wireguard;
 
 pub use self::proxy_source::{PROXY_USER, proxy_source_address};
 pub use compat::*;
+#[doc(hidden)]
+pub use config::DNS_LISTEN_PORT;
 pub use config::{
     Backend, Bandwidth, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol,
     Tunnel,
@@ -57,6 +61,8 @@ pub use family::Address;
 pub use host_firewall::FirewallConflict;
 pub use host_firewall::inbound::{InboundCheck, InboundVerdict};
 pub use ipam::placeholder_cidr;
+#[doc(hidden)]
+pub use kernel_features::probe_optional;
 pub use kernel_features::{MissingFeature, probe, probe_wireguard};
 pub use l2_announcer::virtual_ip::{VirtualIp, VirtualIpError};
 pub use l2_announcer::{Announcer, AnnouncerRole, Role};
@@ -73,7 +79,7 @@ pub use service::{
 pub use wireguard::OwnTunnel;
 pub use wireguard::key::{NoKey, PublicKey};
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -89,6 +95,7 @@ use crate::netlink::nftables::Family;
 use crate::netns::Netns;
 use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
+use crate::packet_filter::PacketFilter;
 use crate::policies::{AttachedPods, PodNetwork, Policies};
 use crate::service_rules::ServiceRules;
 use crate::wireguard::WireguardState;
@@ -103,6 +110,8 @@ struct Inner {
     config: NetConfig,
     /// The current node IP. `config` has the value from startup.
     node_ip: Mutex<IpAddr>,
+    /// See [`Net::set_peers_behind_nat`].
+    vxlan_endpoints: Mutex<BTreeMap<IpAddr, IpAddr>>,
     host: Netns,
     route: RouteSocket,
     /// Short critical sections, never across an await.
@@ -146,22 +155,39 @@ impl Net {
     /// Opens netlink sockets in the calling thread's network namespace and, if the pod CIDR is known, sets up the
     /// bridge, overlay and table. Existing leases and links are adopted.
     pub async fn start(config: NetConfig) -> Result<Net, NetError> {
+        let connection = Netns::current()?.nftables().doing(|| "open a netlink socket".to_owned())?;
+        let filter = PacketFilter::detect(&connection, Family::Ip).await;
+        let filter6 =
+            if config.second.is_some() { PacketFilter::detect(&connection, Family::Ip6).await } else { filter };
+        Self::start_with(config, [filter, filter6]).await
+    }
+
+    /// Like [`Net::start`] on a kernel without nftables NAT. For tests.
+    #[doc(hidden)]
+    pub async fn start_with_iptables(config: NetConfig) -> Result<Net, NetError> {
+        let filters = [PacketFilter::iptables(Family::Ip).await, PacketFilter::iptables(Family::Ip6).await];
+        Self::start_with(config, filters).await
+    }
+
+    async fn start_with(config: NetConfig, [filter, filter6]: [PacketFilter; 2]) -> Result<Net, NetError> {
         let host = Netns::current()?;
         let opening = || "open a netlink socket".to_owned();
         let route = host.route().doing(opening)?;
-        let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip, config.table.clone());
+        let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip, config.table.clone(), filter);
         let inputs = Inputs::new(&config.bridge, config.cluster_cidr, config.service_cidr, config.node_ip);
         let alone = config.ipv6_alone;
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, alone);
-        let pods = PodNetwork::new(&config, config.cluster_cidr, config.service_cidr);
+        let pods = PodNetwork::new(&config, config.cluster_cidr, config.service_cidr, filter);
         let policies = Policies::new(&host, &config.table, pods, !alone).doing(opening)?;
-        let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host)).transpose()?;
+        let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host, filter6)).transpose()?;
         let pod_cidr = config.pod_cidr;
-        let (host_firewall, listening) = HostFirewall::start(&config, &host).doing(opening)?;
+        let uses_iptables = [filter, filter6] != [PacketFilter::Nftables; 2];
+        let (host_firewall, listening) = HostFirewall::start(&config, &host, uses_iptables).doing(opening)?;
         let (rulesets, interfaces, stop) = (host_firewall.changes(), Changes::watch().ok(), CancellationToken::new());
         let net = Net {
             inner: Arc::new(Inner {
                 node_ip: Mutex::new(config.address()),
+                vxlan_endpoints: Mutex::default(),
                 config,
                 host,
                 route,

@@ -5,6 +5,7 @@
 //! last applied ruleset. [`incremental`] renders only the Services that have changed. Other programs' tables are handled
 //! by [`crate::host_firewall`].
 
+mod affinity;
 pub(crate) mod apply;
 pub(crate) mod diff;
 pub(crate) mod encode;

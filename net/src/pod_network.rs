@@ -1,6 +1,8 @@
 //! Sets up the pod network: the bridge, and the overlay or routes to other nodes.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::PoisonError;
 
 use ipnet::Ipv4Net;
 use tracing::info;
@@ -48,7 +50,7 @@ impl Net {
         if let Some(peers) = &fabric.peers {
             self.connect(&uplink, overlay, peers, None).await?;
         }
-        self.inner.host_firewall.open(fabric.peers.clone()).await;
+        self.inner.host_firewall.open(fabric.peers.as_deref().map(|peers| self.at_endpoints(peers))).await;
         report_up(config, cidr, gateway, mtu, &uplink.name);
         fabric.up = Some(ActiveLinks { uplink, bridge, overlay, mtu });
         if fresh.is_some() {
@@ -125,10 +127,33 @@ impl Net {
 
     /// Replaces the list of other nodes. It is applied once the pod CIDR is known.
     pub async fn set_peers(&self, peers: Vec<Peer>) -> Result<(), NetError> {
+        self.set_peers_behind_nat(peers, BTreeMap::new()).await
+    }
+
+    pub(crate) fn vxlan_endpoints(&self) -> BTreeMap<IpAddr, IpAddr> {
+        self.inner.vxlan_endpoints.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The peers with the addresses that their VXLAN packets have.
+    fn at_endpoints(&self, peers: &[Peer]) -> Vec<Peer> {
+        let endpoints = self.vxlan_endpoints();
+        let moved =
+            |peer: &Peer| Peer { node_ip: *endpoints.get(&peer.node_ip).unwrap_or(&peer.node_ip), ..peer.clone() };
+        peers.iter().map(moved).collect()
+    }
+
+    /// Like [`Net::set_peers`]. VXLAN packets for the node IPs in `endpoints` go to the corresponding external IP.
+    #[doc(hidden)]
+    pub async fn set_peers_behind_nat(
+        &self,
+        peers: Vec<Peer>,
+        endpoints: BTreeMap<IpAddr, IpAddr>,
+    ) -> Result<(), NetError> {
         let mut fabric = self.inner.fabric.lock().await;
+        *self.inner.vxlan_endpoints.lock().unwrap_or_else(PoisonError::into_inner) = endpoints;
         if let Some(up) = &fabric.up {
             self.connect(&up.uplink, up.overlay, &peers, self.gateway6()).await?;
-            self.inner.host_firewall.open(Some(peers.clone())).await;
+            self.inner.host_firewall.open(Some(self.at_endpoints(&peers))).await;
         }
         let resolving = || peers.iter().filter(|peer| peer.resolves).flat_map(Peer::gateways);
         let nodes = || peers.iter().flat_map(Peer::ips);

@@ -30,6 +30,7 @@ use crate::ipam::Ipam;
 use crate::netlink;
 use crate::netns::Netns;
 use crate::nft::apply::Firewall;
+use crate::packet_filter::PacketFilter;
 
 /// Appended to the Service table's name.
 const SUFFIX: &str = "-policies";
@@ -155,11 +156,18 @@ pub(crate) struct PodNetwork {
     service_cidr: IpNet,
     /// Whether pods have no address of the other family.
     is_single_stack: bool,
+    filter: PacketFilter,
 }
 
 impl PodNetwork {
-    pub(crate) fn new<N: Into<IpNet>>(config: &NetConfig, cluster_cidr: N, service_cidr: N) -> Self {
+    pub(crate) fn new<N: Into<IpNet>>(
+        config: &NetConfig,
+        cluster_cidr: N,
+        service_cidr: N,
+        filter: PacketFilter,
+    ) -> Self {
         Self {
+            filter,
             bridge: config.bridge.clone(),
             cluster_cidr: cluster_cidr.into(),
             service_cidr: service_cidr.into(),
@@ -169,7 +177,7 @@ impl PodNetwork {
 
     /// A placeholder for removing tables.
     fn unused<N: Into<IpNet> + Default>() -> Self {
-        Self::new(&NetConfig::default(), N::default(), N::default())
+        Self::new(&NetConfig::default(), N::default(), N::default(), PacketFilter::default())
     }
 }
 
@@ -197,12 +205,13 @@ impl<A: Address> Policies<A> {
         network: PodNetwork,
         manages_l2_isolation: bool,
     ) -> netlink::Result<Self> {
+        let filter = network.filter;
         let anti_spoofing = AntiSpoofing::new(host, table, network)?;
         let table = format!("{table}{SUFFIX}");
         Ok(Self {
             anti_spoofing,
             l2_isolation: L2Isolation::new(host.nftables()?, table.clone()),
-            firewall: Firewall::new(host.nftables()?, family::tables::<A>(), table),
+            firewall: Firewall::new(host.nftables()?, family::tables::<A>(), table, filter),
             desired: None,
             numbers: ChainIds::default(),
             lacks_interval_sets: false,

@@ -7,8 +7,8 @@ use crate::links::{self, NetlinkContext as _, overlay, pod};
 use crate::netlink::RouteSocket;
 use crate::netlink::nftables::Family;
 use crate::netns::Netns;
-use crate::nft::apply;
-use crate::nft::encode::TableRef;
+use crate::nft::apply::Firewall;
+use crate::packet_filter::PacketFilter;
 use crate::{host_firewall, policies, secondary_interfaces};
 
 /// Removes pod interfaces, routes, devices, tables and the rules in other firewalls. Missing objects are ignored.
@@ -28,9 +28,7 @@ pub(crate) async fn everything(config: &NetConfig, host: &Netns) -> Result<(), N
     }
     let nftables = host.nftables().doing(opening)?;
     for family in [Family::Ip, Family::Ip6] {
-        let table = config.table.as_str();
-        let removed = apply::remove(&nftables, TableRef { family, table }).await;
-        removed.doing(|| format!("delete nftables table {} {table}", family.name()))?;
+        service_rules(config, host, family).await?;
     }
     policies::remove(host, &config.table).await.doing(|| "remove the rules of network policies".into())?;
     let left =
@@ -44,8 +42,12 @@ pub(crate) async fn everything(config: &NetConfig, host: &Netns) -> Result<(), N
 /// Removes only the IPv6 tables and routes.
 pub(crate) async fn ipv6(config: &NetConfig, host: &Netns, route: &RouteSocket) -> Result<(), NetError> {
     overlay::remove_routes6(route).await?;
-    let nftables = host.nftables().doing(|| "open a netlink socket".into())?;
-    let place = TableRef { family: Family::Ip6, table: &config.table };
-    apply::remove(&nftables, place).await.doing(|| format!("delete nftables table ip6 {}", config.table))?;
+    service_rules(config, host, Family::Ip6).await?;
     policies::remove6(host, &config.table).await.doing(|| "remove the rules of network policies for IPv6".into())
+}
+
+async fn service_rules(config: &NetConfig, host: &Netns, family: Family) -> Result<(), NetError> {
+    let doing = || format!("delete the rules {} {}", family.name(), config.table);
+    let mut rules = Firewall::new(host.nftables().doing(doing)?, family, config.table.clone(), PacketFilter::default());
+    rules.clear().await.doing(doing)
 }

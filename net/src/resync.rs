@@ -31,7 +31,8 @@ pub(crate) async fn run(network: Weak<Inner>, rulesets: Arc<Notify>, interfaces:
             () = tokio::time::sleep(RETRY_DELAY), if failed.is_some() => {}
         }
         let Some(inner) = network.upgrade() else { return };
-        failed = repair(&Net { inner }, failed.as_deref()).await;
+        let has_lost_route = interfaces.as_ref().is_some_and(Changes::take_lost_route);
+        failed = repair(&Net { inner }, has_lost_route || failed.is_some(), failed.as_deref()).await;
     }
 }
 
@@ -44,12 +45,13 @@ async fn changed(interfaces: Option<&Changes>) {
 }
 
 /// Returns the error, if any, and logs it unless it equals `before`.
-async fn repair(net: &Net, before: Option<&str>) -> Option<String> {
+async fn repair(net: &Net, has_lost_route: bool, before: Option<&str>) -> Option<String> {
     // The network is not set up yet, or was torn down.
     if !net.is_configured() {
         return None;
     }
-    let error = net.repair().await.err()?.to_string();
+    let repaired = net.repair().await;
+    let error = if has_lost_route { repaired.and(net.restore_routes().await) } else { repaired }.err()?.to_string();
     if before != Some(error.as_str()) {
         warn!(%error, "cannot repair the pod network; retrying");
     }
@@ -64,10 +66,17 @@ impl Net {
         let policies = self.repair_policies().await;
         let rules = self.inner.rules.lock().await.repair().await;
         if matches!(rules, Ok(true)) {
-            warn!(table = %self.inner.config.table, "the nftables table was removed externally; restored it");
+            warn!(table = %self.inner.config.table, "the Service rules were removed externally; restored them");
         }
         let interfaces = self.repair_interfaces().await;
         policies.and(rules.map(drop)).and(interfaces).and(self.repair6().await)
+    }
+
+    /// Adds the missing routes to peers.
+    async fn restore_routes(&self) -> Result<(), NetError> {
+        let fabric = self.inner.fabric.lock().await;
+        let LinkState { up: Some(up), peers: Some(peers), .. } = &*fabric else { return Ok(()) };
+        self.connect(&up.uplink, up.overlay, peers, self.gateway6()).await
     }
 
     async fn repair_interfaces(&self) -> Result<(), NetError> {
@@ -76,6 +85,8 @@ impl Net {
         }
         let mut fabric = self.inner.fabric.lock().await;
         let Ok(cidr) = self.with_ipam(|ipam| Ok(ipam.range())) else { return Ok(()) };
+        // `sysctl --system` turns it off if the host has a hardening file.
+        self.inner.host.write_sysctl("net/ipv4/ip_forward", "1").await?;
         if self.has_interfaces(&fabric).await? {
             let is_whole = self.has_routes(&fabric).await;
             // The routes may have been changed on purpose, so restore them only once.

@@ -167,7 +167,8 @@ impl Net {
             tunnels.state.lock().await.sync_peers(config, peers).await?;
             tunnels.changed.notify_one();
         }
-        overlay::set_peers(route, config.backend, uplink, overlay, peers, source).await?;
+        let endpoints = self.vxlan_endpoints();
+        overlay::set_peers(route, config.backend, uplink, overlay, (peers, &endpoints), source).await?;
         // The other backend's device has no routes any more.
         let (former, kind) = config.other_device();
         links::remove(route, former, |link| link.kind == kind).await

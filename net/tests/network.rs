@@ -58,3 +58,7 @@ mod wireguard;
 #[cfg(test)]
 #[path = "network/speed.rs"]
 mod speed;
+
+/// Whether the hosts use legacy iptables. `network_iptables.rs` runs the same tests with it.
+#[cfg(test)]
+const IPTABLES: bool = false;

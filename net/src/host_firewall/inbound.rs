@@ -210,7 +210,7 @@ async fn verdicts(tables: &[nft::Table], destination: SocketAddr) -> Result<Vec<
     let tables = tables.iter().filter(|table| [family, Family::Inet].contains(&table.family));
     let mut verdicts: Vec<_> = tables.flat_map(|table| table.verdicts(&packet)).collect();
     match iptables_legacy::listing(family).await {
-        Ok(legacy) => verdicts.extend(legacy.map(|(tool, listed)| iptables::verdict(tool, &listed, &packet))),
+        Ok(legacy) => verdicts.extend(legacy.map(|(tool, listed)| iptables::verdict(tool.name, &listed, &packet))),
         Err(reason) => verdicts.push(InboundVerdict::Unknown { reason }),
     }
     Ok(verdicts)

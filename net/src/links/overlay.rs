@@ -95,13 +95,13 @@ fn hop6(backend: Backend, uplink: &Uplink, peer: &Peer) -> Hop {
 }
 
 /// Programs exactly these peers in the kernel. `source` is the node's IPv6 address in its pod CIDR; without it, IPv6
-/// entries are left unchanged.
+/// entries are left unchanged. `endpoints` has the external IP for each node IP that is not reached directly.
 pub(crate) async fn set_peers(
     route: &RouteSocket,
     backend: Backend,
     uplink: &Uplink,
     overlay: u32,
-    peers: &[Peer],
+    (peers, endpoints): (&[Peer], &BTreeMap<IpAddr, IpAddr>),
     source: Option<Ipv6Addr>,
 ) -> Result<(), NetError> {
     let mut hops: BTreeMap<IpNet, Hop> =
@@ -120,7 +120,7 @@ pub(crate) async fn set_peers(
     // Add before removing, and add FDB and neighbor entries before their routes. WireGuard needs neither: it selects
     // the peer by destination address.
     if backend != Backend::Wireguard {
-        set_forwarding(route, overlay, &tunnels).await?;
+        set_forwarding(route, overlay, &tunnels, endpoints).await?;
         set_neighbours(route, overlay, &tunnels, source.is_some()).await?;
     }
     set_routes(route, (uplink.index, overlay), &hops, source).await
@@ -143,12 +143,18 @@ pub(crate) async fn is_connected(
     way.is_some_and(|way| (way.gateway, way.interface) == (Some(via), dev))
 }
 
-async fn set_forwarding(route: &RouteSocket, overlay: u32, tunnels: &BTreeMap<IpAddr, IpAddr>) -> Result<(), NetError> {
+async fn set_forwarding(
+    route: &RouteSocket,
+    overlay: u32,
+    tunnels: &BTreeMap<IpAddr, IpAddr>,
+    endpoints: &BTreeMap<IpAddr, IpAddr>,
+) -> Result<(), NetError> {
     let entry = |mac: [u8; 6], node| Neighbour { interface: overlay, ip: Some(node), mac: mac.into() };
     let entries = route.forwarding(overlay).await.doing(|| "list forwarding entries".into())?;
     let known = entries.into_iter().filter_map(|entry| Some((<[u8; 6]>::try_from(entry.mac).ok()?, entry.ip)));
     let current: BTreeMap<[u8; 6], Option<IpAddr>> = known.collect();
-    let wanted: BTreeMap<[u8; 6], IpAddr> = tunnels.values().map(|node| (mac_of_node(*node), *node)).collect();
+    let wanted: BTreeMap<[u8; 6], IpAddr> =
+        tunnels.values().map(|node| (mac_of_node(*node), *endpoints.get(node).unwrap_or(node))).collect();
     for (mac, node) in &wanted {
         if current.get(mac) != Some(&Some(*node)) {
             route.replace_forwarding(&entry(*mac, *node)).await.doing(|| format!("add peer {node}"))?;

@@ -4,6 +4,8 @@
 use std::io;
 use std::os::unix::net::UnixDatagram as StdDatagram;
 
+use nix::errno::Errno;
+
 use super::Result;
 use super::attributes::{self, Attributes};
 use super::expression::{Expression, Verdict};
@@ -178,6 +180,8 @@ pub(crate) enum Target {
     Nothing,
     Verdict(Verdict),
     Value(Vec<u8>),
+    /// Nothing, and the element expires after this number of milliseconds.
+    Timeout(u64),
 }
 
 impl Element<'_> {
@@ -189,6 +193,7 @@ impl Element<'_> {
         }
         match &self.target {
             Target::Nothing => all,
+            Target::Timeout(milliseconds) => all.long(4, *milliseconds),
             Target::Verdict(verdict) => all.nest(2, &verdict.data()),
             Target::Value(bytes) => all.nest(2, &value(bytes)),
         }
@@ -457,7 +462,11 @@ impl Nftables {
     ) -> Result<Vec<T>> {
         let mut request = Request::default();
         request.push(SUBSYSTEM << 8 | kind, LIST, (family, 0), filter);
-        self.0.request(request, read).await
+        match self.0.request(request, read).await {
+            // The kernel has no nftables.
+            Err(error) if error.is(Errno::EINVAL) && matches!(kind, GET_TABLE | GET_CHAIN) => Ok(Vec::new()),
+            other => other,
+        }
     }
 }
 

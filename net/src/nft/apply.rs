@@ -1,27 +1,37 @@
-//! Applies a ruleset to one of rk's nftables tables.
+//! Applies a ruleset to one of rk's nftables tables, or passes it to [`crate::iptables`].
 //!
 //! The first apply after a start or a failure replaces the whole table; later ones send only the difference. Each is
 //! one transaction and leaves conntrack alone, so established flows keep their NAT mapping.
 
+use std::io;
+
 use tracing::warn;
 
+use super::affinity;
 use super::diff::{self, Change};
 use super::encode::{self, TableRef};
 use super::model::Ruleset;
 use crate::error::NetError;
+use crate::iptables::{Extensions, Iptables};
 use crate::netlink::nftables::{Batch, Family};
 use crate::netlink::{self, Nftables};
+use crate::packet_filter::PacketFilter;
 
 pub(crate) struct Firewall {
     connection: Nftables,
     family: Family,
     table: String,
     applied: Option<Ruleset>,
+    filter: PacketFilter,
+    /// With nftables, it only removes the chains that an earlier run has left.
+    iptables: Iptables,
 }
 
 impl Firewall {
-    pub(crate) fn new(connection: Nftables, family: Family, table: String) -> Self {
-        Self { connection, family, table, applied: None }
+    pub(crate) fn new(connection: Nftables, family: Family, table: String, filter: PacketFilter) -> Self {
+        let extensions =
+            if let PacketFilter::Iptables(extensions) = filter { extensions } else { Extensions::default() };
+        Self { iptables: Iptables::new(family, &table, extensions), connection, family, table, applied: None, filter }
     }
 
     fn table_ref(&self) -> TableRef<'_> {
@@ -37,7 +47,10 @@ impl Firewall {
             return Ok(());
         }
         self.rebuild(&desired).await.map_err(|source| NetError::Netlink {
-            doing: format!("write nftables table {} {}", self.family.name(), self.table),
+            doing: match self.filter {
+                PacketFilter::Nftables => format!("write nftables table {} {}", self.family.name(), self.table),
+                PacketFilter::Iptables(_) => format!("write the {} iptables chains {}", self.family.name(), self.table),
+            },
             source,
         })?;
         self.applied = Some(desired);
@@ -46,17 +59,20 @@ impl Firewall {
 
     /// Replaces a part of the table. Returns false if that failed; the next [`Firewall::apply`] then rebuilds the table.
     pub(crate) async fn apply_part(&mut self, old: &Ruleset, new: Ruleset) -> bool {
-        if let Some(mut applied) = self.applied.take()
-            && self.apply_delta(old, &new).await
-        {
-            applied.replace_part(old, new);
+        let Some(mut applied) = self.applied.take() else { return false };
+        let is_written = self.filter == PacketFilter::Nftables && self.apply_delta(old, &new).await;
+        applied.replace_part(old, new);
+        if is_written || (self.filter != PacketFilter::Nftables && self.iptables.apply(&applied).await.is_ok()) {
             self.applied = Some(applied);
         }
         self.wrote()
     }
 
     /// Returns false if a rebuild is needed.
-    async fn apply_delta(&self, applied: &Ruleset, desired: &Ruleset) -> bool {
+    async fn apply_delta(&mut self, applied: &Ruleset, desired: &Ruleset) -> bool {
+        if self.filter != PacketFilter::Nftables {
+            return self.iptables.apply(desired).await.is_ok();
+        }
         let Some(changes) = diff::delta(applied, desired) else { return false };
         let result = commit(&self.connection, self.table_ref(), Batch::new(), &changes).await;
         if let Err(error) = &result {
@@ -66,18 +82,31 @@ impl Firewall {
         result.is_ok()
     }
 
-    async fn rebuild(&self, desired: &Ruleset) -> netlink::Result<()> {
-        let mut batch = Batch::new();
+    async fn rebuild(&mut self, desired: &Ruleset) -> netlink::Result<()> {
+        if self.filter != PacketFilter::Nftables {
+            self.iptables.apply(desired).await.map_err(io::Error::other)?;
+            return remove(&self.connection, self.table_ref()).await;
+        }
+        let (mut batch, mut clients) = (Batch::new(), Vec::new());
         if self.exists().await? {
+            let read = affinity::read(&self.connection, self.table_ref(), desired).await;
+            clients = read.inspect_err(|error| warn!(%error, "cannot keep session affinity")).unwrap_or_default();
             batch = batch.delete_table(self.family, &self.table);
         }
-        let batch = batch.add_table(self.family, &self.table);
-        commit(&self.connection, self.table_ref(), batch, &diff::build(desired)).await
+        let batch = append(batch.add_table(self.family, &self.table), self.table_ref(), &diff::build(desired));
+        self.connection.commit(affinity::append(batch, self.table_ref(), &clients)).await?;
+        if let Err(error) = self.iptables.clear().await {
+            warn!(error, "cannot remove the iptables chains of an earlier run");
+        }
+        Ok(())
     }
 
     /// Whether the kernel still has the table (another program may have flushed everything).
     pub(crate) async fn exists(&self) -> netlink::Result<bool> {
-        self.connection.has_table(self.family, &self.table).await
+        match self.filter {
+            PacketFilter::Nftables => self.connection.has_table(self.family, &self.table).await,
+            PacketFilter::Iptables(_) => Ok(self.iptables.exists().await.map_err(io::Error::other)?),
+        }
     }
 
     /// Whether this process wrote the table.
@@ -88,17 +117,19 @@ impl Firewall {
     /// Deletes the table. Succeeds if it does not exist.
     pub(crate) async fn clear(&mut self) -> netlink::Result<()> {
         self.applied = None;
+        self.iptables.clear().await.map_err(io::Error::other)?;
         remove(&self.connection, self.table_ref()).await
     }
 
     /// Forces the next apply to rebuild the table.
     pub(crate) fn invalidate(&mut self) {
+        self.iptables.invalidate();
         self.applied = None;
     }
 }
 
 /// Deletes a table. Succeeds if it does not exist.
-pub(crate) async fn remove(connection: &Nftables, table_ref: TableRef<'_>) -> netlink::Result<()> {
+async fn remove(connection: &Nftables, table_ref: TableRef<'_>) -> netlink::Result<()> {
     match connection.remove_table(table_ref.family, table_ref.table).await {
         // The kernel may not support this table family at all.
         Err(error) if error.is_not_supported() => Ok(()),
@@ -107,11 +138,15 @@ pub(crate) async fn remove(connection: &Nftables, table_ref: TableRef<'_>) -> ne
 }
 
 /// Sends the changes as one batch.
-pub(crate) async fn commit(
+async fn commit(
     connection: &Nftables,
     table_ref: TableRef<'_>,
     batch: Batch,
     changes: &[Change<'_>],
 ) -> netlink::Result<()> {
-    connection.commit(changes.iter().fold(batch, |batch, change| encode::append(batch, table_ref, change))).await
+    connection.commit(append(batch, table_ref, changes)).await
+}
+
+pub(crate) fn append(batch: Batch, table_ref: TableRef<'_>, changes: &[Change<'_>]) -> Batch {
+    changes.iter().fold(batch, |batch, change| encode::append(batch, table_ref, change))
 }

@@ -14,6 +14,9 @@ use crate::config::Protocol;
 /// The packet mark bit that requests masquerading. It is the same as kube-proxy's, so that other tools leave it alone.
 pub(crate) const MASQUERADE_BIT: u32 = 0x4000;
 
+/// The priority of the chains that reject connections to Services without endpoints.
+pub(crate) const REJECT_PRIORITY: i32 = -10;
+
 /// The whole table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ruleset {

@@ -21,7 +21,7 @@ use crate::listening_ports::Listeners;
 use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServiceIndex, ServicePort, TrafficPolicy};
 
 pub(crate) const LINK_LOCAL6: IpNet = IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10));
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// All inputs of one IP family's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +95,11 @@ pub(super) fn render_ports<A: Address>(
     let mut out = empty_ruleset();
     add_ports(inputs, ports, numbers, &mut out);
     out
+}
+
+/// The name of the chain of an endpoint with session affinity.
+pub(crate) fn endpoint_chain(id: u32) -> String {
+    format!("endpoint-{id}")
 }
 
 fn empty_ruleset() -> Ruleset {

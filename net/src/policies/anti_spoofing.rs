@@ -153,7 +153,7 @@ impl<A: Address> AntiSpoofing<A> {
     pub(super) fn new(host: &Netns, table: &str, network: PodNetwork) -> netlink::Result<Self> {
         let [first, second] = SUFFIXES;
         let table = format!("{table}{}", if A::IS_IPV6 { second } else { first });
-        let reverse_path = Firewall::new(host.nftables()?, family::tables::<A>(), table.clone());
+        let reverse_path = Firewall::new(host.nftables()?, family::tables::<A>(), table.clone(), network.filter);
         Ok(Self { connection: host.nftables()?, table, network, reverse_path, written: None, is_unavailable: false })
     }
 

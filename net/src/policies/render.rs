@@ -13,10 +13,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
 
 use super::{Allowed, Peers, PolicyTable, Ports};
+use crate::config::{DNS_LISTEN_PORT, Protocol};
 use crate::family::Address;
 use crate::nft::model::{
     Action, Chain, ChainKind, Data, Elements, End, Fields, Hook, Match, Rule, Ruleset, SetName, key,
 };
+use crate::nft::render::DNS_PORT;
 
 /// After the Service chains, which reject traffic without endpoints.
 const PRIORITY: i32 = -5;
@@ -64,6 +66,15 @@ pub(super) fn render<'a, A: Address>(
     }
     tiers::add(&mut rendering, table, attached);
     rendering.out
+}
+
+/// The conditions for packets to these ports. A query to port 53 of the node's DNS server arrives at another port.
+fn port_conditions(ports: Ports, peer: End) -> Vec<Vec<Match>> {
+    let Ports::Range { protocol, first, last } = ports else { return vec![Vec::new()] };
+    let has_dns = peer == End::Destination && protocol != Protocol::Sctp && ports.contain(protocol, DNS_PORT);
+    let dns =
+        has_dns.then(|| vec![Match::Ports(protocol, DNS_LISTEN_PORT, DNS_LISTEN_PORT), Match::DestinationIsLocal]);
+    [vec![Match::Ports(protocol, first, last)]].into_iter().chain(dns).collect()
 }
 
 fn base_chains<A: Address>() -> BTreeMap<String, Chain> {
@@ -125,17 +136,12 @@ impl<'a, A: Address> Rendering<'a, A> {
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (ports, peers) in connections {
-            let to_ports = match *ports {
-                Ports::All => None,
-                Ports::Range { protocol, first, last } => Some(Match::Ports(protocol, first, last)),
-            };
-            if peers.everybody {
-                rules.push(Rule::new(Vec::from_iter(to_ports), action.clone()));
-                continue;
-            }
-            for (set, group) in self.groups(name, *ports, peers) {
-                let matches: Vec<Match> = to_ports.iter().cloned().chain([Match::Peer(peer, group, set)]).collect();
-                rules.push(Rule::new(matches, action.clone()));
+            let groups = if peers.everybody { Vec::new() } else { self.groups(name, *ports, peers) };
+            for to_ports in port_conditions(*ports, peer) {
+                rules.extend(peers.everybody.then(|| Rule::new(to_ports.clone(), action.clone())));
+                let to_peers =
+                    groups.iter().map(|(set, group)| [&to_ports[..], &[Match::Peer(peer, *group, *set)]].concat());
+                rules.extend(to_peers.map(|matches| Rule::new(matches, action.clone())));
             }
         }
         rules

@@ -175,8 +175,11 @@ fn pod_cannot_spoof_external_or_service_address_without_policies() {
         }
     };
     check(&host, "while rk runs");
-    host.ns.nft(&["delete", "table", "ip", "rk-sources"]);
-    host.ns.nft(&["delete", "table", "ip6", "rk-sources6"]);
+    if crate::IPTABLES {
+        host.ns.sh("iptables-legacy -w -t mangle -F; ip6tables-legacy -w -t mangle -F");
+    } else {
+        host.ns.nft(&["delete table ip rk-sources; delete table ip6 rk-sources6"]);
+    }
     host.with(async |net| net.repair().await).unwrap();
     host.stop();
     check(&host, "after a repair, while rk is stopped");

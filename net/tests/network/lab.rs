@@ -50,6 +50,26 @@ impl Ns {
         run("nsenter", &[&[net.as_str(), "nft"], args].concat())
     }
 
+    /// Runs a shell command in this namespace.
+    pub(crate) fn sh(&self, command: &str) -> String {
+        run("nsenter", &[&format!("--net={}", self.path().display()), "sh", "-ec", command])
+    }
+
+    /// All rules of nftables and of legacy iptables, without the built-in chains and the counters.
+    pub(crate) fn rules(&self) -> String {
+        let legacy = self.sh("iptables-legacy-save; ip6tables-legacy-save");
+        let legacy = legacy.lines().filter(|line| line.starts_with("-A ") || line.contains(" - ["));
+        self.nft(&["list", "ruleset"]) + &legacy.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Removes all rules, as a firewall does when it is reloaded.
+    pub(crate) fn flush_rules(&self) {
+        self.nft(&["flush", "ruleset"]);
+        if crate::IPTABLES {
+            self.sh("for t in mangle nat filter; do iptables-legacy -w -t $t -F; ip6tables-legacy -w -t $t -F; done");
+        }
+    }
+
     pub(crate) fn bridge(&self, args: &[&str]) -> String {
         run("bridge", &[&["-n", self.name.as_str()], args].concat())
     }
@@ -234,7 +254,10 @@ impl Host {
         let (ready, started) = std::sync::mpsc::channel();
         self.thread = Some(self.ns.spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let mut net = Some(runtime.block_on(Net::start(config)).unwrap());
+            let start = async {
+                if crate::IPTABLES { Net::start_with_iptables(config).await } else { Net::start(config).await }
+            };
+            let mut net = Some(runtime.block_on(start).unwrap());
             ready.send(()).unwrap();
             for call in queue {
                 call(&mut net, &runtime);

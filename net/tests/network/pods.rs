@@ -288,7 +288,7 @@ fn teardown_leaves_nothing() {
     let look = |ns: &Ns| {
         let links = ns.ip(&["-o", "link"]);
         let names: Vec<String> = links.lines().filter_map(|l| l.split(": ").nth(1)).map(str::to_owned).collect();
-        (names.len(), ns.ip(&["route"]).lines().count(), ns.nft(&["list", "ruleset"]))
+        (names.len(), ns.ip(&["route"]).lines().count(), ns.rules())
     };
     probe.ns.nft(&["add", "table", "ip", "foreign"]);
     let before = look(&probe.ns);
@@ -330,13 +330,41 @@ fn repairs_flushed_ruleset_and_deleted_bridge() {
     let segment = Segment::new();
     let host = segment.host(1);
     let a = host.pod("a");
-    host.ns.nft(&["flush", "ruleset"]);
+    host.ns.flush_rules();
+    host.ns.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
     host.ns.ip(&["link", "del", "rk0"]);
     host.with(async |net| net.repair().await).unwrap();
     let _outside = segment.ns.serve("outside", 82);
     let outside = at(Ipv4Addr::new(192, 0, 2, 254), 82);
     let (_, client) = eventually("masquerade is back", || a.ns.ask(outside));
     assert_eq!(client, host.ip);
+}
+
+fn has_table(host: &Host, name: &str) -> bool {
+    let sign = if crate::IPTABLES { format!("-A FORWARD -j {name}.") } else { format!("table ip {name} {{") };
+    host.ns.rules().contains(&sign)
+}
+
+#[test]
+fn restores_forwarding_and_the_route_to_any_peer() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let peer = |number: u8| net::Peer {
+        node_ip: Ipv4Addr::new(192, 0, 2, number).into(),
+        pod_cidr: format!("10.42.{number}.0/24").parse().unwrap(),
+        pod_cidr6: None,
+        node_ip6: None,
+        resolves: true,
+        tunnel: None,
+    };
+    host.with(async move |net| net.set_peers(vec![peer(2), peer(3)]).await).unwrap();
+    host.ns.ip(&["route", "del", "10.42.3.0/24"]);
+    eventually_there(&host, "the route is back", || host.ns.ip(&["route"]).contains("10.42.3.0/24"));
+    host.ns.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
+    eventually_there(&host, "forwarding is on", || host.ns.sh("cat /proc/sys/net/ipv4/ip_forward") == "1\n");
 }
 
 /// Drives the host's tasks until the check succeeds.
@@ -364,14 +392,13 @@ fn restores_tables_automatically_after_flush() {
     host.with(async move |net| net.set_policies(policies).await).unwrap();
     for _ in 0..2 {
         // Like a ruleset file loaded at boot: it flushes rk's tables and adds its own.
-        host.ns.nft(&["flush ruleset; table inet mine { chain input { type filter hook input priority 0; }; }"]);
-        eventually_there(&host, "both tables are back", || {
-            let tables = host.ns.nft(&["list", "tables", "ip"]);
-            tables.lines().any(|line| line == "table ip rk") && tables.contains("rk-policies")
-        });
+        // Legacy iptables sends no notification, so rk finds its rules missing when nftables sends one.
+        host.ns.flush_rules();
+        host.ns.nft(&["table inet mine { chain input { type filter hook input priority 0; }; }"]);
+        eventually_there(&host, "both tables are back", || has_table(&host, "rk") && has_table(&host, "rk-policies"));
     }
     host.with(async |net| net.teardown().await).unwrap();
-    eventually_there(&host, "what has ended stays away", || !host.ns.nft(&["list", "tables"]).contains("rk"));
+    eventually_there(&host, "what has ended stays away", || !host.ns.rules().contains("rk"));
 }
 
 #[test]
@@ -382,9 +409,9 @@ fn restores_services_after_flush_with_third_party_cni() {
     let segment = Segment::new();
     let host = segment.host_with(1, |config| config.stand = Some(Ipv4Addr::new(192, 0, 2, 101)));
     host.with(async |net| net.set_services(ServiceTable::default()).await).unwrap();
-    host.ns.nft(&["flush ruleset"]);
+    host.ns.flush_rules();
     host.with(async |net| net.repair().await).unwrap();
-    assert!(host.ns.nft(&["list", "tables", "ip"]).lines().any(|line| line == "table ip rk"));
+    assert!(has_table(&host, "rk"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of NetworkPolicy enforcement with real packets.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ fn ingress_allows_listed_peers_and_own_node() {
     holds("started again, and nobody has said anything");
     set(&host, &[]);
     assert!(stranger.ns.ask(at(web.addr.ip, 80)).is_ok());
-    assert!(!host.ns.nft(&["list", "tables"]).contains("policies"), "no packet pays for what nobody asks for");
+    assert!(!host.ns.rules().contains("policies"), "no packet pays for what nobody asks for");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn rules_apply_before_pod_gets_address() {
     assert!(client.ns.ask(at(later.addr.ip, 80)).is_err());
     // The rules do not apply to the next pod with this address.
     host.with(async |net| net.detach("later").await).unwrap();
-    let listed = host.ns.nft(&["list", "map", "ip", "rk-policies", "ingress-pods"]);
+    let listed = host.ns.rules();
     assert!(!listed.contains(&later.addr.ip.to_string()), "{listed}");
 }
 
@@ -121,6 +121,28 @@ fn egress_is_limited_to_allowed_ranges() {
     assert_eq!(reached(), [true, false]);
     rule(rules(&[]), vec![step(AdminRuleAction::Accept, &[(host.ip, host.ip)])]);
     assert_eq!(reached(), [false, true]);
+}
+
+#[test]
+fn a_rule_for_port_53_covers_the_dns_server_on_its_own_port() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let client = host.pod("client");
+    let (vip, gateway) = (Ipv4Addr::new(10, 43, 0, 10), client.addr.gateway);
+    let _servers = [host.ns.serve_at("cluster", gateway, net::DNS_LISTEN_PORT), host.ns.serve("host", 53)];
+    let redirect = net::DnsRedirect { vip, server: SocketAddrV4::new(gateway, net::DNS_LISTEN_PORT), elsewhere: None };
+    host.with(async move |net| {
+        net.set_services(net::ServiceTable::default()).await.and(net.set_dns(Some(redirect)).await)
+    })
+    .unwrap();
+    let dns = Ports::Range { protocol: Protocol::Udp, first: 53, last: 53 };
+    set(&host, &[("client", PodRules { ingress: None, egress: allowed("dns", dns, some(&[gateway])) })]);
+    assert_eq!([vip, gateway].map(|ip| client.ns.ask_udp(at(ip, 53)).unwrap().0), ["cluster"; 2]);
+    assert!(client.ns.ask(at(vip, 53)).is_err(), "the rule is for UDP");
+    assert_eq!(segment.ns.ask(at(host.ip, 53)).unwrap().0, "host");
 }
 
 #[test]

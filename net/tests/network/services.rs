@@ -91,7 +91,11 @@ fn updates_change_one_service_and_a_failed_one_rebuilds_the_table() {
     update(80, &[&b]);
     assert_eq!([backend(80), backend(81)], ["b", "a"]);
     // The next transaction deletes an element that no longer exists.
-    host.ns.nft(&["flush", "map", "ip", &host.config().table, "endpoints"]);
+    if crate::IPTABLES {
+        host.ns.sh("iptables-legacy -w -t nat -F; iptables-legacy -w -t nat -X");
+    } else {
+        host.ns.nft(&["flush", "map", "ip", &host.config().table, "endpoints"]);
+    }
     update(80, &[&a]);
     assert_eq!([backend(80), backend(81)], ["a", "a"]);
     update(80, &[]);
@@ -244,7 +248,28 @@ fn affinity_lasts_until_endpoint_is_removed() {
     assert!(!second.contains(&first));
     set(&host, vec![sticky(&[&pods[0], &pods[1], &pods[2]])]);
     assert_eq!(answers(30, || client.ns.ask(at(VIP, 80))), second, "more endpoints do not move the client");
-    assert!(host.ns.nft(&["list", "table", "ip", "rk"]).contains("affinity"), "nft can show what is there");
+    assert!(host.ns.rules().contains(if crate::IPTABLES { "recent" } else { "affinity" }), "the rules can be listed");
+}
+
+#[test]
+fn affinity_survives_a_restart() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let mut host = segment.host(1);
+    let pods = [host.pod("a"), host.pod("b"), host.pod("c"), host.pod("d")];
+    let _servers: Vec<_> = pods.iter().zip(["a", "b", "c", "d"]).map(|(pod, name)| pod.ns.serve(name, 8080)).collect();
+    let affinity = Some(Duration::from_secs(60));
+    let web = ServicePort { affinity, ..service("web", Protocol::Tcp, &pods.each_ref()) };
+    let clients: Vec<Pod> = (0..8).map(|number| host.pod(&format!("client{number}"))).collect();
+    let backends = || clients.iter().map(|client| client.ns.ask(at(VIP, 80)).unwrap().0).collect::<Vec<_>>();
+    // This Service is gone after the restart, so the endpoints get other IDs.
+    set(&host, vec![ServicePort { name: "first".into(), port: 81, node_port: None, ..web.clone() }, web.clone()]);
+    let before = backends();
+    host.start();
+    set(&host, vec![web]);
+    assert_eq!(backends(), before);
 }
 
 #[test]
@@ -355,10 +380,11 @@ fn updates_thousand_services_quickly_and_keeps_flows() {
     let (full, delta) = (timed(1000), (1001..=1005).map(timed).min().unwrap());
     eprintln!("1,000 services: {full:?}; one more: {delta:?}");
     assert_eq!(client.ns.ask(at(VIP, 80)).unwrap().0, "a");
-    assert!(delta < full);
-    assert!(host.ns.nft(&["list", "table", "ip", "rk"]).contains("ns/web-1000:http"));
+    // Legacy iptables rewrites a whole table for each change.
+    assert!(crate::IPTABLES || delta < full);
+    assert!(host.ns.rules().contains("ns/web-1000:http"));
     set(&host, Vec::new());
-    assert!(!host.ns.nft(&["list", "table", "ip", "rk"]).contains("ns/web"));
+    assert!(!host.ns.rules().contains("ns/web"));
 }
 
 #[test]

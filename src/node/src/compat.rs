@@ -439,6 +439,7 @@ mod start {
                 runtime_handler_aliases,
                 usage_sample_interval: USAGE_SAMPLE_INTERVAL,
                 is_upgrade_trial: false,
+                network_external_ip: false,
             };
             Self::launch(config, client, informers, runtime, net, options, stop).await
         }

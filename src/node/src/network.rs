@@ -6,6 +6,7 @@
 pub(crate) mod cni_networks;
 pub mod dns;
 pub(crate) mod dual_stack;
+pub(crate) mod external_ip;
 pub(crate) mod firewall;
 pub(crate) mod ingress;
 pub mod ip_family;
@@ -23,6 +24,7 @@ pub mod services;
 mod wireguard_key;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +56,8 @@ pub(crate) struct NetworkContext {
     pub(crate) cni_networks: Arc<CniNetworks>,
     pub(crate) policies: Arc<PolicyCoverage>,
     pub(crate) workers: Arc<PodWorkers>,
+    /// The Ready nodes that have not responded to probes for a while.
+    pub(crate) unreachable_peers: watch::Sender<Vec<String>>,
 }
 
 deref_to_base!(NetworkContext);
@@ -96,13 +100,13 @@ async fn run(context: Arc<NetworkContext>) {
 /// addresses and the node's readiness does not change.
 pub(crate) async fn resume(context: &NetworkContext) {
     context.node.synced().await;
-    let ValidatedCidrs { own, own6, peers, .. } = validated_cidrs(context, &context.node.list());
+    let ValidatedCidrs { own, own6, peers, endpoints, .. } = validated_cidrs(context, &context.node.list());
     let mut applied = AppliedNetwork::default();
     if own6.is_some() {
         context.pods.synced().await;
     }
     applied.apply_pod_cidrs(context, own, own6).await;
-    if applied.pod_cidr == own && applied.apply_peers(context, peers).await {
+    if applied.pod_cidr == own && applied.apply_peers(context, (peers, endpoints)).await {
         crate::network::dns::reject_queries_until_started(context, &context.net).await;
     }
 }
@@ -145,11 +149,13 @@ fn network(interface: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(address.into(), mask.into()).ok()
 }
 
+type PeersAndEndpoints = (Vec<Peer>, BTreeMap<IpAddr, IpAddr>);
+
 /// The configuration that has been applied to the network.
 #[derive(Default)]
 struct AppliedNetwork {
     pod_cidr: Option<Ipv4Net>,
-    peers: Option<Vec<Peer>>,
+    peers: Option<PeersAndEndpoints>,
     ignored: BTreeMap<(String, IpNet), CidrRejection>,
     /// Whether setting the IPv6 pod CIDR failed, as it does on a host without IPv6.
     ipv6_failed: bool,
@@ -163,7 +169,8 @@ impl AppliedNetwork {
             tracing::warn!(%node, %range, %why, "ignoring a node's pod CIDR");
         }
         self.ignored = ranges.ignored;
-        self.apply_pod_cidrs(context, ranges.own, ranges.own6).await & self.apply_peers(context, ranges.peers).await
+        self.apply_pod_cidrs(context, ranges.own, ranges.own6).await
+            & self.apply_peers(context, (ranges.peers, ranges.endpoints)).await
     }
 
     /// Applies this node's pod CIDRs. Returns false if one failed. If only IPv6 fails, the node continues with IPv4.
@@ -223,11 +230,11 @@ impl AppliedNetwork {
     }
 
     /// Applies the list of peer nodes. Returns false if that failed.
-    async fn apply_peers(&mut self, context: &NetworkContext, wanted: Vec<Peer>) -> bool {
+    async fn apply_peers(&mut self, context: &NetworkContext, wanted: PeersAndEndpoints) -> bool {
         if self.peers.as_ref() == Some(&wanted) {
             return true;
         }
-        if let Err(error) = context.net.set_peers(wanted.clone()).await {
+        if let Err(error) = context.net.set_peers_behind_nat(wanted.0.clone(), wanted.1.clone()).await {
             tracing::error!(error = %format_error(&error), "cannot update the overlay network's peers; pods on other \
                 nodes may be unreachable");
             return false;

@@ -84,6 +84,8 @@ pub struct LaunchOptions {
     pub usage_sample_interval: std::time::Duration,
     /// An earlier release may take over again, so the pods' directories must not move.
     pub is_upgrade_trial: bool,
+    /// `--network-external-ip`
+    pub network_external_ip: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -184,6 +186,7 @@ impl Node {
         crate::network::policies::start(&subsystems.policies);
         crate::network::dns::spawn(&subsystems.dns);
         crate::network::firewall::start(&subsystems.network);
+        crate::network::external_ip::start(&subsystems.network, options.network_external_ip);
         let node = Node { context, subsystems };
         crate::metrics::history::start(&node.subsystems.history, Arc::new(node.clone()), options.usage_sample_interval);
         Ok(node)

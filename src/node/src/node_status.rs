@@ -33,6 +33,7 @@ use self::machine::MachineInfo;
 use crate::context::{Context, deref_to_base};
 use crate::devices::DeviceManager;
 use crate::images::ImagePuller;
+use crate::network::peer_liveness::condition as peer_condition;
 use crate::network::{NetworkContext, firewall};
 use crate::volumes::csi::CsiManager;
 
@@ -241,7 +242,7 @@ fn compute(context: &NodeStatusContext, health: NodeHealth, old: Option<&NodeSta
 
 fn runtime_handlers(context: &NodeStatusContext) -> Vec<NodeRuntimeHandler> {
     let features = NodeRuntimeHandlerFeatures {
-        recursive_read_only_mounts: Some(true),
+        recursive_read_only_mounts: Some(runtime::has_mount_setattr()),
         user_namespaces: Some(runtime::check_user_namespaces().is_ok()),
     };
     let handler = |name: &String| NodeRuntimeHandler { name: Some(name.clone()), features: Some(features.clone()) };
@@ -320,6 +321,9 @@ fn conditions(
     });
     let refused = firewall::condition(&context.net, known(firewall::CONDITION).is_some());
     all.extend(refused.map(|(holds, reason, message)| make(firewall::CONDITION, holds, reason, &message)));
+    let peers = context.network_context.unreachable_peers.borrow().clone();
+    let peers = peer_condition::build(&peers, known(peer_condition::TYPE).is_some());
+    all.extend(peers.map(|(holds, reason, message)| make(peer_condition::TYPE, holds, reason, &message)));
     // The condition is present only if there is or was a conflict.
     match address::conflict(context) {
         Some(message) => all.push(make(address::CONFLICT, true, "AddressInUse", &message)),

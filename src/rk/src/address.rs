@@ -12,8 +12,10 @@ pub(crate) use monitor::follow;
 use anyhow::{Context, bail, ensure};
 use interfaces::{Family, HostAddresses};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
+const PREVIOUS_FILE: &str = "agent/node-ip";
 /// Timeout for resolving a server name. After it, the default route decides.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after boot the host may still get an IPv4 address.
@@ -42,10 +44,12 @@ impl AddressSource {
 }
 
 /// The initial address, chosen without the servers. Prefers IPv4.
-pub(crate) fn choose(wish: &AddressSource) -> anyhow::Result<IpAddr> {
+pub(crate) fn choose(wish: &AddressSource, previous: Option<IpAddr>) -> anyhow::Result<IpAddr> {
     // Fall back to routes where a sandbox forbids listing interfaces.
     let seen = HostAddresses::read(&[]).unwrap_or_else(|_| HostAddresses::by_routes(&[]));
-    seen.first(wish, Family::V4).or_else(|| seen.first(wish, Family::V6)).with_context(|| match wish {
+    let found = seen.first(wish, Family::V4).or_else(|| seen.first(wish, Family::V6));
+    let previous = previous.filter(|_| !matches!(wish, AddressSource::Address(_)));
+    found.map(|ip| seen.prefer(previous, ip)).with_context(|| match wish {
         AddressSource::Interface(name) => format!(
             "--iface {name:?}: the interface does not exist, is down or has no address; available interfaces: {}",
             seen.interfaces().join(", ")
@@ -54,6 +58,19 @@ pub(crate) fn choose(wish: &AddressSource) -> anyhow::Result<IpAddr> {
              `ip address add 10.44.0.1/32 dev lo` and pass that address with --node-ip"
             .to_owned(),
     })
+}
+
+/// Records the node's address for the next start, when its interface may also have another program's virtual IP.
+pub(crate) fn remember(data_dir: &Path, ip: IpAddr) {
+    if previous(data_dir) != Some(ip)
+        && let Err(error) = pki::files::write_private(&data_dir.join(PREVIOUS_FILE), ip.to_string().as_bytes())
+    {
+        tracing::warn!(%error, "cannot record the node's IP address");
+    }
+}
+
+pub(crate) fn previous(data_dir: &Path) -> Option<IpAddr> {
+    std::fs::read_to_string(data_dir.join(PREVIOUS_FILE)).ok()?.parse().ok()
 }
 
 /// Rejects an auto-detected IPv6 address in an IPv4 cluster. A booting host often gets its IPv6 address first, and that
@@ -113,7 +130,8 @@ pub(crate) async fn towards(servers: &[String], wish: &AddressSource, own: IpAdd
     if *wish != AddressSource::Route {
         return None;
     }
-    HostAddresses::read(&targets(servers).await).ok()?.to_servers(Family::of(own))
+    let seen = HostAddresses::read(&targets(servers).await).ok()?;
+    seen.to_servers(Family::of(own)).map(|ip| seen.prefer(Some(own), ip))
 }
 
 /// Resolves the servers' addresses, skipping names that time out.

@@ -1,12 +1,13 @@
 //! Renders the chains that do not depend on Services: the netfilter hooks, the lookups of frontends, and masquerading.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::{Inputs, LINK_LOCAL6};
+use super::{DNS_PORT, Inputs, LINK_LOCAL6};
+use crate::config::Protocol;
 use crate::family::Address;
-use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, Rule, Ruleset, SetName};
+use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, REJECT_PRIORITY, Rule, Ruleset, SetName};
 use crate::proxy_source;
 
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
@@ -33,15 +34,12 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         base(name, ChainKind::Nat(hook, -100), vec![Rule::new([], Jump("frontends".into()))]);
     }
     let from_outside = [Match::NotSource(cluster), Match::InSet(Fields::Destination, SetName::ClusterIps)];
-    base(
-        "frontends",
-        ChainKind::Regular,
-        vec![
-            Rule::new(from_outside, Mark),
-            Rule::new([], Dispatch(Fields::DestinationProtocolPort, SetName::Services)),
-            Rule::new([local.clone()], Goto("node-frontends".into())),
-        ],
-    );
+    let frontends = [
+        Rule::new(from_outside, Mark),
+        Rule::new([], Dispatch(Fields::DestinationProtocolPort, SetName::Services)),
+        Rule::new([local.clone()], Goto("node-frontends".into())),
+    ];
+    base("frontends", ChainKind::Regular, dns_rules(inputs).chain(frontends).collect());
     let hosts_own = if A::IS_IPV6 {
         vec![Match::Destination(LOOPBACK6)]
     } else {
@@ -69,13 +67,15 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     // A pod's link-local address would bypass NetworkPolicies.
     let unknown = [Match::InterfaceIn(inputs.bridge.clone()), Match::Source(LINK_LOCAL6), Match::NewConnection];
     let unknown = A::IS_IPV6.then(|| Rule::new(unknown, Action::Drop));
-    let to_node = unknown.into_iter().chain([unserved.clone(), unserved_node]).collect();
-    base("filter-input", ChainKind::Filter(Hook::Input, -10), to_node);
+    let established = Rule::new([Match::EstablishedConnection], Action::Accept);
+    let to_node = [established.clone()].into_iter().chain(unknown).chain([unserved.clone(), unserved_node]).collect();
+    base("filter-input", ChainKind::Filter(Hook::Input, REJECT_PRIORITY), to_node);
     // A reply in conntrack state INVALID is not un-NATed, and its receiver would reset the connection.
     let misplaced = pods.map(|pods| Rule::new([Match::Source(pods), Match::InvalidConnection], Action::Drop));
-    let forward = misplaced.into_iter().chain([unserved.clone(), to_cluster_ip.clone()]).collect();
-    base("filter-forward", ChainKind::Filter(Hook::Forward, -10), forward);
-    base("filter-output", ChainKind::Filter(Hook::Output, -10), vec![unserved, to_cluster_ip]);
+    let forward =
+        [established.clone()].into_iter().chain(misplaced).chain([unserved.clone(), to_cluster_ip.clone()]).collect();
+    base("filter-forward", ChainKind::Filter(Hook::Forward, REJECT_PRIORITY), forward);
+    base("filter-output", ChainKind::Filter(Hook::Output, REJECT_PRIORITY), vec![established, unserved, to_cluster_ip]);
 
     let hairpin = [Match::DestinationTranslated, Match::InSet(Fields::SourceDestination, SetName::Hairpin)];
     let mut postrouting =
@@ -89,4 +89,16 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         postrouting.push(Rule::new(leaving, Masquerade));
     }
     base("nat-postrouting", ChainKind::Nat(Hook::Postrouting, 100), postrouting);
+}
+
+/// Other nodes send their DNS queries to port 53 of the server's address, whichever port it listens on.
+fn dns_rules<A: Address>(inputs: &Inputs<A>) -> impl Iterator<Item = Rule> + use<A> {
+    let server = inputs.dns.and_then(|dns| dns.server_endpoint()).filter(|(_, port)| *port != DNS_PORT);
+    server.into_iter().flat_map(|(ip, port)| {
+        let ip: IpAddr = ip.into();
+        [Protocol::Udp, Protocol::Tcp].map(|protocol| {
+            let queries = [Match::Destination(ip.into()), Match::Ports(protocol, DNS_PORT, DNS_PORT)];
+            Rule::new(queries, Action::TranslateTo(ip, port))
+        })
+    })
 }

@@ -4,12 +4,13 @@
 //! draws a random number and looks up the endpoint in a map that it shares with other Services.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::ids::{IdAllocator, StableIds};
-use super::{Inputs, insert};
+use super::{Inputs, endpoint_chain, insert};
 use crate::family::Address;
 use crate::nft::model::{Action, Chain, ChainKind, Data, Match, Rule, Ruleset, SetName, key};
 use crate::service::{Endpoint, ServicePort, TrafficPolicy};
@@ -144,10 +145,12 @@ impl<A: Address> BalancingChains<'_, A> {
         let mut size = 0;
         for endpoint in endpoints {
             let number = self.endpoints.id_for((self.group, *endpoint));
-            let name = format!("endpoint-{number}");
+            let name = endpoint_chain(number);
             let translate = Action::TranslateTo(endpoint.ip.into(), endpoint.port);
-            let chosen =
-                vec![Rule::new([], Action::UpdateAffinity { endpoint: number, keep }), Rule::new([], translate)];
+            // The comment identifies the endpoint after a restart.
+            let record = Rule::new([], Action::UpdateAffinity { endpoint: number, keep });
+            let address = SocketAddr::new(endpoint.ip.into(), endpoint.port);
+            let chosen = vec![record.comment(&format!("{address} {}", self.port.name)), Rule::new([], translate)];
             self.out.chains.insert(name.clone(), Chain { kind: ChainKind::Regular, rules: chosen });
             insert(self.out, SetName::EndpointChains, key::member(group, size), Data::Goto(name.clone()));
             rules.push(Rule::new([Match::HasAffinity(number)], Action::Goto(name)));

@@ -215,14 +215,15 @@ async fn open(
     let process = &context.data_plane.dns;
     let own = gateway(&context.net, settings.vip).ok_or(DnsStartError::NoGateway)?;
     if sockets.is_empty() {
-        // A host resolver may have bound the port on all addresses. Any other port works, because packets are redirected.
-        *sockets = bind(process, SocketAddr::new(own, PORT)).or_else(|error| {
-            tracing::debug!(%error, "cannot bind DNS port 53; using another port");
+        // Packets are redirected, so any port works. But a third-party CNI's policies and Service proxy expect port 53.
+        let port = if context.net.config().stand.is_some() { PORT } else { net::DNS_LISTEN_PORT };
+        *sockets = bind(process, SocketAddr::new(own, port)).or_else(|error| {
+            tracing::warn!(%error, port, "cannot bind the DNS port; using another one, which NetworkPolicies may block");
             bind(process, SocketAddr::new(own, 0))
         })?;
     }
     let address = sockets.iter().find_map(Socket::local_address).ok_or(DnsStartError::NoGateway)?;
-    process.set_resolvers(HostResolvers::new(settings.resolv_conf.clone(), address)).await;
+    process.set_resolvers(HostResolvers::new(settings.resolv_conf.clone(), SocketAddr::new(own, PORT))).await;
     if !process.apply(Config::Dns { zone, custom }, sockets.clone()).await {
         return Err(DnsStartError::Process);
     }

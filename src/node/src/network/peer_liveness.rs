@@ -1,6 +1,7 @@
 //! Finds dead peers with [`net::Prober`], so that Services, the Ingress proxy and pool addresses can avoid them. It needs
 //! only the Node objects, which may come from the offline cache. The result is local and changes no API object.
 
+pub(crate) mod condition;
 mod dead_peers;
 mod targets;
 
@@ -20,10 +21,12 @@ use kube::api::{Patch, PatchParams};
 use net::{PROBE_PORT, ProbeKey, Prober};
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use self::condition::Outages;
 pub(crate) use self::dead_peers::DeadPeers;
 use self::targets::{KEY_ANNOTATION, MonitoredPeer, ProbePath};
-use crate::network::node_changes::NodeView;
+use crate::network::node_changes::{NodeView, affects_readiness};
 use crate::network::{NetworkContext, cluster_cidrs, sleep, validated_cidrs};
 
 const KEY_FILE: &str = "probe.key";
@@ -105,12 +108,16 @@ impl Monitor {
             (NodeView::new(&context.node), context.health.subscribe(), context.ip.subscribe());
         // The network may have become ready before the subscription.
         health.mark_changed();
+        let (mut outages, mut next_report) = (Outages::default(), None);
         loop {
             let retry = self.bind_failed.then_some(RETRY_DELAY);
             let is_offline = !context.node.is_synced_from_server();
+            let has_dead = !self.dead.is_empty();
+            let is_relevant = |change: &_| affects_probes(change) || (has_dead && affects_readiness(change));
             let must_configure = tokio::select! {
+                () = client::backoff::until(next_report) => false,
                 () = changed(self.prober.as_mut()) => false,
-                is_running = nodes.next(affects_probes) => if is_running { true } else { return },
+                is_running = nodes.next(is_relevant) => if is_running { true } else { return },
                 Ok(()) = health.changed() => true,
                 Ok(()) = ip.changed() => true,
                 () = context.node.synced_from_server(), if is_offline => true,
@@ -121,7 +128,20 @@ impl Monitor {
                 self.configure(&nodes.list());
             }
             self.publish();
+            next_report = self.report(&mut outages);
         }
+    }
+
+    /// Updates the Node condition, and returns when it changes through time alone.
+    fn report(&self, outages: &mut Outages) -> Option<Instant> {
+        let context = &self.context;
+        let is_ready = |name: &&String| context.node.get("", name).is_some_and(|node| objects::nodes::is_ready(&node));
+        let (peers, next) = outages.update(&self.dead.iter().filter(is_ready).collect(), Instant::now());
+        if context.unreachable_peers.send_replace(peers.clone()) != peers {
+            // Trigger an update of the node status.
+            context.health.send_modify(|_| ());
+        }
+        next
     }
 
     fn has_cni(&self) -> bool {

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use net::{Peer, PublicKey, Tunnel};
 use objects::nodes::WIREGUARD;
 
+use crate::network::external_ip;
 use crate::network::ip_family::Family;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -23,6 +24,8 @@ pub(super) struct ValidatedCidrs {
     pub(super) own: Option<Ipv4Net>,
     pub(super) own6: Option<Ipv6Net>,
     pub(super) peers: Vec<Peer>,
+    /// The external IP for each peer's node IP that VXLAN does not use.
+    pub(super) endpoints: BTreeMap<IpAddr, IpAddr>,
     /// The node that owns each of the peers' CIDRs.
     pub(super) owners: BTreeMap<IpNet, String>,
     /// The rejected CIDRs, by node.
@@ -89,7 +92,15 @@ pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: 
             others.entry(one.name).or_insert_with(|| RemoteNode::new(one.node)).add(one.range, ip);
         }
     }
-    sorted.peers = others.into_values().filter_map(|other| other.peer(&local)).collect();
+    let all_use_external_ips = nodes.iter().any(|(_, node)| is_server(node) && external_ip::is_set(node));
+    for other in others.into_values() {
+        let node = other.node;
+        let Some(peer) = other.peer(&local) else { continue };
+        if all_use_external_ips || external_ip::is_set(node) {
+            sorted.endpoints.extend(local.external_endpoint(node, peer.node_ip).map(|ip| (peer.node_ip, ip)));
+        }
+        sorted.peers.push(peer);
+    }
     // Some resolvers query all their nameservers at once and trust the first response, so a worker node must not be
     // among them. If this host is the only server, any other node is better than none.
     if !sorted.peers.iter().any(|peer| peer.resolves) {
@@ -109,6 +120,15 @@ struct LocalHost<'a> {
 impl LocalHost<'_> {
     fn has_ip(&self, ip: IpAddr) -> bool {
         self.node.and_then(|node| address(node, &ip.into())) == Some(ip)
+    }
+
+    /// The node's external IP in the family of `internal`. Nodes behind the same router use their internal IPs.
+    fn external_endpoint(&self, node: &Node, internal: IpAddr) -> Option<IpAddr> {
+        let external = |node: &Node| address_of_type(node, "ExternalIP", &internal.into());
+        let is_fit = |ip: &IpAddr| {
+            !self.has_ip(*ip) && !egress::is_special(*ip) && !self.cluster.iter().any(|range| range.contains(ip))
+        };
+        external(node).filter(|ip| is_fit(ip) && self.node.and_then(external) != Some(*ip))
     }
 
     /// Hosts behind separate routers can have the same address. WireGuard distinguishes them by their keys.
@@ -230,8 +250,12 @@ fn pod_cidr(node: &Node, cluster: &IpNet) -> Option<IpNet> {
 
 /// The node's internal IP in the same family as `range`.
 fn address(node: &Node, range: &IpNet) -> Option<IpAddr> {
+    address_of_type(node, "InternalIP", range)
+}
+
+fn address_of_type(node: &Node, kind: &str, range: &IpNet) -> Option<IpAddr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    let mut all = addresses.iter().filter(|address| address.type_ == "InternalIP");
+    let mut all = addresses.iter().filter(|address| address.type_ == kind);
     all.find_map(|address| address.address.parse().ok().filter(|ip| is_same_family(range, *ip)))
 }
 
@@ -326,6 +350,23 @@ mod tests {
         assert_eq!(endpoints("10.0.9.16", "203.0.113.2"), ["203.0.113.2:51820", "10.0.9.16:51820"]);
         assert_eq!(endpoints("10.0.2.15", "203.0.113.2"), ["203.0.113.2:51820"], "that is this host's own address");
         assert_eq!(endpoints("10.0.2.16", "10.42.7.7"), ["10.0.2.16:51820"], "a pod's address is no node's");
+    }
+
+    #[test]
+    fn vxlan_uses_an_external_ip_only_on_request() {
+        let endpoint = |is_requested: bool, external: &str| {
+            let mut own = (*with_wireguard(&node("a", 1, "10.42.0.0/24", "10.0.2.15"), 0, "203.0.113.1")).clone();
+            own.metadata.labels = Some([(CONTROL_PLANE_LABEL.to_owned(), "true".to_owned())].into());
+            own.metadata.annotations = Some([(external_ip::ANNOTATION.to_owned(), is_requested.to_string())].into());
+            let other = with_wireguard(&node("b", 2, "10.42.1.0/24", "10.0.9.16"), 1, external);
+            let endpoints = validate(&[Arc::new(own), other], "a", &[net("10.42.0.0/16")], &[]).endpoints;
+            endpoints.into_values().next().map(|ip| ip.to_string())
+        };
+        assert_eq!(endpoint(true, "203.0.113.2").as_deref(), Some("203.0.113.2"));
+        assert_eq!(endpoint(false, "203.0.113.2"), None);
+        for unfit in ["203.0.113.1", "10.0.2.15", "10.42.7.7", "127.0.0.1"] {
+            assert_eq!(endpoint(true, unfit), None, "{unfit}");
+        }
     }
 
     #[test]

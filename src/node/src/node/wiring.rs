@@ -194,6 +194,7 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
         cni_networks: Arc::new(CniNetworks::new(&base.config)),
         policies: Arc::default(),
         workers: Arc::default(),
+        unreachable_peers: watch::Sender::default(),
     })
 }
 

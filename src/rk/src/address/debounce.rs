@@ -16,6 +16,7 @@ pub(super) struct AddressTracker {
     current: IpAddr,
     /// The interface that has, or last had, the address.
     interface: Option<String>,
+    had_subnet: bool,
     missing_since: Option<Instant>,
 }
 
@@ -30,20 +31,24 @@ pub(super) enum Step {
 
 impl AddressTracker {
     pub(super) fn new(source: AddressSource, current: IpAddr) -> Self {
-        Self { source, current, interface: None, missing_since: None }
+        Self { source, current, interface: None, had_subnet: false, missing_since: None }
     }
 
     pub(super) fn evaluate(&mut self, seen: &HostAddresses, now: Instant) -> Step {
         if seen.has(self.current) {
             self.interface = seen.interface_of(self.current).map(str::to_owned);
-            self.missing_since = None;
+            (self.had_subnet, self.missing_since) = (!seen.has_no_subnet(self.current), None);
             return Step::Wait;
         }
         let until = *self.missing_since.get_or_insert(now) + GRACE_PERIOD;
         if now < until {
             return Step::RecheckAt(until);
         }
-        match seen.next(&self.source, self.interface.as_deref(), Family::of(self.current)) {
+        // A virtual IP stays on the interface when the host loses its DHCP lease.
+        let interface = self.interface.as_deref();
+        let is_virtual =
+            |ip: &IpAddr| self.had_subnet && seen.has_no_subnet(*ip) && seen.interface_of(*ip) == interface;
+        match seen.next(&self.source, interface, Family::of(self.current)).filter(|ip| !is_virtual(ip)) {
             Some(next) => {
                 (self.current, self.missing_since) = (next, None);
                 Step::Move(next)
@@ -73,8 +78,18 @@ mod tests {
         HostAddresses {
             default_route_sources: held.first().map(|(_, ip)| *ip).into_iter().collect(),
             addresses: held,
-            to_servers: None,
+            ..HostAddresses::default()
         }
+    }
+
+    #[test]
+    fn does_not_move_to_a_virtual_ip_that_remains() {
+        let (own, vip, start) = ([10, 0, 0, 5], [10, 0, 0, 100], Instant::now());
+        let mut tracker = AddressTracker::new(AddressSource::Route, own.into());
+        tracker.evaluate(&seen(&[own]), start);
+        let left = HostAddresses { subnets: [(vip.into(), IpAddr::from(vip).into())].into(), ..seen(&[vip]) };
+        tracker.evaluate(&left, start);
+        assert_eq!(tracker.evaluate(&left, start + GRACE_PERIOD), Step::Wait);
     }
 
     #[test]

@@ -2,8 +2,10 @@
 
 use super::AddressSource;
 use anyhow::Context;
+use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// The NAT address that VirtualBox and QEMU give to every guest. Other hosts cannot reach it.
@@ -30,6 +32,8 @@ pub(super) struct HostAddresses {
     /// Interfaces that are up, with their addresses, except virtual IPs. An interface's stable IPv6 address comes
     /// first.
     pub(super) addresses: Vec<(String, IpAddr)>,
+    /// The subnet of each IPv4 address.
+    pub(super) subnets: BTreeMap<IpAddr, IpNet>,
     /// The source address of the route to the servers.
     pub(super) to_servers: Option<IpAddr>,
     /// The source addresses of the IPv4 and IPv6 default routes.
@@ -40,9 +44,12 @@ impl HostAddresses {
     pub(super) fn read(servers: &[SocketAddr]) -> anyhow::Result<Self> {
         let interfaces = getifaddrs().context("list network interfaces")?;
         let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
+        let mut subnets = BTreeMap::new();
         let addresses = up.filter_map(|interface| {
             let address = interface.address?;
             let four = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+            let mask = interface.netmask.and_then(|mask| Some(IpAddr::V4(mask.as_sockaddr_in()?.ip())));
+            subnets.extend(four.zip(mask).and_then(|(ip, mask)| Some((ip, IpNet::with_netmask(ip, mask).ok()?))));
             let ip = four.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
             Some((interface.interface_name, ip))
         });
@@ -51,7 +58,24 @@ impl HostAddresses {
         addresses.retain(|(_, ip)| !virtual_ips.contains(ip));
         let lasting = node::lasting_ipv6();
         addresses.sort_by_key(|(name, ip)| ip.is_ipv6() && lasting.get(name).map(|ip| IpAddr::V6(*ip)) != Some(*ip));
-        Ok(Self { addresses, ..Self::by_routes(servers) })
+        let mut seen = Self { subnets, ..Self::by_routes(servers) };
+        addresses.sort_by_key(|(_, ip)| seen.has_no_subnet(*ip));
+        seen.addresses = addresses;
+        Ok(seen)
+    }
+
+    /// Whether the prefix length is 32, like that of the virtual IPs of kube-vip and keepalived.
+    pub(super) fn has_no_subnet(&self, ip: IpAddr) -> bool {
+        self.subnets.get(&ip).is_some_and(|subnet| subnet.prefix_len() == 32)
+    }
+
+    /// Returns `previous` if it is beside `found` in the same subnet and on the same interface.
+    pub(super) fn prefer(&self, previous: Option<IpAddr>, found: IpAddr) -> IpAddr {
+        let is_beside = |ip: &IpAddr| {
+            self.interface_of(*ip) == self.interface_of(found)
+                && self.subnets.get(ip).is_some_and(|subnet| subnet.contains(&found))
+        };
+        previous.filter(is_beside).unwrap_or(found)
     }
 
     /// A snapshot from routes only, without listing interfaces.
@@ -60,6 +84,7 @@ impl HostAddresses {
         let beyond = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0x2001_u16, 0xdb8, 0, 0, 0, 0, 0, 1])];
         Self {
             addresses: Vec::new(),
+            subnets: BTreeMap::new(),
             to_servers: servers.iter().find_map(|server| source_to(*server).filter(|own| *own != server.ip())),
             default_route_sources: beyond.into_iter().filter_map(|ip| source_to(SocketAddr::new(ip, 9))).collect(),
         }
@@ -168,6 +193,7 @@ mod tests {
         let addresses = addresses.iter().map(|(name, address)| ((*name).to_owned(), ip(address))).collect();
         HostAddresses {
             addresses,
+            subnets: BTreeMap::new(),
             to_servers: to_servers.map(ip),
             default_route_sources: to_all.map(ip).into_iter().collect(),
         }
@@ -175,6 +201,14 @@ mod tests {
 
     const VAGRANT: [(&str, &str); 4] =
         [("lo", "127.0.0.1"), ("docker0", "172.17.0.1"), ("eth0", "10.0.2.15"), ("eth1", "192.168.56.10")];
+
+    #[test]
+    fn the_previous_address_wins_over_another_in_its_subnet() {
+        let mut host = seen(&[("eth0", "10.0.0.100"), ("eth0", "10.0.0.5"), ("eth0", "10.1.0.5")], None, None);
+        host.subnets = host.addresses.iter().map(|(_, ip)| (*ip, IpNet::new_assert(*ip, 24))).collect();
+        let chosen = |previous: &str| host.prefer(Some(ip(previous)), ip("10.0.0.100")).to_string();
+        assert_eq!(["10.0.0.5", "10.1.0.5", "10.0.0.6"].map(chosen), ["10.0.0.5", "10.0.0.100", "10.0.0.100"]);
+    }
 
     #[test]
     fn agent_uses_the_source_address_towards_its_server() {

@@ -61,7 +61,7 @@ pub(super) fn check(args: CheckArgs) -> anyhow::Result<()> {
     let options =
         CheckOptions { server, data_dir, cgroup_root, node_name, https_listen_port, network, disable_agent, output };
     check::run(options, || {
-        let own = address::choose(&AddressSource::Route).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let own = address::choose(&AddressSource::Route, None).unwrap_or(Ipv4Addr::LOCALHOST.into());
         Ok(ClusterFlags::ranges(cluster_cidr, service_cidr).for_new_cluster(own)?.network)
     })
 }

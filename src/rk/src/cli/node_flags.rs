@@ -47,6 +47,10 @@ pub(crate) struct NodeArgs {
     /// External IP address to publish for this node. For dual-stack, give an IPv4 and an IPv6 address
     #[arg(long, env = "RK_NODE_EXTERNAL_IP", help_heading = heading::NETWORKING)]
     pub(crate) node_external_ip: Vec<AddressPair>,
+    /// Reach this node at its --node-external-ip, for nodes behind NAT. On a server, it applies to the pod traffic of all
+    /// nodes, and --advertise-address defaults to the external IP
+    #[arg(long, env = "RK_NETWORK_EXTERNAL_IP", help_heading = heading::NETWORKING)]
+    pub(crate) network_external_ip: bool,
     /// UDP port for pod traffic between nodes, with --network wireguard
     #[arg(long, env = "RK_WIREGUARD_PORT", default_value_t = 51820, value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(help_heading = heading::NETWORKING)]

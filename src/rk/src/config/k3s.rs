@@ -338,7 +338,7 @@ mod tests {
             ("--kube-controller-manager-arg=node-monitor-grace-period=20s", "--node-monitor-grace-period=20s"),
             ("--flannel-backend=host-gw", "--network=host-gw"),
             ("--flannel-backend=none --disable-kube-proxy", "--network=cni --disable-kube-proxy"),
-            ("--flannel-backend=wireguard-native --flannel-external-ip", "--network=wireguard"),
+            ("--flannel-backend=wireguard-native --flannel-external-ip", "--network=wireguard --network-external-ip"),
             ("--docker=false --tls-san-security --debug", "--verbose"),
         ] {
             assert_eq!(words(given).as_deref(), Ok(taken), "{given}");

@@ -30,6 +30,7 @@ pub(crate) struct NodeConfig {
     pub(crate) address_source: AddressSource,
     /// At most one per IP family.
     pub(crate) external_ips: Vec<IpAddr>,
+    pub(crate) network_external_ip: bool,
     /// The WireGuard listen port, if WireGuard is the pod network backend.
     pub(crate) wireguard_port: u16,
     pub(crate) data_dir: PathBuf,
@@ -104,6 +105,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         node_ip,
         iface,
         node_external_ip,
+        network_external_ip,
         wireguard_port,
         node_label,
         node_taint,
@@ -136,20 +138,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     machine_name::check_node_name(&name)?;
     let AddressPair { v4, v6, .. } = AddressPair::last(node_ip);
     let address_source = AddressSource::from_flags(v4.map(IpAddr::V4).or(v6.map(IpAddr::V6)), iface);
-    let token = match (token, token_file) {
-        (Some(token), _) => Some(token),
-        // After rk re-executes itself, standard input is empty. The token has been used by then.
-        (None, Some(path)) if path.as_os_str() == "-" => {
-            Some(token_file::read_from(std::io::stdin()).context("--token-file -")?).filter(|token| !token.is_empty())
-        }
-        (None, Some(path)) => Some(token_file::read(&path).context("--token-file")?),
-        (None, None) => None,
-    };
-    // An empty token would let anyone join.
-    ensure!(
-        token.as_deref() != Some(""),
-        "the join token is empty: set --token (or RK_TOKEN) to a value, or remove it"
-    );
+    let token = join_token(token, token_file)?;
     let image_gc = image_gc(image_gc_high_threshold, image_gc_low_threshold)?;
     let kubelet_arg = kubelet::expanded(kubelet_arg)?;
     kubelet::apply(&kubelet_arg, &mut node::NodeConfig { image_gc: image_gc.clone(), ..node::NodeConfig::default() })?;
@@ -159,10 +148,11 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     ensure!(cgroup_root.starts_with('/'), "--cgroup-root {cgroup_root:?} must be an absolute cgroup path");
     let node = NodeConfig {
         name,
-        ip: address::choose(&address_source)?,
+        ip: address::choose(&address_source, address::previous(&data_dir))?,
         ip6: v6,
         address_source,
         external_ips: AddressPair::last(node_external_ip).all(),
+        network_external_ip,
         wireguard_port,
         data_dir,
         state_dir: real_path(&state_dir)?,
@@ -194,6 +184,25 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         offline_start: !no_offline_start,
     };
     Ok((node, token))
+}
+
+/// The value of `--token`, or else the content of `--token-file`.
+fn join_token(token: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Option<String>> {
+    let token = match (token, file) {
+        (Some(token), _) => Some(token),
+        // After rk re-executes itself, standard input is empty. The token has been used by then.
+        (None, Some(path)) if path.as_os_str() == "-" => {
+            Some(token_file::read_from(std::io::stdin()).context("--token-file -")?).filter(|token| !token.is_empty())
+        }
+        (None, Some(path)) => Some(token_file::read(&path).context("--token-file")?),
+        (None, None) => None,
+    };
+    // An empty token would let anyone join.
+    ensure!(
+        token.as_deref() != Some(""),
+        "the join token is empty: set --token (or RK_TOKEN) to a value, or remove it"
+    );
+    Ok(token)
 }
 
 /// Rejects k3s's data directory, which a copied config.yaml may name. rk would apply k3s's manifests, and uninstalling

@@ -198,9 +198,12 @@ impl ServerConfig {
             ..ClusterFlags::ranges(cluster_cidr, service_cidr)
         };
         let settings = cluster_settings(&cluster_flags, &node, !server.is_empty())?;
-        let is_built_in = settings.network.pods.is_built_in();
-        ensure!(!demo || is_built_in, "--demo needs the built-in pod network: remove --network");
+        ensure!(
+            !demo || settings.network.pods.is_built_in(),
+            "--demo needs the built-in pod network: remove --network"
+        );
         let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
+        let advertise_address = advertise_address.or_else(|| external_address(&node, &settings));
         let mut config = Self {
             name: node.name.clone(),
             data_dir: node.data_dir.clone(),
@@ -248,6 +251,12 @@ impl ServerConfig {
         config.select_addresses()?;
         Ok(config)
     }
+}
+
+/// The address that a server behind NAT advertises unless `--advertise-address` names one.
+fn external_address(node: &NodeConfig, settings: &ClusterSettings) -> Option<IpAddr> {
+    let is_primary = |ip: &IpAddr| ip.is_ipv6() == settings.network.is_ipv6_primary();
+    node.external_ips.iter().copied().find(is_primary).filter(|_| node.network_external_ip)
 }
 
 /// The persisted settings with the flags applied, or those of a new cluster. `adopt` checks later whether the flags

@@ -44,7 +44,9 @@ impl AddressUpdater {
         };
         let mut tasks = vec![follow(&config.address_source, own)];
         if config.advertise_given {
-            address::check_advertised(config.advertise);
+            if !config.node.iter().any(|node| node.external_ips.contains(&config.advertise)) {
+                address::check_advertised(config.advertise);
+            }
         } else {
             let front = if config.advertise == config.own {
                 own.clone()

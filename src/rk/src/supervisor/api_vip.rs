@@ -171,6 +171,8 @@ impl ApiVip {
         // The first calls return the current state.
         leaders.next().await;
         members.next().await;
+        // A network manager may remove the address.
+        let changes = net::Changes::watch()?;
         let mut round = 0;
         while self.is_eligible() {
             let renewal = Renewal::plan(round, self.store.is_sole_member());
@@ -187,6 +189,7 @@ impl ApiVip {
                 () = sleep(renewal.next) => {}
                 Some(_) = leaders.next() => {}
                 Some(_) = members.next() => {}
+                Ok(()) = changes.next(), if self.store.is_sole_member() => {}
             }
         }
         Ok(())

@@ -103,6 +103,7 @@ fn launch_options(config: &NodeConfig) -> anyhow::Result<node::LaunchOptions> {
         runtime_handler_aliases: config.runtime_handler_aliases.clone(),
         usage_sample_interval: config.timings.usage_sample,
         is_upgrade_trial: membership::members::data_formats::is_trial(),
+        network_external_ip: config.network_external_ip,
     })
 }
 
@@ -118,6 +119,7 @@ pub(crate) async fn start(
 ) -> anyhow::Result<Worker> {
     // It holds container root file systems, with setuid programs, and Secret volumes.
     startup_requirements::create_private_dir(&config.data_dir.join("agent"))?;
+    crate::address::remember(&config.data_dir, config.ip);
     network.exempt_from_proxies();
     egress::exempt(std::iter::once(config.ip).chain(config.ip6.map(IpAddr::V6)).map(|ip| ip.to_string()));
     let listener = admin_socket::bind(&config.state_dir)?;

@@ -78,9 +78,13 @@ impl<A: Family> NatAddresses<A> {
     }
 
     /// Also serves load balancer IPs that equal the external address on the internal address, where their packets
-    /// arrive.
+    /// arrive. Pods reach their own node's API server directly, because many routers do not send packets back inside.
     pub(super) fn add_internal_ips(&self, table: &mut ServiceTable<A>) {
         for row in &mut table.ports {
+            if let Some(internal) = self.internal.first().filter(|_| row.name.starts_with("default/kubernetes:")) {
+                let own = row.endpoints.iter_mut().filter(|endpoint| self.external.contains(&endpoint.ip));
+                own.for_each(|endpoint| endpoint.ip = *internal);
+            }
             if row.load_balancer_ips.iter().any(|ip| self.external.contains(ip)) {
                 let more: Vec<_> =
                     self.internal.iter().copied().filter(|ip| !row.load_balancer_ips.contains(ip)).collect();

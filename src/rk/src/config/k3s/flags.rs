@@ -84,8 +84,7 @@ pub(super) const K3S_FLAGS: &[K3sFlag] = &[
         ),
     ),
     switch("flannel-ipv6-masq", Needless),
-    // With WireGuard, nodes try both addresses.
-    switch("flannel-external-ip", Needless),
+    switch("flannel-external-ip", Means("--network-external-ip")),
     value("flannel-iface", Is("iface")),
     value("flannel-conf", NETWORK),
     value("flannel-cni-conf", NETWORK),
