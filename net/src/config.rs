@@ -280,9 +280,9 @@ pub struct Tunnel {
 }
 
 /// The port on which the node's DNS server listens, so that another program can have port 53 on all addresses.
-/// NetworkPolicies treat it as port 53.
+/// NetworkPolicies treat it as port 53. Only a privileged process can take it, and NFS clients use only higher ports.
 #[doc(hidden)]
-pub const DNS_LISTEN_PORT: u16 = 10253;
+pub const DNS_LISTEN_PORT: u16 = 253;
 
 /// The redirect of the cluster DNS IP to the node's DNS server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -226,6 +226,12 @@ impl Net {
         &self.inner.config
     }
 
+    /// Whether the rules of an IP family are in legacy iptables.
+    #[doc(hidden)]
+    pub fn uses_iptables(&self) -> bool {
+        self.inner.host_firewall.uses_iptables
+    }
+
     /// The bridge's address, which is every pod's gateway, once the pod CIDR is known. With a third-party CNI, the
     /// address at which rk serves pods. `None` in an IPv6-only cluster ([`Net::gateway6`]).
     pub fn gateway(&self) -> Option<Ipv4Addr> {

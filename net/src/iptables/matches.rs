@@ -72,6 +72,7 @@ fn of_match(translation: &Translation<'_>, condition: &Match) -> Vec<String> {
         Match::InterfaceOut(name) => format!("-o {name} "),
         Match::InterfaceOutNot(name) => format!("! -o {name} "),
         Match::DestinationIsLocal => "-m addrtype --dst-type LOCAL ".to_owned(),
+        Match::DestinationIsNotLocal => "-m addrtype ! --dst-type LOCAL ".to_owned(),
         Match::ReversePathFails if translation.extensions.rpfilter => "-m rpfilter --invert ".to_owned(),
         Match::ReversePathFails => return Vec::new(),
         Match::NewConnection => state("NEW"),

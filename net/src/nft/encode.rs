@@ -196,6 +196,7 @@ fn encode_match(rule: &mut Vec<Expression>, layout: &Layout, condition: &Match) 
         Match::InterfaceOut(name) => interface(rule, meta::OIFNAME, name, Op::Equal),
         Match::InterfaceOutNot(name) => interface(rule, meta::OIFNAME, name, Op::Unequal),
         Match::DestinationIsLocal => compare(rule, fib(Fib::Destination), Op::Equal, &LOCAL.to_ne_bytes()),
+        Match::DestinationIsNotLocal => compare(rule, fib(Fib::Destination), Op::Unequal, &LOCAL.to_ne_bytes()),
         Match::SourceIsLocal => compare(rule, fib(Fib::Source), Op::Equal, &LOCAL.to_ne_bytes()),
         Match::ReversePathFails => compare(rule, Expression::reverse_path(FIRST), Op::Equal, &[0; 4]),
         Match::NewConnection => has(rule, state(), NEW),

@@ -88,6 +88,7 @@ pub(crate) enum Match {
     InterfaceOut(String),
     InterfaceOutNot(String),
     DestinationIsLocal,
+    DestinationIsNotLocal,
     SourceIsLocal,
     /// The reverse path check fails. Only valid in prerouting.
     ReversePathFails,

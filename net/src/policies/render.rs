@@ -71,10 +71,18 @@ pub(super) fn render<'a, A: Address>(
 /// The conditions for packets to these ports. A query to port 53 of the node's DNS server arrives at another port.
 fn port_conditions(ports: Ports, peer: End) -> Vec<Vec<Match>> {
     let Ports::Range { protocol, first, last } = ports else { return vec![Vec::new()] };
-    let has_dns = peer == End::Destination && protocol != Protocol::Sctp && ports.contain(protocol, DNS_PORT);
-    let dns =
-        has_dns.then(|| vec![Match::Ports(protocol, DNS_LISTEN_PORT, DNS_LISTEN_PORT), Match::DestinationIsLocal]);
-    [vec![Match::Ports(protocol, first, last)]].into_iter().chain(dns).collect()
+    let between = |first, last| Match::Ports(protocol, first, last);
+    let dns = |place| vec![between(DNS_LISTEN_PORT, DNS_LISTEN_PORT), place];
+    let has = |port| peer == End::Destination && protocol != Protocol::Sctp && ports.contain(protocol, port);
+    match (has(DNS_PORT), has(DNS_LISTEN_PORT)) {
+        (true, false) => vec![vec![between(first, last)], dns(Match::DestinationIsLocal)],
+        (false, true) => {
+            let rest = [(first, DNS_LISTEN_PORT - 1), (DNS_LISTEN_PORT + 1, last)];
+            let rest = rest.into_iter().filter(|(first, last)| first <= last);
+            rest.map(|(first, last)| vec![between(first, last)]).chain([dns(Match::DestinationIsNotLocal)]).collect()
+        }
+        _ => vec![vec![between(first, last)]],
+    }
 }
 
 fn base_chains<A: Address>() -> BTreeMap<String, Chain> {
@@ -268,6 +276,24 @@ mod tests {
 
     fn everybody() -> Peers {
         Peers { everybody: true, ..Peers::default() }
+    }
+
+    #[test]
+    fn a_range_matches_the_local_dns_server_only_if_it_contains_port_53() {
+        let matches = |first, last, port, is_local| {
+            let holds = |condition: &Match| match condition {
+                Match::Ports(_, first, last) => (*first..=*last).contains(&port),
+                other => is_local == (*other == Match::DestinationIsLocal),
+            };
+            let conditions = port_conditions(Ports::Range { protocol: Protocol::Udp, first, last }, End::Destination);
+            conditions.iter().any(|all| all.iter().all(holds))
+        };
+        for (first, last) in [(53, 53), (1, 65535), (54, 65535), (253, 253), (80, 80)] {
+            assert_eq!(matches(first, last, DNS_LISTEN_PORT, true), (first..=last).contains(&DNS_PORT));
+            for port in [53, 80, 252, 253, 254] {
+                assert_eq!(matches(first, last, port, false), (first..=last).contains(&port));
+            }
+        }
     }
 
     fn attached() -> Vec<(String, Ipv4Addr)> {

@@ -64,11 +64,13 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     base("refuse", ChainKind::Regular, vec![Rule::new([], Reject)]);
     // Traffic for host processes is neither forwarded nor rejected.
     base("own", ChainKind::Regular, vec![Rule::new([], Action::Accept)]);
-    // A pod's link-local address would bypass NetworkPolicies.
-    let unknown = [Match::InterfaceIn(inputs.bridge.clone()), Match::Source(LINK_LOCAL6), Match::NewConnection];
-    let unknown = A::IS_IPV6.then(|| Rule::new(unknown, Action::Drop));
+    if A::IS_IPV6 {
+        // A pod's link-local address would bypass NetworkPolicies. At this priority, no iptables rule can skip the chain.
+        let unknown = [Match::InterfaceIn(inputs.bridge.clone()), Match::Source(LINK_LOCAL6), Match::NewConnection];
+        base("link-local", ChainKind::Filter(Hook::Input, REJECT_PRIORITY - 1), vec![Rule::new(unknown, Action::Drop)]);
+    }
     let established = Rule::new([Match::EstablishedConnection], Action::Accept);
-    let to_node = [established.clone()].into_iter().chain(unknown).chain([unserved.clone(), unserved_node]).collect();
+    let to_node = vec![established.clone(), unserved.clone(), unserved_node];
     base("filter-input", ChainKind::Filter(Hook::Input, REJECT_PRIORITY), to_node);
     // A reply in conntrack state INVALID is not un-NATed, and its receiver would reset the connection.
     let misplaced = pods.map(|pods| Rule::new([Match::Source(pods), Match::InvalidConnection], Action::Drop));

@@ -101,6 +101,11 @@ pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: 
         }
         sorted.peers.push(peer);
     }
+    // A node can report another node's address, and must not redirect that node's traffic.
+    let mut reported = std::collections::BTreeSet::new();
+    for peer in sorted.peers.iter().filter(|peer| !reported.insert(peer.node_ip)) {
+        sorted.endpoints.remove(&peer.node_ip);
+    }
     // Some resolvers query all their nameservers at once and trust the first response, so a worker node must not be
     // among them. If this host is the only server, any other node is better than none.
     if !sorted.peers.iter().any(|peer| peer.resolves) {
@@ -367,6 +372,16 @@ mod tests {
         for unfit in ["203.0.113.1", "10.0.2.15", "10.42.7.7", "127.0.0.1"] {
             assert_eq!(endpoint(true, unfit), None, "{unfit}");
         }
+    }
+
+    #[test]
+    fn a_node_cannot_set_the_endpoint_of_another_nodes_address() {
+        let mut thief = (*with_wireguard(&node("c", 2, "10.42.2.0/24", "10.0.9.16"), 1, "203.0.113.9")).clone();
+        thief.metadata.annotations = Some([(external_ip::ANNOTATION.to_owned(), "true".to_owned())].into());
+        let (own, victim) = (node("a", 1, "10.42.0.0/24", "10.0.2.15"), node("b", 3, "10.42.1.0/24", "10.0.9.16"));
+        let nodes = [own, Arc::new(thief), victim];
+        let endpoints = |nodes: &[Arc<Node>]| validate(nodes, "a", &[net("10.42.0.0/16")], &[]).endpoints.len();
+        assert_eq!([endpoints(&nodes[..2]), endpoints(&nodes)], [1, 0]);
     }
 
     #[test]

@@ -350,6 +350,7 @@ impl PolicyInputs {
         let peers = pods.into_iter().chain(dns).chain(proxies);
         let model = PolicyModel::new(namespaces, [], &here);
         let mut model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
+        model.uses_iptables = context.net.uses_iptables();
         let filter = PeerFilter::new(&model, own.iter().map(|(_, pod)| pod));
         if let Some(filter) = &filter {
             filter.apply(&mut model, peers.map(PodChange::Added));

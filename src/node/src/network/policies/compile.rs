@@ -30,6 +30,8 @@ const MAX_NAME_BYTES: usize = 512;
 
 /// The number of addresses that the kernel accepts in one transaction: about 50 MB.
 const MAX_KERNEL_ENTRIES: usize = 1 << 20;
+/// With legacy iptables, each entry is a rule, and each change rewrites all of them.
+const MAX_IPTABLES_ENTRIES: usize = 1 << 15;
 /// The cost of a port range, not counting its peers.
 const PORT_RANGE_COST: usize = 8;
 /// The maximum number of port ranges in one list. The kernel compares each new connection with them in sequence, and
@@ -91,7 +93,7 @@ pub fn table_within_budgets<'a, A: Family>(
         }
     }
     let left = MAX_KERNEL_ENTRIES - tiers::fit(model, &mut state, &mut rulings);
-    let closed = namespaces_to_drop(&state.lists, left);
+    let closed = namespaces_to_drop(&state.lists, left, model.uses_iptables);
     let of_closed = state.lists.into_values().filter(|list| closed.contains(&list.namespace));
     state.too_large.extend(of_closed.flat_map(|list| list.policies));
     let pods = restricted.into_iter().map(|(uid, pod, rules)| {
@@ -102,16 +104,21 @@ pub fn table_within_budgets<'a, A: Family>(
 }
 
 /// The largest namespaces, which must be dropped for the rest to fit into `limit`.
-fn namespaces_to_drop<A: Family>(lists: &BTreeMap<String, AllowList<A>>, limit: usize) -> BTreeSet<String> {
+fn namespaces_to_drop<A: Family>(
+    lists: &BTreeMap<String, AllowList<A>>,
+    limit: usize,
+    uses_iptables: bool,
+) -> BTreeSet<String> {
+    let limit = if uses_iptables { limit.min(MAX_IPTABLES_ENTRIES) } else { limit };
     let all = || lists.values().flat_map(|list| list.allowed.connections.values().map(move |peers| (list, peers)));
     let upper_bound: usize = all().map(|(_, peers)| PORT_RANGE_COST + peers.ranges.len() + peers.addresses.len()).sum();
     if upper_bound <= limit {
         return BTreeSet::new();
     }
-    // Identical address sets are stored once, whichever list uses them.
+    // nftables stores identical address sets once, whichever list uses them.
     let (mut seen, mut sizes) = (HashSet::new(), BTreeMap::<&String, usize>::new());
     for (list, peers) in all() {
-        let addresses = if seen.insert(&peers.addresses) { peers.addresses.len() } else { 0 };
+        let addresses = if uses_iptables || seen.insert(&peers.addresses) { peers.addresses.len() } else { 0 };
         *sizes.entry(&list.namespace).or_default() += PORT_RANGE_COST + peers.ranges.len() + addresses;
     }
     let mut total: usize = sizes.values().sum();

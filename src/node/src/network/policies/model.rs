@@ -30,6 +30,8 @@ pub struct PolicyModel {
     policies: BTreeMap<String, Vec<Policy>>,
     /// The admin policies, in evaluation order.
     pub(super) admin_policies: Vec<AdminPolicy>,
+    /// Whether each entry becomes a rule of its own.
+    pub(super) uses_iptables: bool,
 }
 
 #[derive(Debug)]
@@ -654,6 +656,21 @@ mod tests {
                 assert_eq!(judged, wanted.contains(&client), "{client} {from}");
                 assert_eq!(ingress.permits(ip(client), TCP, 80), judged, "{client} {from}");
             }
+        }
+    }
+
+    #[test]
+    fn fewer_entries_fit_into_iptables() {
+        let ports: Vec<_> = (1..=200).map(|port| json!({"port": port * 2})).collect();
+        let from: Vec<_> = (0..200).map(|net| json!({"ipBlock": {"cidr": format!("10.{net}.0.0/24")}})).collect();
+        let spec = json!({"podSelector": {}, "ingress": [{"ports": ports, "from": from}]});
+        let server = pod(0, 0);
+        let mut model = PolicyModel::new([], [server.clone()], &[policy("x", "large", spec)]);
+        for uses_iptables in [false, true] {
+            model.uses_iptables = uses_iptables;
+            let (table, too_large): (PolicyTable, _) = compile::table_within_budgets(&model, [("uid", &*server)]);
+            let is_closed = table.pods["uid"].ingress.as_ref().unwrap().connections.is_empty();
+            assert_eq!([is_closed, !too_large.is_empty()], [uses_iptables; 2]);
         }
     }
 
