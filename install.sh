@@ -828,6 +828,13 @@ depend() {
     after network-online
     want cgroups
 }
+
+# Older versions of OpenRC name the service's cgroup like the parent of rk's pods, which must contain no processes.
+start_pre() {
+    if [ -e /sys/fs/cgroup/cgroup.controllers ] && grep -qx '0::/$NAME' /proc/self/cgroup; then
+        mkdir -p /sys/fs/cgroup/openrc.$NAME && echo 0 >/sys/fs/cgroup/openrc.$NAME/cgroup.procs
+    fi
+}
 EOF
 }
 

@@ -16,7 +16,7 @@ route add default via 192.168.76.254
 END
     [ -L /etc/resolv.conf ] || echo 'nameserver 192.168.76.254' >/etc/resolv.conf
     # The maintainer script of base-files would create this link. Docker's client needs it.
-    [ -L /var/run ] || { rmdir /var/run && ln -s /run /var/run; }
+    [ -L /var/run ] || { rm -r /var/run && ln -s /run /var/run; }
     mkdir -p /var/lib/test/www
     ln -sfn /mnt/test/release /var/lib/test/www/release
     echo "$name" >/var/lib/test/www/hostname

@@ -61,7 +61,7 @@ pub(super) const PROFILES: &[Profile] = &[
     Profile { name: "ubuntu", packages: "ufw systemd-resolved dbus udev", ..SERVER },
     Profile {
         name: "openrc",
-        packages: "openrc systemd- systemd-sysv-",
+        packages: "openrc mount systemd- systemd-sysv-",
         kernel_options: "rk_test_init=busybox",
         ..SERVER
     },

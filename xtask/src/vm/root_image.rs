@@ -72,7 +72,8 @@ impl RootImage {
 
 fn packages(arch: Arch, profile: &Profile) -> Vec<&'static str> {
     let installers = if arch == Arch::Amd64 && profile.name == DEBIAN.name { "docker.io rpm" } else { "" };
-    [PACKAGES, installers, profile.packages].into_iter().flat_map(str::split_whitespace).collect()
+    let is_kept = |name: &&str| !profile.packages.split_whitespace().any(|one| one.strip_suffix('-') == Some(name));
+    [PACKAGES, installers, profile.packages].into_iter().flat_map(str::split_whitespace).filter(is_kept).collect()
 }
 
 fn kernel_package(arch: Arch, profile: &Profile) -> &'static str {
