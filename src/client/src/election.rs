@@ -13,7 +13,7 @@
 //! The executable uses this for the controllers and the scheduler.
 
 use std::future::Future;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -154,8 +154,7 @@ impl Election {
     }
 
     /// Waits for an attempt until it times out. The timeout grows if the disk becomes slow meanwhile.
-    async fn limit<T>(&self, attempt: impl Future<Output = T>) -> Result<T, Elapsed> {
-        let mut attempt = pin!(attempt);
+    async fn limit<T>(&self, mut attempt: Pin<Box<impl Future<Output = T>>>) -> Result<T, Elapsed> {
         match timeout(ATTEMPT_TIMEOUT, &mut attempt).await {
             Err(_) if self.slowdown() > 1 => timeout(ATTEMPT_TIMEOUT * (self.slowdown() - 1), attempt).await,
             result => result,
@@ -224,7 +223,7 @@ impl Election {
         let mut seen = ObservedLease::default();
         let mut watching = None;
         loop {
-            let failed = match self.limit(self.attempt(&mut seen)).await {
+            let failed = match self.limit(Box::pin(self.attempt(&mut seen))).await {
                 Ok(Ok(Some(held))) => {
                     tracing::info!(lease = %self.name, identity = %self.identity, "acquired the leader lease");
                     return held;
@@ -370,7 +369,7 @@ impl Election {
     async fn renew_until_done(&self, held: &mut HeldLease, slowdown: u32) -> bool {
         loop {
             let since = Instant::now();
-            match self.limit(self.renew(&mut held.lease, slowdown)).await {
+            match self.limit(Box::pin(self.renew(&mut held.lease, slowdown))).await {
                 Ok(Ok(())) => {
                     held.since = since;
                     return true;

@@ -198,10 +198,7 @@ impl ServerConfig {
             ..ClusterFlags::ranges(cluster_cidr, service_cidr)
         };
         let settings = cluster_settings(&cluster_flags, &node, !server.is_empty())?;
-        ensure!(
-            !demo || settings.network.pods.is_built_in(),
-            "--demo needs the built-in pod network: remove --network"
-        );
+        check_demo_network(demo, &settings)?;
         let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
         let advertise_address = advertise_address.or_else(|| external_address(&node, &settings));
         let mut config = Self {
@@ -251,6 +248,12 @@ impl ServerConfig {
         config.select_addresses()?;
         Ok(config)
     }
+}
+
+fn check_demo_network(demo: bool, settings: &ClusterSettings) -> anyhow::Result<()> {
+    let is_built_in = settings.network.pods.is_built_in();
+    ensure!(!demo || is_built_in, "--demo needs the built-in pod network: remove --network");
+    Ok(())
 }
 
 /// The address that a server behind NAT advertises unless `--advertise-address` names one.
