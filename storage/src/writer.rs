@@ -192,8 +192,10 @@ impl Writer {
     /// Each entry costs a flush, so on a slow disk the leader writes one at a time, with all requests that have waited.
     /// Returns whether it has waited.
     async fn wait_for_slow_disk(&mut self) -> bool {
-        let is_leader = self.cluster.lead() == LeaderLocation::Local;
-        let Some(flush) = self.cluster.slow_flush().filter(|_| is_leader) else { return false };
+        let flush = self.cluster.flush_allowance();
+        if flush.is_zero() || self.cluster.lead() != LeaderLocation::Local {
+            return false;
+        }
         while self.in_flight.join_next().await.is_some() {}
         // The clients that have just got their responses send their next requests.
         tokio::time::sleep(flush / 10).await;

@@ -23,7 +23,8 @@ use crate::job::accessors::finished;
 use crate::runner::{Next, Reconcile};
 use crate::{controller_ref, pod_control};
 
-/// Timers use the monotonic clock, but schedules use the wall clock, which can be adjusted in small steps. This bounds the drift.
+/// Timers use the monotonic clock, but schedules use the wall clock, which can be adjusted in small steps. This
+/// bounds the drift.
 const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(600);
 
 struct Controller {

@@ -44,12 +44,12 @@ impl AddressSource {
 }
 
 /// The initial address, chosen without the servers. Prefers IPv4.
-pub(crate) fn choose(wish: &AddressSource, previous: Option<IpAddr>) -> anyhow::Result<IpAddr> {
+pub(crate) fn choose(source: &AddressSource, previous: Option<IpAddr>) -> anyhow::Result<IpAddr> {
     // Fall back to routes where a sandbox forbids listing interfaces.
     let seen = HostAddresses::read(&[]).unwrap_or_else(|_| HostAddresses::by_routes(&[]));
-    let found = seen.first(wish, Family::V4).or_else(|| seen.first(wish, Family::V6));
-    let previous = previous.filter(|_| !matches!(wish, AddressSource::Address(_)));
-    found.map(|ip| seen.prefer(previous, ip)).with_context(|| match wish {
+    let found = seen.first(source, Family::V4).or_else(|| seen.first(source, Family::V6));
+    let previous = previous.filter(|_| !matches!(source, AddressSource::Address(_)));
+    found.map(|ip| seen.prefer(previous, ip)).with_context(|| match source {
         AddressSource::Interface(name) => format!(
             "--iface {name:?}: the interface does not exist, is down or has no address; available interfaces: {}",
             seen.interfaces().join(", ")
@@ -75,9 +75,9 @@ pub(crate) fn previous(data_dir: &Path) -> Option<IpAddr> {
 
 /// Rejects an auto-detected IPv6 address in an IPv4 cluster. A booting host often gets its IPv6 address first, and that
 /// address would be published to the whole cluster.
-pub(crate) fn check_ipv4(own: IpAddr, wish: &AddressSource) -> anyhow::Result<()> {
+pub(crate) fn check_ipv4(own: IpAddr, source: &AddressSource) -> anyhow::Result<()> {
     ensure!(
-        own.is_ipv4() || matches!(wish, AddressSource::Address(_)),
+        own.is_ipv4() || matches!(source, AddressSource::Address(_)),
         "this host has no IPv4 address except loopback, but the cluster uses IPv4: connect it to a network, or \
          set --node-ip"
     );
@@ -86,9 +86,9 @@ pub(crate) fn check_ipv4(own: IpAddr, wish: &AddressSource) -> anyhow::Result<()
 
 /// Whether a host without IPv4 booted so recently that it may still get an address. `uptime` is the content of
 /// /proc/uptime.
-pub(crate) fn may_get_ipv4(own: IpAddr, wish: &AddressSource, uptime: &str) -> bool {
+pub(crate) fn may_get_ipv4(own: IpAddr, source: &AddressSource, uptime: &str) -> bool {
     let seconds: Option<f64> = uptime.split_whitespace().next().and_then(|text| text.parse().ok());
-    check_ipv4(own, wish).is_err() && seconds.is_some_and(|seconds| seconds < BOOT_GRACE_SECONDS)
+    check_ipv4(own, source).is_err() && seconds.is_some_and(|seconds| seconds < BOOT_GRACE_SECONDS)
 }
 
 /// The node's address and its source in an IPv6-primary cluster. `own` is the address chosen so far, and `beside` is
@@ -96,24 +96,24 @@ pub(crate) fn may_get_ipv4(own: IpAddr, wish: &AddressSource, uptime: &str) -> b
 pub(crate) fn by_ipv6(
     own: IpAddr,
     beside: Option<Ipv6Addr>,
-    wish: &AddressSource,
+    source: &AddressSource,
 ) -> anyhow::Result<(IpAddr, AddressSource)> {
     if own.is_ipv6() {
-        return Ok((own, wish.clone()));
+        return Ok((own, source.clone()));
     }
     if let Some(ip) = beside {
         return Ok((ip.into(), AddressSource::Address(ip.into())));
     }
-    if let AddressSource::Address(ip) = wish {
+    if let AddressSource::Address(ip) = source {
         bail!(
             "--node-ip {ip} is IPv4, but the cluster's primary IP family is IPv6: add an IPv6 address, as in \
              --node-ip {ip},2001:db8::1"
         );
     }
     let seen = HostAddresses::read(&[]).unwrap_or_else(|_| HostAddresses::by_routes(&[]));
-    let found = seen.first(wish, Family::V6).map(|ip| (ip, wish.clone()));
+    let found = seen.first(source, Family::V6).map(|ip| (ip, source.clone()));
     found.with_context(|| {
-        let place = if let AddressSource::Interface(name) = wish { name } else { "this host" };
+        let place = if let AddressSource::Interface(name) = source { name } else { "this host" };
         format!("{place} has only loopback and link-local IPv6 addresses, but the cluster's primary IP family is IPv6")
     })
 }
@@ -126,8 +126,8 @@ pub(crate) fn check_advertised(ip: IpAddr) {
 }
 
 /// The source address of the route to the servers (`https://HOST:PORT`), in the IP family of the current address `own`.
-pub(crate) async fn towards(servers: &[String], wish: &AddressSource, own: IpAddr) -> Option<IpAddr> {
-    if *wish != AddressSource::Route {
+pub(crate) async fn towards(servers: &[String], source: &AddressSource, own: IpAddr) -> Option<IpAddr> {
+    if *source != AddressSource::Route {
         return None;
     }
     let seen = HostAddresses::read(&targets(servers).await).ok()?;

@@ -84,7 +84,7 @@ impl Cluster {
                     Err(RaftError::Fatal(_)) => return Err(StoreError::Failed),
                 },
                 LeaderLocation::Remote { id, member, .. } => {
-                    let limit = self.timing.heartbeat * 4 + self.slow_flush().unwrap_or_default() * 2;
+                    let limit = self.timing.heartbeat * 4 + self.flush_allowance() * 2;
                     match self.link.call(id, &member, &Request::ReadIndex, limit).await {
                         Ok(Response::Index(index)) => Some(index),
                         Ok(_) | Err(_) => None,

@@ -130,10 +130,10 @@ impl LocalHost<'_> {
     /// The node's external IP in the family of `internal`. Nodes behind the same router use their internal IPs.
     fn external_endpoint(&self, node: &Node, internal: IpAddr) -> Option<IpAddr> {
         let external = |node: &Node| address_of_type(node, "ExternalIP", &internal.into());
-        let is_fit = |ip: &IpAddr| {
+        let is_usable = |ip: &IpAddr| {
             !self.has_ip(*ip) && !egress::is_special(*ip) && !self.cluster.iter().any(|range| range.contains(ip))
         };
-        external(node).filter(|ip| is_fit(ip) && self.node.and_then(external) != Some(*ip))
+        external(node).filter(|ip| is_usable(ip) && self.node.and_then(external) != Some(*ip))
     }
 
     /// Hosts behind separate routers can have the same address. WireGuard distinguishes them by their keys.
@@ -155,8 +155,8 @@ impl LocalHost<'_> {
                     _ => return None,
                 };
                 // An endpoint cannot be reached through its own tunnel.
-                let is_fit = !self.has_ip(ip) && !self.cluster.iter().any(|range| range.contains(&ip));
-                is_fit.then_some((rank, ip))
+                let is_usable = !self.has_ip(ip) && !self.cluster.iter().any(|range| range.contains(&ip));
+                is_usable.then_some((rank, ip))
             })
             .collect();
         ranked.sort();
@@ -369,8 +369,8 @@ mod tests {
         };
         assert_eq!(endpoint(true, "203.0.113.2").as_deref(), Some("203.0.113.2"));
         assert_eq!(endpoint(false, "203.0.113.2"), None);
-        for unfit in ["203.0.113.1", "10.0.2.15", "10.42.7.7", "127.0.0.1"] {
-            assert_eq!(endpoint(true, unfit), None, "{unfit}");
+        for unusable in ["203.0.113.1", "10.0.2.15", "10.42.7.7", "127.0.0.1"] {
+            assert_eq!(endpoint(true, unusable), None, "{unusable}");
         }
     }
 

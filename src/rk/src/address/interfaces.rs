@@ -118,9 +118,9 @@ impl HostAddresses {
     }
 
     /// The initial address.
-    pub(super) fn first(&self, wish: &AddressSource, family: Family) -> Option<IpAddr> {
+    pub(super) fn first(&self, source: &AddressSource, family: Family) -> Option<IpAddr> {
         let any = |fits: fn(&str) -> bool| self.usable(family).find(|(name, _)| fits(name)).map(|(_, ip)| ip);
-        match wish {
+        match source {
             AddressSource::Address(ip) => Some(*ip),
             AddressSource::Interface(name) => self.on(name, family),
             AddressSource::Route => self
@@ -131,8 +131,8 @@ impl HostAddresses {
     }
 
     /// The replacement for a lost address on `interface`. Without a route, only that interface is considered.
-    pub(super) fn next(&self, wish: &AddressSource, interface: Option<&str>, family: Family) -> Option<IpAddr> {
-        match wish {
+    pub(super) fn next(&self, source: &AddressSource, interface: Option<&str>, family: Family) -> Option<IpAddr> {
+        match source {
             AddressSource::Address(_) => None,
             AddressSource::Interface(name) => self.on(name, family),
             AddressSource::Route => self.by_route(family).or_else(|| self.on(interface?, family)),

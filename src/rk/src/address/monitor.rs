@@ -15,14 +15,14 @@ const LAST_RETRY: Duration = Duration::from_secs(300);
 
 /// Updates `own`, which holds the initial address, until `stop`. `servers` are an agent's server URLs.
 pub(crate) async fn follow(
-    wish: AddressSource,
+    source: AddressSource,
     servers: Vec<String>,
     own: watch::Sender<IpAddr>,
     stop: CancellationToken,
 ) {
     let following = async {
         let (mut backoff, mut warned) = (Backoff::new(FIRST_RETRY, LAST_RETRY), false);
-        while let Err(error) = watch_changes(wish.clone(), &servers, &own).await {
+        while let Err(error) = watch_changes(source.clone(), &servers, &own).await {
             if !std::mem::replace(&mut warned, true) {
                 tracing::warn!(error = format!("{error:#}"), "cannot watch this host's IP addresses; will retry");
             }
@@ -32,10 +32,10 @@ pub(crate) async fn follow(
     stop.run_until_cancelled(following).await;
 }
 
-async fn watch_changes(wish: AddressSource, servers: &[String], own: &watch::Sender<IpAddr>) -> anyhow::Result<()> {
+async fn watch_changes(source: AddressSource, servers: &[String], own: &watch::Sender<IpAddr>) -> anyhow::Result<()> {
     let changes = net::Changes::watch()?;
     let start = *own.borrow();
-    let mut tracker = AddressTracker::new(wish, start);
+    let mut tracker = AddressTracker::new(source, start);
     let (mut missed, mut near) = (false, Vec::new());
     loop {
         let mut seen = HostAddresses::read(&near)?;
