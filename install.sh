@@ -722,6 +722,41 @@ check_machine() {
     fatal "no service was installed: fix the errors above and run this script again, or set RK_SKIP_CHECK=true to install anyway"
 }
 
+# An SELinux policy module. A block applies only if the host's policy defines all of its names.
+print_selinux_module() {
+    cat <<'EOF'
+(optional rk_paths
+  (filecon "/var/lib/rk/agent/containers/snapshots(/.*)?" any (system_u object_r container_ro_file_t ((s0) (s0))))
+  (filecon "/var/lib/rk/agent/containers/containers/[^/]+/.*" any ())
+  (filecon "/var/lib/rk/storage/[^/]+(/.*)?" any ()))
+; Red Hat's and SUSE's policies already allow an unconfined service to run containers.
+(optional rk_container_selinux
+  (typetransition unconfined_service_t var_log_t dir "pods" container_log_t)
+  (typetransition unconfined_service_t var_log_t dir "containers" container_log_t))
+; Debian's policy runs the service as initrc_t.
+(optional rk_reference_policy
+  (typeattribute rk_domain)
+  (typeattributeset rk_domain (initrc_t unconfined_t))
+  (allow rk_domain container_system_domain (process (transition)))
+  (allow rk_domain container_system_domain (process2 (nnp_transition nosuid_transition)))
+  (allow container_system_domain rk_domain (fd (use)))
+  (allow container_system_domain rk_domain (fifo_file (append getattr ioctl lock open read write)))
+  (typetransition initrc_t var_log_t dir "pods" container_log_t)
+  (typetransition initrc_t var_log_t dir "containers" container_log_t))
+EOF
+}
+
+load_selinux_module() {
+    command -v semodule >/dev/null 2>&1 && grep -qsE '^SELINUX="?(enforcing|permissive)' /etc/selinux/config || return 0
+    info "loading the SELinux policy module rk"
+    module=$(mktemp -d)
+    error=$({ print_selinux_module >"$module/rk.cil" && semodule -i "$module/rk.cil"; } 2>&1) ||
+        warn "cannot load the SELinux policy module, so SELinux may not confine containers: $error"
+    rm -rf "$module"
+    # An executable that was moved here keeps its old label, with which the service cannot start.
+    restorecon "$BIN_DIR/rk" 2>/dev/null || true
+}
+
 print_environment() {
     printf %s "$others"
     for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' | service_variables | sort -u); do
@@ -1011,6 +1046,7 @@ for directory in "$@"; do
 done
 remove_kubelet_directory "${RK_KUBELET_DIR:-/var/lib/kubelet}"
 unload_apparmor_profile
+if semodule --list-modules 2>/dev/null | grep -qw '^rk'; then semodule --remove rk; fi
 if [ -n "$(ls -A "$data" 2>/dev/null)" ]; then
     echo "kept $data, because it contains files that do not belong to rk"
 else
@@ -1260,6 +1296,7 @@ main() {
     write_files
     commit
     link_commands
+    load_selinux_module
     case "$init" in
         systemd) start_systemd ;;
         openrc) start_openrc ;;

@@ -12,6 +12,7 @@ pub(crate) mod user;
 pub(crate) use mounts::{CGROUP_DIR, has_cgroup_mount, initial_target};
 
 use crate::images::ImageConfig;
+use crate::selinux::Labels;
 use crate::spec::{ContainerSpec, PodSpec, Rlimit, SeccompProfile};
 use libcontainer::oci_spec::OciSpecError;
 use libcontainer::oci_spec::runtime::{
@@ -44,6 +45,7 @@ pub(crate) struct BundleInputs {
     pub oom_score_adj: Option<i32>,
     /// Name of the AppArmor profile.
     pub apparmor: Option<String>,
+    pub selinux: Option<Labels>,
     /// The paths to mask by default that only some hosts have.
     pub masked_on_host: Vec<String>,
 }
@@ -73,6 +75,9 @@ pub(crate) struct ProcessPlan {
     /// Name of the AppArmor profile.
     #[serde(default)]
     pub apparmor: Option<String>,
+    /// The SELinux label.
+    #[serde(default)]
+    pub selinux: Option<String>,
     /// Whether the image is 32-bit on a 64-bit host.
     #[serde(default)]
     pub compat: bool,
@@ -120,6 +125,7 @@ pub(crate) fn plan(
         no_new_privs: spec.no_new_privs,
         seccomp: if spec.privileged { SeccompProfile::Unconfined } else { spec.seccomp.clone() },
         apparmor: inputs.apparmor.clone(),
+        selinux: inputs.selinux.as_ref().and_then(|labels| labels.process.clone()),
         compat: image.compat,
         rlimits: spec.rlimits.clone(),
         oom_score_adj: inputs.oom_score_adj,
@@ -281,6 +287,7 @@ pub(crate) mod tests {
             user: user::ResolvedUser { uid: 0, gid: 0, groups: vec![0], home: "/root".into() },
             oom_score_adj: None,
             apparmor: None,
+            selinux: None,
             masked_on_host: Vec::new(),
         }
     }

@@ -39,11 +39,16 @@ pub(crate) fn add_mounts(spec: &mut ContainerSpec, dir: &Path) -> io::Result<()>
     Ok(())
 }
 
+/// Whether [`add_mounts`] wrote the source of a mount into `dir`.
+pub(crate) fn is_generated(source: &Path, dir: &Path) -> bool {
+    source.parent() == Some(dir)
+}
+
 /// The files that [`add_mounts`] staged from `dir`, relative to `/proc`. A volume at the same path does not count.
 pub(crate) fn proc_files(spec: &ContainerSpec, dir: &Path) -> Vec<PathBuf> {
     let paths = spec.annotations.keys().filter_map(|name| name.strip_prefix(ANNOTATION_PREFIX)?.strip_prefix("/proc/"));
     let is_generated =
-        |mount: &Mount| matches!(&mount.kind, MountKind::Bind { source, .. } if source.parent() == Some(dir));
+        |mount: &Mount| matches!(&mount.kind, MountKind::Bind { source, .. } if is_generated(source, dir));
     let is_staged = |path: &&str| {
         spec.mounts.iter().any(|mount| is_generated(mount) && mount.destination == Path::new(STAGED_PROC).join(path))
     };

@@ -37,6 +37,8 @@ mod runtime;
 pub mod sandbox;
 mod seccomp;
 mod self_test;
+#[doc(hidden)]
+pub mod selinux;
 pub mod session;
 pub mod shim;
 mod shim_client;

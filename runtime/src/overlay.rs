@@ -18,8 +18,8 @@ pub(crate) const MAX_OPTIONS_BYTES: usize = 4095;
 const VOLATILE: &str = ",volatile";
 
 /// Mounts `layers`, which are in `snapshots`, at `dir/rootfs`, with the existing directories `dir/upper` and `dir/work`.
-/// Changes the working directory, because relative paths keep the mount options short.
-pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path) -> io::Result<()> {
+/// All files get the SELinux `label`. Changes the working directory, because relative paths keep the mount options short.
+pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path, label: Option<&str>) -> io::Result<()> {
     if layers.len() > MAX_LAYERS {
         return Err(io::Error::other(format!(
             "it has {} layers, and the kernel's limit is {MAX_LAYERS}",
@@ -27,7 +27,8 @@ pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path) -> i
         )));
     }
     let options = |lower: Vec<String>| {
-        format!("lowerdir={},upperdir={dir}/upper,workdir={dir}/work", lower.join(":"), dir = dir.display())
+        let (dir, context) = (dir.display(), crate::selinux::mount_option(label));
+        format!("lowerdir={},upperdir={dir}/upper,workdir={dir}/work{context}", lower.join(":"))
     };
     let direct = options(layers.iter().map(|layer| format!("{layer}/fs")).collect());
     if direct.len() + VOLATILE.len() <= MAX_OPTIONS_BYTES {

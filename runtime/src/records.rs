@@ -7,6 +7,7 @@
 
 use crate::images::ImageConfig;
 use crate::private_files;
+use crate::selinux::Labels;
 use crate::spec::{ContainerId, ContainerSpec, PodId, PodSpec};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -85,8 +86,19 @@ pub(crate) struct PodRecord {
     /// The host ID of the pod's root user. `None` without a user namespace.
     #[serde(default)]
     pub first_id: Option<u32>,
+    /// `None` if the pod's containers get no SELinux labels.
+    #[serde(default)]
+    pub selinux: Option<PodLabel>,
     #[serde(default)]
     pub stopped: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PodLabel {
+    /// The level of containers that do not set one.
+    pub level: String,
+    /// The label of the pod's session keyring.
+    pub keyring: String,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -105,10 +117,16 @@ pub(crate) struct ContainerRecord {
     /// Name of the AppArmor profile.
     #[serde(default)]
     pub apparmor: Option<String>,
+    #[serde(default)]
+    pub selinux: Option<Labels>,
     pub created_at: Timestamp,
 }
 
 impl ContainerRecord {
+    pub(crate) fn file_label(&self) -> Option<&str> {
+        self.selinux.as_ref().map(|labels| labels.file.as_str())
+    }
+
     /// Holds the directories that the image declares as volumes.
     pub(crate) fn image_volumes(&self) -> PathBuf {
         self.writable.join("volumes")

@@ -19,6 +19,7 @@ use crate::lifecycle::{ContainerChange, Transition};
 use crate::pod::Pod;
 use crate::private_files;
 use crate::records;
+use crate::selinux::{self, Levels};
 use crate::shim_client::lock;
 use crate::spec::{ContainerId, PodId, PodSpec, Resources};
 use crate::status::{ContainerStatus, Event, GroupMemory, PodPhase, PodStatus};
@@ -62,6 +63,7 @@ struct Inner {
     /// The user namespace ID ranges in use.
     ids: IdRangeAllocator,
     profiles: Profiles,
+    levels: Levels,
     /// Pods that are being created.
     starting: Mutex<BTreeSet<PodId>>,
     events: broadcast::Sender<Event>,
@@ -125,6 +127,10 @@ impl Runtime {
         // It holds root file systems, which may contain setuid programs, and the credential marks of images.
         private_files::create_dir(&config.root).map_err(io_error(&config.root))?;
         let images = block_in_place::run(|| Images::open(config.root.clone(), config.registries.clone()))?;
+        if let Some(policy) = selinux::policy() {
+            let layers = images.snapshots_dir();
+            block_in_place::run(|| policy.label_layers(&layers)).map_err(io_error(&layers))?;
+        }
         let cgroups =
             Cgroups::detect().map_err(|source| RuntimeError::Cgroup { path: config.cgroup_parent.clone(), source })?;
         let inner = Arc::new(Inner {
@@ -133,6 +139,7 @@ impl Runtime {
             pods: Mutex::default(),
             ids: IdRangeAllocator::default(),
             profiles: Profiles::new(&config.state),
+            levels: Levels::default(),
             starting: Mutex::default(),
             events: broadcast::Sender::new(EVENT_BACKLOG),
             changes: broadcast::Sender::new(EVENT_BACKLOG),

@@ -45,7 +45,7 @@ pub(crate) fn prepare(record: &ContainerRecord, edits: &LayerEdits, first_id: Op
     overlay::in_private_mounts(|| {
         umask(Mode::from_bits_truncate(0o022));
         [&staged, &work, &rootfs, &upper].into_iter().try_for_each(fs::create_dir_all)?;
-        overlay::mount_layers(&record.snapshots, &record.layers, &staging)?;
+        overlay::mount_layers(&record.snapshots, &record.layers, &staging, record.file_label())?;
         // Opening a device node of the image must not reach the host's device.
         let none: Option<&str> = None;
         mount(none, &rootfs, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV, none)?;

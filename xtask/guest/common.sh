@@ -52,6 +52,7 @@ show() { # COMMAND...
 diagnostics() {
     show systemctl --failed --no-legend
     show journalctl --boot --lines=40 --no-hostname
+    if [ -e /sys/fs/selinux/enforce ]; then show journalctl --boot --no-hostname --grep='avc: +denied.*(container|spc)_t'; fi
     if [ -e /var/log/rk.log ]; then show cat /var/log/rk.log; fi
     if command -v rk >/dev/null && [ -e /etc/rk/rk.yaml ]; then
         show rk kubectl get nodes,pods --all-namespaces --output=wide

@@ -8,6 +8,7 @@ apply_profile() {
     case $PROFILE in
         linux-5.10 | jetpack-5) prints '^5\.10\.' uname -r ;;
         raspberry-pi) correct_clock ;;
+        rhel) check_rhel_services ;;
         ubuntu) start_ubuntu_services ;;
     esac
 }

@@ -15,4 +15,5 @@ cd /mnt/test
 . ./cluster.sh
 . ./packages.sh
 . ./profiles.sh
+. ./rhel.sh
 "$@"

@@ -21,7 +21,20 @@ reload_units() {
     if systemd_runs; then systemctl daemon-reload || true; fi
 }
 
+has_selinux() {
+    [ -z "${DPKG_ROOT:-}" ] && command -v semodule >/dev/null 2>&1 &&
+        grep -qsE '^SELINUX="?(enforcing|permissive)' /etc/selinux/config
+}
+
+# In a chroot, the running kernel's policy is not replaced.
+change_selinux_policy() { # ARGUMENT...
+    has_selinux || return 0
+    on_running_system || set -- --noreload "$@"
+    semodule "$@" || echo "rk: warning: cannot change the SELinux policy: semodule $* failed" >&2
+}
+
 after_install() {
+    change_selinux_policy --install /usr/share/selinux/packages/rk.cil
     reload_units
     for service in rk rk-agent; do
         if overridden "$service"; then
@@ -35,6 +48,7 @@ after_install() {
 
 # Containers keep running. Do not wait for the restart, because an agent is ready only when it reaches a server.
 after_upgrade() {
+    change_selinux_policy --install /usr/share/selinux/packages/rk.cil
     reload_units
     systemd_runs || return 0
     for service in rk rk-agent; do
@@ -63,5 +77,6 @@ before_removal() {
     for service in ${services:-rk}; do
         kill_all "$service" || echo "rk: warning: rk kill-all failed; reboot to stop the remaining containers" >&2
     done
+    change_selinux_policy --remove rk
     echo "rk: the data (by default in /var/lib/rk) and the configuration in /etc/rk are kept"
 }

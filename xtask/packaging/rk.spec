@@ -15,6 +15,7 @@ Summary: @SUMMARY@
 License: Apache-2.0
 Packager: The rk project
 AutoReqProv: no
+Recommends: container-selinux
 
 %description
 rk contains the Kubernetes control plane, a node agent and a container runtime.
@@ -40,6 +41,7 @@ if [ "$1" -eq 0 ]; then reload_units; fi
 %defattr(-,root,root,-)
 /usr/bin/rk
 /usr/lib/systemd/system/*.service
+/usr/share/selinux/packages/rk.cil
 /usr/share/bash-completion/completions/rk
 /usr/share/fish/vendor_completions.d/rk.fish
 /usr/share/zsh/site-functions/_rk

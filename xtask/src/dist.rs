@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let commit = Commit::read(workspace)?;
     let installer = Installer::read(workspace)?;
     let install_script = installer.with_public_key(key.public_pem())?;
-    let services = installer.services()?;
+    let (services, selinux_module) = (&installer.services()?, &installer.selinux_module()?);
     let ca_bundle = image::CaBundle::read()?;
     let mut targets = Vec::new();
     for &arch in &architectures {
@@ -124,8 +124,15 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             None => shared_manuals.insert(Manuals::generate(&executable, arch, &scratch.join("manuals"))?),
         };
         let notices = notices::render(&components, arch, &commit)?;
-        let package =
-            Package { arch, commit: &commit, executable: &executable, notices: &notices, manuals, services: &services };
+        let package = Package {
+            arch,
+            commit: &commit,
+            executable: &executable,
+            notices: &notices,
+            manuals,
+            services,
+            selinux_module,
+        };
         let names = ArchFiles::of(arch);
         staging.add(&names.executable, &executable)?;
         staging.add(&names.deb, &deb::build(&package, &scratch.join("deb"))?)?;

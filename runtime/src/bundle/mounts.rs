@@ -25,6 +25,12 @@ pub(super) fn all(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<Oci
         mounts.retain(|default| *default.destination() != target);
         mounts.push(convert(mount, &target)?);
     }
+    // libcontainer would also give its mount label to mqueue and cgroup mounts, which the kernel refuses.
+    if let Some(labels) = &inputs.selinux {
+        for mount in mounts.iter_mut().filter(|mount| matches!(mount.typ().as_deref(), Some("tmpfs" | "devpts"))) {
+            mount.options_mut().get_or_insert_default().push(format!("context={}", labels.file));
+        }
+    }
     Ok(mounts)
 }
 

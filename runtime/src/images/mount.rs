@@ -5,6 +5,7 @@
 use super::ImageRecord;
 use super::store::{EMPTY, Store, layer_dirs};
 use crate::overlay;
+use crate::selinux;
 use crate::sys::fs::{Confine, open_confined};
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sched::{CloneFlags, unshare};
@@ -19,7 +20,9 @@ use std::sync::Arc;
 pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::Result<()> {
     let layers = layer_dirs(&image.diff_ids);
     let _lease = Store::lease(store, &layers);
-    let options = options(&layers);
+    // Pods share the files, which would otherwise have the SELinux label of the store.
+    let context = selinux::mount_option(selinux::policy().map(selinux::Policy::shared_file_label).as_deref());
+    let options = options(&layers).map(|options| options + &context);
     if options.as_ref().is_some_and(|options| options.len() > overlay::MAX_OPTIONS_BYTES) {
         let count = layers.len();
         return Err(io::Error::other(format!("the image has {count} layers; this use of an image allows at most 145")));
@@ -35,7 +38,7 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         match options {
             Some(options) => mount_at(Some(mark.as_str()), &at, Some("overlay"), flags, Some(options.as_str()))?,
-            None => mount_at(Some("tmpfs"), &at, Some("tmpfs"), flags, Some("mode=0755"))?,
+            None => mount_at(Some("tmpfs"), &at, Some("tmpfs"), flags, Some(format!("mode=0755{context}").as_str()))?,
         }
         Ok(())
     };

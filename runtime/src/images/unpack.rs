@@ -437,7 +437,8 @@ impl<'a> Unpacker<'a> {
             let extension = extension?;
             let Some(attribute) = extension.key().ok().and_then(|key| key.strip_prefix(PAX_XATTR)) else { continue };
             // These are overlayfs's control attributes. A layer that set them could expose files that are not its own.
-            if attribute.starts_with("trusted.overlay.") {
+            // SELinux labels belong to the host's policy.
+            if attribute.starts_with("trusted.overlay.") || attribute == "security.selinux" {
                 continue;
             }
             match set_xattr(&path, attribute, extension.value_bytes()) {

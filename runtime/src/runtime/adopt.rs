@@ -100,6 +100,9 @@ fn assemble(
 ) -> Arc<Pod> {
     let living = link.is_some();
     let ids = record.first_id.map(|first| inner.ids.reserve(first));
+    if let Some(label) = &record.selinux {
+        inner.levels.reserve(&record.spec.id, &label.level);
+    }
     let pod = Pod::new(dir, record, ids, phase.clone(), pid, link);
     let Ok(folders) = fs::read_dir(pod.dir.containers()) else { return Arc::new(pod) };
     for folder in folders.flatten() {

@@ -131,6 +131,7 @@ pub(super) async fn remove(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
         let path = pod.record.cgroup_path.clone();
         inner.cgroups.remove(&path).map_err(|source| RuntimeError::Cgroup { path, source })?;
         discard(pod.dir.path());
+        inner.levels.release(&pod.record.spec.id);
         Ok(())
     });
     removed.await.unwrap_or_else(|error| Err(RuntimeError::Refused(format!("removing the pod panicked: {error}"))))

@@ -9,6 +9,7 @@ use crate::pod::{Entry, Pod};
 use crate::private_files;
 use crate::protocol::{Call, Reply, StateRecord};
 use crate::records::{self, ContainerRecord};
+use crate::selinux::{self, Labels, Options};
 use crate::session::{Session, StreamSelection};
 use crate::shim_client;
 use crate::spec::{AttachSpec, ContainerId, ContainerSpec, ExecSpec, PodId, Resources};
@@ -55,6 +56,27 @@ impl Runtime {
         spec: ContainerSpec,
         edits: &LayerEdits,
     ) -> Result<ContainerId> {
+        let labels = self.selinux_labels(pod, Options::default(), spec.privileged)?;
+        self.create_labeled_container(pod, spec, edits, labels).await
+    }
+
+    /// The SELinux labels for a new container of the pod. `None` if the pod was started without labels.
+    #[doc(hidden)]
+    pub fn selinux_labels(&self, pod: &PodId, options: Options<'_>, is_privileged: bool) -> Result<Option<Labels>> {
+        let pod = self.inner.pod(pod)?;
+        let Some((policy, label)) = selinux::policy().zip(pod.record.selinux.as_ref()) else { return Ok(None) };
+        policy.checked_labels(&label.level, options, is_privileged).map(Some).map_err(RuntimeError::Refused)
+    }
+
+    /// Like [`create_container_with`](Self::create_container_with). The caller has relabeled the sources of the mounts.
+    #[doc(hidden)]
+    pub async fn create_labeled_container(
+        &self,
+        pod: &PodId,
+        spec: ContainerSpec,
+        edits: &LayerEdits,
+        selinux: Option<Labels>,
+    ) -> Result<ContainerId> {
         let pod = self.inner.pod(pod)?;
         let apparmor = block_in_place::run(|| self.inner.profiles.profile_for(&spec))?;
         let images = &self.inner.images;
@@ -73,6 +95,7 @@ impl Runtime {
             cgroup_path: format!("{}/{id}", pod.record.cgroup_path),
             created_at: Timestamp::now(),
             apparmor,
+            selinux,
             spec,
         };
         let dir = pod.dir.container(&id);

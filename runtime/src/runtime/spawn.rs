@@ -8,7 +8,8 @@ use crate::open_files;
 use crate::pod::Pod;
 use crate::private_files;
 use crate::protocol::{Reply, StateRecord};
-use crate::records::{self, PodDir, PodRecord};
+use crate::records::{self, PodDir, PodLabel, PodRecord};
+use crate::selinux::{self, Options};
 use crate::shim::READY;
 use crate::shim_client::{self, Inbox, ShimClient, lock};
 use crate::spec::{ContainerId, PodId, PodSpec};
@@ -35,6 +36,10 @@ pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
         shim_cgroup: inner.shim_cgroup(),
         netns: (!spec.host_network).then(netns::new_path),
         first_id: ids.as_ref().map(|ids| ids.first),
+        selinux: selinux::policy().map(|policy| {
+            let level = inner.levels.allocate(&id);
+            PodLabel { keyring: policy.process_label(Options { level: &level, ..Options::default() }), level }
+        }),
         stopped: false,
         spec,
     };

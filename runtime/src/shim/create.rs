@@ -20,6 +20,7 @@ use crate::private_files;
 use crate::protocol::{Failure, FailureKind};
 use crate::records::{self, ContainerDir, ContainerRecord, PodDir, PodRecord};
 use crate::seccomp;
+use crate::selinux;
 use crate::spec::{ContainerSpec, MountKind};
 use crate::sys;
 use crate::userns_ids;
@@ -86,6 +87,7 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     let process = bundle::plan(&plan.pod.spec, &record.spec, &record.image, &inputs).map_err(cannot("container"))?;
     limit(&plan, &record, &inputs)?;
     place_mounts(&mut record, &mut inputs, owner)?;
+    label_own_files(&plan, &record).map_err(cannot("cannot set SELinux labels"))?;
     if let Some(users) = plan.users {
         check_ids(&process.user)?;
         let shifted = record.image_volumes();
@@ -109,6 +111,19 @@ fn place_mounts(record: &mut ContainerRecord, inputs: &mut BundleInputs, owner: 
     record.spec.mounts = volumes.map_err(cannot("cannot create a volume that the image declares"))?;
     record.spec.mounts.extend(tree.into_mounts());
     Ok(())
+}
+
+/// Labels what the runtime itself mounts: generated files, the image's volumes and the pod's `/dev/shm`.
+fn label_own_files(plan: &CreateParams<'_>, record: &ContainerRecord) -> io::Result<()> {
+    let Some(label) = record.file_label() else { return Ok(()) };
+    let sources = record.spec.mounts.iter().filter_map(|mount| match &mount.kind {
+        MountKind::Bind { source, .. } => Some(source.clone()),
+        MountKind::Tmpfs { .. } => None,
+    });
+    let generated = sources.filter(|source| crate::generated_files::is_generated(source, plan.dir.path()));
+    let volumes = Some(record.image_volumes()).filter(|dir| dir.exists());
+    let shm = Some(plan.pod_dir.shm()).filter(|_| !plan.pod.spec.host_ipc);
+    generated.chain(volumes).chain(shm).try_for_each(|path| selinux::relabel(&path, label))
 }
 
 fn check_sources(spec: &ContainerSpec) -> Result<(), Failure> {
@@ -175,6 +190,7 @@ fn gather_inputs(plan: &CreateParams<'_>, record: &ContainerRecord, rootfs: Path
         user,
         oom_score_adj: apply_oom_score(record.spec.resources.oom_score_adj),
         apparmor: record.apparmor.clone(),
+        selinux: record.selinux.clone(),
         masked_on_host: thermal_throttle_dirs(),
     })
 }
@@ -256,7 +272,7 @@ fn build(
         .map_err(cannot("cannot change the owner of the standard streams"))?;
     let filters =
         seccomp::compile(&process.seccomp, process.capabilities, process.compat).map_err(cannot("seccomp profile"))?;
-    let root_setup = RootSetup::new(&record.spec, inputs, proc_files);
+    let root_setup = RootSetup::new(&plan.pod.spec, &record.spec, inputs, proc_files);
     let launcher = Launcher::new(process, filters, plan.status).with_root_setup(root_setup);
     let diagnostics = Diagnostics::start(plan.dir.path().join(diagnostics::FILE)).map_err(cannot("diagnostics"))?;
     let console = if record.spec.tty { Some(Console::listen(plan.dir.path())?) } else { None };

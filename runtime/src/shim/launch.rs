@@ -110,7 +110,8 @@ fn become_shim(dir: &PodDir) -> Result<Server, String> {
     set_up_network(&record).map_err(context("cannot configure the pod's namespaces"))?;
     sysctls::set_for_pod(&record)?;
     // systemd gives a service one keyring, which all pods would share.
-    if let Err(error) = sys::process::new_session_keyring() {
+    let labeled = record.selinux.as_ref().map_or(Ok(()), |label| crate::selinux::label_keyrings(&label.keyring));
+    if let Err(error) = labeled.and(sys::process::new_session_keyring()) {
         eprintln!("cannot create a session keyring: {error}");
     }
     mount_shm(dir, &record).map_err(context("cannot mount /dev/shm"))?;

@@ -70,5 +70,9 @@ fn make(root: &File, wanted: &Mount) -> io::Result<()> {
     }
     // rk asks for this type only on cgroup v2.
     let kind = wanted.typ().as_deref().map(|kind| if kind == "cgroup" { "cgroup2" } else { kind });
-    Ok(mount(source, &descriptor_path(&target), kind, options.flags, Some(options.data.join(",").as_str()))?)
+    // An SELinux label contains a comma.
+    let quote =
+        |option: &String| option.strip_prefix("context=").map_or(option.clone(), |l| format!("context=\"{l}\""));
+    let data = options.data.iter().map(quote).collect::<Vec<_>>().join(",");
+    Ok(mount(source, &descriptor_path(&target), kind, options.flags, Some(data.as_str()))?)
 }

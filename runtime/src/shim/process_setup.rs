@@ -1,4 +1,4 @@
-//! The last steps of every container process: AppArmor, capabilities, seccomp, environment and execve.
+//! The last steps of every container process: AppArmor, SELinux, capabilities, seccomp, environment and execve.
 //!
 //! libcontainer calls this for the init process and `exec` for the others, so that all are confined alike. Installing a
 //! filter without no_new_privs needs CAP_SYS_ADMIN, so the process arrives with all capabilities and drops them
@@ -84,6 +84,9 @@ impl Launcher {
         if let Some(profile) = &self.plan.apparmor {
             // The profile takes effect at execve.
             enter_profile(profile).map_err(step("entering the AppArmor profile"))?;
+        }
+        if let Some(label) = &self.plan.selinux {
+            crate::selinux::label_next_program(label).map_err(step("setting the SELinux label"))?;
         }
         let keep = self.plan.capabilities;
         sys::caps::limit_bounding(keep, self.last_capability).map_err(step("limiting capabilities"))?;

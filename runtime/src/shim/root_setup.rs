@@ -3,14 +3,16 @@
 
 use super::staged_mounts::StagedMounts;
 use crate::bundle::{self, BundleInputs, CGROUP_DIR, CgroupView, ProcessPlan};
-use crate::spec::ContainerSpec;
-use crate::{container_path, generated_files, sys};
+use crate::spec::{ContainerSpec, PodSpec};
+use crate::{container_path, generated_files, selinux, sys};
 use nix::unistd::{Gid, Uid, fchown, setfsgid, setfsuid};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+
+const MQUEUE: &str = "/dev/mqueue";
 
 #[derive(Debug)]
 pub(super) struct RootSetup {
@@ -21,15 +23,19 @@ pub(super) struct RootSetup {
     proc_files: Vec<PathBuf>,
     /// The directories in `/dev` that libcontainer creates for devices. It makes them writable for all users.
     device_dirs: BTreeSet<PathBuf>,
+    /// The SELinux label for `/dev/mqueue`, unless it is the host's or a volume.
+    mqueue_label: Option<String>,
     is_privileged: bool,
     is_read_only: bool,
     has_terminal: bool,
 }
 
 impl RootSetup {
-    pub(super) fn new(spec: &ContainerSpec, inputs: &BundleInputs, proc_files: Vec<PathBuf>) -> Self {
+    pub(super) fn new(pod: &PodSpec, spec: &ContainerSpec, inputs: &BundleInputs, proc_files: Vec<PathBuf>) -> Self {
         let is_created =
-            |dir: &&Path| dir.starts_with("/dev") && !["/dev", "/dev/shm", "/dev/mqueue"].map(Path::new).contains(dir);
+            |dir: &&Path| dir.starts_with("/dev") && !["/dev", "/dev/shm", MQUEUE].map(Path::new).contains(dir);
+        let has_own_mqueue =
+            !pod.host_ipc && !spec.mounts.iter().any(|one| Path::new(MQUEUE).starts_with(&one.destination));
         let parents = inputs.devices.iter().flat_map(|device| device.path.ancestors().skip(1));
         Self {
             device_dirs: parents.filter(is_created).map(Path::to_owned).collect(),
@@ -41,6 +47,7 @@ impl RootSetup {
                 _ => None,
             },
             proc_files,
+            mqueue_label: inputs.selinux.as_ref().filter(|_| has_own_mqueue).map(|labels| labels.file.clone()),
             is_privileged: spec.privileged,
             is_read_only: spec.readonly_rootfs,
             has_terminal: spec.tty,
@@ -75,6 +82,13 @@ impl RootSetup {
         drop(fs::rename("/dev/kcore", "/dev/core"));
         for dir in &self.device_dirs {
             fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(|error| failed(dir, error))?;
+        }
+        match self.mqueue_label.as_ref().map(|label| selinux::set_label(Path::new(MQUEUE), label)) {
+            // In a user namespace, its files have no labels.
+            Some(Err(error)) if error.kind() != io::ErrorKind::Unsupported => {
+                return Err(failed(Path::new(MQUEUE), error));
+            }
+            _ => {}
         }
         self.volumes.apply().map_err(|(destination, error)| failed(destination, error))?;
         self.finish_cgroup_v1().map_err(|error| failed(Path::new(CGROUP_DIR), error))?;

@@ -32,7 +32,7 @@ pub(super) fn mount_overlay(record: &ContainerRecord, users: Option<&UserNamespa
         sys::mount::attach(shifted, &snapshots)?;
         chown(subdir("upper"), Some(users.first), Some(users.first))?;
     }
-    overlay::mount_layers(&snapshots, &record.layers, &record.writable)?;
+    overlay::mount_layers(&snapshots, &record.layers, &record.writable, record.file_label())?;
     std::env::set_current_dir("/")?;
     Ok(subdir("rootfs"))
 }

@@ -26,6 +26,7 @@ pub(crate) mod payload;
 mod pod_certificates;
 mod pvc;
 pub(crate) mod referenced_objects;
+pub(crate) mod selinux;
 mod server_address;
 pub(crate) mod subpath;
 pub(crate) mod tear_down;
@@ -49,6 +50,7 @@ use tokio::sync::Notify;
 use self::csi::CsiManager;
 use self::local::LocalVolumes;
 use self::referenced_objects::ReferenceCache;
+use self::selinux::Relabel;
 use self::volume_stats::MountedVolumes;
 use crate::context::{Context, deref_to_base};
 use crate::images::ImageContext;
@@ -161,6 +163,7 @@ pub(crate) struct MountedVolume {
     pub(crate) image: Option<String>,
     /// A supplemental group that all of the pod's containers get for this volume.
     pub(crate) group: Option<u32>,
+    pub(crate) relabel: Relabel,
 }
 
 impl MountedVolume {
@@ -318,7 +321,8 @@ impl PodVolumes {
         if payload::is_data(volume) {
             let writing = self.write_data(context, pod, volume, root, inputs);
             context.metrics.volume_mount(data_kind(volume), writing).await?;
-            return Ok(MountedVolume { read_only: true, ..MountedVolume::at(data_path(root, volume)) });
+            let mounted = MountedVolume::at(data_path(root, volume));
+            return Ok(MountedVolume { read_only: true, relabel: Relabel::Private, ..mounted });
         }
         let target = volume_plugins::VolumeTarget::new(pod, volume, root, self.adopted);
         if let Some(source) = &volume.csi {
@@ -467,7 +471,7 @@ async fn set_up_csi(
 ) -> Result<MountedVolume, VolumeError> {
     let (read_only, block) = (wanted.read_only, wanted.block);
     let path = Box::pin(context.csi.set_up(pod, wanted)).await.map_err(Box::new)?;
-    Ok(MountedVolume { read_only, block, ..MountedVolume::at(path) })
+    Ok(MountedVolume { read_only, block, relabel: Relabel::unless_read_only(read_only), ..MountedVolume::at(path) })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `install.sh`: the released copy contains the public key, and the packages take their systemd units from it.
+//! `install.sh`: the released copy contains the public key, and the packages take their systemd units and SELinux module
+//! from it.
 
 use std::path::Path;
 
@@ -35,19 +36,27 @@ impl Installer {
         Ok([self.service("rk", "server")?, self.service("rk-agent", "agent")?])
     }
 
+    pub(super) fn selinux_module(&self) -> anyhow::Result<String> {
+        self.evaluate("print_selinux_module", tempfile::tempdir()?.path())
+    }
+
     fn service(&self, name: &'static str, role: &str) -> anyhow::Result<Service> {
+        let scratch = tempfile::tempdir()?;
+        let commands = format!(
+            "BIN_DIR=/usr/bin SYSTEMD_DIR=$HOME CONFIG_DIR=/etc/rk NAME={name} role={role} in_unit=' {role}'\n\
+             write_systemd >&2\nprint_directories"
+        );
+        let directories = self.evaluate(&commands, scratch.path())?;
+        Ok(Service { name, unit: file_tree::read_text(&scratch.path().join(format!("{name}.service")))?, directories })
+    }
+
+    /// Runs `commands` instead of the script's main function, with `scratch` as the home directory.
+    fn evaluate(&self, commands: &str, scratch: &Path) -> anyhow::Result<String> {
         let definitions = self.0.trim_end().strip_suffix(LAST_LINE).filter(|rest| rest.ends_with('\n'));
         let definitions = definitions.with_context(|| format!("the last line of install.sh must be {LAST_LINE}"))?;
-        let scratch = tempfile::tempdir()?;
-        let script = format!(
-            "{definitions}BIN_DIR=/usr/bin SYSTEMD_DIR=$HOME CONFIG_DIR=/etc/rk NAME={name} role={role} in_unit=' {role}'\n\
-             write_systemd >&2\nprint_directories\n"
-        );
-        let path = scratch.path().join("units.sh");
-        std::fs::write(&path, script)?;
-        let directories = programs::text(programs::isolated("sh", scratch.path()).arg(path))
-            .context("cannot generate the systemd units with install.sh")?;
-        Ok(Service { name, unit: file_tree::read_text(&scratch.path().join(format!("{name}.service")))?, directories })
+        let path = scratch.join("commands.sh");
+        std::fs::write(&path, format!("{definitions}{commands}\n"))?;
+        programs::text(programs::isolated("sh", scratch).arg(path)).context("cannot generate a file with install.sh")
     }
 }
 

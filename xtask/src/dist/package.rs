@@ -14,6 +14,7 @@ pub(super) struct Package<'a> {
     pub(super) notices: &'a str,
     pub(super) manuals: &'a Manuals,
     pub(super) services: &'a [Service],
+    pub(super) selinux_module: &'a str,
 }
 
 /// The version for dpkg and RPM, which sort `1.0.0~rc.1` before `1.0.0`.
@@ -29,6 +30,7 @@ impl Package<'_> {
         for service in self.services {
             tree.file(&format!("usr/lib/systemd/system/{}.service", service.name), service.unit.as_bytes());
         }
+        tree.file("usr/share/selinux/packages/rk.cil", self.selinux_module.as_bytes());
         tree.file("usr/share/bash-completion/completions/rk", &self.manuals.bash);
         tree.file("usr/share/fish/vendor_completions.d/rk.fish", &self.manuals.fish);
         for (name, page) in &self.manuals.pages {

@@ -1,4 +1,4 @@
-//! Guests that imitate other systems. Each is Debian 12 with another kernel, fewer modules or other services.
+//! Guests that imitate other systems. Each is Debian with another kernel, fewer modules or other services.
 //! xtask/guest/profiles.sh configures the services, and checks that the imitation is in effect.
 
 use crate::arch::Arch;
@@ -8,6 +8,8 @@ pub(super) struct Profile {
     pub(super) name: &'static str,
     /// The first of these that `--arch` selects is used.
     pub(super) architectures: &'static [Arch],
+    /// The Debian release.
+    pub(super) suite: &'static str,
     /// The Debian release that provides the kernel.
     pub(super) kernel_suite: &'static str,
     /// Replaces the default metapackage of the kernel.
@@ -18,11 +20,13 @@ pub(super) struct Profile {
     pub(super) memory_mib: u32,
     /// Whether the clock starts in 1970, and the disk is as slow as an SD card.
     pub(super) is_small_board: bool,
+    pub(super) has_selinux: bool,
 }
 
 pub(super) const DEBIAN: Profile = Profile {
     name: "debian",
     architectures: &Arch::ALL,
+    suite: super::apt::SUITE,
     kernel_suite: super::apt::SUITE,
     kernel_package: None,
     packages: "",
@@ -30,6 +34,7 @@ pub(super) const DEBIAN: Profile = Profile {
     kernel_options: "",
     memory_mib: 2048,
     is_small_board: false,
+    has_selinux: false,
 };
 
 /// What the kernel configurations of JetPack 5, 6 and 7 all lack.
@@ -58,6 +63,16 @@ pub(super) const PROFILES: &[Profile] = &[
     },
     Profile { name: "jetpack-7", removed_modules: &[NOT_ON_JETSON], ..JETSON },
     Profile { name: "raspberry-pi", memory_mib: 1024, is_small_board: true, packages: "", ..JETSON },
+    // Debian 12's SELinux policy has no container types.
+    Profile {
+        name: "rhel",
+        suite: "trixie",
+        kernel_suite: "trixie",
+        packages: "selinux-policy-default policycoreutils firewalld network-manager dbus udev apparmor- usr-is-merged-",
+        kernel_options: "security=selinux",
+        has_selinux: true,
+        ..SERVER
+    },
     Profile { name: "ubuntu", packages: "ufw systemd-resolved dbus udev", ..SERVER },
     Profile {
         name: "openrc",

@@ -92,7 +92,7 @@ fn build(arch: Arch, profile: &Profile, directory: &Path) -> anyhow::Result<()> 
         fs::create_dir_all(root.join("usr").join(name))?;
         host::symlink(&root.join(name), &format!("usr/{name}"))?;
     }
-    let files = Apt::update(apt::SUITE, arch)?.download(&packages(arch, profile), &work.path().join("archives"))?;
+    let files = Apt::update(profile.suite, arch)?.download(&packages(arch, profile), &work.path().join("archives"))?;
     files.iter().try_for_each(|file| apt::extract(file, &root))?;
     apt::register(&files, &root)?;
     configure(&root)?;

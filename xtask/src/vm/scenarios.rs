@@ -166,6 +166,20 @@ const PROFILE: &[Step] = &[
     check("uninstall", "uninstall"),
 ];
 
+/// The policy is built, and the files are labeled, in the first boot.
+const BEFORE_SELINUX: &[Step] = &[BOOT, require("install the SELinux policy", "install_selinux_policy"), REBOOT];
+const SELINUX: &[Step] = &[
+    check("pods have the container type and their own categories", "check_selinux_labels"),
+    check("seLinuxOptions", "check_selinux_options"),
+    check("volumes are relabeled, and host paths are not", "check_selinux_volumes"),
+    check("firewalld is reported until it allows pods", "check_firewalld"),
+];
+
+fn profile_steps(profile: &Profile) -> Vec<Step> {
+    let (workload, uninstall) = PROFILE.split_at(PROFILE.len() - 1);
+    if profile.has_selinux { [BEFORE_SELINUX, &workload[1..], SELINUX, uninstall].concat() } else { PROFILE.to_vec() }
+}
+
 const GUEST: &[Step] =
     &[BOOT, check("kernel modules and tools", "check_tools"), REBOOT, check("the journal", "check_previous_boot")];
 const NETWORK: &[Step] = &[
@@ -209,7 +223,7 @@ impl Scenario {
                 let plan = |profile: &Profile| {
                     let arch = *profile.architectures.iter().find(|arch| selected.contains(arch))?;
                     let variant = format!("/{}", profile.name);
-                    Some(Plan { profile: profile.on(arch), ..self.plan(&variant, &[arch], PROFILE) })
+                    Some(Plan { profile: profile.on(arch), ..self.plan(&variant, &[arch], &profile_steps(profile)) })
                 };
                 (PROFILES.iter().filter_map(plan).collect(), "amd64 or arm64")
             }

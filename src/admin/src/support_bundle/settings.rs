@@ -34,7 +34,7 @@ const SHOWN: &str = "advertise-address agent-certificate-life anonymous-auth api
     max-pods network network-external-ip no-offline-start no-proxy node-external-ip node-ip node-label node-monitor-grace-period node-name \
     node-taint oidc-groups-claim oidc-groups-prefix oidc-signing-algs oidc-username-claim oidc-username-prefix \
     pod-max-pids registries release-key runtime-handler-alias s3 s3-bucket s3-bucket-lookup s3-config-secret \
-    s3-endpoint-ca s3-folder s3-insecure s3-part-size s3-region s3-timeout service-cidr service-node-port-range \
+    s3-endpoint-ca s3-folder s3-insecure s3-part-size s3-region s3-timeout selinux service-cidr service-node-port-range \
     skip-check snapshot-interval snapshot-retention system-reserved tls-cipher-suites tls-min-version tls-san verbose \
     wireguard-port with-node-id witness write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
 /// Settings of which only the scheme, host and port are shown.

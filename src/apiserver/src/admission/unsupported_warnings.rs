@@ -54,9 +54,6 @@ const TABLE: &[UnsupportedFeature] = &[
          its data is kept",
     )
     .when(|_, volume| Ok(volume["spec"]["persistentVolumeReclaimPolicy"] == "Recycle")),
-    row("", "pods", "seLinuxOptions are not applied yet").when(|_, pod| {
-        Ok(contexts(pod).any(|context| context["seLinuxOptions"].as_object().is_some_and(|set| !set.is_empty())))
-    }),
 ];
 
 /// A warning for every object of the kind.
@@ -107,12 +104,6 @@ fn warn_about_annotations(review: &mut AdmissionContext<'_>, object: &Value) -> 
 
 fn items<'v>(object: &'v Value, path: &str) -> impl Iterator<Item = &'v Value> {
     object.pointer(path).and_then(Value::as_array).into_iter().flatten()
-}
-
-/// The security contexts of a pod and its containers.
-fn contexts(pod: &Value) -> impl Iterator<Item = &Value> {
-    let containers = items(pod, "/spec/initContainers").chain(items(pod, "/spec/containers"));
-    std::iter::once(&pod["spec"]).chain(containers).map(|one| &one["securityContext"])
 }
 
 fn is_unmountable(volume: &Value) -> bool {

@@ -11,6 +11,7 @@ use client::{EventType, format_error};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use objects::app_armor;
+use runtime::selinux::{Labels, Options};
 use runtime::spec::Mount;
 use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
 
@@ -27,7 +28,7 @@ use crate::spec::env::{self, EnvError, EnvInput, EnvSources};
 use crate::spec::pod::{has_user_namespace, labels};
 use crate::spec::security::SecurityError;
 use crate::spec::unexpand::unexpand;
-use crate::volumes::{self, VolumeError, bound_files, mounts};
+use crate::volumes::{self, VolumeError, bound_files, mounts, selinux};
 
 /// The delay before retrying a container that could not be created.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_secs(10);
@@ -126,6 +127,8 @@ impl PodWorker {
         let gpus = equipped.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
         let layer = self.inject_gpus(pod, &gpus, &image, &mut wanted);
         let layer = layer.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
+        let labels = self.label_volumes(pod, container, &wanted).await;
+        let labels = labels.map_err(|message| fail("CreateContainerConfigError", message?))?;
         if let Some(half_made) = &start.replaces {
             let id = ContainerId::new(half_made.clone());
             let removed =
@@ -143,7 +146,7 @@ impl PodWorker {
         let log = wanted.log_path.clone();
         let pod_id = self.pod_id();
         let describe = |error: &RuntimeError| unexpand(&format_error(error), container, &wanted);
-        let created = self.context.runtime.create_container_with(&pod_id, wanted.clone(), &layer);
+        let created = self.context.runtime.create_labeled_container(&pod_id, wanted.clone(), &layer, labels);
         let id = match self.context.metrics.runtime_operation("create_container", created).await {
             Ok(id) => id,
             Err(error @ RuntimeError::CannotRun(_)) => {
@@ -169,6 +172,32 @@ impl PodWorker {
         self.post_start(pod, container, &id).await;
         self.prune(&container.name, start.attempt).await;
         Ok(())
+    }
+
+    /// Returns the container's SELinux labels, after it has relabeled the container's volumes. An error without a message
+    /// means that the pod is terminating.
+    async fn label_volumes(
+        &self,
+        pod: &Arc<Pod>,
+        container: &Container,
+        spec: &ContainerSpec,
+    ) -> Result<Option<Labels>, Option<String>> {
+        let options = selinux::options(pod, Some(container));
+        let labels = self.context.runtime.selinux_labels(&self.pod_id(), options, spec.privileged);
+        let Some(labels) = labels.map_err(|error| format_error(&error))? else {
+            if options != Options::default() {
+                let text = "seLinuxOptions have no effect, because this node gives the pod no SELinux labels";
+                self.context.container_event(pod, &container.name, EventType::Warning, "SELinuxDisabled", text);
+            }
+            return Ok(None);
+        };
+        let root = self.context.config.pod_root(&self.uid);
+        let sources = selinux::sources(container, spec, &self.volumes.mounted, &root);
+        tokio::select! {
+            relabeled = selinux::relabel(sources, &labels) => relabeled?,
+            () = self.termination_requested() => return Err(None),
+        }
+        Ok(Some(labels))
     }
 
     /// Adds the GPUs `units` and their driver to the container, and reports warnings as events.

@@ -13,6 +13,7 @@ use runtime::block_in_place;
 use serde::Serialize;
 
 use super::fs_group::FsGroup;
+use super::selinux::Relabel;
 use super::server_address::ServerResolver;
 use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
@@ -83,7 +84,8 @@ pub(super) async fn set_up_inline(
     inputs: &DownwardApiInputs,
 ) -> Result<MountedVolume, VolumeError> {
     if let Some(source) = &volume.empty_dir {
-        return block_in_place::run(|| empty_dir::set_up(pod, source, target, &inputs.allocatable));
+        let mounted = block_in_place::run(|| empty_dir::set_up(pod, source, target, &inputs.allocatable))?;
+        return Ok(MountedVolume { relabel: Relabel::Private, ..mounted });
     }
     if let Some(source) = &volume.host_path {
         return host_path::set_up(source, target).await;
@@ -94,7 +96,8 @@ pub(super) async fn set_up_inline(
     if let Some(source) = &volume.iscsi {
         let home = pod.metadata.namespace.as_deref().unwrap_or_default();
         let disk = iscsi::IscsiDisk::from_inline(source, home);
-        return iscsi::set_up(context, disk, address_policy::for_pod(pod), target).await;
+        let mounted = iscsi::set_up(context, disk, address_policy::for_pod(pod), target).await?;
+        return Ok(MountedVolume { relabel: Relabel::unless_read_only(mounted.read_only), ..mounted });
     }
     Err(VolumeError::Unsupported(unsupported(volume)))
 }
@@ -151,7 +154,11 @@ pub(super) async fn set_up_persistent(
     local::prepare(context, volume).await?;
     if let Some(source) = &spec.host_path {
         let mounted = host_path::set_up(source, target).await?;
-        return Ok(MountedVolume { usage_source: super::UsageSource::FileSystem, ..mounted });
+        return Ok(MountedVolume {
+            usage_source: super::UsageSource::FileSystem,
+            relabel: relabel(volume, true),
+            ..mounted
+        });
     }
     let mounted = if let Some(source) = &spec.local {
         let expandable = !target.read_only && !is_local(volume);
@@ -166,7 +173,15 @@ pub(super) async fn set_up_persistent(
         return Err(VolumeError::Unsupported(unsupported(spec)));
     };
     expose_for_backup(volume, &mounted, target).await;
-    Ok(mounted)
+    Ok(MountedVolume {
+        relabel: relabel(volume, target.read_only || mounted.read_only || spec.nfs.is_some()),
+        ..mounted
+    })
+}
+
+/// As with k3s, several pods on a node can use a provisioned local volume at the same time.
+fn relabel(volume: &PersistentVolume, keeps_labels: bool) -> Relabel {
+    if is_local(volume) { Relabel::Shared } else { Relabel::unless_read_only(keeps_labels) }
 }
 
 /// Bind-mounts a PersistentVolume below the pod's directory under its own name, where backup tools look for it. A

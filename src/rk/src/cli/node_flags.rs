@@ -79,6 +79,10 @@ pub(crate) struct NodeArgs {
     /// repeatable
     #[arg(long, env = "RK_RUNTIME_HANDLER_ALIAS", value_delimiter = ',', help_heading = heading::NODE)]
     pub(crate) runtime_handler_alias: Vec<String>,
+    /// Confine containers with SELinux, if the host has it enabled
+    #[arg(long, env = "RK_SELINUX", num_args = 0..=1, default_missing_value = "true", default_value_t = true)]
+    #[arg(action = clap::ArgAction::Set, help_heading = heading::NODE)]
+    pub(crate) selinux: bool,
     /// For rk's own tests: shorten a period, NAME=SECONDS; repeatable
     #[arg(long, hide = true)]
     pub(crate) test_timing: Vec<String>,

@@ -350,13 +350,13 @@ mod tests {
 
     #[test]
     fn reports_all_unknown_keys_together() {
-        let error = read("docker: true\ncluster-cdir: 10.0.0.0/8\ntoken: t\nselinux: yes\n").unwrap_err().to_string();
+        let error = read("docker: true\ncluster-cdir: 10.0.0.0/8\ntoken: t\nrootless: yes\n").unwrap_err().to_string();
         let lines: Vec<_> = error.lines().collect();
         assert_eq!(lines.len(), 3, "{error}");
         for (line, words) in lines.iter().zip([
             ["line 1: docker: ", "built in"],
             ["line 2: unknown key \"cluster-cdir\"", "did you mean \"cluster-cidr\""],
-            ["line 4: selinux: ", "remove it"],
+            ["line 4: rootless: ", "remove it"],
         ]) {
             assert!(words.iter().all(|word| line.contains(word)), "{line}");
         }

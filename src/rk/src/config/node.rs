@@ -31,6 +31,7 @@ pub(crate) struct NodeConfig {
     /// At most one per IP family.
     pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) network_external_ip: bool,
+    pub(crate) selinux: bool,
     /// The WireGuard listen port, if WireGuard is the pod network backend.
     pub(crate) wireguard_port: u16,
     pub(crate) data_dir: PathBuf,
@@ -106,6 +107,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         iface,
         node_external_ip,
         network_external_ip,
+        selinux,
         wireguard_port,
         node_label,
         node_taint,
@@ -153,6 +155,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         address_source,
         external_ips: AddressPair::last(node_external_ip).all(),
         network_external_ip,
+        selinux,
         wireguard_port,
         data_dir,
         state_dir: real_path(&state_dir)?,

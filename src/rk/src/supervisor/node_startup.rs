@@ -14,7 +14,7 @@ use net::cni::Cni;
 use net::{Backend, Net, NetConfig};
 use node::Node;
 use runtime::sandbox::Sandboxes;
-use runtime::{PodPhase, Runtime, RuntimeConfig};
+use runtime::{PodPhase, Runtime, RuntimeConfig, selinux};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,6 +67,14 @@ fn record_data_plane_owner(data_dir: &Path, state_dir: &Path) -> anyhow::Result<
 fn owns_data_plane(data_dir: &Path, state_dir: &Path) -> bool {
     let Ok(owner) = std::fs::read(state_dir.join(DATA_PLANE_OWNER)) else { return false };
     data_dir.canonicalize().is_ok_and(|own| own.as_os_str().as_encoded_bytes() == owner.as_slice())
+}
+
+fn enable_selinux() {
+    match selinux::enable() {
+        Ok(()) => tracing::info!("SELinux confines new pods"),
+        Err(selinux::Unavailable::Disabled) => {}
+        Err(reason) => tracing::warn!("SELinux does not confine pods: {reason}; run `rk check` for advice"),
+    }
 }
 
 /// The node's IPv4 address (unspecified in an IPv6-only cluster) and its IPv6 address.
@@ -129,6 +137,9 @@ pub(crate) async fn start(
     }
     registries.only_mirrors = config.only_mirrors;
     let turn = images::lock_store(&config.data_dir).await?;
+    if config.selinux {
+        enable_selinux();
+    }
     let runtime = Runtime::open(RuntimeConfig {
         root: images::store_path(&config.data_dir),
         state: config.state_dir.clone(),

@@ -58,8 +58,8 @@ impl CsiMount {
     /// The volume capability, including the mount group for a driver that applies fsGroup itself.
     pub(super) fn capability(&self, driver: &DriverClient) -> VolumeCapability {
         let group = payload::fs_group(&self.pod).filter(|_| driver.has_capability(proto::MOUNT_GROUP));
-        let enforced = Path::new("/sys/fs/selinux/enforce").exists();
-        let context = request::selinux_context(&self.driver_spec, &self.spec, &self.pod, enforced);
+        let options = request::selinux_options(&self.driver_spec, &self.spec, &self.pod);
+        let context = options.and_then(|options| runtime::selinux::policy()?.mount_label(options));
         request::capability(&self.spec, driver, group, context.as_deref())
     }
 }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
+use runtime::selinux::Options;
 
 use super::driver::DriverClient;
 use super::proto::{self, AccessMode, EmptyMessage, MountVolume, VolumeCapability};
 use super::volume_spec::CsiVolumeSpec;
 use crate::grpc::Code;
+use crate::volumes::selinux;
 
 /// The key under which the driver gets the ServiceAccount tokens.
 pub(super) const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
@@ -93,27 +95,18 @@ pub(super) fn is_attach_limit_error(driver_spec: &CSIDriverSpec, attachment: Opt
     driver_spec.node_allocatable_update_period_seconds.is_some() && code == Some(Code::RESOURCE_EXHAUSTED)
 }
 
-/// The SELinux mount context for the whole volume, if the driver supports it and the host enforces SELinux. Only a
-/// ReadWriteOncePod volume can have a single label.
-pub(super) fn selinux_context(
+/// The SELinux options for the whole volume, if the driver can mount it with one label. Only a ReadWriteOncePod volume
+/// can have a single label, and only if the pod sets its level.
+pub(super) fn selinux_options<'a>(
     driver_spec: &CSIDriverSpec,
     volume: &CsiVolumeSpec,
-    pod: &Pod,
-    enforced: bool,
-) -> Option<String> {
+    pod: &'a Pod,
+) -> Option<Options<'a>> {
     let alone = volume.access_modes.iter().any(|mode| mode == "ReadWriteOncePod");
-    if !enforced || !alone || driver_spec.se_linux_mount != Some(true) {
-        return None;
-    }
-    let security = pod.spec.as_ref()?.security_context.as_ref()?;
-    let options = security.se_linux_options.as_ref()?;
-    let level = options.level.as_deref().filter(|level| !level.is_empty())?;
-    let or = |field: &Option<String>, default: &str| {
-        field.clone().filter(|text| !text.is_empty()).unwrap_or_else(|| default.to_owned())
-    };
-    let (user, role) = (or(&options.user, "system_u"), or(&options.role, "object_r"));
-    let recursive = security.se_linux_change_policy.as_deref() == Some("Recursive");
-    (!recursive).then(|| format!("{user}:{role}:{}:{level}", or(&options.type_, "container_file_t")))
+    let recursive =
+        pod.spec.as_ref()?.security_context.as_ref()?.se_linux_change_policy.as_deref() == Some("Recursive");
+    let options = selinux::options(pod, None);
+    (alone && driver_spec.se_linux_mount == Some(true) && !recursive && !options.level.is_empty()).then_some(options)
 }
 
 #[cfg(test)]
@@ -172,13 +165,13 @@ mod tests {
         assert!(pod_info(&CSIDriverSpec::default(), &pod, true).is_empty());
         assert_eq!(pod_info(&driver_spec, &pod, true)["csi.storage.k8s.io/ephemeral"], "true");
         let alone = volume_spec(&["ReadWriteOncePod"], "");
-        let label = selinux_context(&driver_spec, &alone, &pod, true).unwrap();
-        assert_eq!(label, "system_u:object_r:container_file_t:s0:c1,c2");
-        let flags = capability(&alone, &DriverClient::with_capabilities(&[]), Some(5), Some(&label)).mount.unwrap();
+        assert_eq!(selinux_options(&driver_spec, &alone, &pod).unwrap().level, "s0:c1,c2");
+        let label = "system_u:object_r:container_file_t:s0:c1,c2";
+        let flags = capability(&alone, &DriverClient::with_capabilities(&[]), Some(5), Some(label)).mount.unwrap();
         assert_eq!(flags.mount_flags, [r#"context="system_u:object_r:container_file_t:s0:c1,c2""#]);
         assert_eq!(flags.volume_mount_group, "5");
-        assert_eq!(selinux_context(&driver_spec, &volume_spec(&["ReadWriteOnce"], ""), &pod, true), None);
-        assert_eq!(selinux_context(&driver_spec, &alone, &pod, false), None);
+        assert_eq!(selinux_options(&driver_spec, &volume_spec(&["ReadWriteOnce"], ""), &pod), None);
+        assert_eq!(selinux_options(&CSIDriverSpec::default(), &alone, &pod), None);
     }
 
     #[test]

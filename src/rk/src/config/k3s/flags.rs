@@ -170,7 +170,6 @@ pub(super) const K3S_FLAGS: &[K3sFlag] = &[
     switch("enable-pprof", Refused("pprof is not supported: remove it")),
     switch("rootless", Refused("rootless mode is not supported: remove it")),
     switch("prefer-bundled-bin", Needless),
-    switch("selinux", Refused("SELinux confinement is not supported: remove it")),
     value("lb-server-port", Needless),
     switch("disable-apiserver-lb", Needless),
     value("vpn-auth", VPN),
