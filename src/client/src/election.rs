@@ -6,7 +6,8 @@
 //! - The leader stops before another candidate may start: it counts from when it sent its last renewal, not from when
 //!   the renewal succeeded.
 //! - On a slow disk, the leader writes a longer duration into the Lease. It relies on that only after the write has
-//!   succeeded, and on a shorter duration as soon as it sends it.
+//!   succeeded, and on a shorter duration as soon as it sends it. The renewal during which the disk becomes slow still has
+//!   the usual duration. It counts from its response, as in client-go, or no time would be left for the next one.
 //! - A sole candidate starts immediately, takes the Lease regardless of its holder, and does not renew it until another
 //!   candidate can exist.
 //!
@@ -342,7 +343,7 @@ impl Election {
                     return std::future::pending().await;
                 }
                 held.since = Instant::now();
-            } else if (self.timing.lease * self.slowdown()).as_secs() <= self.duration_of(held).as_secs() {
+            } else if !self.is_too_short(held) {
                 tokio::select! {
                     () = sleep(self.timing.retry) => {}
                     changed = self.alone.changed() => match changed {
@@ -359,6 +360,11 @@ impl Election {
         }
     }
 
+    /// Whether the disk has become slower since the Lease was written.
+    fn is_too_short(&self, held: &HeldLease) -> bool {
+        (self.timing.lease * self.slowdown()).as_secs() > self.duration_of(held).as_secs()
+    }
+
     /// The duration in the Lease, which has only whole seconds.
     fn duration_of(&self, held: &HeldLease) -> Duration {
         let seconds = held.lease.spec.as_ref().and_then(|spec| u64::try_from(spec.lease_duration_seconds?).ok());
@@ -371,7 +377,8 @@ impl Election {
             let since = Instant::now();
             match self.limit(Box::pin(self.renew(&mut held.lease, slowdown))).await {
                 Ok(Ok(())) => {
-                    held.since = since;
+                    let late = Instant::now().checked_sub(self.timing.retry / 2).filter(|_| self.is_too_short(held));
+                    held.since = late.map_or(since, |late| late.max(since));
                     return true;
                 }
                 Ok(Err(error @ RenewError::Lost(_))) => {
@@ -494,12 +501,17 @@ mod tests {
     fn start_candidate(fake: &FakeApi, who: &'static str, record: &Record, alone: bool) -> Candidate {
         let cut = Arc::new(AtomicBool::new(false));
         let slowdown = Arc::new(AtomicU32::new(1));
-        let (server, is_cut, steps, factor) = (fake.client(), cut.clone(), slowdown.clone(), slowdown.clone());
+        let factor = Arc::new(AtomicU32::new(1));
+        let (server, is_cut, steps, measured) = (fake.client(), cut.clone(), slowdown.clone(), factor.clone());
         let client = crate::in_process(tower::service_fn(move |request| {
-            let (server, is_cut) = (server.clone(), is_cut.clone());
-            let delay = Duration::from_secs(3) * (steps.load(Ordering::SeqCst) - 1);
+            let (server, is_cut, measured) = (server.clone(), is_cut.clone(), measured.clone());
+            let steps = steps.load(Ordering::SeqCst);
+            let delay = Duration::from_secs(3) * (steps - 1);
             async move {
-                sleep(delay).await;
+                // The store knows that its disk is slow only after the first flush.
+                sleep(delay / 4).await;
+                measured.store(steps, Ordering::SeqCst);
+                sleep(delay * 3 / 4).await;
                 if is_cut.load(Ordering::SeqCst) {
                     std::future::pending::<()>().await;
                 }
