@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -12,6 +13,8 @@ use crate::netlink::nftables::Family;
 const SEARCH_PATH: &str = "/usr/sbin:/sbin:/usr/local/sbin:/usr/bin:/bin";
 /// How long to wait for the lock that all iptables programs share.
 const WAIT: [&str; 2] = ["-w", "5"];
+/// A program that hangs must not stop all later updates.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The programs of one IP family.
 #[derive(Clone, Copy)]
@@ -83,11 +86,15 @@ async fn run(tool: &str, arguments: &[&str], input: &str) -> Result<String, Stri
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let text = |error: std::io::Error| format!("{tool}: {error}");
     let mut child = command.spawn().map_err(text)?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // A program that exits without reading stdin reports its own error.
-        stdin.write_all(input.as_bytes()).await.ok();
-    }
-    let output = child.wait_with_output().await.map_err(text)?;
+    let finished = async {
+        if let Some(mut stdin) = child.stdin.take() {
+            // A program that exits without reading stdin reports its own error.
+            stdin.write_all(input.as_bytes()).await.ok();
+        }
+        child.wait_with_output().await.map_err(text)
+    };
+    let finished = tokio::time::timeout(TIMEOUT, finished).await;
+    let output = finished.map_err(|_| format!("{tool} did not finish in {} seconds", TIMEOUT.as_secs()))??;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -97,6 +104,12 @@ async fn run(tool: &str, arguments: &[&str], input: &str) -> Result<String, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn program_that_hangs_times_out() {
+        let error = run("sleep", &["9999"], "").await.unwrap_err();
+        assert_eq!(error, "sleep did not finish in 120 seconds");
+    }
 
     #[test]
     fn finds_binary_in_search_path() {

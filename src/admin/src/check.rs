@@ -268,10 +268,11 @@ fn enforce(findings: &[Finding], skip: bool) -> anyhow::Result<Option<String>> {
     if errors.is_empty() {
         return Ok(None);
     }
-    let errors = errors.join("\n");
     if !skip {
-        bail!("this machine cannot run pods (run `rk check` for details):\n{errors}");
+        // install.sh and `systemctl status` show only one line.
+        bail!("this machine cannot run pods (run `rk check` for details): {}", errors.join("; "));
     }
+    let errors = errors.join("\n");
     tracing::error!(errors, "this machine cannot run pods; the node will stay NotReady");
     Ok(Some(errors))
 }
@@ -297,7 +298,7 @@ mod tests {
         assert_eq!(enforce(std::slice::from_ref(&warning), false).unwrap(), None);
         let both = [warning, error];
         let told = enforce(&both, false).unwrap_err().to_string();
-        assert!(told.ends_with("\nno memory cgroup: mount cgroup2"), "{told}");
+        assert!(told.ends_with("details): no memory cgroup: mount cgroup2"), "{told}");
         assert_eq!(enforce(&both, true).unwrap().as_deref(), Some("no memory cgroup: mount cgroup2"));
     }
 }
