@@ -16,4 +16,5 @@ cd /mnt/test
 . ./packages.sh
 . ./profiles.sh
 . ./rhel.sh
+. ./clock.sh
 "$@"

@@ -19,6 +19,8 @@ pub(super) enum Scenario {
     Mixed,
     /// Run one workload on imitations of other kernels and distributions.
     Profiles,
+    /// Switch off two servers and a witness for 18 months, and move their clock in both directions.
+    Clock,
     /// Test only the guests and their network. This needs no release.
     Guests,
 }
@@ -180,6 +182,24 @@ fn profile_steps(profile: &Profile) -> Vec<Step> {
     if profile.has_selinux { [BEFORE_SELINUX, &workload[1..], SELINUX, uninstall].concat() } else { PROFILE.to_vec() }
 }
 
+const MEMBERS: Step = require("both servers and the witness vote", "check_members");
+const CLOCK: &[Step] = &[
+    BOOT,
+    require("install with curl | sh", "install_release"),
+    NODE_READY,
+    IMPORT,
+    DEPLOY,
+    require("add a server and a witness", "add_members"),
+    require("switch everything off for 18 months", "switch_off_for_18_months"),
+    MEMBERS,
+    require("leases, tokens, CronJobs and pods work", "check_recovery"),
+    require("the clock jumps back by a day", "jump 1 day ago"),
+    require("the clock jumps back by 17 months", "jump 17 months ago"),
+    MEMBERS,
+    require("the clock jumps ahead by three years", "jump 3 years"),
+    MEMBERS,
+];
+
 const GUEST: &[Step] =
     &[BOOT, check("kernel modules and tools", "check_tools"), REBOOT, check("the journal", "check_previous_boot")];
 const NETWORK: &[Step] = &[
@@ -197,6 +217,7 @@ impl Scenario {
             Self::Packages => "packages",
             Self::Mixed => "mixed",
             Self::Profiles => "profiles",
+            Self::Clock => "clock",
             Self::Guests => "guests",
         }
     }
@@ -218,6 +239,7 @@ impl Scenario {
                 let formats = formats.into_iter().chain([("/docker", Amd64, DOCKER)]);
                 (formats.map(|(format, arch, steps)| self.plan(format, &[arch], steps)).collect(), "amd64 or arm64")
             }
+            Self::Clock => (vec![self.plan("", &[Amd64], CLOCK)], "amd64"),
             Self::Mixed => (vec![self.plan("", &[Amd64, Arm64], MIXED)], "amd64 and arm64"),
             Self::Profiles => {
                 let plan = |profile: &Profile| {
