@@ -741,6 +741,9 @@ print_selinux_module() {
   (allow rk_domain container_system_domain (process2 (nnp_transition nosuid_transition)))
   (allow container_system_domain rk_domain (fd (use)))
   (allow container_system_domain rk_domain (fifo_file (append getattr ioctl lock open read write)))
+  ; As with Red Hat's policy, the pod's security context limits the capabilities. Most images need chown and setuid.
+  (allow container_t self (capability (not (sys_module))))
+  (allow container_t self (cap_userns (not (sys_module))))
   (typetransition initrc_t var_log_t dir "pods" container_log_t)
   (typetransition initrc_t var_log_t dir "containers" container_log_t))
 EOF

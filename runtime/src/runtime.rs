@@ -128,8 +128,7 @@ impl Runtime {
         private_files::create_dir(&config.root).map_err(io_error(&config.root))?;
         let images = block_in_place::run(|| Images::open(config.root.clone(), config.registries.clone()))?;
         if let Some(policy) = selinux::policy() {
-            let layers = images.snapshots_dir();
-            block_in_place::run(|| policy.label_layers(&layers)).map_err(io_error(&layers))?;
+            block_in_place::run(|| policy.label_layers(&images.snapshots_dir()));
         }
         let cgroups =
             Cgroups::detect().map_err(|source| RuntimeError::Cgroup { path: config.cgroup_parent.clone(), source })?;

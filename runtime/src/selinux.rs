@@ -19,6 +19,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
+use tokio_util::sync::CancellationToken;
 
 /// The level of files that every container may use.
 const SHARED_LEVEL: &str = "s0";
@@ -149,17 +150,21 @@ impl Policy {
 
     /// Labels the directory of the image layers once. New layers inherit the label. A container sees its own label on these
     /// files, but the kernel checks the layer's when a program changes the protection of a mapped file. Blocks.
-    pub(crate) fn label_layers(&self, dir: &Path) -> io::Result<()> {
-        if relabel::has_label(dir, &self.layer) { Ok(()) } else { relabel(dir, &self.layer) }
+    pub(crate) fn label_layers(&self, dir: &Path) {
+        if !relabel::has_label(dir, &self.layer)
+            && let Err(error) = relabel::relabel_all_possible(dir, &self.layer)
+        {
+            tracing::warn!(%error, "cannot set the SELinux label of an image's file; programs of that image may fail");
+        }
     }
 
     /// Makes a volume usable by all containers. Blocks.
-    pub fn share(&self, volume: &Path) -> io::Result<()> {
+    pub fn share(&self, volume: &Path, cancel: &CancellationToken) -> io::Result<()> {
         let (label, process) =
             (self.shared_file_label(), self.process_label(Options { level: "s0:c0", ..Options::default() }));
         // With Red Hat's policy, new files get the level of their directory. With Debian's, they get their creator's.
         let stays_shared = kernel::new_file_label(&process, &label).is_some_and(|new| new == label);
-        if stays_shared && relabel::has_label(volume, &label) { Ok(()) } else { relabel(volume, &label) }
+        if stays_shared && relabel::has_label(volume, &label) { Ok(()) } else { relabel(volume, &label, cancel) }
     }
 
     /// The label of a container with these options.
@@ -186,7 +191,7 @@ impl Policy {
             return Err(format!("seLinuxOptions: {label} is not a valid context in this node's SELinux policy"));
         }
         match (&labels.process, kernel::own_context()) {
-            (Some(label), Some(own)) if kernel::is_enforcing() && !kernel::can_start(&own, label) => {
+            (Some(label), Some(own)) if kernel::is_enforcing() && !kernel::can_run(&own, label) => {
                 Err(format!("seLinuxOptions: this node's SELinux policy does not allow a container to run as {label}"))
             }
             _ => Ok(labels),

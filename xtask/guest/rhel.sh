@@ -59,6 +59,7 @@ check_selinux_labels() {
     prints '^system_u:system_r:container_t:s0:c[0-9]+,c[0-9]+$' echo "$web"
     [ "$web" != "$client" ] || fail "two pods have the label $web"
     in_pod 'touch /a /dev/a /dev/shm/a /dev/mqueue/a; echo >>/etc/hosts; echo >/dev/termination-log; echo >/dev/stdout'
+    in_pod 'chown 5:5 /a; chmod 600 /a; cat /a'
     in_pod 'cat /etc/resolv.conf /etc/hostname; ls /sys/firmware'
     run_pod privileged '' 'securityContext: {privileged: true},'
     run_pod users 'hostUsers: false,' 'securityContext: {allowPrivilegeEscalation: false},'
@@ -72,10 +73,12 @@ check_selinux_options() {
     run_pod level 'securityContext: {seLinuxOptions: {level: "s0:c5,c6"}},' ''
     run_pod type '' 'securityContext: {seLinuxOptions: {type: spc_t}},'
     run_pod invalid '' 'securityContext: {seLinuxOptions: {type: missing_t}},'
+    run_pod engine '' 'securityContext: {seLinuxOptions: {type: container_engine_t}},'
     prints ':container_t:s0:c5,c6$' label_of level
     prints ':spc_t:s0:c' label_of type
     retry prints 'missing_t.* is not a valid context' kubectl get pod invalid --output=jsonpath='{.status}'
-    kubectl delete pods level type invalid
+    retry prints 'does not allow a container to run as' kubectl get pod engine --output=jsonpath='{.status}'
+    kubectl delete pods level type invalid engine
 }
 
 check_selinux_volumes() {

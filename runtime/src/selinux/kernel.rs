@@ -35,13 +35,12 @@ pub(super) fn is_valid(context: &str) -> bool {
     ask("context", context).is_ok()
 }
 
-pub(super) fn can_start(own: &str, container: &str) -> bool {
-    allows(own, container, "process", "transition")
-}
-
-/// Whether `own` can start a container, and the container can write to the pipes of its standard streams.
+/// Whether `own` can start a container, and the container can open the pipes of its standard streams. This also excludes
+/// domains that are not meant for pods, such as Debian's `container_engine_t`.
 pub(super) fn can_run(own: &str, container: &str) -> bool {
-    can_start(own, container) && allows(container, own, "fd", "use") && allows(container, own, "fifo_file", "write")
+    let streams = [("fd", "use"), ("fifo_file", "write"), ("fifo_file", "open")];
+    allows(own, container, "process", "transition")
+        && streams.into_iter().all(|(class, permission)| allows(container, own, class, permission))
 }
 
 fn allows(source: &str, target: &str, class: &str, permission: &str) -> bool {

@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use tokio_util::sync::CancellationToken;
 
 const ATTRIBUTE: &str = "security.selinux";
 /// The host would stop working if one of these were relabeled.
@@ -16,8 +17,23 @@ const SYSTEM_DIRS: &str = "/ /bin /boot /dev /etc /etc/pki /home /lib /lib64 /op
 
 /// Labels a file, or a directory and everything in it. Does nothing on a file system whose files have no labels of their
 /// own, such as NFS or a mount with `context=`. Blocks.
-pub fn relabel(path: &Path, label: &str) -> io::Result<()> {
-    relabel_with(path, &mut |path| set_label(path, label))
+pub fn relabel(path: &Path, label: &str, cancel: &CancellationToken) -> io::Result<()> {
+    relabel_with(path, &mut |path| match cancel.is_cancelled() {
+        true => Err(io::Error::other("the relabeling was cancelled")),
+        false => set_label(path, label),
+    })
+}
+
+/// Continues after a file that cannot be labeled, and returns the last error.
+pub(super) fn relabel_all_possible(path: &Path, label: &str) -> io::Result<()> {
+    let mut result = Ok(());
+    relabel_with(path, &mut |path| {
+        if let Err(error) = set_label(path, label) {
+            result = Err(error);
+        }
+        Ok(())
+    })?;
+    result
 }
 
 fn relabel_with(path: &Path, set: &mut impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
@@ -104,6 +120,15 @@ mod tests {
         };
         relabel_with(volume.path(), &mut refuse).unwrap();
         assert_eq!(calls, 1);
+    }
+
+    #[test]
+    fn cancellation_stops_the_walk() {
+        let (volume, cancel) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+        fs::write(volume.path().join("file"), "").unwrap();
+        cancel.cancel();
+        let error = relabel(volume.path(), "u:r:t:s0", &cancel).unwrap_err().to_string();
+        assert!(error.contains("cancelled") && !has_label(volume.path(), "u:r:t:s0"), "{error}");
     }
 
     #[test]

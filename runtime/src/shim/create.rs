@@ -33,6 +33,7 @@ use std::io;
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
+use tokio_util::sync::CancellationToken;
 
 /// With less, the process is OOM-killed before it can report an error.
 const MIN_MEMORY_BYTES: i64 = 512 << 10;
@@ -123,7 +124,7 @@ fn label_own_files(plan: &CreateParams<'_>, record: &ContainerRecord) -> io::Res
     let generated = sources.filter(|source| crate::generated_files::is_generated(source, plan.dir.path()));
     let volumes = Some(record.image_volumes()).filter(|dir| dir.exists());
     let shm = Some(plan.pod_dir.shm()).filter(|_| !plan.pod.spec.host_ipc);
-    generated.chain(volumes).chain(shm).try_for_each(|path| selinux::relabel(&path, label))
+    generated.chain(volumes).chain(shm).try_for_each(|path| selinux::relabel(&path, label, &CancellationToken::new()))
 }
 
 fn check_sources(spec: &ContainerSpec) -> Result<(), Failure> {

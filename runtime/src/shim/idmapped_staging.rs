@@ -63,6 +63,9 @@ pub(super) fn stage_mounts(
     for (n, node) in inputs.devices.iter().filter(|node| !device::is_default(node)).enumerate() {
         if spec.mounts.iter().all(|mount| mount.destination != node.path) {
             let source = stage.create_device(&format!("device-{n}"), node)?;
+            if let Some(labels) = &inputs.selinux {
+                crate::selinux::set_label(&source, &labels.file)?;
+            }
             spec.mounts.push(Mount {
                 destination: node.path.clone(),
                 kind: MountKind::Bind { source, recursive_readonly: false },

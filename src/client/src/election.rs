@@ -8,6 +8,7 @@
 //! - On a slow disk, the leader writes a longer duration into the Lease. It relies on that only after the write has
 //!   succeeded, and on a shorter duration as soon as it sends it. The renewal during which the disk becomes slow still has
 //!   the usual duration. It counts from its response, as in client-go, or no time would be left for the next one.
+//!   As there, two leaders can overlap if that response is late and the next renewal fails.
 //! - A sole candidate starts immediately, takes the Lease regardless of its holder, and does not renew it until another
 //!   candidate can exist.
 //!

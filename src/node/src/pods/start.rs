@@ -194,7 +194,9 @@ impl PodWorker {
         let root = self.context.config.pod_root(&self.uid);
         let sources = selinux::sources(container, spec, &self.volumes.mounted, &root);
         tokio::select! {
-            relabeled = selinux::relabel(sources, &labels) => relabeled?,
+            relabeled = selinux::relabel(sources, &labels, &root) => {
+                relabeled.map_err(|error| format!("cannot change the SELinux labels of a volume: {error}"))?;
+            }
             () = self.termination_requested() => return Err(None),
         }
         Ok(Some(labels))

@@ -71,6 +71,27 @@ pub(super) fn mount_id(path: &Path) -> io::Result<String> {
     number.map(|number| number.trim().to_owned()).ok_or_else(|| io::ErrorKind::Unsupported.into())
 }
 
+/// The IDs of the writable mounts whose files have SELinux labels of their own.
+pub(super) struct LabeledMounts(Vec<Vec<u8>>);
+
+impl LabeledMounts {
+    pub(super) fn read() -> io::Result<Self> {
+        Ok(Self::parse(&fs::read(MOUNTINFO_PATH)?))
+    }
+
+    fn parse(mountinfo: &[u8]) -> Self {
+        let has = |list: Option<&[u8]>, name: &[u8]| {
+            list.is_some_and(|list| list.split(|b| *b == b',').any(|one| one == name))
+        };
+        let is_labeled = |line: &&[u8]| has(words(line).nth(5), b"rw") && has(words(line).last(), b"seclabel");
+        Self(lines(mountinfo).filter(is_labeled).filter_map(|line| words(line).next()).map(<[u8]>::to_vec).collect())
+    }
+
+    pub(super) fn contain(&self, path: &Path) -> bool {
+        mount_id(path).is_ok_and(|id| self.0.contains(&id.into_bytes()))
+    }
+}
+
 /// Mounts a tmpfs at `path`, unless one is there. As upstream does, it is world-writable with the sticky bit.
 pub(crate) fn mount_tmpfs(path: &Path, size: Option<u64>) -> io::Result<()> {
     if is_mounted(path) {
@@ -160,6 +181,13 @@ mod tests {
                       38 35 98:0 / /pods/u10 rw - ext4 x rw\n";
         let found = parse(table, Path::new("/pods/u1"));
         assert_eq!(found, [Path::new("/pods/u1/a/b c"), Path::new("/pods/u1/a")]);
+    }
+
+    #[test]
+    fn only_writable_mounts_with_seclabel_are_labeled() {
+        let table = b"1 0 8:1 / / rw,relatime shared:1 - xfs /dev/sda1 rw,seclabel,attr2\n\
+            2 1 8:1 /a /b ro - xfs /dev/sda1 rw,seclabel\n3 1 0:9 / /seclabel rw - nfs4 s:/seclabel rw,vers=4.2\n";
+        assert_eq!(LabeledMounts::parse(table).0, [b"1"]);
     }
 
     #[test]

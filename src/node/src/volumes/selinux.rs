@@ -1,14 +1,16 @@
 //! Selects the files that get a container's SELinux label, and relabels them before it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, SELinuxOptions};
 use runtime::ContainerSpec;
 use runtime::selinux::{self, Labels, Options};
 use runtime::spec::MountKind;
+use tokio_util::sync::CancellationToken;
 
-use super::{MountedVolume, bound_files};
+use super::{MountedVolume, bound_files, hung_io, mountinfo};
 
 /// The label that a volume gets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,19 +67,22 @@ pub(crate) fn sources(
     spec.mounts.iter().filter_map(select).collect()
 }
 
-/// Returns the message for the container's status. Takes long for a volume with many files.
-pub(crate) async fn relabel(sources: BTreeSet<(PathBuf, Relabel)>, labels: &Labels) -> Result<(), String> {
-    let label = labels.file.clone();
+/// Takes long for a volume with many files. Dropping the future stops the work, so that it cannot overwrite the labels of
+/// the volume's next pod.
+pub(crate) async fn relabel(sources: BTreeSet<(PathBuf, Relabel)>, labels: &Labels, pod_root: &Path) -> io::Result<()> {
+    let (label, cancel) = (labels.file.clone(), CancellationToken::new());
+    let _cancel_on_drop = cancel.clone().drop_guard();
     let work = move || {
-        sources.iter().try_for_each(|(source, relabel)| {
+        let labeled = mountinfo::LabeledMounts::read()?;
+        sources.iter().filter(|(source, _)| labeled.contain(source)).try_for_each(|(source, relabel)| {
             let result = match selinux::policy().filter(|_| *relabel == Relabel::Shared) {
-                Some(policy) => policy.share(source),
-                None => selinux::relabel(source, &label),
+                Some(policy) => policy.share(source, &cancel),
+                None => selinux::relabel(source, &label, &cancel),
             };
-            result.map_err(|error| format!("cannot change the SELinux labels of {}: {error}", source.display()))
+            result.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))
         })
     };
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+    hung_io::run(&pod_root.join("relabel"), hung_io::BULK_TIMEOUT, work).await?
 }
 
 #[cfg(test)]
