@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # The services of Red Hat Enterprise Linux: SELinux, firewalld and NetworkManager. The policy is Debian's.
 
-# The modules for the guest's packages, and what they depend on. The whole policy takes too long to build under emulation.
-POLICY_MODULES='base clock container firewalld getty iptables lvm networkmanager policykit staff unconfined unprivuser
-    xdg xserver'
+# The container module and what it needs. The whole policy takes too long to build under emulation. Services without a
+# module are unconfined.
+POLICY_MODULES='base clock container getty iptables lvm staff unconfined unprivuser xdg xserver'
 
 install_selinux_policy() {
     local module modules=()
@@ -20,11 +20,14 @@ method=manual
 address1=192.168.76.1/24,192.168.76.254
 dns=192.168.76.254
 END
-    firewall-offline-cmd --add-port=8000/tcp
+    # The tests run in the domain of an administrator's shell.
+    printf '[Service]\nSELinuxContext=unconfined_u:unconfined_r:unconfined_t:s0-s0:c0.c1023\n' |
+        install -D --mode=644 /dev/stdin /etc/systemd/system/test-agent.service.d/selinux.conf
     systemctl enable firewalld NetworkManager
     systemctl disable NetworkManager-wait-online
     systemctl stop systemd-journald.service systemd-journald.socket systemd-journald-dev-log.socket
-    setfiles -F -e /proc -e /sys -e /dev -e /run -e /mnt/test /etc/selinux/default/contexts/files/file_contexts /
+    # Without -m, setfiles skips all file systems, because none has labels before the policy is loaded.
+    setfiles -m -F -e /proc -e /sys -e /dev -e /run -e /mnt/test /etc/selinux/default/contexts/files/file_contexts /
 }
 
 check_rhel_services() {

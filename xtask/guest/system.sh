@@ -8,7 +8,7 @@ check_system() {
     else
         prints 'cpu .*memory .*pids' cat /sys/fs/cgroup/cgroup.controllers
     fi
-    prints '^Y$' cat /sys/module/apparmor/parameters/enabled
+    [ "$PROFILE" = rhel ] || prints '^Y$' cat /sys/module/apparmor/parameters/enabled
     if [ "$ARCH" = ppc64le ]; then prints '^65536$' getconf PAGESIZE; fi
     [ ! -e /run/docker.pid ] || fail "Docker is running"
 }

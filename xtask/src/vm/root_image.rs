@@ -15,7 +15,7 @@ use super::profile::{DEBIAN, Profile};
 use crate::arch::Arch;
 
 /// Increase this number to rebuild cached images after a change to the functions below.
-const REVISION: u32 = 2;
+const REVISION: u32 = 3;
 
 const INIT: &str = include_str!("../../guest/init.sh");
 const AGENT_UNIT: &str = include_str!("../../guest/test-agent.service");
@@ -115,7 +115,7 @@ fn build(arch: Arch, profile: &Profile, directory: &Path) -> anyhow::Result<()> 
 fn configure(root: &Path) -> anyhow::Result<()> {
     let master = |name: &str| fs::read_to_string(root.join(format!("usr/share/base-passwd/{name}.master")));
     let (mut users, mut groups) = (master("passwd")?, master("group")? + "systemd-journal:*:999:\ndocker:*:997:\n");
-    for (name, id) in [("systemd-network", 998), ("systemd-resolve", 996), ("messagebus", 995)] {
+    for (name, id) in [("systemd-network", 998), ("systemd-resolve", 996), ("messagebus", 995), ("polkitd", 994)] {
         users += &format!("{name}:*:{id}:{id}::/:/usr/sbin/nologin\n");
         groups += &format!("{name}:*:{id}:\n");
     }
