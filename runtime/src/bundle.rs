@@ -207,7 +207,7 @@ pub(crate) fn runtime_spec(
         .devices(devices)
         .rootfs_propagation(mounts::rootfs_propagation(&spec.mounts))
         .build()?;
-    let (masked, readonly) = if spec.privileged { (Vec::new(), Vec::new()) } else { hidden_paths(spec, inputs) };
+    let (masked, readonly) = hidden_paths(spec, inputs);
     linux.set_resources(None).set_seccomp(None).set_masked_paths(Some(masked)).set_readonly_paths(Some(readonly));
 
     let root = RootBuilder::default().path(inputs.rootfs.clone()).readonly(false).build()?;
@@ -264,7 +264,11 @@ const MASKED: &[&str] = &[
 ];
 const READONLY: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-fn hidden_paths(spec: &ContainerSpec, inputs: &BundleInputs) -> (Vec<String>, Vec<String>) {
+/// The masked paths and the read-only paths.
+pub(crate) fn hidden_paths(spec: &ContainerSpec, inputs: &BundleInputs) -> (Vec<String>, Vec<String>) {
+    if spec.privileged {
+        return (Vec::new(), Vec::new());
+    }
     let owned = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect::<Vec<_>>();
     let masked = spec.masked_paths.clone().unwrap_or_else(|| [owned(MASKED), inputs.masked_on_host.clone()].concat());
     (masked, spec.readonly_paths.clone().unwrap_or_else(|| owned(READONLY)))

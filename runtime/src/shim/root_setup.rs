@@ -5,6 +5,7 @@ use super::staged_mounts::StagedMounts;
 use crate::bundle::{self, BundleInputs, CGROUP_DIR, CgroupView, ProcessPlan};
 use crate::spec::{ContainerSpec, PodSpec};
 use crate::{container_path, generated_files, selinux, sys};
+use nix::mount::{MsFlags, mount};
 use nix::unistd::{Gid, Uid, fchown, setfsgid, setfsuid};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -23,8 +24,11 @@ pub(super) struct RootSetup {
     proc_files: Vec<PathBuf>,
     /// The directories in `/dev` that libcontainer creates for devices. It makes them writable for all users.
     device_dirs: BTreeSet<PathBuf>,
-    /// The SELinux label for `/dev/mqueue`, unless it is the host's or a volume.
-    mqueue_label: Option<String>,
+    /// The SELinux label of the container's files.
+    label: Option<String>,
+    /// False if `/dev/mqueue` is the host's or a volume.
+    has_own_mqueue: bool,
+    masked: Vec<String>,
     is_privileged: bool,
     is_read_only: bool,
     has_terminal: bool,
@@ -47,7 +51,9 @@ impl RootSetup {
                 _ => None,
             },
             proc_files,
-            mqueue_label: inputs.selinux.as_ref().filter(|_| has_own_mqueue).map(|labels| labels.file.clone()),
+            label: inputs.selinux.as_ref().map(|labels| labels.file.clone()),
+            has_own_mqueue,
+            masked: bundle::hidden_paths(spec, inputs).0,
             is_privileged: spec.privileged,
             is_read_only: spec.readonly_rootfs,
             has_terminal: spec.tty,
@@ -83,13 +89,7 @@ impl RootSetup {
         for dir in &self.device_dirs {
             fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(|error| failed(dir, error))?;
         }
-        match self.mqueue_label.as_ref().map(|label| selinux::set_label(Path::new(MQUEUE), label)) {
-            // In a user namespace, its files have no labels.
-            Some(Err(error)) if error.kind() != io::ErrorKind::Unsupported => {
-                return Err(failed(Path::new(MQUEUE), error));
-            }
-            _ => {}
-        }
+        self.label_kernel_mounts().map_err(|error| format!("cannot set SELinux labels: {error}"))?;
         self.volumes.apply().map_err(|(destination, error)| failed(destination, error))?;
         self.finish_cgroup_v1().map_err(|error| failed(Path::new(CGROUP_DIR), error))?;
         for path in &self.proc_files {
@@ -97,6 +97,20 @@ impl RootSetup {
                 .map_err(|errno| failed(&Path::new("/proc").join(path), errno.into()))?;
         }
         Ok(())
+    }
+
+    /// Labels the mounts that libcontainer makes without rk's options.
+    fn label_kernel_mounts(&self) -> io::Result<()> {
+        let Some(label) = &self.label else { return Ok(()) };
+        let options = format!("size=4k{}", selinux::mount_option(Some(label)));
+        for dir in self.masked.iter().map(Path::new).filter(|path| path.is_dir()) {
+            mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_RDONLY, Some(options.as_str()))?;
+        }
+        match self.has_own_mqueue.then(|| selinux::set_label(Path::new(MQUEUE), label)) {
+            // In a user namespace, its files have no labels.
+            Some(Err(error)) if error.kind() != io::ErrorKind::Unsupported => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Adds links such as `cpu` for a hierarchy `cpu,cpuacct`.
