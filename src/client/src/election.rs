@@ -6,9 +6,9 @@
 //! - The leader stops before another candidate may start: it counts from when it sent its last renewal, not from when
 //!   the renewal succeeded.
 //! - On a slow disk, the leader writes a longer duration into the Lease. It relies on that only after the write has
-//!   succeeded, and on a shorter duration as soon as it sends it. The renewal during which the disk becomes slow still has
-//!   the usual duration. It counts from its response, as in client-go, or no time would be left for the next one.
-//!   As there, two leaders can overlap if that response is late and the next renewal fails.
+//!   succeeded, and on a shorter duration as soon as it sends it. While the disk is slow and the Lease still has
+//!   the usual duration, the leader counts from the last response, as client-go always does. Two leaders can then overlap
+//!   if that response was late and the next renewal fails.
 //! - A sole candidate starts immediately, takes the Lease regardless of its holder, and does not renew it until another
 //!   candidate can exist.
 //!
@@ -78,6 +78,8 @@ struct HeldLease {
     lease: Lease,
     /// When that write was sent.
     since: Instant,
+    /// When its response arrived. The datastore delays renewals by seconds, to write them together.
+    answered: Instant,
 }
 
 /// The Lease as this candidate last observed it.
@@ -308,7 +310,7 @@ impl Election {
             }
         };
         match written {
-            Ok(lease) => Ok(Some(HeldLease { lease, since })),
+            Ok(lease) => Ok(Some(HeldLease { lease, since, answered: Instant::now() })),
             Err(error) if is_conflict(&error) || is_already_exists(&error) => {
                 // The winner of the race gets its full lease duration.
                 if let Some(lease) = api.get_opt(&self.name).await? {
@@ -343,8 +345,8 @@ impl Election {
                 if self.alone.wait_for(|alone| !alone).await.is_err() {
                     return std::future::pending().await;
                 }
-                held.since = Instant::now();
-            } else if !self.is_too_short(held) {
+                (held.since, held.answered) = (Instant::now(), Instant::now());
+            } else if !self.is_too_short(self.duration_of(held)) {
                 tokio::select! {
                     () = sleep(self.timing.retry) => {}
                     changed = self.alone.changed() => match changed {
@@ -353,17 +355,28 @@ impl Election {
                     },
                 }
             }
-            let (patience, slowdown) = (self.duration_of(held).saturating_sub(self.timing.retry), self.slowdown());
-            let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + patience);
-            if !timeout_at(give_up, self.renew_until_done(held, slowdown)).await.unwrap_or(false) {
+            if !self.renew_in_time(held).await {
                 return;
             }
         }
     }
 
-    /// Whether the disk has become slower since the Lease was written.
-    fn is_too_short(&self, held: &HeldLease) -> bool {
-        (self.timing.lease * self.slowdown()).as_secs() > self.duration_of(held).as_secs()
+    /// Returns false if the Lease is lost, or could soon be taken over.
+    async fn renew_in_time(&self, held: &mut HeldLease) -> bool {
+        let (duration, slowdown) = (self.duration_of(held), self.slowdown());
+        let patience = duration.saturating_sub(self.timing.retry);
+        let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + patience);
+        let give_up_if_slow = held.answered + patience.saturating_sub(self.timing.retry / 2);
+        let mut renewal = pin!(self.renew_until_done(held, slowdown));
+        match timeout_at(give_up, &mut renewal).await {
+            Err(_) if self.is_too_short(duration) => timeout_at(give_up_if_slow, renewal).await.unwrap_or(false),
+            renewed => renewed.unwrap_or(false),
+        }
+    }
+
+    /// Whether the disk has become slower since a Lease with this duration was written.
+    fn is_too_short(&self, duration: Duration) -> bool {
+        (self.timing.lease * self.slowdown()).as_secs() > duration.as_secs()
     }
 
     /// The duration in the Lease, which has only whole seconds.
@@ -378,8 +391,7 @@ impl Election {
             let since = Instant::now();
             match self.limit(Box::pin(self.renew(&mut held.lease, slowdown))).await {
                 Ok(Ok(())) => {
-                    let late = Instant::now().checked_sub(self.timing.retry / 2).filter(|_| self.is_too_short(held));
-                    held.since = late.map_or(since, |late| late.max(since));
+                    (held.since, held.answered) = (since, Instant::now());
                     return true;
                 }
                 Ok(Err(error @ RenewError::Lost(_))) => {
