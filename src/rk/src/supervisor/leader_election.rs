@@ -5,6 +5,7 @@
 use client::Election;
 use client::election::Timing;
 use kube::Client;
+use std::ops::Range;
 use std::time::Duration;
 use storage::Store;
 use tokio::sync::watch;
@@ -59,8 +60,11 @@ impl Candidate {
 /// How much longer the Leases last on a slow disk. A server whose disk hangs must not keep them.
 fn slowdown(slow_flush: Option<Duration>, flushing_for: Option<Duration>) -> u32 {
     const HANGS: Duration = Duration::from_secs(10);
+    // The first slow flush may still be running when an attempt to renew would time out.
+    const FIRST_SLOW_FLUSH: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(3);
     match slow_flush {
         Some(took) if flushing_for < Some(HANGS) => 2 + u32::try_from(took.as_secs()).unwrap_or(0),
+        None if flushing_for.is_some_and(|time| FIRST_SLOW_FLUSH.contains(&time)) => 2,
         _ => 1,
     }
 }
@@ -97,7 +101,7 @@ mod tests {
     #[test]
     fn a_slow_disk_extends_the_leases_unless_it_hangs() {
         let seconds = |count| Some(Duration::from_secs(count));
-        assert_eq!(slowdown(None, seconds(3)), 1);
+        assert_eq!([0, 1, 3].map(|count| slowdown(None, seconds(count))), [1, 2, 1]);
         assert_eq!(slowdown(seconds(2), None), 4);
         assert_eq!(slowdown(seconds(2), seconds(1)), 4);
         assert_eq!(slowdown(seconds(2), seconds(11)), 1);
