@@ -456,6 +456,7 @@ impl DeviceManager {
                 None if edits.incomplete => return Err(DeviceError::Unavailable(resource)),
                 None => {}
             }
+            runtime::block_in_place::run(|| device_plugins::create_missing_sources(&edits.mounts));
             all.extend(edits);
         }
         let names = all.cdi_devices();

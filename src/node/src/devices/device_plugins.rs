@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -279,6 +280,19 @@ impl DeviceProvider for DevicePlugin {
     }
 }
 
+/// As containerd does, creates a directory for each host path that a plugin mounts but that does not exist. If that fails,
+/// the container's start reports the missing path.
+pub(super) fn create_missing_sources(mounts: &[Mount]) {
+    for mount in mounts {
+        if let MountKind::Bind { source, .. } = &mount.kind
+            && source.is_absolute()
+            && !source.exists()
+        {
+            drop(std::fs::DirBuilder::new().recursive(true).mode(0o755).create(source));
+        }
+    }
+}
+
 fn edits(allocated: ContainerAllocateResponse) -> DeviceEdits {
     let devices = allocated.devices.into_iter().map(|node| Device {
         host_path: node.host_path.into(),
@@ -327,5 +341,14 @@ mod tests {
         for endpoint in ["", "../x.sock", "/run/x.sock"] {
             assert!(checked(request(VERSION, endpoint, "example.com/x")).is_err(), "{endpoint}");
         }
+    }
+
+    #[test]
+    fn missing_mount_source_becomes_a_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, missing) = (dir.path().join("file"), dir.path().join("a/b"));
+        std::fs::write(&file, "").unwrap();
+        create_missing_sources(&[&file, &missing].map(|source| crate::spec::container::bind(source, "/x", false)));
+        assert!(file.is_file() && missing.is_dir());
     }
 }
