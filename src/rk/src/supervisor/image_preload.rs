@@ -10,6 +10,7 @@ use futures::future::join;
 use imported::{Fingerprint, ImportedArchives};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use runtime::{Auth, ImageRef, Images};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -53,10 +54,10 @@ pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> an
     Ok(())
 }
 
-/// Watches for complete files: closed after writing, or renamed into place.
+/// Watches for complete files: closed after writing, renamed into place, or linked.
 fn watch(folder: &Path) -> nix::Result<Events> {
     let inotify = Inotify::init(InitFlags::IN_CLOEXEC)?;
-    inotify.add_watch(folder, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO)?;
+    inotify.add_watch(folder, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE)?;
     Ok(events(Arc::new(inotify)))
 }
 
@@ -69,14 +70,20 @@ async fn follow(
     wanted: UnboundedSender<PathBuf>,
 ) {
     while let Some(events) = changes.recv().await {
-        for name in events.into_iter().filter_map(|event| event.name) {
+        for (mask, name) in events.into_iter().filter_map(|event| Some((event.mask, event.name?))) {
             match folder.join(name) {
+                file if mask.contains(AddWatchFlags::IN_CREATE) && !is_link(&file) => {}
                 file if !is_image_source(&file) => {}
                 file if is_list(&file) => wanted.send(file).unwrap_or_default(),
                 file => import(images, &mut imported, file).await,
             }
         }
     }
+}
+
+/// A new link is complete at once. Any other new file is still being written.
+fn is_link(file: &Path) -> bool {
+    file.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink() || metadata.is_file() && metadata.nlink() > 1)
 }
 
 async fn import(images: &Images, imported: &mut ImportedArchives, file: PathBuf) {
@@ -160,5 +167,15 @@ mod tests {
             (names.each_ref().map(|path| is_image_source(path)), names.each_ref().map(|path| is_list(path)));
         std::fs::remove_dir_all(&folder).unwrap();
         assert_eq!((taken, lists), ([true, true, false, true], [false, false, false, true]));
+    }
+
+    #[test]
+    fn only_links_are_complete_when_they_appear() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, copy, hard, soft] = ["file", "copy", "hard", "soft"].map(|name| dir.path().join(name));
+        [&file, &copy].iter().for_each(|path| std::fs::write(path, "").unwrap());
+        std::fs::hard_link(&file, &hard).unwrap();
+        std::os::unix::fs::symlink(&file, &soft).unwrap();
+        assert_eq!([&hard, &soft, &copy, dir.path()].map(is_link), [true, true, false, false]);
     }
 }
