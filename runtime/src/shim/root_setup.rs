@@ -26,8 +26,8 @@ pub(super) struct RootSetup {
     device_dirs: BTreeSet<PathBuf>,
     /// The SELinux label of the container's files.
     label: Option<String>,
-    /// False if `/dev/mqueue` is the host's or a volume.
-    has_own_mqueue: bool,
+    /// False if `/dev/mqueue` is the host's or a volume, and in a user namespace, where the host's root owns it.
+    can_label_mqueue: bool,
     masked: Vec<String>,
     is_privileged: bool,
     is_read_only: bool,
@@ -52,7 +52,7 @@ impl RootSetup {
             },
             proc_files,
             label: inputs.selinux.as_ref().map(|labels| labels.file.clone()),
-            has_own_mqueue,
+            can_label_mqueue: has_own_mqueue && inputs.users.is_none(),
             masked: bundle::hidden_paths(spec, inputs).0,
             is_privileged: spec.privileged,
             is_read_only: spec.readonly_rootfs,
@@ -106,11 +106,7 @@ impl RootSetup {
         for dir in self.masked.iter().map(Path::new).filter(|path| path.is_dir()) {
             mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::MS_RDONLY, Some(options.as_str()))?;
         }
-        match self.has_own_mqueue.then(|| selinux::set_label(Path::new(MQUEUE), label)) {
-            // In a user namespace, its files have no labels.
-            Some(Err(error)) if error.kind() != io::ErrorKind::Unsupported => Err(error),
-            _ => Ok(()),
-        }
+        if self.can_label_mqueue { selinux::set_label(Path::new(MQUEUE), label) } else { Ok(()) }
     }
 
     /// Adds links such as `cpu` for a hierarchy `cpu,cpuacct`.
