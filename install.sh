@@ -735,12 +735,10 @@ print_selinux_module() {
   (typetransition unconfined_service_t var_log_t dir "containers" container_log_t))
 ; Debian's policy runs the service as initrc_t.
 (optional rk_reference_policy
-  (typeattribute rk_domain)
-  (typeattributeset rk_domain (initrc_t unconfined_t))
-  (allow rk_domain container_system_domain (process (transition)))
-  (allow rk_domain container_system_domain (process2 (nnp_transition nosuid_transition)))
-  (allow container_system_domain rk_domain (fd (use)))
-  (allow container_system_domain rk_domain (fifo_file (append getattr ioctl lock open read write)))
+  (allow initrc_t container_system_domain (process (transition)))
+  (allow initrc_t container_system_domain (process2 (nnp_transition nosuid_transition)))
+  (allow container_system_domain initrc_t (fd (use)))
+  (allow container_system_domain initrc_t (fifo_file (append getattr ioctl lock open read write)))
   ; As with Red Hat's policy, the pod's security context limits the capabilities. Most images need chown and setuid.
   (allow container_t self (capability (not (sys_module))))
   (allow container_t self (cap_userns (not (sys_module))))

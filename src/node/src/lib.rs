@@ -58,6 +58,8 @@ pub use node::{ContainerHandle, LookupError, Node, StartError};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 #[doc(hidden)]
+pub use pods::directory::MARKER as POD_DIRECTORY_MARKER;
+#[doc(hidden)]
 pub use pods::directory::{list as pod_directories, move_back as move_pod_directories_back};
 pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
 pub use volumes::csi::storage_folders;

@@ -31,6 +31,8 @@ pub(super) struct CgroupCheck {
     memory_in_v1: bool,
     /// The file of [`CMDLINE_FILES`] that this host has.
     boot_line: Option<&'static str>,
+    /// Red Hat's systems change the kernel command line with this program.
+    has_grubby: bool,
     /// Why a cgroup with limits could not be created.
     probe_error: Option<String>,
 }
@@ -48,6 +50,7 @@ impl CgroupCheck {
             controllers,
             memory_in_v1: std::fs::read_to_string("/proc/cgroups").is_ok_and(|table| is_memory_in_v1(&table)),
             boot_line: CMDLINE_FILES.into_iter().find(|file| Path::new(file).exists()),
+            has_grubby: Path::new("/usr/sbin/grubby").exists(),
             probe_error: None,
         };
         // Skip the probe if a missing controller would make it fail anyway.
@@ -67,7 +70,10 @@ impl CgroupCheck {
 
     pub(super) fn evaluate(&self) -> Vec<Finding> {
         if self.generation == CgroupVersion::None {
-            let fix = format!("mount cgroup2 there (`mount -t cgroup2 none {ROOT}`), and {}", self.boot_with());
+            let fix = format!(
+                "mount cgroup2 there (`mount -t cgroup2 none {ROOT}`); if that is not enough, {}",
+                self.boot_with()
+            );
             return vec![Finding::error(format!("no memory cgroup at {ROOT}"), fix)];
         }
         let lacking = self.missing_controllers();
@@ -107,6 +113,9 @@ impl CgroupCheck {
         const WORDS: &str = "cgroup_enable=memory cgroup_memory=1";
         match self.boot_line {
             Some(file) => format!("append `{WORDS}` to the one line in {file}, and restart the machine"),
+            None if self.has_grubby => {
+                format!("run `grubby --update-kernel=ALL --args='{WORDS}'`, and restart the machine")
+            }
             None => format!(
                 "on a Raspberry Pi append `{WORDS}` to the one line in {} ({} on older systems), elsewhere to \
                  GRUB_CMDLINE_LINUX in /etc/default/grub (then `update-grub`), and restart the machine",
@@ -151,6 +160,12 @@ mod tests {
         pi.boot_line = Some("/boot/cmdline.txt");
         let told = pi.evaluate().first().unwrap().to_string();
         assert!(told.contains("in /boot/cmdline.txt") && !told.contains("firmware"), "{told}");
+    }
+
+    #[test]
+    fn red_hat_gets_its_own_command() {
+        let told = CgroupCheck { has_grubby: true, ..v2("cpu") }.evaluate()[0].to_string();
+        assert!(told.contains("`grubby ") && !told.contains("Raspberry"), "{told}");
     }
 
     #[test]

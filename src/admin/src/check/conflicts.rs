@@ -4,6 +4,7 @@ use super::{CheckConfig, Depth, Finding};
 use host::startup_requirements::{Protocol, port_owner};
 use membership::network_settings::PodNetwork;
 use std::fs;
+use std::path::Path;
 
 /// Process name, distribution, and how to disable it. The standalone kubelet comes last, because some distributions run
 /// one too.
@@ -34,7 +35,7 @@ impl ConflictCheck {
     pub(super) fn read(depth: Depth) -> Self {
         let own = uses_cni_plugins();
         let links = LINKS.into_iter().filter(|name| !own && has_interface(name)).collect();
-        let volumes = fs::read_dir("/var/lib/kubelet/pods").is_ok_and(|mut pods| pods.next().is_some());
+        let volumes = has_foreign_pods(Path::new("/var/lib/kubelet/pods"));
         Self { processes: if depth == Depth::Full { processes() } else { Vec::new() }, links, volumes }
     }
 
@@ -60,6 +61,11 @@ impl ConflictCheck {
         }
         findings
     }
+}
+
+fn has_foreign_pods(dir: &Path) -> bool {
+    let mut pods = fs::read_dir(dir).into_iter().flatten().flatten();
+    pods.any(|pod| pod.path().join(node::POD_DIRECTORY_MARKER).try_exists().is_ok_and(|is_own| !is_own))
 }
 
 /// Queries the kernel, because /sys/class/net shows the network namespace in which /sys was mounted.
@@ -148,5 +154,14 @@ mod tests {
         assert_eq!(level(PortPurpose::Overlay, "another process"), Some(Level::Warning));
         assert_eq!(level(PortPurpose::Pods, "nginx (pid 7)"), Some(Level::Ok));
         assert_eq!(level(PortPurpose::Api, "rk (pid 7)"), None);
+    }
+
+    #[test]
+    fn own_pods_are_not_another_kubelets() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("pod")).unwrap();
+        assert!(has_foreign_pods(dir.path()));
+        fs::write(dir.path().join("pod").join(node::POD_DIRECTORY_MARKER), "").unwrap();
+        assert!(!has_foreign_pods(dir.path()));
     }
 }

@@ -13,8 +13,8 @@ pub(super) struct HardwareCheck {
     /// Total memory in bytes, or 0 if unknown.
     memory: u64,
     swap: bool,
-    /// Why containers get no SELinux labels, if they do not.
-    selinux: Option<Unavailable>,
+    /// What the policy allows the service is not checked, because this process has another domain.
+    lacks_selinux_types: bool,
     apparmor: Apparmor,
     /// `vm.overcommit_memory` is 2, which disables overcommit.
     strict_overcommit: bool,
@@ -52,7 +52,7 @@ impl HardwareCheck {
             apparmor: Apparmor::read(),
             // The first line is the header.
             swap: line("/proc/swaps").lines().count() > 1,
-            selinux: Policy::detect().err(),
+            lacks_selinux_types: Policy::detect() == Err(Unavailable::NoContainerType),
             strict_overcommit: line("/proc/sys/vm/overcommit_memory") == "2",
             panic_on_oom: !matches!(line("/proc/sys/vm/panic_on_oom").as_str(), "" | "0"),
             inotify_instances: line("/proc/sys/fs/inotify/max_user_instances").parse().ok(),
@@ -67,15 +67,9 @@ impl HardwareCheck {
             Finding::warning(message, "allow 512 MiB for a server or 256 MiB for an agent, plus what the pods need")
         };
         let swap = || Finding::note("swap is on: rk and the host may use it, but pods do not (with cgroup v2)");
-        let selinux = |why: &Unavailable| match why {
-            Unavailable::Disabled => None,
-            Unavailable::NoContainerType => Some(Finding::warning(
-                format!("{why}, so SELinux does not confine them"),
-                "install the package container-selinux, and restart rk. Debian's policy has the type since Debian 13",
-            )),
-            Unavailable::NotAllowed(_) => Some(Finding::note(format!(
-                "{why}: SELinux confines them after install.sh or rk's package has loaded the policy module rk"
-            ))),
+        let selinux = || {
+            let message = "the SELinux policy has no type for containers, so SELinux does not confine them";
+            Finding::warning(message, "install container-selinux (on Debian: the policy of Debian 13), and restart rk")
         };
         let strict = || {
             let message = "vm.overcommit_memory is 2: allocations in pods can fail even though memory is free";
@@ -99,7 +93,7 @@ impl HardwareCheck {
             self.panic_on_oom.then(panics),
             self.inotify_instances.is_some_and(|count| count < 128).then(watchers),
             self.swap.then(swap),
-            self.selinux.as_ref().and_then(selinux),
+            self.lacks_selinux_types.then(selinux),
             (self.apparmor == Apparmor::NoParser).then(apparmor),
         ];
         findings.into_iter().flatten().collect()
@@ -128,10 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn warns_only_if_selinux_is_on_and_cannot_confine_containers() {
-        let found = |selinux| HardwareCheck { selinux, ..HardwareCheck::default() }.evaluate();
-        assert!(found(None).is_empty() && found(Some(Unavailable::Disabled)).is_empty());
-        assert!(found(Some(Unavailable::NoContainerType))[0].fix.contains("container-selinux"));
+    fn warns_about_selinux_without_container_types() {
+        let found = HardwareCheck { lacks_selinux_types: true, ..HardwareCheck::default() }.evaluate();
+        assert!(found[0].fix.contains("container-selinux"));
     }
 
     #[test]

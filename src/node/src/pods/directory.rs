@@ -15,7 +15,7 @@ use crate::volumes::CSI_KIND_DIR;
 /// A link in the kubelet directory to the directory of the agent that uses its `pods`.
 const OWNER_LINK: &str = "rk-agent";
 /// A file in the directory of each of rk's pods.
-pub(crate) const MARKER: &str = ".rk-pod";
+pub const MARKER: &str = ".rk-pod";
 
 /// Creates a pod's directory, if necessary.
 pub(crate) fn create(pod: &Path) -> io::Result<()> {

@@ -73,7 +73,9 @@ fn enable_selinux() {
     match selinux::enable() {
         Ok(()) => tracing::info!("SELinux confines new pods"),
         Err(selinux::Unavailable::Disabled) => {}
-        Err(reason) => tracing::warn!("SELinux does not confine pods: {reason}; run `rk check` for advice"),
+        Err(reason) => tracing::warn!(
+            "SELinux does not confine pods: {reason}; install container-selinux, and run install.sh to load rk's module"
+        ),
     }
 }
 
