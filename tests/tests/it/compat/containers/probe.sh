@@ -49,7 +49,7 @@ files() {
     for device in 1,1 10,200 10,229; do
         busybox mknod /out/device c "${device%,*}" "${device#*,}" 2>/dev/null || continue
         echo "opens device $device: $( (: </out/device) 2>&1 | busybox sed 's/.*: //')"
-        busybox rm /out/device
+        busybox rm -f /out/device
     done
 }
 
