@@ -729,7 +729,7 @@ print_selinux_module() {
   (filecon "/var/lib/rk/agent/containers/snapshots(/.*)?" any (system_u object_r container_ro_file_t ((s0) (s0))))
   (filecon "/var/lib/rk/agent/containers/containers/[^/]+/.*" any ())
   (filecon "/var/lib/rk/storage/[^/]+(/.*)?" any ()))
-; Red Hat's and SUSE's policies already allow an unconfined service to run containers.
+; Red Hat's policy already allows an unconfined service to run containers.
 (optional rk_container_selinux
   (typetransition unconfined_service_t var_log_t dir "pods" container_log_t)
   (typetransition unconfined_service_t var_log_t dir "containers" container_log_t))

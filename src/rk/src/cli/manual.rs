@@ -29,6 +29,7 @@ const OTHERS: &[&str] = &[
     "match-server-version",
     "overwrite",
     "privileged",
+    "profile",
     "server-side",
     "set",
     "stop-timeout",
