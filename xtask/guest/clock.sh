@@ -62,6 +62,7 @@ is_recent() { # SECONDS COMMAND...
 }
 
 check_recovery() {
+    # shellcheck disable=SC2034 # retry reads it.
     local WAIT=$RECOVERY
     retry write_through /etc/rk/rk.yaml
     retry is_recent 60 kubectl --namespace=kube-node-lease get lease server --output=jsonpath='{.spec.renewTime}'
