@@ -748,7 +748,7 @@ EOF
 }
 
 load_selinux_module() {
-    command -v semodule >/dev/null 2>&1 && grep -qsE '^SELINUX="?(enforcing|permissive)' /etc/selinux/config || return 0
+    [ -e /sys/fs/selinux/enforce ] && command -v semodule >/dev/null 2>&1 || return 0
     info "loading the SELinux policy module rk"
     module=$(mktemp -d)
     error=$({ print_selinux_module >"$module/rk.cil" && semodule -i "$module/rk.cil"; } 2>&1) ||
@@ -1047,7 +1047,7 @@ for directory in "$@"; do
 done
 remove_kubelet_directory "${RK_KUBELET_DIR:-/var/lib/kubelet}"
 unload_apparmor_profile
-if semodule --list-modules 2>/dev/null | grep -qw '^rk'; then semodule --remove rk; fi
+if [ -e /sys/fs/selinux/enforce ] && semodule --list-modules 2>/dev/null | grep -qw '^rk'; then semodule --remove rk; fi
 if [ -n "$(ls -A "$data" 2>/dev/null)" ]; then
     echo "kept $data, because it contains files that do not belong to rk"
 else

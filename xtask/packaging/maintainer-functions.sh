@@ -21,9 +21,9 @@ reload_units() {
     if systemd_runs; then systemctl daemon-reload || true; fi
 }
 
+# Debian's policycoreutils can be installed without a policy.
 has_selinux() {
-    [ -z "${DPKG_ROOT:-}" ] && command -v semodule >/dev/null 2>&1 &&
-        grep -qsE '^SELINUX="?(enforcing|permissive)' /etc/selinux/config
+    [ -z "${DPKG_ROOT:-}" ] && semodule --list-modules 2>/dev/null | grep -qw '^base'
 }
 
 # In a chroot, the running kernel's policy is not replaced.
