@@ -24,8 +24,9 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
     let context = selinux::mount_option(selinux::policy().map(selinux::Policy::shared_file_label).as_deref());
     let options = options(&layers).map(|options| options + &context);
     if options.as_ref().is_some_and(|options| options.len() > overlay::MAX_OPTIONS_BYTES) {
-        let count = layers.len();
-        return Err(io::Error::other(format!("the image has {count} layers; this use of an image allows at most 145")));
+        let (count, limit) = (layers.len(), if context.is_empty() { "145" } else { "about 143 with SELinux" });
+        let message = format!("the image has {count} layers; this use of an image allows at most {limit}");
+        return Err(io::Error::other(message));
     }
     let snapshots = store.snapshots_dir();
     let mark = mount_source(&snapshots)?;

@@ -18,7 +18,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::resolve::ResolveError;
 
-/// The timeout for connecting to one address, including the TLS handshake.
+/// The default timeout for connecting to one address, including the TLS handshake. Short, so that nodes fail over soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer, because the proxy has to connect to the host as well.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,7 +33,7 @@ pub enum DialError {
     Resolve(#[from] ResolveError),
     #[error("connection failed")]
     Io(#[from] io::Error),
-    #[error("no response within {CONNECT_TIMEOUT:?}")]
+    #[error("the connection timed out")]
     Timeout(#[from] tokio::time::error::Elapsed),
     #[error(transparent)]
     Proxy(egress::Error),
@@ -72,6 +72,7 @@ pub struct Dialer {
     name: Option<ServerName<'static>>,
     by_proxy: ProxyMode,
     proxies: Proxies,
+    timeout: Duration,
 }
 
 /// A name that is in every API server's certificate and in no node's certificate.
@@ -84,7 +85,15 @@ impl Dialer {
             name: None,
             by_proxy: ProxyMode::Never,
             proxies: Proxies::default(),
+            timeout: CONNECT_TIMEOUT,
         }
+    }
+
+    /// Waits this long for a connection to one address, including the TLS handshake.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Accepts any API server of the cluster, at any address. Verifying the address is not enough: a node's certificate
@@ -160,7 +169,7 @@ impl Dialer {
             let line = route.connect(&egress::resolve(route.next()).await?).await?;
             Ok(self.tls.connect(name.clone(), line).await?)
         };
-        tokio::time::timeout(PROXY_TIMEOUT, calling).await?
+        tokio::time::timeout(PROXY_TIMEOUT.max(self.timeout), calling).await?
     }
 
     async fn direct_or_via_proxy(
@@ -190,7 +199,7 @@ impl Dialer {
         if self.by_proxy == ProxyMode::FromEnvironment {
             let route = self.proxies.route(false, &target.host, target.port)?;
             let addresses = egress::resolve(route.next()).await?;
-            return Ok(tokio::time::timeout(CONNECT_TIMEOUT, route.connect(&addresses)).await??);
+            return Ok(tokio::time::timeout(self.timeout, route.connect(&addresses)).await??);
         }
         self.first(&target, connect).await
     }
@@ -203,7 +212,7 @@ impl Dialer {
         let addresses = egress::resolve(&target.host).await?;
         let addresses = addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port));
         let connecting = egress::connect_first(addresses, |address| {
-            let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect(address));
+            let connecting = tokio::time::timeout(self.timeout, connect(address));
             async move { Ok::<_, DialError>(connecting.await??) }
         });
         connecting.await.unwrap_or(Err(DialError::Address))
@@ -263,6 +272,19 @@ mod tests {
     fn private_addresses_never_use_the_proxy() {
         assert!(["10.0.0.1", "192.168.1.2", "fd00::1", "fe80::1"].into_iter().all(is_private_address));
         assert!(!["203.0.113.7", "2001:db8::1", "api.lab.example"].into_iter().any(is_private_address));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waits_for_a_silent_server_until_the_timeout() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = format!("https://{}", silent.local_addr().unwrap());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        let tls = tls.with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
+        let (timeout, start) = (CONNECT_TIMEOUT * 6, tokio::time::Instant::now());
+        let result = Dialer::new(tls).with_timeout(timeout).dial(&server).await;
+        assert!(matches!(result, Err(DialError::Timeout(_))));
+        assert!(start.elapsed() >= timeout);
     }
 
     #[test]

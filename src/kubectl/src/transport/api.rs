@@ -48,6 +48,8 @@ pub(crate) const DISCOVERY: &str =
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// As in client-go.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const INVALID_TIMEOUT: &str = "Invalid timeout value. Timeout must be a single integer in seconds, or an integer followed by a \
                               corresponding time unit (e.g. 1s | 2m | 3h)";
 const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -156,7 +158,7 @@ impl ApiClient {
             let value = HeaderValue::try_from(value.as_str()).map_err(|_| wrong())?;
             headers.append(HeaderName::try_from(name.as_str()).map_err(|_| wrong())?, value);
         }
-        let mut dialer = Dialer::new(tls_config(&rest_config)?).or_by_proxy();
+        let mut dialer = Dialer::new(tls_config(&rest_config)?).or_by_proxy().with_timeout(CONNECT_TIMEOUT);
         if let Some(proxy) = rest_config.proxy.as_ref().filter(|_| server.starts_with("https://")) {
             dialer = dialer.by(proxy);
         }

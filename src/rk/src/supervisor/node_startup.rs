@@ -71,7 +71,7 @@ fn owns_data_plane(data_dir: &Path, state_dir: &Path) -> bool {
 
 fn enable_selinux() {
     match selinux::enable() {
-        Ok(()) => tracing::info!("SELinux confines new pods"),
+        Ok(()) => tracing::info!("new pods get SELinux labels"),
         Err(selinux::Unavailable::Disabled) => {}
         Err(reason) => tracing::warn!(
             "SELinux does not confine pods: {reason}; install container-selinux, and run install.sh to load rk's module"
