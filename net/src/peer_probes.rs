@@ -1,5 +1,5 @@
 //! Detects dead nodes with authenticated UDP probes, without a control plane. `detector` decides, and this module does
-//! the I/O. For the design, see ADR 0060.
+//! the I/O. For the design, see docs/internals/design/high-availability.md#peer-failure-detection.
 //!
 //! Pods keep running while rk is stopped, frozen or overloaded. So before a peer is marked as dead, its kernel is
 //! probed with a TCP connection attempt to the same port. A reset proves that the machine is up.

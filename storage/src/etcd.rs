@@ -2,7 +2,7 @@
 //!
 //! [`Endpoint::serve`] accepts any byte stream. The caller must authenticate clients; the Auth service behaves like
 //! etcd with authentication disabled. Fields, status codes and error messages match etcd 3.5. The differences are
-//! listed in `docs/internals/adr/0010-etcd-endpoint.md`.
+//! listed in `docs/internals/design/datastore.md#differences-from-etcd`.
 
 mod alarm;
 mod backup;

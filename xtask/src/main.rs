@@ -41,7 +41,7 @@ enum Task {
     Fuzz(fuzz::Args),
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
-    /// Measure the release executable against the budgets of docs/reference/benchmarks.md.
+    /// Measure the release executable for docs/reference/benchmarks.md.
     Bench(Forwarded),
     /// Run thousands of power failure or cluster simulations of the store, or timed tests with real processes.
     Chaos(Forwarded),

@@ -1,4 +1,4 @@
-//! Backups in a restic repository (ADR 0074).
+//! Backups in a restic repository (docs/internals/design/backups.md#backup-repository).
 //!
 //! A backup is one restic snapshot for each volume, followed by the snapshot `/cluster`. Invariants:
 //! - A backup exists once its `/cluster` snapshot exists. That snapshot is written last and deleted first.

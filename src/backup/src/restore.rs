@@ -1,4 +1,4 @@
-//! `rk backup restore` (ADR 0076).
+//! `rk backup restore` (docs/internals/design/backups.md#restore).
 //!
 //! A restore of the whole cluster is staged and verified next to the current state (`whole_cluster`), committed by
 //! one marker file, and applied by the next start of the server (`pending`). Namespaces and volumes are restored into

@@ -1,4 +1,4 @@
-//! `rk snapshot` and scheduled snapshots (ADR 0015).
+//! `rk snapshot` and scheduled snapshots (docs/internals/design/backups.md#snapshots).
 //!
 //! `storage::archive` defines and verifies the file format. This module handles naming, scheduling, storage locations,
 //! and the cluster state outside the datastore. `snapshotter` and `schedule` run in the server, and the rest runs in

@@ -1,4 +1,4 @@
-//! The upgrade of one machine (docs/internals/adr/0073-upgrade-trials.md).
+//! The upgrade of one machine (docs/internals/design/upgrades.md#trial).
 //!
 //! A verified executable is staged beside the installed one. The old executable then runs it once, as a trial, and
 //! installs it only if it reports that it is healthy. The installed executable is not touched before that, so a crash

@@ -51,7 +51,7 @@ async fn serve() -> Outcome<()> {
         [address, dir, name, peers, there] => (address, name, member(dir, name, peers, Some(there)).await?),
         _ => return Err("usage: etcd ADDRESS:PORT DIR [NAME PEER-ADDRESS:PORT [ADDRESS:PORT-OF-A-MEMBER]]".into()),
     };
-    // Without a scheme: etcdctl 3.4 cannot speak to `http://` here, see ADR 0010.
+    // Without a scheme: etcdctl 3.4 cannot speak to `http://` here, see docs/internals/design/datastore.md.
     let client_urls = vec![address.to_owned()];
     let endpoint =
         Endpoint::new(store.clone(), Config { name: name.to_owned(), client_urls, ..Config::default() }).await?;

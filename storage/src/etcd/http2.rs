@@ -1,6 +1,7 @@
 //! A minimal HTTP/2 server (RFC 9113) for gRPC and a few plain HTTP endpoints.
 //!
-//! It exists because a library's per-call overhead was half of the CPU time of a put (ADR 0018). [`receive`]
+//! It exists because a library's per-call overhead was half of the CPU time of a put
+//! (docs/internals/design/datastore.md#http2-server). [`receive`]
 //! parses frames and enforces the protocol, [`streams`] holds open streams and output, [`hpack`] handles headers and
 //! [`frame`] the frame encoding. None of them does I/O; the connection task is in `serve`.
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const SAMPLES: &str = include_str!("compat/api_shape.json");
-/// The kinds that docs/guides/restore.md lists as not restored.
+/// The kinds that docs/reference/backups.md lists as not restored.
 const NOT_RESTORED: [&str; 3] = ["Event", "Lease", "PodCertificateRequest"];
 const PODS: &str = "/api/v1/namespaces/shop/pods";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies";

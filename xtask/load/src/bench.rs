@@ -3,7 +3,7 @@
 //!
 //! Each server under test runs in its own network namespace with fresh directories, which are always removed
 //! afterwards. The clients run in this process and share the CPUs with the server, so the server's CPU time is the more
-//! stable metric. docs/reference/benchmarks.md explains each row.
+//! stable metric.
 
 pub(crate) mod api;
 mod backup;

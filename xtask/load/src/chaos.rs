@@ -1,6 +1,7 @@
 //! `cargo xtask chaos`: runs the store's power failure, simulation and multi-process tests over many seeds. A failing
 //! seed is printed and its trace is written to a file. A seed reproduces power failures exactly, and simulations almost
-//! always (ADR 0009). The `claims`, `traffic`, `backup` and `upgrade` models run the real executable.
+//! always (docs/internals/design/replication.md#testing-the-datastore).
+//! The `claims`, `traffic`, `backup` and `upgrade` models run the real executable.
 
 mod backup;
 mod pvcs;

@@ -16,7 +16,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Measure the release executable against the budgets of docs/reference/benchmarks.md. Requires root and takes
+    /// Measure the release executable for docs/reference/benchmarks.md. Requires root and takes
     /// about twenty minutes.
     Bench(bench::Args),
     /// Run thousands of power failure or cluster simulations of the store, or timed tests with real processes.

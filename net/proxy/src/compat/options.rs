@@ -1,4 +1,5 @@
-//! The released form of a route's settings, which is also their wire format (ADR 0063).
+//! The released form of a route's settings, which is also their wire format
+//! (docs/internals/design/ingress-and-data-plane.md#route-wire-format).
 //!
 //! The struct cannot get fields, and released nodes read no others. So an [`Extension`] is stored in a mirror that
 //! receives no requests. Only this module knows that encoding.

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Invariants: there is one write per 15 minutes, without fsync. Disk and memory use are bounded for any number of
-//! pods. Corrupt data is skipped and reported in the query result (ADR 0050).
+//! pods. Corrupt data is skipped and reported in the query result
+//! (docs/internals/design/node-agent.md#usage-history).
 
 mod block;
 mod disk_and_nic_io;

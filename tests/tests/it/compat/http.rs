@@ -1,5 +1,5 @@
 //! Sends the same raw HTTP/1.1 requests through nginx and rk to one backend, and compares what the backend and the client
-//! receive. The differences that are asserted here are listed in `docs/guides/ingress.md`.
+//! receive. The differences that are asserted here are listed in `docs/reference/ingress.md`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
