@@ -28,6 +28,8 @@ const SUSPECT_PROBES: u8 = 2;
 const RETRIES_PER_BROADCAST: u8 = 4;
 /// Number of consecutive announcements: the first may be lost, and switches take a moment to learn.
 const ANNOUNCEMENT_COUNT: u8 = 5;
+/// A standby that has taken over announces again after so many rounds, because its link may have been down.
+const ROUNDS_PER_REFRESH: usize = 5;
 /// Further requests are dropped, and their senders repeat them.
 const MAX_DELAYED_REPLIES: usize = 1024;
 
@@ -110,7 +112,8 @@ impl AddressState {
 struct DelayedReply<A> {
     due: Instant,
     ip: A,
-    to: Host<A>,
+    /// `None` for an announcement.
+    to: Option<Host<A>>,
 }
 
 #[derive(Debug)]
@@ -169,7 +172,7 @@ impl<A: Address> FailoverState<A> {
         }
         // Two isolated hosts would otherwise answer each other's probes with probes forever.
         let is_probing = self.delayed.iter().any(|reply| reply.ip == ip);
-        self.delayed.push(DelayedReply { due: now + RETRY_INTERVAL, ip, to: from });
+        self.delayed.push(DelayedReply { due: now + RETRY_INTERVAL, ip, to: Some(from) });
         (!is_probing).then_some(FailoverAction::Probe(ip, None))
     }
 
@@ -199,11 +202,18 @@ impl<A: Address> FailoverState<A> {
             } else if is_round && state.pending_announcements > 0 {
                 state.pending_announcements -= 1;
                 actions.push(FailoverAction::Announce(*ip));
+            } else if is_round && state.is_active && !state.is_primary() && self.turn.is_multiple_of(ROUNDS_PER_REFRESH)
+            {
+                // Only if no other host replies first.
+                actions.push(FailoverAction::Probe(*ip, None));
+                self.delayed.push(DelayedReply { due: now + RETRY_INTERVAL, ip: *ip, to: None });
             }
         }
         for reply in self.delayed.extract_if(.., |reply| now >= reply.due) {
             if self.all.get(&reply.ip).is_some_and(|state| state.is_active) {
-                actions.push(FailoverAction::Reply(reply.ip, reply.to));
+                actions.push(
+                    reply.to.map_or(FailoverAction::Announce(reply.ip), |to| FailoverAction::Reply(reply.ip, to)),
+                );
             }
         }
         self.probe(is_round, &mut actions);
@@ -464,5 +474,18 @@ mod tests {
         segment.assert_owner(0);
         segment.set(1, Primary);
         segment.assert_owner(1);
+    }
+
+    #[test]
+    fn a_standby_announces_again_when_its_link_returns() {
+        for role in [Standby, Isolated] {
+            let mut segment = Segment::new(&[Primary, role]);
+            segment.unplugged = Some(1);
+            segment.run(6000);
+            segment.hosts.remove(&0);
+            segment.unplugged = None;
+            segment.run(2200);
+            assert_eq!(segment.arp_cache.values().copied().collect::<Vec<_>>(), [1; IPS as usize], "{role:?}");
+        }
     }
 }

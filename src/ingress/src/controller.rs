@@ -10,6 +10,7 @@ pub mod handover;
 mod host_recorder;
 mod informers;
 mod node_table;
+mod pool_address;
 mod record_store;
 mod report;
 mod used_services;
@@ -160,7 +161,7 @@ impl IngressServer {
 
     async fn report_until(self, client: Client, stop: CancellationToken) {
         if self.enabled {
-            let reporter = StatusReporter::new(client.clone(), self.informers.of(), self.pool.clone());
+            let reporter = StatusReporter::new(client.clone(), &self.informers, self.pool.clone());
             let issuer = CertificateRenewer::new(client.clone());
             let store = RecordStore::new(client.clone(), &self.informers);
             let work = async {

@@ -7,7 +7,7 @@
 mod pool;
 
 pub use crate::compat::in_load_balancers::*;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use self::pool::AddressPool;
+use crate::endpoints;
 use crate::gateway::{CLOSED_PORTS_ANNOTATION, GROUP, INGRESS_DISABLED_LABEL};
 use crate::nodes::is_ready;
 
@@ -36,6 +37,9 @@ pub const RESERVED_PORTS: [u16; 4] = [22, 80, 443, 6443];
 pub const ALLOWED_PORTS_ANNOTATION: &str = "rk.io/allowed-ports";
 /// Services in this namespace may use all reserved ports.
 pub const ADMIN_NAMESPACE: &str = "kube-system";
+/// The namespace and name of the Service that stands for the Ingress proxy.
+#[doc(hidden)]
+pub const INGRESS_SERVICE: (&str, &str) = ("kube-system", "rk-ingress");
 /// k3s ServiceLB label. If any node has it, only labelled nodes serve load balancers.
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 /// Assigns Services to the nodes that have the same label value.
@@ -57,6 +61,11 @@ pub fn is_gateway_service(service: &Service) -> bool {
     let id = service.metadata.name.as_deref().and_then(|name| name.strip_prefix("gateway-"));
     let is_its = |uid: &String| id == Some(uid.as_str());
     owners.iter().any(|owner| owner.kind == "Gateway" && owner.api_version.starts_with(GROUP) && is_its(&owner.uid))
+}
+
+#[doc(hidden)]
+pub fn is_ingress_service(service: &Service) -> bool {
+    key(&service.metadata) == INGRESS_SERVICE
 }
 
 /// Whether another process on the node has bound a port that the proxy needs for this Service.
@@ -102,7 +111,8 @@ fn key(meta: &ObjectMeta) -> (&str, &str) {
     (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// The nodes with ready endpoints, for each Service with `externalTrafficPolicy: Local`.
+/// The nodes with ready endpoints, for each Service with `externalTrafficPolicy: Local`. If a Service has none, those
+/// with terminating endpoints that still serve.
 #[derive(Debug, Default)]
 pub struct EndpointNodes<'a>(HashMap<(&'a str, &'a str), BTreeSet<&'a str>>);
 
@@ -114,15 +124,18 @@ impl<'a> EndpointNodes<'a> {
         if endpoint_nodes.is_empty() {
             return Self::default();
         }
-        for slice in slices {
-            let Some(name) = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE_NAME)) else {
-                continue;
-            };
-            let Some(nodes) = endpoint_nodes.get_mut(&(key(&slice.metadata).0, name.as_str())) else { continue };
-            let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
-                endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
-            });
-            nodes.extend(ready.filter_map(|endpoint| endpoint.node_name.as_deref()));
+        for is_usable in [endpoints::is_ready, endpoints::is_serving_and_terminating] {
+            let open: HashSet<_> =
+                endpoint_nodes.iter().filter(|(_, all)| all.is_empty()).map(|(key, _)| *key).collect();
+            for slice in slices {
+                let service = label(&slice.metadata, SERVICE_NAME).map(|name| (key(&slice.metadata).0, name));
+                let Some(nodes) = service.filter(|key| open.contains(key)).and_then(|key| endpoint_nodes.get_mut(&key))
+                else {
+                    continue;
+                };
+                let usable = slice.endpoints.iter().flatten().filter(|endpoint| is_usable(endpoint));
+                nodes.extend(usable.filter_map(|endpoint| endpoint.node_name.as_deref()));
+            }
         }
         Self(endpoint_nodes)
     }
@@ -153,7 +166,7 @@ pub fn nodes_of<'n>(service: &Service, nodes: &'n [Arc<Node>], endpoint_nodes: &
     if fit.iter().any(|node| is_ready(node)) {
         fit.retain(|node| is_ready(node));
     }
-    if is_gateway_service(service) {
+    if is_gateway_service(service) || is_ingress_service(service) {
         fit.retain(|node| label(&node.metadata, INGRESS_DISABLED_LABEL.0) != Some(INGRESS_DISABLED_LABEL.1));
         if fit.iter().any(|node| !has_port_conflict(service, node)) {
             fit.retain(|node| !has_port_conflict(service, node));
@@ -313,5 +326,23 @@ mod tests {
             assert_eq!(ranked(&left, ip), order[..2]);
         }
         assert_eq!(first.len(), 3);
+    }
+
+    #[test]
+    fn a_local_service_falls_back_to_terminating_endpoints_that_serve() {
+        let spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"});
+        let services = [Arc::new(serde_json::from_value(json!({"metadata": {"name": "web"}, "spec": spec})).unwrap())];
+        let nodes = |endpoints: &[(&str, bool, bool)]| {
+            let endpoints = endpoints.iter().map(|(node, ready, serving)| {
+                let conditions = json!({"ready": ready, "serving": serving, "terminating": !ready});
+                json!({"addresses": [], "nodeName": node, "conditions": conditions})
+            });
+            let slice = json!({"metadata": {"labels": {SERVICE_NAME: "web"}}, "addressType": "IPv4",
+                "endpoints": endpoints.collect::<Vec<_>>()});
+            let slices = [Arc::new(serde_json::from_value(slice).unwrap())];
+            EndpointNodes::new(&services, &slices).0[&("", "web")].iter().copied().collect::<String>()
+        };
+        assert_eq!(nodes(&[("a", false, true), ("b", true, true)]), "b");
+        assert_eq!(nodes(&[("a", false, true), ("b", false, false)]), "a");
     }
 }

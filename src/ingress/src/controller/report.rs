@@ -2,11 +2,12 @@
 
 use super::excluded_nodes::is_excluded;
 use super::gateway_services::GatewayServices;
+use super::pool_address::{self, PoolAddress};
 use super::{RoutingState, StateReceiver};
 use crate::compile::Problem;
 use crate::gateways::StatusUpdate;
 use client::backoff::Backoff;
-use client::{Api, EventRecorder, EventType, Informer};
+use client::{Api, EventRecorder, EventType, Informer, Informers};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -39,6 +40,7 @@ pub(super) struct StatusReporter {
     client: Client,
     events: EventRecorder,
     nodes: Informer<Node>,
+    pool_address: PoolAddress,
     gateway_services: GatewayServices,
     reported: BTreeSet<Problem>,
     /// The last written Gateway API status, and the addresses in it.
@@ -46,15 +48,25 @@ pub(super) struct StatusReporter {
 }
 
 impl StatusReporter {
-    pub(super) fn new(client: Client, nodes: Informer<Node>, pool: AddressPool) -> Self {
+    pub(super) fn new(client: Client, informers: &Informers, pool: AddressPool) -> Self {
+        let (nodes, pool_address) =
+            (informers.of(), PoolAddress::new(client.clone(), informers.of(), !pool.is_empty()));
         let gateway_services = GatewayServices::new(client.clone(), pool);
         let events = EventRecorder::new(client.clone(), "ingress", "");
-        Self { client, events, nodes, gateway_services, reported: BTreeSet::new(), written: (Vec::new(), Value::Null) }
+        Self {
+            client,
+            events,
+            nodes,
+            pool_address,
+            gateway_services,
+            reported: BTreeSet::new(),
+            written: (Vec::new(), Value::Null),
+        }
     }
 
     pub(super) async fn run(mut self, mut state: StateReceiver) {
         let mut changes = self.nodes.subscribe();
-        self.nodes.synced().await;
+        let (mut services, ()) = tokio::join!(self.pool_address.subscribe(), self.nodes.synced());
         let mut backoff = Backoff::new(REPORT_DELAY, MAX_RETRY_DELAY);
         loop {
             let world = state.borrow_and_update().clone();
@@ -69,6 +81,7 @@ impl StatusReporter {
             let alive = tokio::select! {
                 changed = state.changed() => changed.is_ok(),
                 change = changes.next() => change.is_some(),
+                alive = pool_address::changed(&mut services) => alive,
                 () = tokio::time::sleep(backoff.next_delay()), if !is_written => true,
             };
             if !alive {
@@ -140,9 +153,12 @@ impl StatusReporter {
         self.written.0.len() == findings.len() && has_ingress_status && has_services
     }
 
-    /// Updates the addresses in the status of Ingresses. Returns false if a write has failed.
+    /// Updates the addresses in the status of Ingresses: the pool address, or else `places`. Returns false if a write has
+    /// failed.
     async fn write_ingress_status(&self, world: &RoutingState, places: &Value) -> bool {
-        let mut is_written = true;
+        let mut is_written = self.pool_address.reconcile(!world.ingresses.is_empty() || !world.traefik.is_idle()).await;
+        let from_pool = self.pool_address.addresses();
+        let places = from_pool.as_ref().unwrap_or(places);
         for ingress in &world.ingresses {
             let status = serde_json::to_value(&ingress.status).unwrap_or_default();
             if *status.pointer("/loadBalancer/ingress").unwrap_or(&json!([])) == *places {
@@ -330,7 +346,7 @@ mod tests {
         let state = RoutingState { ingresses: vec![Arc::new(ingress)], ..RoutingState::default() };
         let (_sender, state) = tokio::sync::watch::channel(Some(Arc::new(state)));
         let informers = Informers::new(fake.client());
-        let reporter = StatusReporter::new(fake.client(), informers.of(), AddressPool::default());
+        let reporter = StatusReporter::new(fake.client(), &informers, AddressPool::default());
         tokio::time::timeout(MAX_RETRY_DELAY, reporter.run(state)).await.unwrap_err();
         let status = json!(fake.get::<Ingress>("shop", "web").unwrap().status);
         assert_eq!(status["loadBalancer"]["ingress"], json!([{"ip": "10.0.0.1"}]));

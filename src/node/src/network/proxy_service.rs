@@ -9,8 +9,8 @@ use net::{Endpoint, Protocol, ServiceTable};
 
 use crate::network::ip_family::Family;
 
-pub const NAMESPACE: &str = "kube-system";
-pub const NAME: &str = "rk-ingress";
+pub const NAMESPACE: &str = objects::load_balancers::INGRESS_SERVICE.0;
+pub const NAME: &str = objects::load_balancers::INGRESS_SERVICE.1;
 /// The Service's name in k3s. It is only a DNS name, because Helm refuses to install a chart over an existing Service.
 const K3S_NAME: &str = "traefik";
 
