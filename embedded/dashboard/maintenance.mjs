@@ -1,5 +1,5 @@
-// The upgrade and backup cards of the overview. They show the UpgradePlan, and the ConfigMap that is described in
-// `objects::backup_status`.
+// The upgrade, backup and replication cards of the overview. They show the UpgradePlan, the ConfigMap that is described
+// in `objects::backup_status`, and the annotation that `objects::replicated_volumes` describes.
 
 import { clock } from './api.mjs';
 import { h } from './dom.mjs';
@@ -12,6 +12,7 @@ import { Watch } from './watch.mjs';
  * @typedef {{ name?: string, namespace?: string, claim?: string, lastBackupID?: string, lastBackupTime?: string, error?: string, unsupported?: string }} VolumeBackup
  * @typedef {{ phase?: string, message?: string, upgraded?: number, total?: number, observedGeneration?: number }} PlanStatus
  * @typedef {{ metadata: { generation?: number }, spec?: { version?: string }, status?: PlanStatus }} UpgradePlan
+ * @typedef {{ metadata: { name: string, annotations?: Record<string, string | undefined> }, spec?: { claimRef?: { namespace: string, name: string } } }} ReplicatedVolume
  * @typedef {Error & { code?: number }} RequestError
  */
 
@@ -147,3 +148,27 @@ export const backupCard = () => card({
   title: 'Backups', path: '/api/v1/namespaces/kube-system/configmaps', name: 'rk-backup-status', resource: 'ConfigMaps in kube-system',
   report: (/** @type {{ data?: Record<string, string> } | undefined} */ configMap) => backupReport(configMap?.data ?? {}, clock()),
 });
+
+/** A card for the replicated volumes. It is hidden if there are none, or if the user may not list them. */
+export function replicationCard() {
+  const body = h('div', { class: 'report' });
+  const element = h('section', { class: 'card', hidden: true }, h('h2', {}, 'Replicated volumes'), body);
+  const watch = new Watch('/api/v1/persistentvolumes', (/** @type {{ rows: Map<string, { object: ReplicatedVolume }> }} */ { rows }, /** @type {RequestError | null} */ error) => {
+    element.hidden = rows.size === 0;
+    const { state, tone, lines } = error ? { state: 'Unknown', tone: '', lines: [error.message] } : replicationReport([...rows.values()].map(({ object }) => object));
+    body.replaceChildren(h('strong', { class: `state ${tone}` }, state), ...lines.map((line) => h('small', {}, line)));
+  }, { table: false, parameters: { labelSelector: 'rk.io/replica-0' } });
+  return { element, stop: () => watch.stop() };
+}
+
+/**
+ * @param {ReplicatedVolume[]} volumes
+ * @returns {Report}
+ */
+export function replicationReport(volumes) {
+  const lines = volumes.flatMap(({ metadata, spec }) => {
+    const [reason, claim] = [metadata.annotations?.['rk.io/degraded'], spec?.claimRef];
+    return reason ? [`${claim ? `${claim.namespace}/${claim.name}` : metadata.name}: ${reason}`] : [];
+  });
+  return { state: `${lines.length} of ${volumes.length} degraded`, tone: lines.length ? 'bad' : 'good', lines };
+}

@@ -4,7 +4,7 @@ import { attention } from './attention.mjs';
 import { h } from './dom.mjs';
 import { find, listPage } from './kinds.mjs';
 import { explain, table } from './list.mjs';
-import { backupCard, upgradeCard } from './maintenance.mjs';
+import { backupCard, replicationCard, upgradeCard } from './maintenance.mjs';
 import { place, json } from './api.mjs';
 import { tone } from './text.mjs';
 import { totals } from './totals.mjs';
@@ -31,7 +31,7 @@ export function readiness(columns, rows) {
 
 export function overview(namespace) {
   const resources = totals(namespace);
-  const cards = [upgradeCard(), backupCard()];
+  const cards = [upgradeCard(), backupCard(), replicationCard()];
   const stops = [resources, ...cards].map(({ stop }) => stop);
   const tile = (kind, title, count, heard = () => {}) => {
     if (!kind) return null;

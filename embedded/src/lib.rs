@@ -25,6 +25,10 @@ pub const TRAEFIK_DEFINITIONS: &str = include_str!("../manifests/traefik.yaml");
 /// The built-in GatewayClass. Its CRD must be established first.
 pub const GATEWAY_CLASS: &str = include_str!("../manifests/gateway-class.yaml");
 
+/// The StorageClass of replicated volumes.
+#[doc(hidden)]
+pub const REPLICATED_STORAGE: &str = include_str!("../manifests/replicated-storage.yaml");
+
 /// The StorageClasses of the built-in provisioner, followed by its ConfigMap.
 pub const LOCAL_STORAGE: &str = include_str!("../manifests/local-storage.yaml");
 

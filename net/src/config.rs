@@ -301,3 +301,12 @@ impl<A: Address> DnsRedirect<A> {
         Some((A::of(server.ip())?, server.port()))
     }
 }
+
+/// The TCP ports on which this node replicates volumes, and the only addresses that may connect to them.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicationPorts {
+    pub address: std::net::IpAddr,
+    pub ports: std::ops::RangeInclusive<u16>,
+    pub peers: Vec<std::net::IpAddr>,
+}

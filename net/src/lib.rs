@@ -52,6 +52,8 @@ pub use self::proxy_source::{PROXY_USER, proxy_source_address};
 pub use compat::*;
 #[doc(hidden)]
 pub use config::DNS_LISTEN_PORT;
+#[doc(hidden)]
+pub use config::ReplicationPorts;
 pub use config::{
     Backend, Bandwidth, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol,
     Tunnel,
@@ -302,6 +304,13 @@ impl Net {
     /// Redirects the cluster DNS IP to the node's own server. This takes precedence over a Service with the same IP.
     pub async fn set_dns(&self, redirect: Option<DnsRedirect>) -> Result<(), NetError> {
         self.inner.rules.lock().await.update(|inputs| inputs.dns = redirect).await
+    }
+
+    #[doc(hidden)]
+    pub async fn set_replication_ports(&self, ports: Option<ReplicationPorts>) -> Result<(), NetError> {
+        let of = |is_ipv6| ports.clone().filter(|ports| ports.address.is_ipv6() == is_ipv6);
+        self.inner.rules.lock().await.update(|inputs| inputs.replication = of(false)).await?;
+        self.update_rules6(|inputs| inputs.replication = of(true)).await
     }
 
     /// Host firewalls that block pod traffic and to which rk cannot add exceptions.

@@ -262,6 +262,15 @@ impl Runtime {
         !block_in_place::run(|| self.inner.cgroups.processes(path)).is_empty()
     }
 
+    /// Sends SIGKILL to all processes of a cgroup and its descendants. It does not wait for those that are blocked in I/O.
+    #[doc(hidden)]
+    pub fn kill_cgroup(&self, path: &str) -> std::io::Result<()> {
+        match block_in_place::run(|| self.inner.cgroups.kill_all(path, std::time::Duration::from_millis(100))) {
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Ok(()),
+            killed => killed,
+        }
+    }
+
     /// Removes a cgroup and its descendants. Succeeds if it does not exist.
     pub fn remove_cgroup(&self, path: &str) -> Result<()> {
         block_in_place::run(|| self.inner.cgroups.remove(path))

@@ -15,7 +15,7 @@ pub(crate) use self::ids::StableIds;
 use self::service_chains::add_ports;
 use super::model::{Data, Elements, Ruleset, SetName, key};
 use super::port_conflicts::{self, PortArbiter};
-use crate::config::{DnsRedirect, HostPort, Protocol};
+use crate::config::{DnsRedirect, HostPort, Protocol, ReplicationPorts};
 use crate::family::Address;
 use crate::listening_ports::Listeners;
 use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServiceIndex, ServicePort, TrafficPolicy};
@@ -41,6 +41,7 @@ pub(crate) struct Inputs<A: Address = Ipv4Addr> {
     pub(crate) neighbours: Vec<A>,
     /// Pod IPs and their host ports in this family.
     pub(crate) host_ports: Vec<(A, HostPort)>,
+    pub(crate) replication: Option<ReplicationPorts>,
 }
 
 impl<A: Address> Inputs<A> {
@@ -57,6 +58,7 @@ impl<A: Address> Inputs<A> {
             services: ServiceIndex::default(),
             dns: None,
             neighbours: Vec::new(),
+            replication: None,
             host_ports: Vec::new(),
         }
     }
@@ -179,6 +181,7 @@ mod tests {
             services: ServiceTable { ports }.into(),
             dns: None,
             neighbours: Vec::new(),
+            replication: None,
             host_ports: Vec::new(),
         }
     }
@@ -436,6 +439,7 @@ mod tests {
             services: ServiceTable { ports: vec![port] }.into(),
             dns: None,
             neighbours: Vec::new(),
+            replication: None,
             host_ports: vec![(pod, host_port)],
         };
         let out = render(&inputs, &mut StableIds::default());

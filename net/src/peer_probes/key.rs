@@ -37,10 +37,22 @@ impl ProbeKey {
     /// The key that only these two nodes know. It depends on their names, so copying another node's public key gains
     /// nothing. `None` if the public key is a low-order point, with which everyone could compute the result.
     pub(super) fn shared_key(&self, own: NodeId, peer: NodeId, public_key: [u8; 32]) -> Option<hmac::Key> {
+        self.expand(own, peer, public_key, b"")
+    }
+
+    fn expand(&self, own: NodeId, peer: NodeId, public_key: [u8; 32], label: &[u8]) -> Option<hmac::Key> {
         let secret = Some(self.0.diffie_hellman(&public_key.into())).filter(|secret| secret.was_contributory())?;
         let (low, high) = (own.min(peer).0.to_be_bytes(), own.max(peer).0.to_be_bytes());
         let material = Salt::new(HKDF_SHA256, SALT).extract(secret.as_bytes());
-        material.expand(&[&low, &high], hmac::HMAC_SHA256).ok().map(hmac::Key::from)
+        material.expand(&[&low, &high, label], hmac::HMAC_SHA256).ok().map(hmac::Key::from)
+    }
+
+    /// A secret for another protocol between the two nodes, in hexadecimal. It reveals neither the key for probes nor the
+    /// secret for another `purpose`.
+    #[doc(hidden)]
+    pub fn derive_secret(&self, own: &str, peer: &super::ProbeTarget, purpose: &str) -> Option<String> {
+        let key = self.expand(NodeId::from_name(own), NodeId::from_name(&peer.name), peer.public_key, b"secrets")?;
+        Some(hmac::sign(&key, purpose.as_bytes()).as_ref()[..24].iter().map(|byte| format!("{byte:02x}")).collect())
     }
 }
 

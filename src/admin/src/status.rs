@@ -21,6 +21,7 @@ mod report;
 mod servers;
 mod snapshots;
 mod versions;
+mod volume_availability;
 mod volumes;
 mod webhooks;
 mod workloads;
@@ -35,7 +36,7 @@ use futures::future::{join, join_all, join3};
 use host::ExitAction;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::List;
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Service};
 use kube::api::ListParams;
 use membership::kubeconfig;
 use membership::members::CERTIFICATES_PATH;
@@ -163,10 +164,15 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
         let (replaced, balancers) = join(replaced, load_balancers::check(api, services.as_deref())).await;
         (pods, [balancers, Check::of("replaced components", replaced)])
     };
-    let (listed, (pods, others)) = join(Box::pin(list_nodes), Box::pin(list_pods)).await;
+    let volume_api = Api::<PersistentVolume>::all(api.client.clone());
+    let list_volumes = api.deadline.limit(volume_api.list(&all));
+    let (listed, (pods, others), volumes) =
+        join3(Box::pin(list_nodes), Box::pin(list_pods), Box::pin(list_volumes)).await;
     let reports = listed.as_ref().map(|(_, reports, _)| reports.as_slice());
     let mut checks = vec![nodes::conditions(listed.as_ref().map(|(list, ..)| list.as_slice()))];
     checks.extend(nodes::checks(reports, pods.as_deref(), machine.memory()));
+    let lists = || Ok((volumes.as_deref()?, listed.as_ref()?.0.as_slice(), pods.as_deref()?));
+    checks.push(volume_availability::check(lists()));
     checks.extend(others);
     checks.extend(listed.ok().and_then(|(.., versions)| versions));
     checks

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume};
 use node::ListedDirectory;
 use objects::local_volumes::{self, DIRECTORY, NODE, non_empty_value};
 use objects::quantity::{Format, Quantity};
+use objects::replicated_volumes;
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,8 @@ struct VolumeRow {
     /// Whether pods on all nodes use the directory.
     #[serde(skip)]
     is_shared: bool,
+    #[serde(skip)]
+    is_replica: bool,
 }
 
 /// The volume directories of the nodes that responded.
@@ -179,7 +182,27 @@ async fn api_volumes(kubeconfig: &Path) -> anyhow::Result<Vec<VolumeRow>> {
     let snapshots: Vec<VolumeSnapshot> =
         if contents.is_empty() { Vec::new() } else { all(kubeconfig, SNAPSHOTS).await? };
     let contents = contents.iter().filter_map(|content| of_snapshot(content, &snapshots));
-    Ok(volumes.iter().filter_map(of_volume).chain(contents).collect())
+    let local = volumes.iter().filter(|volume| !replicated_volumes::is_replicated(volume)).filter_map(of_volume);
+    Ok(local.chain(volumes.iter().flat_map(of_replicas)).chain(contents).collect())
+}
+
+/// One row for each replica of a replicated volume.
+fn of_replicas(volume: &PersistentVolume) -> Vec<VolumeRow> {
+    let Some((record, row)) = replicated_volumes::record(volume).zip(of_volume(volume)) else { return Vec::new() };
+    let of_replica = |replica: &replicated_volumes::Replica| VolumeRow {
+        node: replica.node.clone(),
+        folder: Path::new(&record.directory).join(&record.name),
+        used_bytes: Some(replica.bytes),
+        state: match (&replica.move_to, record.is_primary(&replica.node)) {
+            (_, true) => format!("{}, Primary", row.state),
+            (Some(node), _) => format!("{}, Moving to {node}", row.state),
+            _ => format!("{}, {:?}", row.state, replica.state),
+        },
+        is_shared: false,
+        is_replica: true,
+        ..row.clone()
+    };
+    record.replicas.iter().map(of_replica).collect()
 }
 
 fn of_volume(volume: &PersistentVolume) -> Option<VolumeRow> {
@@ -198,6 +221,7 @@ fn of_volume(volume: &PersistentVolume) -> Option<VolumeRow> {
         used_bytes: None,
         state,
         is_shared: local_volumes::is_shared(volume),
+        is_replica: false,
     })
 }
 
@@ -221,6 +245,7 @@ fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) ->
         used_bytes: None,
         state: state.to_owned(),
         is_shared: false,
+        is_replica: false,
     })
 }
 
@@ -244,7 +269,7 @@ fn paths(value: &Value, found: &mut BTreeSet<PathBuf>) {
 async fn list_volumes(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Result<Vec<VolumeRow>> {
     let owned = api_volumes(kubeconfig).await?;
     let mut places: BTreeSet<PathBuf> = further.into_iter().collect();
-    places.extend(owned.iter().filter_map(|row| row.folder.parent().map(Path::to_owned)));
+    places.extend(owned.iter().filter(|row| !row.is_replica).filter_map(|row| row.folder.parent().map(Path::to_owned)));
     if let Ok(config) = admin_request::<ConfigMap>(kubeconfig, Method::GET, CONFIG).await {
         let text = config.data.unwrap_or_default().remove("config.json").unwrap_or_default();
         paths(&serde_json::from_str(&text).unwrap_or_default(), &mut places);
@@ -267,7 +292,7 @@ async fn list_directories(kubeconfig: &Path, nodes: BTreeSet<String>, places: &B
 
 /// Joins the nodes' directories with the API objects. A volume that is on all nodes has no node.
 fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow> {
-    for row in &mut owned {
+    for row in owned.iter_mut().filter(|row| !row.is_replica) {
         let kept = directories.get(&row.node).into_iter().flatten().find(|kept| kept.directory.path == row.folder);
         row.used_bytes = kept.map(|kept| kept.directory.used_bytes);
         if kept.is_none() && directories.contains_key(&row.node) && row.state == "Bound" {
@@ -290,6 +315,7 @@ fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow>
             used_bytes: Some(kept.used_bytes),
             state: state.to_owned(),
             is_shared: false,
+            is_replica: false,
         })
     });
     let mut rows: Vec<VolumeRow> = left.collect();

@@ -7,8 +7,11 @@ mod deadline;
 pub(crate) mod inventory;
 mod maintenance;
 mod relocation;
+mod replicas;
 
 pub(crate) use relocation::MOVE;
+#[doc(hidden)]
+pub use replicas::ReplicaMove;
 
 use std::fmt;
 use std::os::unix::net::UnixStream;
@@ -69,6 +72,14 @@ impl Volume {
             shared: local_volumes::is_shared(volume),
             maintenance: non_empty_value(metadata, MAINTENANCE).map(str::to_owned),
         })
+    }
+
+    /// The owner of a PVC can name any volume in it.
+    fn check_claim(&self, namespace: &str, name: &str) -> anyhow::Result<()> {
+        if self.claim != Some((namespace.to_owned(), name.to_owned())) {
+            bail!("PVC {namespace}/{name} is not bound to PersistentVolume {}", self.name);
+        }
+        Ok(())
     }
 
     fn request(&self, operation: Operation) -> Request {
@@ -136,16 +147,17 @@ impl Cluster {
     }
 
     pub async fn of_claim(&self, namespace: &str, name: &str) -> anyhow::Result<Volume> {
+        let volume = self.get(&self.bound_name(namespace, name).await?).await?;
+        volume.check_claim(namespace, name).map(|()| volume)
+    }
+
+    /// The name of the PersistentVolume that a PVC names.
+    async fn bound_name(&self, namespace: &str, name: &str) -> anyhow::Result<String> {
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
         let claim = claims.get_opt(name).await.with_context(|| format!("get PVC {namespace}/{name}"))?;
         let claim = claim.with_context(|| format!("PVC {namespace}/{name} does not exist"))?;
         let bound = claim.spec.and_then(|spec| spec.volume_name).filter(|bound| !bound.is_empty());
-        let volume = self.get(&bound.with_context(|| format!("PVC {namespace}/{name} has no volume yet"))?).await?;
-        // The owner of a PVC can name any volume in it.
-        if volume.claim != Some((namespace.to_owned(), name.to_owned())) {
-            bail!("PVC {namespace}/{name} is not bound to PersistentVolume {}", volume.name);
-        }
-        Ok(volume)
+        bound.with_context(|| format!("PVC {namespace}/{name} has no volume yet"))
     }
 
     pub async fn reader(&self, volume: &Volume) -> anyhow::Result<transfer::Reader> {

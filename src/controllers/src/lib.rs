@@ -53,6 +53,7 @@ mod pod_gc;
 mod pod_group_protection;
 mod pvc_protection;
 mod replicaset;
+mod replicated_volumes;
 mod resource_claims;
 mod resource_quota;
 mod root_ca;
@@ -157,6 +158,7 @@ pub async fn run(client: kube::Client, informers: Informers, config: Config, sto
     token_cleaner::start(&context);
     let relief = snapshots::external_controller::start(&context);
     local_volumes::start(&context, &relief);
+    replicated_volumes::start(&context);
     snapshots::start(&context, &relief);
     load_balancer::start(&context);
     helm_chart::start(&context);

@@ -58,6 +58,7 @@ pub(crate) struct NetworkContext {
     pub(crate) workers: Arc<PodWorkers>,
     /// The Ready nodes that have not responded to probes for a while.
     pub(crate) unreachable_peers: watch::Sender<Vec<String>>,
+    pub(crate) peer_addresses: watch::Sender<peer_liveness::PeerAddresses>,
 }
 
 deref_to_base!(NetworkContext);

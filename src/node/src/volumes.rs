@@ -26,6 +26,7 @@ pub(crate) mod payload;
 mod pod_certificates;
 mod pvc;
 pub(crate) mod referenced_objects;
+pub(crate) mod replicated;
 pub(crate) mod selinux;
 mod server_address;
 pub(crate) mod subpath;
@@ -73,6 +74,7 @@ pub(crate) struct VolumeContext {
     pub(crate) references: ReferenceCache,
     pub(crate) volumes: Arc<MountedVolumes>,
     pub(crate) local: LocalVolumes,
+    pub(crate) replicated: replicated::ReplicatedVolumes,
     pub(crate) transfers: local::transfers::Transfers,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) metrics: Arc<KubeletMetrics>,
@@ -92,6 +94,8 @@ pub(crate) enum VolumeError {
     Claim(#[from] pvc::PvcError),
     #[error(transparent)]
     Local(#[from] local::LocalVolumeError),
+    #[error(transparent)]
+    Replicated(io::Error),
     #[error(transparent)]
     EmptyDir(#[from] empty_dir::EmptyDirError),
     #[error(transparent)]

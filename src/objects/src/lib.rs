@@ -44,6 +44,8 @@ pub mod quota;
 #[cfg(test)]
 mod random;
 pub mod references;
+#[doc(hidden)]
+pub mod replicated_volumes;
 pub mod resources;
 pub mod schema;
 pub mod secrets;

@@ -46,6 +46,16 @@ pub fn immutable_annotation(key: &str) -> Option<&'static str> {
     }
 }
 
+/// Whether a volume of the pod refers to this PVC of its namespace.
+#[doc(hidden)]
+pub fn uses_claim(pod: &Pod, claim: &str) -> bool {
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
+        volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
+            || (volume.ephemeral.is_some() && format!("{name}-{}", volume.name) == claim)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::{DNS_PORT, Inputs, LINK_LOCAL6};
-use crate::config::Protocol;
+use crate::config::{Protocol, ReplicationPorts};
 use crate::family::Address;
 use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, REJECT_PRIORITY, Rule, Ruleset, SetName};
 use crate::proxy_source;
@@ -39,7 +39,9 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         Rule::new([], Dispatch(Fields::DestinationProtocolPort, SetName::Services)),
         Rule::new([local.clone()], Goto("node-frontends".into())),
     ];
-    base("frontends", ChainKind::Regular, dns_rules(inputs).chain(frontends).collect());
+    // No host port may take a replication port.
+    let replication = inputs.replication.iter().map(|own| Rule::new(to_replication_ports(own), Action::Accept));
+    base("frontends", ChainKind::Regular, dns_rules(inputs).chain(replication).chain(frontends).collect());
     let hosts_own = if A::IS_IPV6 {
         vec![Match::Destination(LOOPBACK6)]
     } else {
@@ -70,7 +72,8 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         base("link-local", ChainKind::Filter(Hook::Input, REJECT_PRIORITY - 1), vec![Rule::new(unknown, Action::Drop)]);
     }
     let established = Rule::new([Match::EstablishedConnection], Action::Accept);
-    let to_node = vec![established.clone(), unserved.clone(), unserved_node];
+    let to_node = [established.clone()].into_iter().chain(inputs.replication.iter().flat_map(replication_rules));
+    let to_node = to_node.chain([unserved.clone(), unserved_node]).collect();
     base("filter-input", ChainKind::Filter(Hook::Input, REJECT_PRIORITY), to_node);
     // A reply in conntrack state INVALID is not un-NATed, and its receiver would reset the connection.
     let misplaced = pods.map(|pods| Rule::new([Match::Source(pods), Match::InvalidConnection], Action::Drop));
@@ -91,6 +94,16 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         postrouting.push(Rule::new(leaving, Masquerade));
     }
     base("nat-postrouting", ChainKind::Nat(Hook::Postrouting, 100), postrouting);
+}
+
+fn to_replication_ports(own: &ReplicationPorts) -> [Match; 2] {
+    [Match::Destination(own.address.into()), Match::Ports(Protocol::Tcp, *own.ports.start(), *own.ports.end())]
+}
+
+fn replication_rules(own: &ReplicationPorts) -> impl Iterator<Item = Rule> {
+    let from = |peer: &IpAddr| [&[Match::Source((*peer).into())][..], &to_replication_ports(own)].concat();
+    let allowed = own.peers.iter().map(move |peer| Rule::new(from(peer), Action::Accept));
+    allowed.chain([Rule::new(to_replication_ports(own), Action::Drop)])
 }
 
 /// Other nodes send their DNS queries to port 53 of the server's address, whichever port it listens on.

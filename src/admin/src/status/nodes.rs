@@ -115,7 +115,9 @@ pub(super) fn checks(
             let node = waits.get(pod.spec.as_ref()?.node_name.as_deref()?)?;
             node.volume_waits.get(pod.metadata.uid.as_ref()?).cloned()
         };
-        pods::check(&mut pods, all, volume_wait, Timestamp::now());
+        let silent = reports.unwrap_or_default().iter().filter(|one| one.summary.is_err() && one.diagnostics.is_err());
+        let silent: Vec<&str> = silent.map(|report| report.name.as_str()).collect();
+        pods::check(&mut pods, all, &silent, volume_wait, Timestamp::now());
     }
     let summaries = responses(&mut volumes, reports, |report| &report.summary);
     let summaries: Vec<&Summary> = summaries.into_iter().map(|(_, summary)| summary).collect();

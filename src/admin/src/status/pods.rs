@@ -7,16 +7,30 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 /// A new pod or Service is not reported during this time, unless an error is known.
 pub(super) const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
-/// `volume_wait` returns the node's last error, or an empty text, if a pod waits for its volumes.
-pub(super) fn check(check: &mut Check, pods: &[Pod], volume_wait: impl Fn(&Pod) -> Option<String>, now: Timestamp) {
+/// `volume_wait` returns the node's last error, or an empty text, if a pod waits for its volumes. The `silent` nodes
+/// do not respond, so the status of their pods is only their last report.
+pub(super) fn check(
+    check: &mut Check,
+    pods: &[Pod],
+    silent: &[&str],
+    volume_wait: impl Fn(&Pod) -> Option<String>,
+    now: Timestamp,
+) {
+    let is_unknown = |pod: &&Pod| {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        node.is_some_and(|node| silent.contains(&node)) && !objects::pods::is_terminal(pod)
+    };
+    let (unknown, known): (Vec<&Pod>, Vec<&Pod>) = pods.iter().partition(is_unknown);
     let mut others = Vec::new();
-    for pod in pods {
+    for pod in known {
         match diagnose(pod, volume_wait(pod).as_deref(), now) {
             Some(finding) => check.findings.push(finding),
             None => others.push(pod),
         }
     }
-    check.summary = Some(summary(&others, check.findings.len()));
+    let unknown =
+        if unknown.is_empty() { String::new() } else { format!("; {} on nodes that do not respond", unknown.len()) };
+    check.summary = Some(summary(&others, check.findings.len()) + &unknown);
 }
 
 /// Pods with problems are not counted in any phase.
@@ -304,7 +318,7 @@ mod tests {
         };
         let pods = [pod(json!({"running": {}})), pod(json!({"waiting": {"reason": "CrashLoopBackOff"}}))];
         let mut result = Check::new("pods");
-        check(&mut result, &pods, |_| None, Timestamp::UNIX_EPOCH);
+        check(&mut result, &pods, &[], |_| None, Timestamp::UNIX_EPOCH);
         assert_eq!(result.summary.unwrap(), "1 running; 1 with problems");
     }
 
@@ -340,5 +354,14 @@ mod tests {
         assert_eq!(told(json!({"phase": "Succeeded"})), None);
         let just = json!([{"type": "Ready", "status": "False", "lastTransitionTime": "2026-06-01T00:04:50Z"}]);
         assert_eq!(told(json!({"phase": "Running", "conditions": just})), None);
+    }
+
+    #[test]
+    fn pods_of_a_silent_node_do_not_count_as_running() {
+        let status = serde_json::json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let on = |node| serde_json::json!({"spec": {"nodeName": node, "containers": []}, "status": status});
+        let (pods, mut result) = (["a", "b"].map(|node| serde_json::from_value(on(node)).unwrap()), Check::new("pods"));
+        check(&mut result, &pods, &["b"], |_| None, Timestamp::UNIX_EPOCH);
+        assert_eq!(result.summary.unwrap(), "1 running; 1 on nodes that do not respond");
     }
 }

@@ -42,6 +42,15 @@ pub(super) async fn checks(api: &Requests, config: &Kubeconfig, is_server: bool)
     if let Err(failure) = readiness("", &own) {
         connection.findings.push(unreachable_api(&config.server, &failure));
     }
+    let is_silent = |row: &MemberRow| {
+        each.iter()
+            .any(|(server, response)| *server == format!("server {}", row.name) && readiness("", response).is_err())
+    };
+    // A member that has just died still has a recent response in the list.
+    let list = match list {
+        Ok(old) if is_server && old.members.iter().any(is_silent) => Ok(without_contact(old, is_silent)),
+        other => other,
+    };
     if each.is_empty() {
         each.push((format!("the server at {}", config.server), own));
     }
@@ -49,6 +58,13 @@ pub(super) async fn checks(api: &Requests, config: &Kubeconfig, is_server: bool)
     // Without the list, other servers may exist that were not queried.
     store.read(list.as_ref());
     [connection, members(list)].into_iter().chain(virtual_ip).chain([store]).collect()
+}
+
+fn without_contact(mut list: MemberList, is_silent: impl Fn(&MemberRow) -> bool) -> MemberList {
+    for row in list.members.iter_mut().filter(|row| is_silent(row)) {
+        row.heard_seconds = None;
+    }
+    list
 }
 
 pub(super) fn unreachable_api(server: &str, failure: &Failure) -> Finding {

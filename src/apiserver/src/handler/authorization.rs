@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use http::{HeaderMap, header::UPGRADE};
 use objects::{
-    local_volumes,
     selector::{FieldSelector, Selector},
     status::{Qualified, Status},
 };
@@ -13,7 +12,7 @@ use super::Origin;
 use crate::{
     access::{
         authn::{User, impersonate},
-        authz::{Attributes, Decision, node::volumes::is_selected_by_node_label, selectors::Selectors},
+        authz::{Attributes, Decision, node::volumes, selectors::Selectors},
     },
     state::ServerState,
     support::{path::ResourcePath, query::Query},
@@ -132,10 +131,12 @@ fn is_pod_stream(at: &ResourcePath<'_>, headers: &HeaderMap) -> bool {
 
 /// The node that a label selector restricts a list or watch of local volumes or snapshots to.
 fn selected_volume_node(call: &RequestContext, at: &ResourcePath<'_>, verb: &str) -> Option<String> {
-    let is_narrowed =
-        !at.watch_prefix && matches!(verb, "list" | "watch") && is_selected_by_node_label(at.group(), at.resource);
+    let is_narrowed = !at.watch_prefix
+        && matches!(verb, "list" | "watch")
+        && volumes::is_selected_by_node_label(at.group(), at.resource);
     let labels = call.query.get("labelSelector").filter(|_| is_narrowed)?;
-    Selector::parse(labels).ok()?.exact(local_volumes::NODE).map(str::to_owned)
+    let selector = Selector::parse(labels).ok()?;
+    volumes::NODE_LABELS.iter().find_map(|label| selector.exact(label)).map(str::to_owned)
 }
 
 /// `fieldSelector=metadata.name=x` restricts a list or watch to one object, also for authorization; other verbs ignore

@@ -90,6 +90,9 @@ fn new_volume(saved: &PersistentVolume, name: &str, node: &str, hostname: &str, 
         "spec": {"accessModes": spec.access_modes, "capacity": spec.capacity, "nodeAffinity": affinity,
             "storageClassName": spec.storage_class_name,
             "persistentVolumeReclaimPolicy": policy.as_deref().unwrap_or("Delete")}});
+    if objects::replicated_volumes::is_replicated(saved) {
+        volume["spec"]["storageClassName"] = json!("local-path");
+    }
     match spec.local {
         Some(_) => volume["spec"]["local"] = json!({"path": path.to_string_lossy()}),
         None => volume["spec"]["hostPath"] = json!({"path": path.to_string_lossy(), "type": "Directory"}),

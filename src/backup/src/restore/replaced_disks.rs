@@ -8,10 +8,14 @@ use crate::repository::manifest::VolumeRecord;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use objects::local_volumes::is_local;
+use objects::replicated_volumes::is_replicated;
 
 /// Blocking.
 pub(super) fn warn(backups: &Backups, selections: &[Selection], nodes: &[Node]) {
-    let claims = selections.iter().flat_map(|selection| &selection.claims).filter(|claim| !is_local(&claim.volume));
+    let claims = selections
+        .iter()
+        .flat_map(|selection| &selection.claims)
+        .filter(|claim| !is_local(&claim.volume) && !is_replicated(&claim.volume));
     let mut open: Vec<_> = claims.filter_map(|claim| Some((claim, claim.data.as_ref()?))).collect();
     // A damaged older backup must not stop the restore.
     let mut history = backups.history().into_iter().flatten().flatten();

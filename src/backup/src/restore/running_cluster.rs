@@ -19,6 +19,7 @@ use client::Api;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use objects::local_volumes::{MAINTENANCE, SIZE, is_local};
+use objects::replicated_volumes::is_replicated;
 use serde_json::json;
 use std::path::Path;
 use std::sync::Arc;
@@ -123,7 +124,10 @@ fn set_aside_static_volumes(selection: &mut Selection, options: &RestoreOptions)
     };
     let is_stuck = |saved: &mut SavedClaim| {
         let is_elsewhere = saved.data.as_ref().is_some_and(|copy| copy.record.node != *node);
-        is_elsewhere && !is_local(&saved.volume) && !options.volumes.contains(&saved.to_string())
+        is_elsewhere
+            && !is_local(&saved.volume)
+            && !is_replicated(&saved.volume)
+            && !options.volumes.contains(&saved.to_string())
     };
     selection.problems.extend(selection.claims.extract_if(.., is_stuck).map(|saved| {
         format!(
@@ -203,6 +207,12 @@ impl Restore {
                     format!("PVC {saved} is not bound to a local volume: delete it first")
                 }
             })?;
+            if is_replicated(object) {
+                let users = self.cluster.pods_using(&volume).await?.join(", ");
+                let users = if users.is_empty() { users } else { format!(", used by {users}") };
+                losses.extend(current.is_some().then(|| format!("both replicas of {saved}{users}, {with}")));
+                continue;
+            }
             if !is_local(object) {
                 check_static_node(&volume, &copy.record.node, self.node.as_deref())?;
             }
@@ -321,7 +331,7 @@ impl Restore {
                 "PVC {saved} stays Pending: its volume was deleted, and only local volumes are backed up"
             )));
         }
-        let mut volume = saved.volume.clone();
+        let mut volume = Box::pin(self.cluster.renew_replicas(saved.volume.clone())).await?;
         volume.spec.get_or_insert_default().claim_ref = Some(serde_json::from_value(claim)?);
         if saved.data.is_some() {
             volume.metadata.annotations.get_or_insert_default().insert(MAINTENANCE.to_owned(), reason.to_owned());
@@ -354,8 +364,13 @@ impl Restore {
 
     async fn write(&self, saved: &SavedClaim, volume: &mut Volume) -> anyhow::Result<()> {
         let (source, copy) = (self.source.clone(), saved.data.clone().context("the backup has no such volume")?);
+        let object = self.volumes().get(&volume.name).await?;
+        if is_replicated(&object) {
+            let writer = Box::pin(self.cluster.foreign_writer(volume)).await?;
+            return blocking(move || source.write_volume(&copy, writer)).await.map(drop);
+        }
         // The labels of the nodes may have changed since the first check.
-        if !is_local(&self.volumes().get(&volume.name).await?) {
+        if !is_local(&object) {
             check_static_node(volume, &copy.record.node, self.node.as_deref())?;
         }
         if let Some(node) = self.target_node(volume) {

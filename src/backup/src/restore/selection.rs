@@ -35,6 +35,9 @@ impl SavedClaim {
         if is_local(&self.volume) {
             return non_empty_value(&self.volume.metadata, SIZE).is_some();
         }
+        if let Some(record) = objects::replicated_volumes::record(&self.volume) {
+            return record.formatted;
+        }
         self.volume.spec.as_ref().is_some_and(|spec| spec.local.is_some())
     }
 

@@ -6,6 +6,7 @@ use client::Api;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
 use kube::api::ListParams;
 use objects::local_volumes::{self, MAINTENANCE, non_empty_value};
+use objects::replicated_volumes;
 use objects::selector::node_term_matches;
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ pub(crate) struct Listed {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Support {
-    /// A volume of the built-in provisioner, or a static `local` volume of one node.
+    /// A volume of the built-in provisioners, or a static `local` volume of one node.
     Readable,
     /// A static `local` volume whose node does not exist. Its backup fails.
     NoNode,
@@ -48,6 +49,11 @@ impl Listed {
             shared: false,
             maintenance: non_empty_value(&object.metadata, MAINTENANCE).map(str::to_owned),
         };
+        if let Some(record) = replicated_volumes::record(object) {
+            (volume.node, volume.created) =
+                (super::replicas::serving_node(&record, nodes).to_owned(), record.formatted);
+            return Self { volume, support: Support::Readable };
+        }
         let support = match static_node(object, nodes) {
             Ok(node) => {
                 node.clone_into(&mut volume.node);

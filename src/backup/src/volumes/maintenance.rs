@@ -8,7 +8,7 @@ use client::Api;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use objects::local_volumes::{MAINTENANCE, NODE, is_local, non_empty_value};
-use objects::pods::is_terminal;
+use objects::pods::{is_terminal, uses_claim};
 use serde_json::{Value, json};
 use transfer::{Operation, PodReference};
 
@@ -31,14 +31,6 @@ pub(super) fn is_ready(node: &Node) -> bool {
 
 pub(super) fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|node| !node.is_empty())
-}
-
-fn uses_claim(pod: &Pod, claim: &str) -> bool {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
-        volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
-            || (volume.ephemeral.is_some() && format!("{name}-{}", volume.name) == claim)
-    })
 }
 
 /// The merge patch that points a volume to a node and a directory.

@@ -90,13 +90,8 @@ fn plan(volume: &Volume, earlier: Option<&MovePlan>, node: &str, storage: Option
     Ok(MovePlan { from, to, started: jiff::Timestamp::now() })
 }
 
-/// What the user agrees to. Fails if deleting a pod would delete the volume.
-fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> anyhow::Result<String> {
-    let MovePlan { from, to, .. } = plan;
-    let mut lines = vec![format!(
-        "volume {volume} moves from node {} to {} on node {}. Its pods cannot run until the copy is complete.",
-        from.node, to.path, to.node
-    )];
+/// Fails if deleting a pod would delete the volume.
+pub(super) fn check_no_ephemeral_user(volume: &Volume, pods: &[Pod]) -> anyhow::Result<()> {
     for pod in pods.iter().filter(|pod| node_of(pod).is_some()) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -105,6 +100,20 @@ fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> any
             !volumes.any(|one| one.ephemeral.is_some() && Some(&format!("{name}-{}", one.name)) == claim),
             "volume {volume} is an ephemeral volume, which is deleted with pod {name}: it cannot be moved"
         );
+    }
+    Ok(())
+}
+
+/// What the user agrees to. Fails if deleting a pod would delete the volume.
+fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> anyhow::Result<String> {
+    check_no_ephemeral_user(volume, pods)?;
+    let MovePlan { from, to, .. } = plan;
+    let mut lines = vec![format!(
+        "volume {volume} moves from node {} to {} on node {}. Its pods cannot run until the copy is complete.",
+        from.node, to.path, to.node
+    )];
+    for pod in pods.iter().filter(|pod| node_of(pod).is_some()) {
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
         let has_controller = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
         let fate = if has_controller { "its controller replaces it" } else { "it has no controller to replace it" };
         lines.push(format!("Pod {name} is deleted; {fate}."));
@@ -115,7 +124,7 @@ fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> any
     Ok(lines.join("\n"))
 }
 
-fn amount(totals: Totals) -> String {
+pub(super) fn amount(totals: Totals) -> String {
     format!("{} files and directories, {}", totals.entries, format_size(totals.bytes))
 }
 
@@ -200,6 +209,11 @@ impl Cluster {
 
     async fn copy(&self, volume: &Volume, plan: &MovePlan) -> anyhow::Result<Totals> {
         let writer = self.session(&plan.to.of(volume), Operation::Import, transfer::Writer::new).await?;
+        self.export(volume, writer).await
+    }
+
+    /// Copies a volume under maintenance, and prints the progress.
+    pub(super) async fn export(&self, volume: &Volume, writer: transfer::Writer) -> anyhow::Result<Totals> {
         let (source, request) = (self.dial(&volume.node).await?, volume.request(Operation::Export));
         let mut printed = Instant::now();
         let mut progress = move |totals: Totals| {

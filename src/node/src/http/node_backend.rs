@@ -217,7 +217,8 @@ impl Host for Node {
     async fn data_plane_metrics(&self) -> String {
         let data_plane = &self.subsystems.data_plane;
         let (proxy, dns) = tokio::join!(data_plane.proxy.metrics(), data_plane.dns.metrics());
-        proxy + &dns
+        let volumes = &self.subsystems.volumes;
+        proxy + &dns + &Box::pin(volumes.replicated.metrics(&volumes.config.name)).await
     }
 
     fn services(&self) -> String {

@@ -1,6 +1,7 @@
 //! Finds dead peers with [`net::Prober`], so that Services, the Ingress proxy and pool addresses can avoid them. It needs
 //! only the Node objects, which may come from the offline cache. The result is local and changes no API object.
 
+mod addresses;
 pub(crate) mod condition;
 mod dead_peers;
 mod targets;
@@ -23,6 +24,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub(crate) use self::addresses::PeerAddresses;
 use self::condition::Outages;
 pub(crate) use self::dead_peers::DeadPeers;
 use self::targets::{KEY_ANNOTATION, MonitoredPeer, ProbePath};
@@ -171,6 +173,8 @@ impl Monitor {
         let path = cidrs.as_ref().map_or(ProbePath::NodeAddresses(context.net.node_ip()), ProbePath::PodNetwork);
         let cluster = cluster_cidrs(context.net.config());
         self.peers = targets::monitored_peers(nodes, &context.config.name, &cluster, &path);
+        let targets = self.peers.values().map(|peer| peer.target.clone());
+        context.peer_addresses.send_if_modified(|known| known.update(self.own_ip(), &self.key, targets));
         if let Some(prober) = &mut self.prober {
             prober.set_targets(self.peers.values().map(|peer| peer.target.clone()), &self.dead);
         }

@@ -44,6 +44,7 @@ use crate::volumes::csi::CsiManager;
 use crate::volumes::local::LocalVolumes;
 use crate::volumes::local::transfers::Transfers;
 use crate::volumes::referenced_objects::ReferenceCache;
+use crate::volumes::replicated::ReplicatedVolumes;
 
 /// The contexts of all subsystems. Only [`crate::Node`] holds this.
 pub(crate) struct Subsystems {
@@ -195,10 +196,11 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
         policies: Arc::default(),
         workers: Arc::default(),
         unreachable_peers: watch::Sender::default(),
+        peer_addresses: watch::Sender::default(),
     })
 }
 
-fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
+fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<VolumeContext> {
     let Context { config, client, informers, events, stop, .. } = &*images.base;
     let metrics = images.metrics.clone();
     Arc::new(VolumeContext {
@@ -207,6 +209,7 @@ fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
         references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone()),
         volumes: Arc::default(),
         local: LocalVolumes::new(informers, &config.name),
+        replicated: ReplicatedVolumes::new(network.net.clone(), network.peer_addresses.subscribe()),
         transfers: Transfers::open(&config.root),
         csi: CsiManager::open(
             client.clone(),
@@ -236,7 +239,7 @@ fn pod_context(
         puller: puller.clone(),
         metrics: metrics.clone(),
     });
-    let volume_context = volume_context(&image_context);
+    let volume_context = volume_context(&image_context, network);
     let probe_context = Arc::new(ProbeContext {
         base: base.clone(),
         runtime: runtime.clone(),

@@ -122,9 +122,15 @@ pub(crate) fn is_listed(path: &Path) -> io::Result<bool> {
 
 /// Whether the block device with this number is mounted anywhere.
 pub(crate) fn is_device_mounted(device: u64) -> io::Result<bool> {
+    Ok(!mounts_of(device)?.is_empty())
+}
+
+/// The mount points of the block device with this number.
+pub(super) fn mounts_of(device: u64) -> io::Result<Vec<PathBuf>> {
     let number = format!("{}:{}", major(device), minor(device));
     let table = fs::read(MOUNTINFO_PATH)?;
-    Ok(lines(&table).any(|line| words(line).nth(2) == Some(number.as_bytes())))
+    let mounts = lines(&table).filter(|line| words(line).nth(2) == Some(number.as_bytes()));
+    Ok(mounts.filter_map(|line| words(line).nth(4)).map(unescape).collect())
 }
 
 /// The mount point that contains `path`, and whether it has shared propagation.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use egress::AddressPolicy;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use objects::local_volumes::is_local;
+use objects::replicated_volumes::is_replicated;
 use runtime::block_in_place;
 use serde::Serialize;
 
@@ -17,7 +18,7 @@ use super::selinux::Relabel;
 use super::server_address::ServerResolver;
 use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
-    mountinfo, nfs, payload, pvc, subpath,
+    mountinfo, nfs, payload, pvc, replicated, subpath,
 };
 use crate::pods::address_policy;
 use crate::volumes::VolumeContext;
@@ -152,6 +153,10 @@ pub(super) async fn set_up_persistent(
     }
     // Create a local volume's directory before it is used.
     local::prepare(context, volume).await?;
+    if is_replicated(volume) {
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        Box::pin(replicated::access::prepare(context, name)).await.map_err(VolumeError::Replicated)?;
+    }
     if let Some(source) = &spec.host_path {
         let mounted = host_path::set_up(source, target).await?;
         return Ok(MountedVolume {
@@ -181,7 +186,7 @@ pub(super) async fn set_up_persistent(
 
 /// As with k3s, several pods on a node can use a provisioned local volume at the same time.
 fn relabel(volume: &PersistentVolume, keeps_labels: bool) -> Relabel {
-    if is_local(volume) { Relabel::Shared } else { Relabel::unless_read_only(keeps_labels) }
+    if is_local(volume) || is_replicated(volume) { Relabel::Shared } else { Relabel::unless_read_only(keeps_labels) }
 }
 
 /// Bind-mounts a PersistentVolume below the pod's directory under its own name, where backup tools look for it. A

@@ -1,4 +1,5 @@
 //! Creates the built-in provisioner's objects: the `local-path` StorageClasses, its ConfigMap and the snapshot CRDs.
+//! It also creates the StorageClass `replicated` at each start.
 //!
 //! Existing objects are not modified. The ConfigMap is created last and marks the setup as done, so a StorageClass that
 //! an administrator deleted is not recreated. Rancher's local-path-provisioner uses the same names, so
@@ -71,6 +72,9 @@ fn classes_and_config() -> (&'static str, &'static str) {
 
 async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
     manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
+    if wanted {
+        manifests::create_missing(client, embedded::REPLICATED_STORAGE).await?;
+    }
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
     match (wanted, configs.get_opt(CONFIG.1).await?) {
         (true, None) => {

@@ -212,9 +212,22 @@ pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
             confirmation.ask(&confirmation::volume_removal(&node, &folders))?;
             volumes::remove(&api.kubeconfig, &node, folders).await
         }
-        VolumeCommand::Move { api, pvc, namespace, to, storage_path, cancel: _, confirmation } => {
+        VolumeCommand::Replicate { api, pvc, namespace, to, confirmation } => {
+            let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
+            let claim = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
+            Box::pin(cluster.replicate(claim, to.as_deref(), confirmation.yes)).await
+        }
+        VolumeCommand::Move { api, pvc, namespace, to, from, storage_path, cancel: _, confirmation } => {
             let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
             let (namespace, pvc) = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
+            let replica = backup::volumes::ReplicaMove {
+                from: from.as_deref(),
+                to: to.as_deref(),
+                has_path: storage_path.is_some(),
+            };
+            if Box::pin(cluster.move_replica((namespace, pvc), replica, confirmation.yes)).await? {
+                return Ok(());
+            }
             let volume = cluster.of_claim(namespace, pvc).await?;
             match to {
                 Some(node) => {

@@ -13,7 +13,7 @@ pub(crate) struct VolumeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// List the local volumes, volume snapshots and orphaned volume directories of all nodes
+    /// List the local volumes, replicas, volume snapshots and orphaned volume directories of all nodes
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
@@ -25,7 +25,7 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
         output: ListFormat,
     },
-    /// Move a local volume and its data to another node; its pods are stopped meanwhile
+    /// Move a local volume, whose pods are stopped meanwhile, or one replica of a replicated volume to another node
     Move {
         #[command(flatten)]
         api: KubeconfigArgs,
@@ -37,12 +37,30 @@ pub(crate) enum VolumeCommand {
         /// Node to move the volume to
         #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
         to: Option<String>,
+        /// Node of the replica to move [default: the replica that is not in use]
+        #[arg(long, value_name = "NODE", requires = "to", conflicts_with = "storage_path")]
+        from: Option<String>,
         /// Directory on the new node in which to store the volume [default: the same as on the old node]
         #[arg(long, value_name = "DIRECTORY")]
         storage_path: Option<PathBuf>,
         /// Cancel an interrupted move, and keep the volume on its old node
         #[arg(long, conflicts_with_all = ["to", "storage_path"])]
         cancel: bool,
+        #[command(flatten)]
+        confirmation: super::confirmation::Confirmation,
+    },
+    /// Convert a local volume to a replicated volume; its pods are stopped meanwhile
+    Replicate {
+        #[command(flatten)]
+        api: KubeconfigArgs,
+        /// PersistentVolumeClaim of the volume, as NAME or NAMESPACE/NAME
+        pvc: String,
+        /// Namespace of the PersistentVolumeClaim
+        #[arg(short, long, default_value = "default")]
+        namespace: String,
+        /// Node of the second replica [default: the suitable node with the least replicated data]
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
         #[command(flatten)]
         confirmation: super::confirmation::Confirmation,
     },

@@ -13,6 +13,7 @@ use crate::state::{ClaimName, Cluster, NodeInfo, PodInfo};
 use crate::volume_binding::VolumeBinding;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use objects::replicated_volumes;
 use objects::selector::node_selector_matches;
 use objects::volumes::{
     Fit, SELECTED_NODE, VolumeMatcher, annotation, awaits_consumer, class_of, is_ready, requested, volume_of,
@@ -185,7 +186,12 @@ fn usable<'a>(pod: &PodInfo, name: &ClaimName, cluster: &'a Cluster) -> Result<&
 
 fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+    let has_usable_replica = || {
+        let name = node.node.metadata.name.as_deref().unwrap_or_default();
+        replicated_volumes::record(volume).is_some_and(|record| record.is_usable_on(name))
+    };
     affinity.is_none_or(|selector| node_selector_matches(selector, &node.node))
+        && (!replicated_volumes::is_replicated(volume) || has_usable_replica())
 }
 
 /// Labels of zones and regions, old name and new.

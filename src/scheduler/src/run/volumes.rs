@@ -151,7 +151,14 @@ impl Scheduler {
         let volume = change.object().clone();
         let same = change.old().is_some_and(|old| {
             let phase = |volume: &PersistentVolume| volume.status.as_ref().and_then(|status| status.phase.clone());
-            old.spec == volume.spec && old.metadata.labels == volume.metadata.labels && phase(old) == phase(&volume)
+            let replicas = |volume: &PersistentVolume| {
+                objects::replicated_volumes::record(volume)
+                    .map(|record| record.nodes().map(|node| record.is_usable_on(node)))
+            };
+            replicas(old) == replicas(&volume)
+                && old.spec == volume.spec
+                && old.metadata.labels == volume.metadata.labels
+                && phase(old) == phase(&volume)
         });
         match change {
             Change::Deleted(_) => self.cluster.volumes.remove(&volume.name_any()),

@@ -1,7 +1,9 @@
 //! Restricts a node's writes to the local volumes and snapshots that it stores ([`objects::local_volumes`]). It may
-//! report that a volume is provisioned, a snapshot's status, and that the data of either is deleted.
+//! report that a volume is provisioned, a snapshot's status, and that the data of either is deleted. The node of a
+//! replica may make the changes to the replication record that [`Replication::allows`].
 
-use objects::local_volumes::{FINALIZER, SIZE};
+use objects::local_volumes::{FINALIZER, NODE, SIZE};
+use objects::replicated_volumes::{RECORD, Replication};
 use serde_json::Value;
 
 use super::super::{AdmissionContext, AdmissionOperation};
@@ -18,6 +20,11 @@ pub(super) fn denial_reason(review: &AdmissionContext<'_>, node: &str, object: O
         return (!unchanged)
             .then(|| format!("node {node:?} can only change the snapshot's status through the status subresource"));
     }
+    let [old_record, new_record] = [old, new].map(|object| &object["metadata"]["annotations"][RECORD]);
+    if old_record != new_record || old["metadata"]["labels"][NODE] != node {
+        return (!is_record_update(node, old, new))
+            .then(|| format!("node {node:?} can only make a valid change to the annotation {RECORD}"));
+    }
     let is_deleting = old.pointer("/metadata/deletionTimestamp").is_some_and(|time| !time.is_null());
     let allowed = protected_fields(new, is_deleting) == protected_fields(old, is_deleting);
     (!allowed).then(|| {
@@ -26,6 +33,15 @@ pub(super) fn denial_reason(review: &AdmissionContext<'_>, node: &str, object: O
              deleted"
         )
     })
+}
+
+fn is_record_update(node: &str, old: &Value, new: &Value) -> bool {
+    let split = |object: &Value| {
+        let mut rest = protected_fields(object, false);
+        let record = rest.pointer_mut("/metadata/annotations")?.as_object_mut()?.remove(RECORD)?;
+        Some((Replication::parse(record.as_str()?)?, (rest, object["metadata"]["annotations"][SIZE].clone())))
+    };
+    split(old).zip(split(new)).is_some_and(|(old, new)| old.1 == new.1 && old.0.allows(node, &new.0))
 }
 
 /// The object without the fields that the node may write.

@@ -1,7 +1,9 @@
 //! The node affinity and the path of a PersistentVolume are immutable, as upstream. The exception is a local volume
-//! under maintenance, so that a move or restore can point it to another node with one atomic write.
+//! under maintenance, so that a move or restore can point it to another node with one atomic write. The node affinity
+//! of a replicated volume follows its replicas.
 
 use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER};
+use objects::replicated_volumes;
 use serde_json::Value;
 
 use crate::access::{authn::User, authz::Attributes};
@@ -12,10 +14,21 @@ const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/
 /// and its location changes.
 pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
     let annotations = &old["metadata"]["annotations"];
+    let is_replicated =
+        |object: &Value| object["metadata"]["annotations"][PROVISIONED_BY] == replicated_volumes::PROVISIONER;
+    if is_replicated(old) {
+        let mut baseline = old.clone();
+        baseline["spec"]["nodeAffinity"] = new["spec"]["nodeAffinity"].clone();
+        return (baseline != *old).then_some(baseline);
+    }
     if annotations[PROVISIONED_BY] != PROVISIONER || annotations[MAINTENANCE].as_str().is_none_or(str::is_empty) {
         return None;
     }
     let mut baseline = old.clone();
+    if is_replicated(new) {
+        baseline["spec"].as_object_mut()?.remove("hostPath");
+        baseline["spec"]["local"] = new["spec"]["local"].clone();
+    }
     for field in LOCATION_FIELDS {
         if let (Some(before), Some(after)) = (baseline.pointer_mut(field), new.pointer(field)) {
             before.clone_from(after);

@@ -15,6 +15,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::ListParams;
 use objects::local_volumes::{MAINTENANCE, NODE, is_local, may_remove, path};
+use objects::replicated_volumes;
 use runtime::{dir_tree, project_quota};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -25,6 +26,7 @@ use super::static_paths::StaticDir;
 use super::transfer_slots::{Slot, TransferSlots};
 use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
 use crate::pods::probes::freezes::PodFreezes;
+use crate::volumes::replicated::access::Mounted;
 use crate::volumes::{VolumeContext, mountinfo, pvc};
 
 /// The node's state of volume transfers.
@@ -158,6 +160,9 @@ impl Handler<'_> {
         if context.is_offline() || !context.pods.is_synced() {
             return Err(io::Error::other("the node has not listed its pods yet: try again"));
         }
+        if self.is_replicated() && matches!(request.operation, Operation::Read | Operation::Write) {
+            return self.transfer_replicated(session);
+        }
         match request.operation {
             Operation::Read => self.read(session, slot),
             Operation::ListPods => session.reply(&self.pods()),
@@ -209,6 +214,55 @@ impl Handler<'_> {
             let _slot = slot;
             session.serve_reader(&dir, work, &mut pods)
         })
+    }
+
+    /// Whether the request names the device of a replica on this node.
+    fn is_replicated(&self) -> bool {
+        let record =
+            self.context.replicated.volume(&self.request.volume).and_then(|one| replicated_volumes::record(&one));
+        record.is_some_and(|record| self.request.path == Path::new(&record.device()))
+    }
+
+    fn transfer_replicated(&self, session: &mut Session) -> io::Result<()> {
+        let Handler { context, request } = *self;
+        if request.operation == Operation::Read {
+            let mounted = Mounted::new(context, &request.volume)?;
+            let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
+            return self
+                .with_work_dir_in(&context.config.root, |work| session.serve_reader(mounted.path(), work, &mut pods));
+        }
+        let in_maintenance = context.local.volumes.until("", &request.volume, |one| maintenance::reason(one).is_some());
+        if Handle::current().block_on(async { tokio::time::timeout(LOCK_TIMEOUT, in_maintenance).await }) != Ok(true) {
+            return Err(io::Error::other(format!("volume {} lacks the annotation {MAINTENANCE}", request.volume)));
+        }
+        let _lock = self.lock()?;
+        self.check_no_pods()?;
+        let mounted = Mounted::new(context, &request.volume)?;
+        // The next mount has another path, so an interrupted transfer is cleaned up by the next one.
+        let work = WorkDir { path: mounted.path().join(".rk-transfer"), min_free_percent: 0 };
+        remove_work_dir(&work.path)?;
+        DirBuilder::new().mode(0o700).create(&work.path)?;
+        let request = Request { capacity: 0, path: mounted.path().to_owned(), ..request.clone() };
+        let received = session.receive_files(&work, &request);
+        let replaced =
+            received.and_then(|totals| transfer::replace_contents(&work.path, &request.path).map(|()| totals));
+        let removed = remove_work_dir(&work.path);
+        let totals = replaced.and_then(|totals| removed.and(mounted.check()).map(|()| totals))?;
+        drop(mounted);
+        tracing::info!(
+            volume = request.volume,
+            entries = totals.entries,
+            bytes = totals.bytes,
+            "replicated volume written"
+        );
+        session.reply(&totals)
+    }
+
+    fn check_no_pods(&self) -> io::Result<()> {
+        match self.pods().pop() {
+            Some(pod) => Err(io::Error::other(format!("pod {} still uses the volume", pod.name.unwrap_or(pod.uid)))),
+            None => Ok(()),
+        }
     }
 
     /// Whether the request names a static volume of this node with its path. The informer does not have such volumes.
@@ -269,9 +323,7 @@ impl Handler<'_> {
     fn lock_unused(&self) -> io::Result<DirLock> {
         self.wait_for_volume(true)?;
         let (lock, local, dir) = (self.lock()?, &self.context.local, &self.request.path);
-        if let Some(pod) = self.pods().pop() {
-            return Err(io::Error::other(format!("pod {} still uses the volume", pod.name.unwrap_or(pod.uid))));
-        }
+        self.check_no_pods()?;
         let volumes = local.volumes.list();
         let is_shared = volumes.iter().filter(|volume| path(volume).map(Path::new) == Some(dir.as_path())).count() > 1;
         if is_shared || contains_other_volumes(dir, &known_dirs(local)) {

@@ -3,10 +3,14 @@
 //! static `local` volume whose node affinity selects it, so that it can check a backup's request while no pod runs.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use objects::{local_volumes::NODE, selector::node_selector_matches, snapshots, status::Status};
+use objects::{local_volumes::NODE, replicated_volumes, selector::node_selector_matches, snapshots, status::Status};
 
 use super::Attributes;
 use crate::persistence::cache::WatchCache;
+
+/// The labels that name a node that holds the data.
+pub(crate) const NODE_LABELS: [&str; 3] =
+    [NODE, replicated_volumes::NODE_LABELS[0], replicated_volumes::NODE_LABELS[1]];
 
 /// Whether the request is for local volumes or snapshots that the node manages.
 pub(super) fn is_managed_by_node(
@@ -23,7 +27,9 @@ pub(super) fn is_managed_by_node(
         "list" | "watch" => Ok(attributes.selected_node == node),
         "get" | "patch" | "update" if !attributes.name.is_empty() => {
             let found = watch_cache.kind(prefix)?.get(attributes.name);
-            Ok(found.is_some_and(|entry| entry.projection.labels.get(NODE).is_some_and(|owner| owner == node)))
+            Ok(found.is_some_and(|entry| {
+                NODE_LABELS.iter().any(|label| entry.projection.labels.get(*label).is_some_and(|owner| owner == node))
+            }))
         }
         _ => Ok(false),
     }
@@ -42,7 +48,7 @@ pub(super) fn is_on_node(watch_cache: &WatchCache, node: &str, volume: &str) -> 
     Ok(node_selector_matches(&required, &node))
 }
 
-/// Whether nodes list this resource with a selector on the [`NODE`] label.
+/// Whether nodes list this resource with a selector on one of the [`NODE_LABELS`].
 pub(crate) fn is_selected_by_node_label(group: &str, resource: &str) -> bool {
     matches!((group, resource), ("", "persistentvolumes") | (snapshots::GROUP, "volumesnapshotcontents"))
 }

@@ -1,0 +1,164 @@
+//! Gives pods and volume transfers the device of a replica, once this node is its primary. The first user creates the
+//! file system. It does not run in the worker, which must be able to resume a device that is suspended meanwhile.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use objects::replicated_volumes::degradation;
+use tokio::process::Command;
+
+use super::{ReplicaHandle, ReplicaStatus, drbd};
+use crate::volumes::{VolumeContext, mountinfo};
+
+/// In the agent's directory: the mount points that are not those of pods.
+pub(super) const MOUNTS_DIR: &str = "replicated-mounts";
+/// How long a user waits before it reports why it cannot have the device.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Waits until this node may mount the device of the volume.
+pub(in crate::volumes) async fn prepare(context: &VolumeContext, volume: &str) -> io::Result<()> {
+    make_ready(context, &*find(context, volume).await?).await.map(drop)
+}
+
+async fn find(context: &VolumeContext, volume: &str) -> io::Result<Arc<ReplicaHandle>> {
+    let mut replicas = context.replicated.replicas.subscribe();
+    let found = async { replicas.wait_for(|all| all.contains_key(volume)).await.ok()?.get(volume).cloned() };
+    let text = "this node runs no replica of the volume: check `rk volume ls`, and that drbd-utils is installed";
+    tokio::time::timeout(TIMEOUT, found).await.ok().flatten().ok_or_else(|| io::Error::other(text))
+}
+
+/// Returns the device.
+async fn make_ready(context: &VolumeContext, handle: &ReplicaHandle) -> io::Result<String> {
+    let _turn = handle.formatting.lock().await;
+    let record = wait(context, handle, |status| status.is_ready).await?.record;
+    if !record.formatted && !handle.has_formatted.load(Ordering::Relaxed) {
+        format(context, &record.device()).await?;
+        handle.has_formatted.store(true, Ordering::Relaxed);
+        handle.wake.notify_one();
+    }
+    wait(context, handle, |status| status.is_ready && status.record.formatted).await?;
+    Ok(record.device())
+}
+
+async fn wait(
+    context: &VolumeContext,
+    handle: &ReplicaHandle,
+    is_met: impl Fn(&ReplicaStatus) -> bool,
+) -> io::Result<ReplicaStatus> {
+    let mut status = handle.status.subscribe();
+    drop(tokio::time::timeout(TIMEOUT, status.wait_for(|status| status.as_ref().is_some_and(&is_met))).await);
+    let status = status.borrow().clone().ok_or_else(|| io::Error::other("the node cannot read the state of DRBD"))?;
+    if is_met(&status) {
+        return Ok(status);
+    }
+    let is_ready = |name: &str| context.node.get("", name).is_some_and(|node| objects::nodes::is_ready(&node));
+    let reason = match &status.record.primary {
+        _ if context.is_offline() => "it needs the control plane to confirm that its replica is current".to_owned(),
+        Some(other) if *other != context.config.name => format!("node {other} uses it"),
+        _ => degradation(&status.record, is_ready).unwrap_or_else(|| "its replicas are not connected".to_owned()),
+    };
+    Err(io::Error::other(format!("this node cannot write to the replicated volume yet: {reason}")))
+}
+
+/// The root directory is empty and world-writable, like that of a `local-path` volume.
+async fn format(context: &VolumeContext, device: &str) -> io::Result<()> {
+    let mut mkfs = Command::new("mkfs.ext4");
+    drbd::output(mkfs.args(["-q", "-F", "-m0", "-E", "nodiscard", device]).stdin(Stdio::null()), FORMAT_TIMEOUT)
+        .await?;
+    let (point, device) = (mount_point(context), device.to_owned());
+    let finish = move || {
+        let mounted = Mount::new(&device, point)?;
+        fs::remove_dir(mounted.0.join("lost+found"))?;
+        fs::set_permissions(&mounted.0, Permissions::from_mode(0o777))?;
+        let root = File::open(&mounted.0)?;
+        Ok(nix::unistd::syncfs(root.as_raw_fd())?)
+    };
+    tokio::task::spawn_blocking(finish).await?
+}
+
+fn mount_point(context: &VolumeContext) -> PathBuf {
+    context.config.root.join(MOUNTS_DIR).join(format!("{:016x}", rand::random::<u64>()))
+}
+
+struct Mount(PathBuf);
+
+impl Mount {
+    fn new(device: &str, point: PathBuf) -> io::Result<Self> {
+        durable::create_dir_all_with_mode(&point, 0o700)?;
+        let (mounted, flags) = (Self(point), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC);
+        let result = mount(Some(device), &mounted.0, Some("ext4"), flags, None::<&str>);
+        result.map_err(|errno| io::Error::other(format!("cannot mount {device}: {errno}")))?;
+        Ok(mounted)
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        if let Err(error) = unmount(&self.0).or_else(|_| fs::remove_dir(&self.0)) {
+            tracing::warn!(path = %self.0.display(), %error, "cannot unmount a replicated volume");
+        }
+    }
+}
+
+pub(super) fn unmount(point: &Path) -> io::Result<()> {
+    umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+    fs::remove_dir(point)
+}
+
+/// Removes the mounts of an earlier process. A suspended device blocks that until its worker has resumed it.
+pub(super) fn remove_stale_mounts(context: &VolumeContext) -> io::Result<()> {
+    for point in mountinfo::mounts_below(&context.config.root.join(MOUNTS_DIR))? {
+        std::thread::Builder::new().name("volume".to_owned()).spawn(move || drop(Mount(point)))?;
+    }
+    Ok(())
+}
+
+/// Keeps this node the primary.
+struct Demand(Arc<ReplicaHandle>);
+
+impl Drop for Demand {
+    fn drop(&mut self) {
+        self.0.transfers.fetch_sub(1, Ordering::Relaxed);
+        self.0.wake.notify_one();
+    }
+}
+
+/// A replicated volume that is mounted for a transfer.
+pub(in crate::volumes) struct Mounted {
+    mount: Mount,
+    demand: Demand,
+}
+
+impl Mounted {
+    /// Blocking.
+    pub(in crate::volumes) fn new(context: &VolumeContext, volume: &str) -> io::Result<Self> {
+        let runtime = tokio::runtime::Handle::current();
+        let handle = runtime.block_on(find(context, volume))?;
+        handle.transfers.fetch_add(1, Ordering::Relaxed);
+        handle.wake.notify_one();
+        let demand = Demand(handle);
+        let device = runtime.block_on(Box::pin(make_ready(context, &demand.0)))?;
+        Ok(Self { mount: Mount::new(&device, mount_point(context))?, demand })
+    }
+
+    pub(in crate::volumes) fn path(&self) -> &Path {
+        &self.mount.0
+    }
+
+    /// Fails if the replica was fenced. Its last writes may then have succeeded on this node only.
+    pub(in crate::volumes) fn check(&self) -> io::Result<()> {
+        if self.demand.0.status.borrow().as_ref().is_some_and(|status| status.is_ready) {
+            return Ok(());
+        }
+        Err(io::Error::other("the volume failed over to its other node: try again"))
+    }
+}

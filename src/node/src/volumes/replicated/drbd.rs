@@ -1,0 +1,258 @@
+//! Runs `drbdsetup` for one resource of the kernel's DRBD 8.4, and parses its state. rk writes no DRBD configuration file.
+
+use std::ffi::OsStr;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use std::{fs, io};
+
+use tokio::process::{Child, Command};
+
+use super::plan::{Connection, Device, Disk, Role};
+
+pub(super) const TOOL: &str = "drbdsetup";
+/// The prefix of rk's resource names.
+const PREFIX: &str = "rk-";
+const MODULE: &str = "/sys/module/drbd";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const FENCING: &str = "--fencing=resource-and-stonith";
+
+/// The controller adapts the speed of a resync to the link, and to the writes of pods.
+const DISK_OPTIONS: [&str; 4] = ["--on-io-error=detach", "--c-max-rate=1G", "--c-fill-target=4M", "--c-min-rate=20M"];
+/// A dead peer is noticed within 4 seconds, and a stalled disk of the peer within 24. Two timeouts are in tenths of a
+/// second.
+const NET_OPTIONS: [&str; 9] = [
+    "--protocol=C",
+    "--ping-int=2",
+    "--ping-timeout=20",
+    "--timeout=60",
+    "--ko-count=4",
+    "--connect-int=2",
+    "--socket-check-timeout=5",
+    "--max-buffers=8000",
+    "--cram-hmac-alg=sha256",
+];
+
+/// What a connection needs.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Endpoints {
+    pub(super) own: SocketAddr,
+    pub(super) peer: SocketAddr,
+    pub(super) secret: String,
+}
+
+/// Runs a host program, and returns its output. The arguments may be secret, so an error names only the first one.
+pub(super) async fn run<A: AsRef<OsStr>>(program: &str, arguments: &[A]) -> io::Result<String> {
+    output(Command::new(program).args(arguments).stdin(Stdio::null()), COMMAND_TIMEOUT).await
+}
+
+pub(super) async fn output(command: &mut Command, timeout: Duration) -> io::Result<String> {
+    let words = std::iter::once(command.as_std().get_program()).chain(command.as_std().get_args().take(1));
+    let name = words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ");
+    let output = tokio::time::timeout(timeout, command.kill_on_drop(true).output()).await;
+    let output = output.map_err(io::Error::from).and_then(|output| output);
+    let output = output.map_err(|error| io::Error::new(error.kind(), format!("cannot run {name}: {error}")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    Err(io::Error::other(format!("{name} failed: {}", String::from_utf8_lossy(&output.stderr).trim())))
+}
+
+pub(super) fn is_loaded() -> bool {
+    Path::new(MODULE).exists()
+}
+
+/// Loads the module, and turns its handlers off. `drbdadm` would fail for a resource without a configuration file, which
+/// prevents every resync. Without a `fence-peer` handler, a primary stays suspended until rk resumes it.
+pub(super) async fn load() -> io::Result<()> {
+    if !is_loaded() {
+        run("modprobe", &["drbd"]).await?;
+    }
+    let (state, handler) = (run(TOOL, &["events2", "--now"]).await?, format!("{MODULE}/parameters/usermode_helper"));
+    if let Some(other) = resource_names(&state).find(|name| !name.starts_with(PREFIX)) {
+        return Err(io::Error::other(format!("DRBD resource {other} is not rk's, and rk cannot share DRBD")));
+    }
+    fs::write(&handler, "disabled").map_err(|error| io::Error::other(format!("cannot write {handler}: {error}")))
+}
+
+/// Starts a process that prints a line for each change of any resource.
+pub(super) fn watch() -> io::Result<Child> {
+    let mut command = Command::new(TOOL);
+    command.arg("events2").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn()
+}
+
+/// The name of the record that a line of [`watch`] is about.
+pub(super) fn record_name(line: &str) -> Option<&str> {
+    field(line, "name")?.strip_prefix(PREFIX)
+}
+
+/// All resources of rk in the kernel.
+pub(super) async fn resources() -> io::Result<Vec<Resource>> {
+    if !is_loaded() {
+        return Ok(Vec::new());
+    }
+    let state = run(TOOL, &["events2", "--now"]).await?;
+    let resource = |name: &str| {
+        let minor = line(&state, "device", name).and_then(|device| field(device, "minor")?.parse().ok());
+        Some(Resource::new(name.strip_prefix(PREFIX)?, minor.unwrap_or_default()))
+    };
+    Ok(resource_names(&state).filter_map(resource).collect())
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Resource {
+    name: String,
+    pub(super) minor: u16,
+}
+
+impl Resource {
+    pub(super) fn new(record_name: &str, minor: u16) -> Self {
+        Self { name: format!("{PREFIX}{record_name}"), minor }
+    }
+
+    pub(super) fn record_name(&self) -> &str {
+        &self.name[PREFIX.len()..]
+    }
+
+    /// `None` if the resource does not exist.
+    pub(super) async fn state(&self) -> io::Result<Option<Device>> {
+        if !is_loaded() {
+            return Ok(None);
+        }
+        parse(&run(TOOL, &["events2", "--now", "--statistics", &self.name]).await?, &self.name)
+    }
+
+    pub(super) async fn command(&self, name: &str, options: &[&str]) -> io::Result<()> {
+        run(TOOL, &[&[name, &self.minor.to_string()], options].concat()).await.map(drop)
+    }
+
+    /// Runs a command that lets the device write alone. It inherits `lock`, so that the next rk process waits for it.
+    pub(super) async fn unfence(&self, name: &str, options: &[&str], lock: &fs::File) -> io::Result<()> {
+        let mut command = Command::new(TOOL);
+        command.args([name, &self.minor.to_string()]).args(options).stdin(lock.try_clone()?);
+        output(&mut command, COMMAND_TIMEOUT).await.map(drop)
+    }
+
+    pub(super) async fn attach(&self, data: &str, metadata: &str, is_only_current: bool) -> io::Result<()> {
+        let minor = self.minor.to_string();
+        run("drbdmeta", &[&minor, "v08", metadata, "flex-external", "apply-al"]).await?;
+        run(TOOL, &["new-resource", &self.name]).await?;
+        run(TOOL, &["new-minor", &self.name, &minor, "0"]).await?;
+        let fencing = if is_only_current { "--fencing=dont-care" } else { FENCING };
+        self.command("attach", &[&[data, metadata, "flexible", fencing], &DISK_OPTIONS[..]].concat()).await
+    }
+
+    /// Makes the kernel suspend a primary that loses its peer.
+    pub(super) async fn enable_fencing(&self) -> io::Result<()> {
+        self.command("disk-options", &[FENCING]).await
+    }
+
+    pub(super) async fn connect(&self, endpoints: &Endpoints, discards: bool) -> io::Result<()> {
+        let (own, peer) = (address(endpoints.own), address(endpoints.peer));
+        let secret = format!("--shared-secret={}", endpoints.secret);
+        let mut arguments = [&["connect", &self.name, &own, &peer, &secret], &NET_OPTIONS[..]].concat();
+        arguments.extend(discards.then_some("--discard-my-data"));
+        run(TOOL, &arguments).await.map(drop)
+    }
+
+    /// `None` without a connection.
+    pub(super) async fn endpoints(&self) -> io::Result<Option<Endpoints>> {
+        Ok(parse_endpoints(&run(TOOL, &["show", &self.name]).await?))
+    }
+
+    /// Does not negotiate with the peer, which would mark the secondary's disk as outdated.
+    pub(super) async fn disconnect(&self) -> io::Result<()> {
+        let Some(Endpoints { own, peer, .. }) = self.endpoints().await? else { return Ok(()) };
+        run(TOOL, &["disconnect", &address(own), &address(peer), "--force"]).await.map(drop)
+    }
+
+    pub(super) async fn down(&self) -> io::Result<()> {
+        self.disconnect().await?;
+        run(TOOL, &["down", &self.name]).await.map(drop)
+    }
+
+    /// Makes all further I/O fail. Suspended writes that reached the local disk succeed, so kill their processes first.
+    pub(super) async fn fail_io(&self) -> io::Result<()> {
+        self.disconnect().await?;
+        if self.state().await?.is_some_and(|device| device.disk != Disk::Diskless) {
+            self.command("detach", &["--force"]).await?;
+        }
+        if self.state().await?.is_some_and(|device| device.role == Role::Suspended) {
+            self.command("resume-io", &[]).await?;
+        }
+        Ok(())
+    }
+}
+
+fn address(address: SocketAddr) -> String {
+    format!("{}:{address}", if address.is_ipv4() { "ipv4" } else { "ipv6" })
+}
+
+fn field<'l>(line: &'l str, name: &str) -> Option<&'l str> {
+    line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix(':'))
+}
+
+fn objects<'s>(state: &'s str, kind: &str) -> impl Iterator<Item = &'s str> {
+    state.lines().filter(move |line| line.split(' ').take(2).eq(["exists", kind]))
+}
+
+fn line<'s>(state: &'s str, kind: &str, resource: &str) -> Option<&'s str> {
+    objects(state, kind).find(|line| field(line, "name") == Some(resource))
+}
+
+fn resource_names(state: &str) -> impl Iterator<Item = &str> {
+    objects(state, "resource").filter_map(|line| field(line, "name"))
+}
+
+fn parse(state: &str, name: &str) -> io::Result<Option<Device>> {
+    let get = |kind, key| field(line(state, kind, name)?, key);
+    let invalid = || io::Error::other(format!("cannot parse the output of {TOOL} events2: {state}"));
+    if !state.lines().any(|line| line == "exists -") {
+        return Err(invalid());
+    }
+    let role = match (line(state, "resource", name), get("resource", "role"), get("resource", "suspended")) {
+        (None, ..) => return Ok(None),
+        (_, Some("Secondary"), _) => Role::Secondary,
+        (_, Some("Primary"), Some("no")) => Role::Primary,
+        (_, Some("Primary"), Some(_)) => Role::Suspended,
+        _ => return Err(invalid()),
+    };
+    let disk = |text| match text {
+        Some("Diskless" | "Failed") => Disk::Diskless,
+        Some("Inconsistent") => Disk::Inconsistent,
+        Some("Outdated") => Disk::Outdated,
+        Some("Consistent") => Disk::Consistent,
+        Some("UpToDate") => Disk::UpToDate,
+        _ => Disk::Unknown,
+    };
+    let connection = match (get("connection", "connection"), get("peer-device", "replication")) {
+        (None | Some("StandAlone"), _) => Connection::StandAlone,
+        (Some("Connected"), Some(replication)) if replication != "Off" => Connection::Connected,
+        _ => Connection::Connecting,
+    };
+    let bytes = |kind, key| get(kind, key).and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() << 10;
+    Ok(Some(Device {
+        role,
+        // A resource lacks its device if rk was killed while it created them.
+        disk: disk(get("device", "disk").or(Some("Diskless"))),
+        connection,
+        peer_disk: disk(get("peer-device", "peer-disk")),
+        is_peer_primary: get("connection", "role") == Some("Primary"),
+        out_of_sync_bytes: bytes("peer-device", "out-of-sync"),
+        bytes: bytes("device", "size"),
+    }))
+}
+
+fn parse_endpoints(configuration: &str) -> Option<Endpoints> {
+    let value = |section: &str, key: &str| {
+        let lines = configuration.split_once(section)?.1.lines().map(str::trim);
+        let found = lines.filter(|line| line.starts_with(key)).find_map(|line| line.split_whitespace().last())?;
+        Some(found.trim_matches(['"', ';']))
+    };
+    Some(Endpoints {
+        own: value("_this_host", "address")?.parse().ok()?,
+        peer: value("_remote_host", "address")?.parse().ok()?,
+        secret: value("net {", "shared-secret").unwrap_or_default().to_owned(),
+    })
+}

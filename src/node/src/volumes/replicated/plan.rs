@@ -1,0 +1,354 @@
+//! Decides a node's next step for one replica, from the record and the state of the DRBD device. Pure.
+//!
+//! The kernel suspends a primary that loses its peer. These rules keep the record's invariant:
+//!
+//! - A primary writes alone only after this process has stored that the peer is outdated, and only after it has
+//!   disconnected, so that no handshake runs at the same time.
+//! - A secondary disconnects before it takes over, and does not connect until the old primary has stopped.
+//! - After a boot, a replica does not connect to a primary that still counts on it. DRBD would acknowledge the suspended
+//!   writes without sending them.
+//! - A disk failure on either side ends the connection, because DRBD would continue with one disk without suspending.
+
+use objects::replicated_volumes::ReplicaState::{Current, Fenced, Outdated, Removed, Syncing};
+use objects::replicated_volumes::{Replica, Replication};
+
+/// DRBD's disk states, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Disk {
+    Diskless,
+    /// Unknown, or in a transition.
+    Unknown,
+    Inconsistent,
+    Outdated,
+    /// It was up to date when it was last used, and has not connected since.
+    Consistent,
+    UpToDate,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Connection {
+    StandAlone,
+    Connecting,
+    Connected,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Secondary,
+    Primary,
+    /// A primary whose writes wait.
+    Suspended,
+}
+
+/// The kernel's state of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Device {
+    pub(super) role: Role,
+    pub(super) disk: Disk,
+    pub(super) connection: Connection,
+    pub(super) peer_disk: Disk,
+    pub(super) is_peer_primary: bool,
+    pub(super) out_of_sync_bytes: u64,
+    pub(super) bytes: u64,
+}
+
+/// The files of a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Files {
+    pub(super) id: String,
+    pub(super) bytes: u64,
+}
+
+/// Whether the connection has the addresses and the secret that the peer's Node calls for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Link {
+    /// The peer has no address.
+    Unknown,
+    Valid,
+    Stale,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Demand {
+    Unused,
+    /// A pod or a volume transfer on this node needs the volume.
+    Used,
+    /// The PersistentVolume is being deleted.
+    Deleted {
+        keeps_files: bool,
+    },
+}
+
+/// The record must be read before the device.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Input<'a> {
+    pub(super) node: &'a str,
+    pub(super) record: &'a Replication,
+    pub(super) files: Option<&'a Files>,
+    pub(super) device: Option<Device>,
+    pub(super) link: Link,
+    pub(super) demand: Demand,
+    /// The peer has been disconnected for long enough to have reacted, or its node is unreachable.
+    pub(super) is_peer_overdue: bool,
+    /// This process's last attempt to store a record succeeded, and that record [`is_alone`].
+    pub(super) has_fenced: bool,
+    /// This process has created the file system.
+    pub(super) has_formatted: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Wait,
+    /// The only current replica has lost its files.
+    ReportLoss,
+    Store(Box<Replication>),
+    CreateFiles,
+    GrowFiles,
+    DeleteFiles,
+    /// `is_only_current` makes a consistent disk up to date. A forced promotion would lose the ancestry of its data.
+    Attach {
+        is_only_current: bool,
+    },
+    Down,
+    /// `discards` resolves a split brain in favor of the peer.
+    Connect {
+        discards: bool,
+    },
+    Disconnect,
+    /// Declares two blank disks equal, which saves the first synchronization.
+    Initialize,
+    Promote {
+        is_alone: bool,
+    },
+    Resume,
+    Demote,
+    /// Kills the pods of a primary that the record does not name, and makes their suspended writes fail.
+    Abort,
+    Resize,
+}
+
+impl Step {
+    /// Whether the step is safe if the record is only the last one that this process has seen.
+    pub(super) fn works_offline(&self, input: &Input<'_>) -> bool {
+        let is_failed = |device: Device| device.disk == Disk::Diskless || device.peer_disk == Disk::Diskless;
+        let is_alone = input.has_fenced && is_alone(input.record, input.node);
+        match self {
+            Step::Wait => true,
+            Step::Disconnect => is_alone || input.device.is_some_and(is_failed),
+            Step::Resume | Step::Connect { .. } => is_alone,
+            _ => false,
+        }
+    }
+}
+
+/// Whether the record lets the node write without its peer.
+pub(super) fn is_alone(record: &Replication, node: &str) -> bool {
+    record.is_primary(node) && record.pair(node).is_some_and(|[_, peer]| !peer.is_current())
+}
+
+pub(super) fn next_step(input: &Input<'_>) -> Step {
+    let Some([own, peer]) = input.record.pair(input.node) else { return Step::Wait };
+    let plan = Plan { input, record: input.record, own, peer };
+    let step = plan.stop().or_else(|| plan.start()).or_else(|| {
+        let device = input.device?;
+        let role = if device.role == Role::Secondary { plan.secondary(device) } else { plan.primary(device) };
+        let connection = || plan.connection(device).or_else(|| plan.peer_state(device));
+        role.or_else(connection).or_else(|| plan.size(device))
+    });
+    step.unwrap_or(Step::Wait)
+}
+
+struct Plan<'a> {
+    input: &'a Input<'a>,
+    record: &'a Replication,
+    own: &'a Replica,
+    peer: &'a Replica,
+}
+
+impl Plan<'_> {
+    fn is_primary(&self) -> bool {
+        self.record.is_primary(self.input.node)
+    }
+
+    /// `change` gets the record without its replicas, this node's replica and the peer's.
+    fn store(&self, change: impl FnOnce(&mut Replication, &mut Replica, &mut Replica)) -> Step {
+        let (mut new, mut own, mut peer) = (self.record.clone(), self.own.clone(), self.peer.clone());
+        change(&mut new, &mut own, &mut peer);
+        new.replicas = if self.record.replicas[0].node == own.node { [own, peer] } else { [peer, own] };
+        Step::Store(Box::new(new))
+    }
+
+    /// Stores a state of this node's replica that is not current.
+    fn give_up(&self, state: objects::replicated_volumes::ReplicaState) -> Step {
+        self.store(|record, own, _| {
+            own.state = state;
+            record.primary.take_if(|primary| *primary == own.node);
+        })
+    }
+
+    /// Whether the replica can be given up without a loss.
+    fn is_dispensable(&self) -> bool {
+        self.peer.is_current() || self.record.epoch == 0
+    }
+
+    /// Stops a device that is fenced, failed, moved or deleted.
+    fn stop(&self) -> Option<Step> {
+        let Input { device, files, demand, .. } = *self.input;
+        if let Some(device) = device {
+            let is_failed = device.disk == Disk::Diskless;
+            if device.connection == Connection::Connected && (is_failed || device.peer_disk == Disk::Diskless) {
+                return Some(Step::Disconnect);
+            }
+            if is_failed && self.own.is_current() && self.is_dispensable() {
+                return Some(self.give_up(if self.is_primary() { Fenced } else { Outdated }));
+            }
+            match device.role {
+                Role::Secondary if is_failed => return Some(Step::Down),
+                Role::Primary if is_failed => return Some(Step::Demote),
+                Role::Primary | Role::Suspended if is_failed || !self.is_primary() => return Some(Step::Abort),
+                _ => {}
+            }
+        }
+        if self.own.state == Fenced {
+            return Some(self.give_up(Outdated));
+        }
+        let keeps_files = match demand {
+            Demand::Deleted { keeps_files } => keeps_files,
+            _ if self.own.state == Removed => return Some(Step::Wait),
+            _ if self.own.move_to.is_none() || self.is_primary() || !self.is_dispensable() => return None,
+            _ if self.own.is_current() => return Some(self.give_up(Outdated)),
+            _ => false,
+        };
+        Some(match device.map(|device| device.role) {
+            Some(Role::Suspended) => Step::Abort,
+            Some(Role::Primary) => Step::Demote,
+            Some(Role::Secondary) => Step::Down,
+            None if files.is_some() && !keeps_files => Step::DeleteFiles,
+            None if self.own.state == Removed => Step::Wait,
+            None => self.give_up(Removed),
+        })
+    }
+
+    /// Creates the files and the device.
+    fn start(&self) -> Option<Step> {
+        let Input { device: None, files, .. } = *self.input else { return None };
+        let are_known = files.is_some_and(|files| self.own.files.as_ref() == Some(&files.id));
+        Some(match files {
+            _ if are_known => Step::Attach { is_only_current: self.own.is_current() && !self.peer.is_current() },
+            _ if self.own.is_current() && self.is_dispensable() => self.give_up(Outdated),
+            _ if self.own.is_current() => Step::ReportLoss,
+            None => Step::CreateFiles,
+            Some(files) => self.store(|_, own, _| (own.files, own.bytes) = (Some(files.id.clone()), files.bytes)),
+        })
+    }
+
+    /// A node that has fenced its peer stays primary, so that its data is newer in DRBD's view too.
+    fn must_be_primary(&self) -> bool {
+        self.input.demand == Demand::Used || self.peer.state == Fenced
+    }
+
+    /// The steps before `last`, which lets this node write without its peer.
+    fn continue_alone(&self, device: Device, last: Step) -> Step {
+        if !self.input.has_fenced || self.peer.is_current() {
+            self.store(|record, _, peer| {
+                record.epoch += 1;
+                peer.state = if matches!(peer.state, Fenced | Removed) { peer.state } else { Outdated };
+            })
+        } else if device.connection == Connection::StandAlone {
+            last
+        } else {
+            Step::Disconnect
+        }
+    }
+
+    fn primary(&self, device: Device) -> Option<Step> {
+        let is_connected = device.connection == Connection::Connected;
+        if !is_connected && (device.role == Role::Suspended || self.peer.is_current()) {
+            Some(self.continue_alone(device, Step::Resume))
+        } else if self.input.has_formatted && !self.record.formatted {
+            Some(self.store(|record, _, _| record.formatted = true))
+        } else {
+            (device.role == Role::Primary && !self.must_be_primary()).then_some(Step::Demote)
+        }
+    }
+
+    fn secondary(&self, device: Device) -> Option<Step> {
+        let is_connected = device.connection == Connection::Connected;
+        let is_good = self.own.is_current() && device.disk >= Disk::Consistent;
+        let claim = |record: &mut Replication, own: &Replica| {
+            (record.primary, record.epoch) = (Some(own.node.clone()), record.epoch + 1);
+        };
+        match &self.record.primary {
+            Some(_) if self.is_primary() => Some(match is_connected {
+                _ if !is_good || !self.must_be_primary() => self.store(|record, _, _| record.primary = None),
+                true if device.is_peer_primary => return None,
+                true => Step::Promote { is_alone: false },
+                false => self.continue_alone(device, Step::Promote { is_alone: true }),
+            }),
+            Some(_) if !is_good || !self.input.is_peer_overdue => None,
+            Some(_) if device.connection != Connection::StandAlone => Some(Step::Disconnect),
+            Some(_) => Some(self.store(|record, own, peer| {
+                claim(record, own);
+                peer.state = Fenced;
+            })),
+            None => {
+                // The first use needs both replicas. Later, waiting for the connection avoids a needless resync.
+                let may_be_alone = self.record.epoch > 0 && (!self.peer.is_current() || self.input.is_peer_overdue);
+                let is_ready = is_good && self.must_be_primary() && (is_connected || may_be_alone);
+                is_ready.then(|| self.store(|record, own, _| claim(record, own)))
+            }
+        }
+    }
+
+    fn connection(&self, device: Device) -> Option<Step> {
+        let is_peer_stopping = matches!(self.peer.state, Fenced | Removed);
+        if device.connection != Connection::StandAlone {
+            return (is_peer_stopping || self.input.link == Link::Stale).then_some(Step::Disconnect);
+        }
+        let is_counted_on = self.own.is_current() && self.record.is_primary(&self.peer.node);
+        let has_booted = device.disk == Disk::Consistent;
+        let may_connect = self.input.link != Link::Unknown && !is_peer_stopping && !(has_booted && is_counted_on);
+        may_connect.then_some(Step::Connect { discards: !self.own.is_current() && self.peer.is_current() })
+    }
+
+    /// Whether this node maintains the state of the peer and the size of the device.
+    fn is_in_charge(&self) -> bool {
+        self.is_primary() || (self.record.primary.is_none() && (self.own.is_current() || self.record.epoch == 0))
+    }
+
+    fn peer_state(&self, device: Device) -> Option<Step> {
+        if !self.is_in_charge() || matches!(self.peer.state, Fenced | Removed) {
+            return None;
+        }
+        let is_connected = device.connection == Connection::Connected && self.input.link == Link::Valid;
+        let state = match (device.disk, device.peer_disk) {
+            _ if !is_connected && self.peer.state == Syncing => Outdated,
+            _ if !is_connected || self.peer.move_to.is_some() => return None,
+            (Disk::Inconsistent, Disk::Inconsistent) if self.record.epoch == 0 => {
+                return (self.record.replicas[0].node == self.own.node).then_some(Step::Initialize);
+            }
+            (Disk::UpToDate, Disk::UpToDate) if device.out_of_sync_bytes == 0 => Current,
+            (Disk::UpToDate, Disk::Inconsistent) if self.own.is_current() => Syncing,
+            _ => return None,
+        };
+        let own_state = if state == Current { Current } else { self.own.state };
+        let is_changed = (self.own.state, self.peer.state) != (own_state, state);
+        is_changed.then(|| self.store(|_, own, peer| (own.state, peer.state) = (own_state, state)))
+    }
+
+    fn size(&self, device: Device) -> Option<Step> {
+        let (files, wanted) = (self.input.files?, self.record.bytes);
+        if files.bytes < wanted {
+            return Some(Step::GrowFiles);
+        }
+        if self.own.bytes != files.bytes {
+            return Some(self.store(|_, own, _| own.bytes = files.bytes));
+        }
+        let is_in_sync = device.connection == Connection::Connected
+            && (device.disk, device.peer_disk) == (Disk::UpToDate, Disk::UpToDate);
+        if !self.is_in_charge() || !is_in_sync || self.peer.bytes < wanted || self.record.device_bytes >= wanted {
+            return None;
+        }
+        Some(if device.bytes < wanted { Step::Resize } else { self.store(|record, _, _| record.device_bytes = wanted) })
+    }
+}

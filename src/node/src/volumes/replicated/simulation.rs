@@ -1,0 +1,447 @@
+//! Runs the plans of two nodes against a model of DRBD and of the datastore, with seeded crashes, partitions, disk
+//! failures, and lost and delayed requests. The model follows the kernel's state machine where fencing depends on it.
+
+use std::collections::BTreeSet;
+
+use objects::replicated_volumes::{Replica, ReplicaState, Replication};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::plan::{Connection, Demand, Device, Disk, Files, Input, Link, Role, Step, is_alone, next_step};
+
+const NODES: [&str; 2] = ["a", "b"];
+const BYTES: u64 = 1 << 30;
+
+/// What survives a crash.
+#[derive(Clone, Debug)]
+struct Stored {
+    files: Files,
+    writes: BTreeSet<u32>,
+    /// `Inconsistent`, `Outdated` or `Consistent`.
+    state: Disk,
+    /// It was written without its peer, so it has a new UUID.
+    has_diverged: bool,
+    is_crashed_primary: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Process {
+    /// The version and the record that it has last seen.
+    seen: Option<(u64, Replication)>,
+    has_fenced: bool,
+    /// A step that it has decided, and not performed yet.
+    pending: Option<Step>,
+    disconnected_rounds: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Machine {
+    is_off: bool,
+    is_offline: bool,
+    stored: Option<Stored>,
+    device: Option<Device>,
+    discards: bool,
+    suspended_writes: Vec<u32>,
+    process: Process,
+    has_pod: bool,
+}
+
+struct World {
+    random: StdRng,
+    version: u64,
+    record: Replication,
+    /// Requests that have timed out, and may still be applied.
+    delayed: Vec<(usize, u64, Replication)>,
+    machines: [Machine; 2],
+    is_partitioned: bool,
+    next_write: u32,
+    acknowledged: BTreeSet<u32>,
+    takeovers: u32,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        Self {
+            random: StdRng::seed_from_u64(seed),
+            version: 0,
+            record: Replication::new("v".into(), String::new(), 17000, BYTES, NODES),
+            delayed: Vec::new(),
+            machines: Default::default(),
+            is_partitioned: false,
+            next_write: 0,
+            acknowledged: BTreeSet::new(),
+            takeovers: 0,
+        }
+    }
+
+    fn device(&mut self, node: usize) -> &mut Device {
+        self.machines[node].device.as_mut().expect("the step needs a device")
+    }
+
+    fn stored(&mut self, node: usize) -> &mut Stored {
+        self.machines[node].stored.as_mut().expect("the step needs files")
+    }
+
+    fn is_connected(&self) -> bool {
+        self.machines[0].device.is_some_and(|device| device.connection == Connection::Connected)
+    }
+
+    fn set_disk(&mut self, node: usize, disk: Disk) {
+        self.device(node).disk = disk;
+        if disk != Disk::Diskless {
+            self.stored(node).state = disk.min(Disk::Consistent);
+        }
+        if self.is_connected() {
+            self.device(1 - node).peer_disk = disk;
+        }
+    }
+
+    fn compare_and_swap(&mut self, node: usize, version: u64, new: &Replication) -> bool {
+        if version != self.version {
+            return false;
+        }
+        assert!(self.record.allows(NODES[node], new), "{:?} to {new:?}", self.record);
+        assert_ne!(self.record, *new, "a write without a change would keep the version");
+        self.takeovers += u32::from(self.record.is_primary(NODES[1 - node]) && new.is_primary(NODES[node]));
+        (self.version, self.record) = (version + 1, new.clone());
+        true
+    }
+
+    /// Half a round of the worker: it decides, or it performs what it has decided.
+    fn run_worker(&mut self, node: usize, loses_requests: bool) {
+        if self.machines[node].is_off {
+            return;
+        }
+        if let Some(step) = self.machines[node].process.pending.take() {
+            return self.perform(node, step, loses_requests);
+        }
+        let Machine { is_offline, stored, device, process, has_pod, .. } = &mut self.machines[node];
+        if !*is_offline {
+            let has_new_primary = process.seen.as_ref().is_some_and(|(_, old)| old.primary != self.record.primary);
+            process.disconnected_rounds *= u32::from(!has_new_primary);
+            process.seen = Some((self.version, self.record.clone()));
+        }
+        let Some((_, record)) = &process.seen else { return };
+        let is_disconnected = !*is_offline && device.is_some_and(|one| one.connection != Connection::Connected);
+        process.disconnected_rounds = if is_disconnected { process.disconnected_rounds + 1 } else { 0 };
+        let input = Input {
+            node: NODES[node],
+            record,
+            files: stored.as_ref().map(|stored| &stored.files),
+            device: *device,
+            link: Link::Valid,
+            demand: if *has_pod { Demand::Used } else { Demand::Unused },
+            // Safety must not depend on the timer.
+            is_peer_overdue: process.disconnected_rounds > 6 || (loses_requests && self.random.random_ratio(1, 30)),
+            has_fenced: process.has_fenced,
+            has_formatted: true,
+        };
+        process.pending = Some(next_step(&input)).filter(|step| !*is_offline || step.works_offline(&input));
+    }
+
+    fn store(&mut self, node: usize, new: &Replication, loses_requests: bool) {
+        let version = self.machines[node].process.seen.as_ref().expect("a record").0;
+        let is_lost = self.machines[node].is_offline || (loses_requests && self.random.random_ratio(1, 4));
+        if is_lost {
+            self.delayed.push((node, version, new.clone()));
+        }
+        let is_stored = !is_lost && self.compare_and_swap(node, version, new);
+        let process = &mut self.machines[node].process;
+        process.has_fenced = is_stored && is_alone(new, NODES[node]);
+        if is_stored {
+            process.seen = Some((self.version, new.clone()));
+        }
+    }
+
+    fn perform(&mut self, node: usize, step: Step, loses_requests: bool) {
+        match step {
+            Step::Wait | Step::ReportLoss => {}
+            Step::Store(new) => self.store(node, &new, loses_requests),
+            Step::CreateFiles => {
+                let files = Files { id: self.random.random::<u32>().to_string(), bytes: BYTES };
+                let (writes, state) = (BTreeSet::new(), Disk::Inconsistent);
+                self.machines[node].stored =
+                    Some(Stored { files, writes, state, has_diverged: false, is_crashed_primary: false });
+            }
+            Step::Attach { is_only_current } => self.attach(node, is_only_current),
+            Step::Down => {
+                self.disconnect(node);
+                self.machines[node].device = None;
+            }
+            Step::Connect { discards } => {
+                (self.device(node).connection, self.machines[node].discards) = (Connection::Connecting, discards);
+            }
+            Step::Disconnect => self.disconnect(node),
+            Step::Initialize if self.is_connected() => (0..2).for_each(|node| self.set_disk(node, Disk::UpToDate)),
+            Step::Promote { is_alone } => self.promote(node, is_alone),
+            Step::Resume => {
+                assert_eq!(self.device(node).connection, Connection::StandAlone, "a handshake could run meanwhile");
+                self.stored(node).has_diverged = true;
+                self.resume(node);
+            }
+            Step::Demote if self.device(node).role == Role::Primary && !self.machines[node].has_pod => {
+                self.device(node).role = Role::Secondary;
+                if self.is_connected() {
+                    self.device(1 - node).is_peer_primary = false;
+                }
+            }
+            Step::Initialize | Step::Demote => {}
+            Step::Abort => {
+                self.disconnect(node);
+                self.machines[node].suspended_writes.clear();
+                self.set_disk(node, Disk::Diskless);
+                (self.device(node).role, self.stored(node).is_crashed_primary) = (Role::Primary, true);
+            }
+            Step::GrowFiles | Step::DeleteFiles | Step::Resize => unreachable!("{step:?}"),
+        }
+    }
+
+    fn attach(&mut self, node: usize, is_only_current: bool) {
+        let state = self.stored(node).state;
+        self.machines[node].device = Some(Device {
+            role: Role::Secondary,
+            disk: if is_only_current && state == Disk::Consistent { Disk::UpToDate } else { state },
+            connection: Connection::StandAlone,
+            peer_disk: Disk::Unknown,
+            is_peer_primary: false,
+            out_of_sync_bytes: 0,
+            bytes: BYTES,
+        });
+    }
+
+    fn promote(&mut self, node: usize, is_forced: bool) {
+        let device = *self.device(node);
+        if device.disk == Disk::Diskless || device.is_peer_primary || !(is_forced || self.is_connected()) {
+            return;
+        }
+        if is_forced {
+            assert!(device.disk >= Disk::Consistent && device.connection == Connection::StandAlone, "{device:?}");
+            self.set_disk(node, Disk::UpToDate);
+            (self.device(node).peer_disk, self.stored(node).has_diverged) = (Disk::Outdated, true);
+        } else {
+            self.device(1 - node).is_peer_primary = true;
+        }
+        self.device(node).role = Role::Primary;
+    }
+
+    fn resume(&mut self, node: usize) {
+        self.device(node).role = Role::Primary;
+        let writes = std::mem::take(&mut self.machines[node].suspended_writes);
+        writes.into_iter().for_each(|write| self.complete(node, write));
+    }
+
+    fn disconnect(&mut self, node: usize) {
+        self.lose_connection();
+        self.device(node).connection = Connection::StandAlone;
+    }
+
+    fn lose_connection(&mut self) {
+        if !self.is_connected() {
+            return;
+        }
+        for device in self.machines.iter_mut().filter_map(|machine| machine.device.as_mut()) {
+            (device.connection, device.is_peer_primary) = (Connection::Connecting, false);
+            if device.peer_disk != Disk::Inconsistent {
+                device.peer_disk = Disk::Unknown;
+                if device.role == Role::Primary && device.disk != Disk::Diskless {
+                    device.role = Role::Suspended;
+                }
+            }
+        }
+    }
+
+    /// The source of the resync, if one is needed. An error ends the connection.
+    fn sync_source(&self, devices: [Device; 2]) -> Result<Option<usize>, ()> {
+        let stored = self.machines.each_ref().map(|machine| machine.stored.as_ref().expect("files"));
+        let only = |flags: [bool; 2]| (flags[0] != flags[1]).then_some(usize::from(flags[1]));
+        let is_primary = devices.map(|device| device.role != Role::Secondary);
+        let source = match only(devices.map(|device| device.disk > Disk::Inconsistent)) {
+            Some(source) => Some(source),
+            None if stored.iter().all(|stored| stored.has_diverged) => {
+                Some(only(self.machines.each_ref().map(|machine| !machine.discards)).ok_or(())?)
+            }
+            None if stored.iter().any(|stored| stored.has_diverged) => only(stored.map(|one| one.has_diverged)),
+            None if stored.iter().any(|stored| stored.is_crashed_primary) => {
+                only(is_primary).or(only(stored.map(|one| one.is_crashed_primary))).or(Some(0))
+            }
+            None => None,
+        };
+        let is_valid = |source: usize| !is_primary[1 - source] && devices[source].disk > Disk::Inconsistent;
+        if is_primary == [true; 2] || !source.is_none_or(is_valid) { Err(()) } else { Ok(source) }
+    }
+
+    /// The kernels connect, or finish a resync.
+    fn run_kernels(&mut self) {
+        let [Some(first), Some(second)] = self.machines.each_ref().map(|machine| machine.device) else { return };
+        let devices = [first, second];
+        if self.is_connected() {
+            let pair = |source: &usize| (devices[*source].disk, devices[1 - source].disk);
+            if let Some(source) = (0..2).find(|source| pair(source) == (Disk::UpToDate, Disk::Inconsistent)) {
+                self.stored(1 - source).writes = self.stored(source).writes.clone();
+                for node in 0..2 {
+                    (self.stored(node).has_diverged, self.stored(node).is_crashed_primary) = (false, false);
+                    self.set_disk(node, Disk::UpToDate);
+                }
+            }
+        } else if !self.is_partitioned
+            && devices.iter().all(|one| one.connection == Connection::Connecting && one.disk != Disk::Diskless)
+        {
+            self.handshake(devices);
+        }
+    }
+
+    fn handshake(&mut self, devices: [Device; 2]) {
+        let Ok(source) = self.sync_source(devices) else { return (0..2).for_each(|node| self.disconnect(node)) };
+        let suspended = (0..2).find(|node| devices[*node].role == Role::Suspended);
+        if let Some(node) = suspended.filter(|node| source.is_none() && devices[1 - node].disk == Disk::Consistent) {
+            // "Can not thaw IO with an only Consistent peer": the waiting writes succeed without being sent.
+            self.stored(node).has_diverged = true;
+            self.resume(node);
+            self.device(node).role = Role::Suspended;
+            return;
+        }
+        for node in 0..2 {
+            self.device(node).connection = Connection::Connected;
+            self.device(node).is_peer_primary = devices[1 - node].role != Role::Secondary;
+            self.machines[node].discards = false;
+        }
+        for (node, device) in devices.iter().enumerate() {
+            let is_behind = source == Some(1 - node) || device.disk == Disk::Inconsistent;
+            self.set_disk(node, if is_behind { Disk::Inconsistent } else { Disk::UpToDate });
+        }
+        suspended.into_iter().for_each(|node| self.resume(node));
+    }
+
+    fn write(&mut self, node: usize) {
+        let machine = &self.machines[node];
+        let Some(device) = machine.device.filter(|one| machine.has_pod && one.role != Role::Secondary) else { return };
+        self.next_write += 1;
+        let write = self.next_write;
+        match device.role {
+            _ if device.disk == Disk::Diskless => {}
+            Role::Suspended => {
+                self.stored(node).writes.insert(write);
+                self.machines[node].suspended_writes.push(write);
+            }
+            _ => self.complete(node, write),
+        }
+    }
+
+    fn complete(&mut self, node: usize, write: u32) {
+        if self.device(node).disk == Disk::Diskless {
+            return;
+        }
+        let stored = self.machines[node].stored.as_ref().expect("files");
+        assert!(stored.writes.is_superset(&self.acknowledged), "the primary lacks a write: {:?}", self.record);
+        self.stored(node).writes.insert(write);
+        if self.is_connected() {
+            self.stored(1 - node).writes.insert(write);
+        } else {
+            assert!(self.record.is_primary(NODES[node]), "split brain: {:?}", self.record);
+            self.stored(node).has_diverged = true;
+        }
+        self.acknowledged.insert(write);
+    }
+
+    fn crash(&mut self, node: usize) {
+        self.lose_connection();
+        let Machine { mut stored, device, has_pod, .. } = std::mem::take(&mut self.machines[node]);
+        if let Some(stored) = &mut stored {
+            stored.is_crashed_primary |= device.is_some_and(|device| device.role != Role::Secondary);
+        }
+        self.machines[node] = Machine { is_off: true, stored, has_pod, ..Machine::default() };
+    }
+
+    /// The controller deletes the pod of a fenced node, and the scheduler places a new one.
+    fn schedule(&mut self, evicts: bool) {
+        for (machine, replica) in self.machines.iter_mut().zip(&self.record.replicas) {
+            machine.has_pod &= !evicts && replica.state != ReplicaState::Fenced;
+        }
+        let node = self.random.random_range(0..2);
+        if self.machines.iter().all(|machine| !machine.has_pod) && self.record.is_usable_on(NODES[node]) {
+            self.machines[node].has_pod = true;
+        }
+    }
+
+    fn inject_fault(&mut self, node: usize) {
+        let is_redundant = self.record.replicas.iter().all(Replica::is_current)
+            && self.delayed.is_empty()
+            && self.machines.iter().all(|machine| machine.process.pending.is_none())
+            && self.machines.iter().all(|machine| machine.device.is_some_and(|one| one.disk == Disk::UpToDate));
+        match self.random.random_range(0..9) {
+            0 => self.crash(node),
+            1 => self.machines[node].process = Process::default(),
+            2 => self.machines[node].is_offline = true,
+            3 => (0..2).for_each(|node| self.machines[node].is_offline = true),
+            4 | 5 => {
+                self.is_partitioned = true;
+                self.lose_connection();
+            }
+            6 => self.schedule(true),
+            // The disk fails, and the connection ends before the next write. rk needs a moment for that, and the manual
+            // says so.
+            7 if is_redundant => {
+                self.set_disk(node, Disk::Diskless);
+                self.disconnect(node);
+            }
+            8 if is_redundant && self.record.is_primary(NODES[1 - node]) => {
+                self.crash(node);
+                self.machines[node].stored = None;
+            }
+            _ => {}
+        }
+    }
+
+    fn tick(&mut self, has_faults: bool) {
+        let node = self.random.random_range(0..2);
+        match self.random.random_range(0..100) {
+            0..3 if has_faults => self.inject_fault(node),
+            0..7 => match self.random.random_range(0..3) {
+                0 => self.machines[node].is_off = false,
+                1 => self.machines[node].is_offline = false,
+                _ => self.is_partitioned = false,
+            },
+            7..9 if !self.delayed.is_empty() => {
+                let (node, version, new) = self.delayed.swap_remove(self.random.random_range(0..self.delayed.len()));
+                self.compare_and_swap(node, version, &new);
+            }
+            7..13 => self.schedule(false),
+            13..25 => self.run_kernels(),
+            25..40 => self.write(node),
+            _ => self.run_worker(node, has_faults),
+        }
+        for (machine, replica) in self.machines.iter().zip(&self.record.replicas) {
+            let known = machine.stored.as_ref().filter(|stored| replica.files.as_ref() == Some(&stored.files.id));
+            let usable = known.filter(|stored| replica.is_current() && stored.state == Disk::Consistent);
+            let is_complete = usable.is_none_or(|stored| stored.writes.is_superset(&self.acknowledged));
+            assert!(is_complete, "the current replica on {} lacks a write: {:?}", replica.node, self.record);
+        }
+    }
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_and_the_volume_recovers() {
+    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 50_000 } else { 300 };
+    let (mut writes, mut takeovers) = (0, 0);
+    for seed in 0..seeds {
+        let run = std::panic::catch_unwind(|| {
+            let mut world = World::new(seed);
+            (0..2000).for_each(|_| world.tick(true));
+            let is_healthy = |world: &World, before| {
+                world.is_connected()
+                    && world.record.replicas.iter().all(Replica::is_current)
+                    && world.acknowledged.len() > before
+            };
+            let before = world.acknowledged.len();
+            let has_recovered = (0..20_000).any(|_| {
+                world.tick(false);
+                is_healthy(&world, before)
+            });
+            assert!(has_recovered, "{:#?}\n{:#?}", world.record, world.machines);
+            (world.acknowledged.len(), world.takeovers)
+        });
+        let (acknowledged, taken_over) = run.unwrap_or_else(|_| panic!("seed {seed}"));
+        (writes, takeovers) = (writes + acknowledged, takeovers + taken_over);
+    }
+    assert!(writes > 5000 && takeovers > 100, "the faults leave too little activity: {writes}, {takeovers}");
+}

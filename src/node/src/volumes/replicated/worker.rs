@@ -1,0 +1,376 @@
+//! Runs the [`plan`] for one replica until its volume is gone: reads the record from a server, reads the device, performs
+//! one step, and repeats. It waits for events while nothing is to be done.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{io, mem};
+
+use client::backoff::{self, Backoff};
+use client::{Api, format_error};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::api::{Patch, PatchParams};
+use objects::pods::{is_terminal, uses_claim};
+use objects::replicated_volumes::{self, Replica, Replication};
+use tokio::time::Instant;
+
+use super::drbd::{self, Endpoints, Resource};
+use super::files::ReplicaDir;
+use super::plan::{self, Connection, Demand, Device, Disk, Input, Link, Role, Step};
+use super::{ReplicaHandle, ReplicaStatus, host};
+use crate::volumes::VolumeContext;
+
+/// A primary that has quorum records the loss of its peer well within this time.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+/// A request to a dead server must not delay the failover. Each further attempt waits twice as long, for slow disks.
+const REQUEST_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(32));
+const OFFLINE_RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+const STEP_RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(15));
+/// The back-off of a step is reset if the step has not been needed for this long.
+const REPETITION_WINDOW: Duration = Duration::from_secs(60);
+/// A step that fails this often is reported. A device is often busy for a moment after its pod has ended.
+const REPORT_AFTER_FAILURES: u32 = 3;
+
+/// What the plan needs from the node's informers.
+#[derive(Clone, PartialEq, Eq)]
+struct Surroundings {
+    version: Option<String>,
+    is_used: bool,
+    is_peer_unreachable: bool,
+    endpoints: Option<Endpoints>,
+}
+
+enum Outcome {
+    Progress,
+    /// Nothing is to be done before a change, or before this time.
+    Idle(Option<Instant>),
+    Offline,
+}
+
+enum Failure {
+    Conflict,
+    Other,
+}
+
+/// The back-off of one kind of step.
+struct Attempts {
+    backoff: Backoff,
+    failures: u32,
+    next: Instant,
+}
+
+pub(super) struct Worker {
+    context: Arc<VolumeContext>,
+    handle: Arc<ReplicaHandle>,
+    /// The newest version that this process has read or written.
+    volume: Arc<PersistentVolume>,
+    record: Replication,
+    resource: Resource,
+    dir: ReplicaDir,
+    lock: Arc<File>,
+    /// Those of the kernel's connection, once they are known.
+    endpoints: Option<Endpoints>,
+    has_fenced: bool,
+    /// Since when the peer has been disconnected while a server was reachable.
+    disconnected_since: Option<Instant>,
+    request_timeout: Duration,
+    /// The steps that have failed, or whose effect may not last.
+    attempts: HashMap<mem::Discriminant<Step>, Attempts>,
+}
+
+impl Worker {
+    pub(super) fn new(
+        context: &Arc<VolumeContext>,
+        handle: Arc<ReplicaHandle>,
+        (volume, record): (Arc<PersistentVolume>, Replication),
+        lock: Arc<File>,
+    ) -> Self {
+        Self {
+            context: context.clone(),
+            resource: Resource::new(&record.name, record.port),
+            dir: ReplicaDir::new(&record, &context.config.root),
+            handle,
+            volume,
+            record,
+            lock,
+            endpoints: None,
+            has_fenced: false,
+            disconnected_since: None,
+            request_timeout: REQUEST_TIMEOUTS.0,
+            attempts: HashMap::new(),
+        }
+    }
+
+    /// Returns when the node's informers no longer have the volume.
+    pub(super) async fn run(mut self) {
+        let mut offline = Backoff::new(OFFLINE_RETRY_DELAYS.0, OFFLINE_RETRY_DELAYS.1);
+        let mut changes = self.context.replicated.changes.subscribe();
+        loop {
+            changes.mark_unchanged();
+            let Some(seen) = self.surroundings() else { return };
+            let deadline = match self.round(&seen).await {
+                Ok(Outcome::Progress) => continue,
+                Ok(Outcome::Idle(deadline)) => {
+                    offline.reset();
+                    deadline
+                }
+                Ok(Outcome::Offline) => Some(Instant::now() + offline.next_delay()),
+                Err(error) => {
+                    self.report(Some(&error)).await;
+                    Some(Instant::now() + STEP_RETRY_DELAYS.1)
+                }
+            };
+            while self.surroundings().as_ref() == Some(&seen) {
+                tokio::select! {
+                    () = backoff::until(deadline) => break,
+                    () = self.handle.wake.notified() => break,
+                    _ = changes.changed() => {}
+                }
+            }
+        }
+    }
+
+    fn name(&self) -> &str {
+        self.volume.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    /// `None` if the volume is gone.
+    fn surroundings(&self) -> Option<Surroundings> {
+        let (context, node) = (&self.context, &self.context.config.name);
+        let cached =
+            context.replicated.volume(self.name()).filter(|now| now.metadata.uid == self.volume.metadata.uid)?;
+        let claim = cached.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let claim = claim.and_then(|claim| claim.namespace.as_ref().zip(claim.name.as_ref()));
+        let has_pod = claim.filter(|_| replicated_volumes::is_replicated(&cached)).is_some_and(|(namespace, claim)| {
+            let pods = context.pods.in_namespace(namespace);
+            pods.iter().any(|pod| context.is_bound_here(pod) && !is_terminal(pod) && uses_claim(pod, claim))
+        });
+        let peer = &self.record.pair(node).map_or("", |[_, peer]| &peer.node);
+        let is_silent = |peer: Arc<Node>| {
+            let mut conditions = peer.status.iter().flat_map(|status| status.conditions.iter().flatten());
+            conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
+        };
+        let at = |ip| SocketAddr::new(ip, self.record.port);
+        let link = context.replicated.peers.borrow().link(node, peer, &self.record.name);
+        Some(Surroundings {
+            version: cached.metadata.resource_version.clone(),
+            is_used: has_pod || self.handle.transfers.load(Ordering::Relaxed) > 0,
+            is_peer_unreachable: context.node.is_synced_from_server()
+                && context.node.get("", peer).is_some_and(is_silent),
+            endpoints: link.map(|(own, peer, secret)| Endpoints { own: at(own), peer: at(peer), secret }),
+        })
+    }
+
+    async fn round(&mut self, seen: &Surroundings) -> io::Result<Outcome> {
+        let is_online = self.refresh().await;
+        if self.surroundings().as_ref() != Some(seen) {
+            return Ok(Outcome::Progress);
+        }
+        let device = self.resource.state().await?;
+        self.publish(device);
+        // A failed disk must not keep a running device from being fenced.
+        let files = self.dir.read().or_else(|error| if device.is_some() { Ok(None) } else { Err(error) })?;
+        let (link, now) = (self.link(device, seen).await?, Instant::now());
+        let is_disconnected = is_online && device.is_some_and(|device| device.connection != Connection::Connected);
+        self.disconnected_since = is_disconnected.then(|| self.disconnected_since.unwrap_or(now));
+        let overdue_at = self.disconnected_since.map(|since| since + TAKEOVER_DELAY);
+        let input = Input {
+            node: &self.context.config.name,
+            record: &self.record,
+            files: files.as_ref(),
+            device,
+            link,
+            demand: demand(&self.volume, seen.is_used),
+            is_peer_overdue: seen.is_peer_unreachable || overdue_at.is_some_and(|at| now >= at),
+            has_fenced: self.has_fenced,
+            has_formatted: self.handle.has_formatted.load(Ordering::Relaxed),
+        };
+        let (step, timer) = (plan::next_step(&input), overdue_at.filter(|at| now < *at));
+        if !is_online && (step == Step::Wait || !step.works_offline(&input)) {
+            // Without a server, only a device that needs a decision has to keep asking for one.
+            let is_settled = step == Step::Wait
+                && seen.version == self.volume.metadata.resource_version
+                && device.is_some_and(|one| one.connection == Connection::Connected);
+            return Ok(if is_settled { Outcome::Idle(None) } else { Outcome::Offline });
+        }
+        Ok(match step {
+            Step::Wait => {
+                self.report(None).await;
+                Outcome::Idle(timer)
+            }
+            Step::Store(record) => self.store(&record).await,
+            step => match self.attempt(step, seen).await {
+                Some(next) => Outcome::Idle(Some(timer.map_or(next, |timer| timer.min(next)))),
+                None => Outcome::Progress,
+            },
+        })
+    }
+
+    async fn link(&mut self, device: Option<Device>, seen: &Surroundings) -> io::Result<Link> {
+        if device.is_none_or(|device| device.connection == Connection::StandAlone) {
+            self.endpoints = None;
+        } else if self.endpoints.is_none() {
+            self.endpoints = self.resource.endpoints().await?;
+        }
+        Ok(match (&seen.endpoints, &self.endpoints) {
+            (None, _) => Link::Unknown,
+            (Some(wanted), Some(actual)) if wanted != actual => Link::Stale,
+            _ => Link::Valid,
+        })
+    }
+
+    fn publish(&self, device: Option<Device>) {
+        let is_serving = device.is_some_and(|device| device.role != Role::Secondary && device.disk != Disk::Diskless);
+        let is_ready = is_serving && self.record.is_primary(&self.context.config.name);
+        self.handle.status.send_replace(Some(ReplicaStatus { is_ready, record: self.record.clone() }));
+    }
+
+    /// Sends a request whose response is the volume, and adopts that.
+    async fn request(&mut self, request: impl Future<Output = kube::Result<PersistentVolume>>) -> Result<(), Failure> {
+        let started = Instant::now();
+        let Ok(response) = tokio::time::timeout(self.request_timeout, Box::pin(request)).await else {
+            self.request_timeout = (self.request_timeout * 2).min(REQUEST_TIMEOUTS.1);
+            return Err(Failure::Other);
+        };
+        self.request_timeout = (started.elapsed() * 2).clamp(REQUEST_TIMEOUTS.0, REQUEST_TIMEOUTS.1);
+        let volume = response.map_err(|error| {
+            tracing::debug!(volume = self.name(), error = %format_error(&error), "request for a replicated volume failed");
+            if client::retry::is_conflict(&error) { Failure::Conflict } else { Failure::Other }
+        })?;
+        let is_same = |record: &Replication| (&record.name, record.port) == (&self.record.name, self.record.port);
+        let record = replicated_volumes::record(&volume).filter(is_same).ok_or(Failure::Other)?;
+        if record.primary != self.record.primary {
+            self.disconnected_since = None;
+        }
+        (self.volume, self.record) = (Arc::new(volume), record);
+        Ok(())
+    }
+
+    /// Returns false if no server has confirmed the record.
+    async fn refresh(&mut self) -> bool {
+        let (api, name) = (Api::<PersistentVolume>::all(self.context.client.clone()), self.name().to_owned());
+        self.request(api.get(&name)).await.is_ok()
+    }
+
+    async fn store(&mut self, record: &Replication) -> Outcome {
+        let (api, name) = (Api::<PersistentVolume>::all(self.context.client.clone()), self.name().to_owned());
+        let patch = Patch::Merge(replicated_volumes::record_patch(&self.volume, record));
+        let result = self.request(api.patch(&name, &PatchParams::default(), &patch)).await;
+        self.has_fenced = result.is_ok() && plan::is_alone(&self.record, &self.context.config.name);
+        match result {
+            Ok(()) if self.record == *record => {
+                let [first, second] = record.replicas.each_ref().map(|one| format!("{}={:?}", one.node, one.state));
+                let primary = record.primary.as_deref().unwrap_or("none");
+                tracing::info!(
+                    volume = name,
+                    primary,
+                    first,
+                    second,
+                    epoch = record.epoch,
+                    "replication record stored"
+                );
+                Outcome::Progress
+            }
+            Err(Failure::Conflict) => Outcome::Progress,
+            _ => {
+                self.disconnected_since = None;
+                Outcome::Offline
+            }
+        }
+    }
+
+    /// Records this node's error, or that there is none.
+    async fn report(&mut self, error: Option<&io::Error>) {
+        let (mut record, problem) = (self.record.clone(), error.map(|error| Replica::problem_text(&error.to_string())));
+        let own = record.replicas.iter_mut().find(|replica| replica.node == self.context.config.name);
+        let Some(own) = own.filter(|own| own.problem != problem) else { return };
+        if let Some(error) = error {
+            tracing::warn!(volume = self.name(), %error, "cannot run the replica of a volume; retrying");
+        }
+        own.problem = problem;
+        if matches!(self.store(&record).await, Outcome::Progress) {
+            self.handle.wake.notify_one();
+        }
+    }
+
+    /// Performs a step, unless it is in back-off. Returns the time of the next attempt if the step remains to be done.
+    async fn attempt(&mut self, step: Step, seen: &Surroundings) -> Option<Instant> {
+        let (kind, now) = (mem::discriminant(&step), Instant::now());
+        self.attempts.retain(|_, attempts| now < attempts.next + REPETITION_WINDOW);
+        if let Some(attempts) = self.attempts.get(&kind).filter(|attempts| now < attempts.next) {
+            return Some(attempts.next);
+        }
+        let result = self.perform(&step, seen).await;
+        if result.is_ok() {
+            tracing::info!(volume = self.name(), ?step, "replica changed");
+            // A disk can fail again, and a peer can refuse the connection again.
+            if !matches!(step, Step::Attach { .. } | Step::Connect { .. } | Step::Resize) {
+                self.attempts.remove(&kind);
+                return None;
+            }
+        }
+        let backoff = Backoff::new(STEP_RETRY_DELAYS.0, STEP_RETRY_DELAYS.1);
+        let attempts = self.attempts.entry(kind).or_insert(Attempts { backoff, failures: 0, next: now });
+        attempts.next = Instant::now() + attempts.backoff.next_delay();
+        attempts.failures = if result.is_ok() { 0 } else { attempts.failures.saturating_add(1) };
+        let (error, next) = (result.err()?, attempts.next);
+        if attempts.failures >= REPORT_AFTER_FAILURES {
+            self.report(Some(&error)).await;
+        }
+        Some(next)
+    }
+
+    async fn perform(&mut self, step: &Step, seen: &Surroundings) -> io::Result<()> {
+        let (resource, min_free) = (&self.resource, self.context.config.eviction.nodefs_available_percent);
+        match *step {
+            Step::Wait | Step::Store(_) => Ok(()),
+            Step::ReportLoss => Err(io::Error::other(format!(
+                "the only current replica is missing in {}: mount its disk, or restore a backup into a new PVC",
+                self.dir.0.display()
+            ))),
+            Step::CreateFiles => self.dir.create(self.record.bytes, min_free).await,
+            Step::GrowFiles => self.dir.grow(self.record.bytes, min_free).await,
+            Step::DeleteFiles => self.dir.detach().await.and_then(|()| self.dir.delete()),
+            Step::Attach { is_only_current } => {
+                drbd::load().await?;
+                let [data, metadata] = self.dir.loop_devices().await?;
+                let attached = resource.attach(&data, &metadata, is_only_current).await;
+                if attached.is_err() {
+                    host::remove(resource).await?;
+                }
+                attached
+            }
+            Step::Down => host::remove(resource).await,
+            Step::Connect { discards } => {
+                let endpoints = seen.endpoints.as_ref().ok_or_else(|| io::Error::other("the peer has no address"))?;
+                resource.connect(endpoints, discards).await
+            }
+            Step::Disconnect => resource.disconnect().await,
+            Step::Initialize => resource.command("new-current-uuid", &["--clear-bitmap"]).await,
+            Step::Promote { is_alone } => {
+                resource.enable_fencing().await?;
+                resource.unfence("primary", if is_alone { &["--force"] } else { &[] }, &self.lock).await
+            }
+            Step::Resume => resource.unfence("resume-io", &[], &self.lock).await,
+            Step::Demote => resource.command("secondary", &[]).await,
+            Step::Abort => host::abort(&self.context.runtime, resource).await,
+            Step::Resize => {
+                self.dir.loop_devices().await?;
+                // Both files have grown by zeros.
+                resource.command("resize", &["--assume-clean"]).await
+            }
+        }
+    }
+}
+
+fn demand(volume: &PersistentVolume, is_used: bool) -> Demand {
+    let mut finalizers = volume.metadata.finalizers.iter().flatten();
+    if volume.metadata.deletion_timestamp.is_some() && !finalizers.any(|name| name == "kubernetes.io/pv-protection") {
+        let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        return Demand::Deleted { keeps_files: policy != Some("Delete") };
+    }
+    if is_used { Demand::Used } else { Demand::Unused }
+}
