@@ -7,6 +7,7 @@ prepare() {
     read -r name </proc/sys/kernel/hostname
     case "$name" in
         server) address=192.168.76.1 ;;
+        witness) address=192.168.76.3 ;;
         *) address=192.168.76.2 ;;
     esac
     ip -batch - <<END

@@ -58,5 +58,6 @@ diagnostics() {
         show rk kubectl get nodes,pods --all-namespaces --output=wide
         show rk kubectl get events --all-namespaces --field-selector=type=Warning
     fi
+    if [ -e /proc/drbd ]; then show cat /proc/drbd && show dmesg; fi
     if [ -e /run/docker.pid ]; then show docker logs rk; fi
 }

@@ -17,4 +17,5 @@ cd /mnt/test
 . ./profiles.sh
 . ./rhel.sh
 . ./clock.sh
+. ./replication.sh
 "$@"

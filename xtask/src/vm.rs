@@ -4,6 +4,7 @@
 mod apt;
 mod busybox_image;
 mod channel;
+mod faults;
 mod guest;
 mod host;
 mod profile;
@@ -12,6 +13,7 @@ mod report;
 mod root_image;
 mod runner;
 mod scenarios;
+mod switch;
 mod test_disk;
 
 use std::path::PathBuf;
@@ -42,6 +44,9 @@ pub(crate) struct Args {
     /// The systems that the `profiles` scenario imitates [default: all]
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(PROFILES.iter().map(|one| one.name)))]
     profile: Vec<String>,
+    /// The number of faults that the `replication` scenario injects.
+    #[arg(long, default_value_t = 30)]
+    faults: usize,
     /// The QEMU accelerator for guests of the host's architecture. Other guests are always emulated.
     #[arg(long, default_value = "tcg")]
     accel: Accelerator,
@@ -62,7 +67,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     };
     let mut report = Report::default();
     for scenario in &args.only {
-        match scenario.plans(&args.arch, args.upgrade_from.is_some()) {
+        match scenario.plans(&args.arch, args.upgrade_from.is_some(), args.faults) {
             Ok(plans) => {
                 plans.iter().filter(|plan| is_selected(plan)).for_each(|plan| runner::run(plan, args, &mut report))
             }

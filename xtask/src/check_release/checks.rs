@@ -57,7 +57,9 @@ pub(super) fn all(dist: &Path, previous: Option<&Path>) -> anyhow::Result<Vec<Ch
 
     let mut checks = vec![script("advisories", &[".ci/lint", "advisories"]), task(DIST, &["dist", "--output", &dist])];
     checks.extend(Arch::ALL.map(|arch| vm(arch.name(), &["--only", "lifecycle", "--arch", arch.name()])));
-    checks.extend(["packages", "mixed", "profiles", "clock"].map(|scenario| vm(scenario, &["--only", scenario])));
+    checks.extend(
+        ["packages", "mixed", "profiles", "clock", "replication"].map(|scenario| vm(scenario, &["--only", scenario])),
+    );
     let old = previous.unwrap_or(Path::new("")).display().to_string();
     let missing = previous.is_none().then_some("needs --upgrade-from");
     let input = previous.map(std::fs::read).transpose()?.map(|executable| format!("{:x}", Sha256::digest(executable)));

@@ -82,11 +82,10 @@ impl Guest {
         self.boot()
     }
 
-    /// Kills QEMU, which discards the guest's page cache, and boots again.
-    pub(super) fn cut_power(&mut self) -> anyhow::Result<()> {
+    /// Kills QEMU, which discards the guest's page cache.
+    pub(super) fn switch_off(&mut self) {
         self.qemu = None;
         self.channel = None;
-        self.boot()
     }
 
     /// The console, the journal and the state of the pods.

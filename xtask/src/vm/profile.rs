@@ -37,6 +37,13 @@ pub(super) const DEBIAN: Profile = Profile {
     has_selinux: false,
 };
 
+pub(super) const REPLICATION: Profile = Profile {
+    name: "replication",
+    packages: "drbd-utils e2fsprogs postgresql-15 postgresql-client-15",
+    memory_mib: 1536,
+    ..DEBIAN
+};
+
 /// What the kernel configurations of JetPack 5, 6 and 7 all lack.
 const NOT_ON_JETSON: &str = "nft_ct nft_fib_ipv4 nft_numgen nft_reject_ipv4 nft_meta_bridge wireguard sch_tbf";
 

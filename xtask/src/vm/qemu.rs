@@ -1,11 +1,12 @@
 //! QEMU's command line for a guest.
 //!
-//! A guest's only network is a Unix datagram socket to the other guest, so it cannot reach the host or the internet.
+//! A guest's only network is a Unix datagram socket to the [`switch`], so it cannot reach the host or the internet.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::profile::Profile;
+use super::switch;
 use crate::arch::Arch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -14,11 +15,13 @@ pub(super) enum Accelerator {
     Kvm,
 }
 
-/// One of the two hosts on the private network.
+/// One of the hosts on the private network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Server,
+    /// In the replication scenario, the second server.
     Agent,
+    Witness,
 }
 
 impl Role {
@@ -27,14 +30,12 @@ impl Role {
         match self {
             Self::Server => "server",
             Self::Agent => "agent",
+            Self::Witness => "witness",
         }
     }
 
-    fn peer(self) -> Self {
-        match self {
-            Self::Server => Self::Agent,
-            Self::Agent => Self::Server,
-        }
+    pub(super) fn mac(self) -> [u8; 6] {
+        [0x52, 0x54, 0, 0, 0, 0x10 + self as u8]
     }
 }
 
@@ -123,9 +124,12 @@ impl Machine {
             command.arg("-device").arg(format!("virtio-blk-pci,drive={id}"));
         }
         let local = escape(&self.network_socket());
-        let remote = escape(&self.network_socket().with_file_name(self.role.peer().name()).with_extension("net"));
+        let remote = escape(&switch::socket_path(&self.sockets));
         let network = format!("dgram,id=net,local.type=unix,local.path={local},remote.type=unix,remote.path={remote}");
-        let card = format!("virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1{}", self.role as u8);
+        let card = format!(
+            "virtio-net-pci,netdev=net,romfile=,mac={}",
+            self.role.mac().map(|byte| format!("{byte:02x}")).join(":")
+        );
         command.args(["-netdev", &network, "-device", &card]);
         command
     }
@@ -175,10 +179,10 @@ mod tests {
     }
 
     #[test]
-    fn the_only_network_leads_to_the_other_guest() {
+    fn the_only_network_leads_to_the_switch() {
         assert_eq!(
             values(Arch::Arm64, Role::Agent, "-netdev"),
-            ["dgram,id=net,local.type=unix,local.path=/a,,b/agent.net,remote.type=unix,remote.path=/a,,b/server.net"]
+            ["dgram,id=net,local.type=unix,local.path=/a,,b/agent.net,remote.type=unix,remote.path=/a,,b/switch"]
         );
     }
 

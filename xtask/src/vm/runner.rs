@@ -12,7 +12,8 @@ use super::qemu::{Machine, Role};
 use super::report::{Outcome, Report};
 use super::root_image::RootImage;
 use super::scenarios::{Action, Plan, Step};
-use super::{Args, host, test_disk};
+use super::switch::Switch;
+use super::{Args, faults, host, test_disk};
 
 /// Reports every step. After a required step has failed, the remaining steps are skipped.
 pub(super) fn run(plan: &Plan, args: &Args, report: &mut Report) {
@@ -51,8 +52,9 @@ fn print_indented(text: &str) {
     text.lines().for_each(|line| println!("    {line}"));
 }
 
-struct Guests {
+pub(super) struct Guests {
     by_role: BTreeMap<Role, Guest>,
+    pub(super) switch: Switch,
     /// Declared last, so that the guests stop before their files are deleted.
     _directories: [TempDir; 2],
 }
@@ -62,7 +64,7 @@ impl Guests {
         // The disks are too large for a /tmp that is in memory.
         let disks = tempfile::tempdir_in(host::cache_directory()?)?;
         let sockets = tempfile::tempdir()?;
-        let mut by_role = BTreeMap::new();
+        let (mut by_role, mut ports) = (BTreeMap::new(), Vec::new());
         for &(role, arch) in &plan.guests {
             let image = RootImage::get(arch, &plan.profile)?;
             let machine = Machine {
@@ -77,12 +79,19 @@ impl Guests {
             };
             host::run(Command::new("cp").arg("--reflink=auto").arg(image.disk()).arg(machine.root_disk()))?;
             test_disk::write(plan, arch, args, &machine.test_disk())?;
+            ports.push((role, machine.network_socket()));
             by_role.insert(role, Guest::new(machine));
         }
-        Ok(Self { by_role, _directories: [disks, sockets] })
+        Ok(Self { by_role, switch: Switch::start(sockets.path(), ports)?, _directories: [disks, sockets] })
     }
 
-    fn guest(&mut self, role: Role) -> anyhow::Result<&mut Guest> {
+    /// Returns the output of the function.
+    pub(super) fn call(&mut self, role: Role, function: &str) -> anyhow::Result<String> {
+        let output = self.guest(role)?.call(function).with_context(|| format!("{function} on {}", role.name()))?;
+        Ok(output.trim().to_owned())
+    }
+
+    pub(super) fn guest(&mut self, role: Role) -> anyhow::Result<&mut Guest> {
         self.by_role.get_mut(&role).with_context(|| format!("the plan has no {}", role.name()))
     }
 
@@ -91,10 +100,18 @@ impl Guests {
         match step.action {
             Action::Boot => guest.boot().and_then(|()| guest.call("check_system").map(drop)),
             Action::Reboot => guest.reboot(),
-            Action::CutPowerAfter(function) => guest.call(function).and_then(|_| guest.cut_power()),
+            Action::CutPowerAfter(function) => guest.call(function).and_then(|_| {
+                guest.switch_off();
+                guest.boot()
+            }),
+            Action::Inject(fault) => faults::inject(self, fault).map(|seconds| {
+                print_indented(&format!("{}: no commit for {seconds} s", step.name));
+            }),
+            Action::CompareReplicas => faults::compare_replicas(self),
             Action::Call(function) => guest.call(function).map(drop),
             Action::CallWithToken(function) => {
-                let token = self.guest(Role::Server)?.call("print_token")?;
+                let print = if step.role == Role::Witness { "print_witness_token" } else { "print_token" };
+                let token = self.call(Role::Server, print)?;
                 self.guest(step.role)?.call(&format!("{function} '{token}'")).map(drop)
             }
         }

@@ -1,6 +1,7 @@
 //! The scenarios, as lists of steps. A step calls a shell function of xtask/guest, or controls the guest's power.
 
-use super::profile::{DEBIAN, PROFILES, Profile};
+use super::faults::{FAULTS, Fault};
+use super::profile::{self, DEBIAN, PROFILES, Profile};
 use super::qemu::Role;
 use crate::arch::Arch;
 
@@ -21,6 +22,8 @@ pub(super) enum Scenario {
     Profiles,
     /// Switch off two servers and a witness for 18 months, and move their clock in both directions.
     Clock,
+    /// Run PostgreSQL on a replicated volume through power cuts and partitions.
+    Replication,
     /// Test only the guests and their network. This needs no release.
     Guests,
 }
@@ -48,10 +51,12 @@ pub(super) enum Action {
     Boot,
     Reboot,
     Call(&'static str),
-    /// Passes the server's join token as the argument.
+    /// Passes the join token for the step's role as the argument.
     CallWithToken(&'static str),
     /// Cuts the power as soon as the function returns, and boots again.
     CutPowerAfter(&'static str),
+    Inject(Fault),
+    CompareReplicas,
 }
 
 impl Step {
@@ -61,6 +66,10 @@ impl Step {
 
     const fn on_agent(self) -> Self {
         Self { role: Role::Agent, ..self }
+    }
+
+    const fn on_witness(self) -> Self {
+        Self { role: Role::Witness, ..self }
     }
 }
 
@@ -200,6 +209,29 @@ const CLOCK: &[Step] = &[
     MEMBERS,
 ];
 
+const CLIENT: Step = require("start a client", "start_client");
+const REPLICATION: &[Step] = &[
+    BOOT,
+    require("install the first server", "install_first_server"),
+    IMPORT,
+    Step::new("boot the second server", Action::Boot).on_agent(),
+    Step::new("join the second server", Action::CallWithToken("join_as_server")).on_agent(),
+    IMPORT.on_agent(),
+    Step::new("boot the witness", Action::Boot).on_witness(),
+    Step::new("join the witness", Action::CallWithToken("join_as_witness")).on_witness(),
+    require("PostgreSQL runs on a replicated volume", "deploy_database"),
+    CLIENT,
+    CLIENT.on_agent(),
+    CLIENT.on_witness(),
+];
+
+fn replication_steps(faults: usize) -> Vec<Step> {
+    let faults = FAULTS.into_iter().cycle().take(faults).map(|(name, fault)| Step::new(name, Action::Inject(fault)));
+    let end =
+        [require("stop PostgreSQL", "stop_database"), Step::new("both replicas are equal", Action::CompareReplicas)];
+    REPLICATION.iter().copied().chain(faults).chain(end).collect()
+}
+
 const GUEST: &[Step] =
     &[BOOT, check("kernel modules and tools", "check_tools"), REBOOT, check("the journal", "check_previous_boot")];
 const NETWORK: &[Step] = &[
@@ -218,6 +250,7 @@ impl Scenario {
             Self::Mixed => "mixed",
             Self::Profiles => "profiles",
             Self::Clock => "clock",
+            Self::Replication => "replication",
             Self::Guests => "guests",
         }
     }
@@ -227,7 +260,12 @@ impl Scenario {
     }
 
     /// The plans for the selected architectures, or the reason why the scenario is skipped.
-    pub(super) fn plans(self, selected: &[Arch], has_previous_release: bool) -> Result<Vec<Plan>, String> {
+    pub(super) fn plans(
+        self,
+        selected: &[Arch],
+        has_previous_release: bool,
+        faults: usize,
+    ) -> Result<Vec<Plan>, String> {
         use Arch::{Amd64, Arm64};
         let on_each = |steps| Arch::ALL.map(|arch| self.plan("", &[arch], steps));
         let (mut plans, needed) = match self {
@@ -240,6 +278,10 @@ impl Scenario {
                 (formats.map(|(format, arch, steps)| self.plan(format, &[arch], steps)).collect(), "amd64 or arm64")
             }
             Self::Clock => (vec![self.plan("", &[Amd64], CLOCK)], "amd64"),
+            Self::Replication => {
+                let plan = self.plan("", &[Amd64; 3], &replication_steps(faults));
+                (vec![Plan { name: "replication amd64".to_owned(), profile: profile::REPLICATION, ..plan }], "amd64")
+            }
             Self::Mixed => (vec![self.plan("", &[Amd64, Arm64], MIXED)], "amd64 and arm64"),
             Self::Profiles => {
                 let plan = |profile: &Profile| {
@@ -258,14 +300,14 @@ impl Scenario {
         if plans.is_empty() { Err(format!("--arch must include {needed}")) } else { Ok(plans) }
     }
 
-    /// A plan with a server of the first architecture, and an agent of the second.
+    /// A plan with a server of the first architecture, an agent of the second, and a witness of the third.
     fn plan(self, variant: &str, architectures: &[Arch], steps: &[Step]) -> Plan {
         let names: Vec<_> = architectures.iter().map(|arch| arch.name()).collect();
         Plan {
             scenario: self,
             name: format!("{}{variant} {}", self.name(), names.join("+")),
             profile: DEBIAN,
-            guests: [Role::Server, Role::Agent].into_iter().zip(architectures.iter().copied()).collect(),
+            guests: [Role::Server, Role::Agent, Role::Witness].into_iter().zip(architectures.iter().copied()).collect(),
             steps: steps.to_vec(),
         }
     }
@@ -288,7 +330,7 @@ mod tests {
     use crate::vm::host;
 
     fn names(scenario: Scenario, selected: &[Arch]) -> Result<Vec<String>, String> {
-        Ok(scenario.plans(selected, false)?.into_iter().map(|plan| plan.name).collect())
+        Ok(scenario.plans(selected, false, 1)?.into_iter().map(|plan| plan.name).collect())
     }
 
     #[test]
@@ -315,7 +357,8 @@ mod tests {
     fn every_step_has_its_guest_and_its_shell_function() {
         let scripts = host::list(&crate::cargo::workspace().join("xtask/guest")).unwrap();
         let scripts: String = scripts.iter().map(|path| std::fs::read_to_string(path).unwrap()).collect();
-        for plan in Scenario::value_variants().iter().flat_map(|scenario| scenario.plans(&Arch::ALL, true).unwrap()) {
+        for plan in Scenario::value_variants().iter().flat_map(|scenario| scenario.plans(&Arch::ALL, true, 1).unwrap())
+        {
             for step in &plan.steps {
                 assert!(plan.guests.iter().any(|(role, _)| *role == step.role), "{}: {}", plan.name, step.name);
                 if let Action::Call(call) | Action::CallWithToken(call) | Action::CutPowerAfter(call) = step.action {

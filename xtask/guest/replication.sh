@@ -1,0 +1,111 @@
+# shellcheck shell=bash
+# Two servers and a witness, with PostgreSQL on a replicated volume. Each guest runs a client that logs its commits, so a
+# primary that is cut off from the others still has a client. xtask/src/vm/faults.rs injects the faults.
+
+DATABASE='host=192.168.76.100 user=postgres connect_timeout=3 tcp_user_timeout=4000 keepalives_idle=2 keepalives_interval=1'
+POOL=--load-balancer-pool=192.168.76.100-192.168.76.103
+
+sql() { /usr/lib/postgresql/15/bin/psql --no-psqlrc --quiet --tuples-only --no-align --set=ON_ERROR_STOP=1 "$DATABASE" "$@"; }
+
+install_first_server() { install_from release server "$POOL"; }
+
+join_as_server() { # TOKEN
+    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server "$POOL"
+}
+
+print_witness_token() { rk token witness; }
+
+join_as_witness() { # TOKEN
+    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server --witness
+}
+
+deploy_database() {
+    kubectl apply --filename=postgres.yaml
+    retry sql --command='create table if not exists commits (id text primary key, padding text)'
+    check_redundancy
+}
+
+record() { kubectl get pv --selector=rk.io/replica-0 --output=jsonpath='{.items[0].metadata.annotations.rk\.io/replication}'; }
+
+check_redundancy() {
+    retry prints '"primary":"[a-z]+".*"Current".*"Current"' record
+    retry prints 'cs:Connected .* ds:UpToDate/UpToDate' cat /proc/drbd
+}
+
+print_primary() { record | grep --only-matching --perl-regexp '"primary":"\K[a-z]+'; }
+
+# Logs the ID of each committed row, and the time.
+run_client() {
+    while true; do
+        seq --format="insert into commits values ('$HOSTNAME-$EPOCHSECONDS-%.0f', repeat('x', 1500)) returning id; \\! sleep 0.3" 100000 |
+            sql | while read -r id; do echo "$id $EPOCHSECONDS." >>~/commits; done || sleep 0.5
+    done
+}
+
+start_client() {
+    systemd-run --unit=client --collect --setenv=HOME="$HOME" bash /mnt/test/steps.sh run_client
+}
+
+# A power cut can leave half a line.
+commits() { grep --text --only-matching --extended-regexp '[a-z]+-[0-9]+-[0-9]+ [0-9]+\.$' ~/commits || true; }
+
+has_commit_since() { # TIME
+    [ "$(commits | tail -n 1 | awk '{print int($2)} END {if (!NR) print 0}')" -gt "$1" ]
+}
+
+mark_fault() { echo "$EPOCHSECONDS" >~/fault; }
+
+# Prints the longest time without a commit since the fault.
+check_commits() {
+    retry has_commit_since $((EPOCHSECONDS + 2))
+    commits | awk -v since="$(cat ~/fault)" '$2 > since && $2 - last > most {most = $2 - last} {last = $2} END {print most + 0}'
+}
+
+# A primary has ten seconds to notice the loss of its peer.
+check_no_commits() {
+    local since=$((EPOCHSECONDS + 10))
+    sleep 25
+    ! has_commit_since "$since" || fail "a transaction was committed without a peer and without quorum"
+}
+
+check_no_loss() {
+    commits | cut -d' ' -f1 | sort >~/committed
+    retry sql --command="select id from commits where id like '$HOSTNAME-%'" --output="$HOME/stored"
+    [ -s ~/committed ] || fail "the client has committed nothing"
+    prints '^$' comm -23 ~/committed <(sort ~/stored)
+}
+
+# Both images must be equal. The database has stopped, and the volume is unmounted.
+print_image_checksum() {
+    retry prints 'ro:Secondary/Secondary ds:UpToDate/UpToDate' cat /proc/drbd
+    e2fsck -fn /var/lib/rk/storage/replicated/*/data.img >/dev/null
+    md5sum </var/lib/rk/storage/replicated/"$(ls /var/lib/rk/storage/replicated)"/data.img
+}
+
+stop_database() { kubectl scale statefulset db --replicas=0; }
+
+# Changes enough blocks for a resync that lasts several seconds.
+write_much() {
+    retry kubectl exec db-0 -- /usr/bin/dd if=/dev/zero of=/data/filler bs=1M count=100 conv=fsync
+}
+
+wait_for_resync() { drbdsetup events2 | grep --quiet --max-count=1 replication:Sync || [ "${PIPESTATUS[1]}" = 0 ]; }
+
+# For ten seconds, which is too short for an eviction.
+fill_disk() {
+    fallocate --length=1T ~/filler || true
+    fails_with 'no space left' dd if=/dev/zero of="$HOME/rest" bs=64k
+    sleep 10
+    rm ~/filler ~/rest
+    prints 'ds:UpToDate/' cat /proc/drbd
+}
+
+kill_rk() { systemctl kill --kill-whom=main --signal=KILL rk; }
+stop_rk() { systemctl stop rk; }
+start_rk() { systemctl start --no-block rk; }
+
+drain() {
+    kubectl drain "$HOSTNAME" --timeout="${WAIT}s"
+    retry prints 'ro:Secondary/Primary' cat /proc/drbd
+    kubectl uncordon "$HOSTNAME"
+}
