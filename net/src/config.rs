@@ -308,5 +308,6 @@ impl<A: Address> DnsRedirect<A> {
 pub struct ReplicationPorts {
     pub address: std::net::IpAddr,
     pub ports: std::ops::RangeInclusive<u16>,
-    pub peers: Vec<std::net::IpAddr>,
+    /// Each peer with the one port that it may use.
+    pub peers: Vec<(std::net::IpAddr, u16)>,
 }

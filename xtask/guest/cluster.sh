@@ -5,7 +5,7 @@ check_demo() { # HOSTNAME
     retry prints '^Hello from rk!' fetch "http://$(address_of "$1"):30080"
 }
 
-print_token() { rk token; }
+print_token() { rk token "$1"; } # ROLE
 
 # Nothing listens on port 1.
 join_unreachable_server() { # TOKEN

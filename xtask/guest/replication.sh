@@ -13,8 +13,6 @@ join_as_server() { # TOKEN
     RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server "$POOL"
 }
 
-print_witness_token() { rk token witness; }
-
 join_as_witness() { # TOKEN
     RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server --witness
 }
@@ -37,8 +35,8 @@ print_primary() { record | grep --only-matching --perl-regexp '"primary":"\K[a-z
 # Logs the ID of each committed row, and the time.
 run_client() {
     while true; do
-        seq --format="insert into commits values ('$HOSTNAME-$EPOCHSECONDS-%.0f', repeat('x', 1500)) returning id; \\! sleep 0.3" 100000 |
-            sql | while read -r id; do echo "$id $EPOCHSECONDS." >>~/commits; done || sleep 0.5
+        seq --format="insert into commits select '$HOSTNAME-$EPOCHSECONDS-%.0f', repeat('x', 1500) from pg_sleep(0.3) returning id;" 100000 |
+            sql | while read -r id; do echo "$id $EPOCHSECONDS." >>~/commits; done || sleep 2
     done
 }
 

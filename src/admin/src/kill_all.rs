@@ -47,7 +47,11 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
     })
     .await;
     if let Some(runtime) = failed.record(runtime.context("find the containers")) {
-        failed.record(Box::pin(node::abort_suspended_replicas(&runtime)).await.context("stop the replicated volumes"));
+        failed.record(
+            Box::pin(node::abort_suspended_replicas(&runtime, &data_dir.join("agent")))
+                .await
+                .context("stop the replicated volumes"),
+        );
         remove_pods(&runtime, &cgroup_root, &mut failed).await;
     }
     // Another kubelet may share this directory, so unmount only rk's volumes.
@@ -57,7 +61,7 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
         let moved = node::move_pod_directories_back(&data_dir.join("agent"), &kubelet_dir);
         failed.record(moved.context("move the pods' directories to the data directory"));
     }
-    failed.record(Box::pin(node::stop_replicas()).await.context("stop the replicated volumes"));
+    failed.record(Box::pin(node::stop_replicas(&data_dir.join("agent"))).await.context("stop the replicated volumes"));
     let network = Net::remove(&NetConfig { state_dir: data_dir.join("agent/net"), ..NetConfig::default() }).await;
     failed.record(network.context("remove the pod network"));
     failed.report()

@@ -8,6 +8,7 @@ mod record;
 use std::ops::RangeInclusive;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 pub use self::record::{Replica, ReplicaState, Replication};
@@ -20,6 +21,8 @@ pub const PROVISIONER: &str = "rk.io/replicated";
 pub const RECORD: &str = "rk.io/replication";
 /// Volume annotation: the controller's copy of [`degradation`], for the dashboard and `kubectl describe`.
 pub const DEGRADED: &str = "rk.io/degraded";
+/// Volume annotation: the node and the directory of a converted volume, as a JSON pair, until that is deleted.
+pub const CONVERTED_FROM: &str = "rk.io/converted-from";
 /// The labels that name the nodes of the two replicas.
 pub const NODE_LABELS: [&str; 2] = ["rk.io/replica-0", "rk.io/replica-1"];
 /// Holds a volume until its nodes have stopped its replicas.
@@ -80,7 +83,13 @@ pub fn free_port(records: &[Replication]) -> Option<u16> {
 }
 
 /// Why a node cannot get a new replica, if so. `pods` use the volume, and must be able to run there.
-pub fn obstacle(node: &Node, pods: &[&Pod]) -> Option<String> {
+pub fn obstacle(node: &Node, pods: &[&Pod], class: Option<&StorageClass>) -> Option<String> {
+    let terms = class.and_then(|class| class.allowed_topologies.as_deref()).unwrap_or_default();
+    let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
+    let is_in_topology = terms.iter().any(|term| {
+        let mut required = term.match_label_expressions.iter().flatten();
+        required.all(|one| label(&one.key).is_some_and(|value| one.values.contains(value)))
+    });
     let specs = || pods.iter().filter_map(|pod| pod.spec.as_ref());
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut blocking = taints.filter(|taint| taint.effect != "PreferNoSchedule").filter(|taint| {
@@ -97,6 +106,7 @@ pub fn obstacle(node: &Node, pods: &[&Pod]) -> Option<String> {
         _ if specs().any(|spec| !pod_selects_node(spec, node)) => {
             Some("the pod's node selector or affinity excludes it".to_owned())
         }
+        _ if !terms.is_empty() && !is_in_topology => Some("the StorageClass's allowedTopologies exclude it".to_owned()),
         _ => blocking.next().map(|taint| format!("it has the taint {}", taint.key)),
     }
 }
@@ -145,8 +155,8 @@ mod tests {
         let tolerant = pod(json!({"containers": [], "tolerations": [{"key": "gpu", "operator": "Exists"}]}));
         let selective = pod(json!({"containers": [], "nodeSelector": {"disk": "ssd"}}));
         let tainted = node(json!({"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}}));
-        assert_eq!(obstacle(&node(json!({})), &[]), None);
-        assert_eq!(obstacle(&tainted, &[&tolerant]), None);
+        assert_eq!(obstacle(&node(json!({})), &[], None), None);
+        assert_eq!(obstacle(&tainted, &[&tolerant], None), None);
         for (node, pods, expected) in [
             (tainted, &[][..], "taint gpu"),
             (node(json!({})), &[&selective][..], "node selector"),
@@ -155,7 +165,7 @@ mod tests {
             (node(json!({"status": null})), &[], "not Ready"),
             (node(json!({"spec": {"unschedulable": true}})), &[], "cordoned"),
         ] {
-            assert!(obstacle(&node, pods).unwrap().contains(expected), "{expected}");
+            assert!(obstacle(&node, pods, None).unwrap().contains(expected), "{expected}");
         }
     }
 

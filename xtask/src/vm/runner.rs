@@ -109,9 +109,8 @@ impl Guests {
             }),
             Action::CompareReplicas => faults::compare_replicas(self),
             Action::Call(function) => guest.call(function).map(drop),
-            Action::CallWithToken(function) => {
-                let print = if step.role == Role::Witness { "print_witness_token" } else { "print_token" };
-                let token = self.call(Role::Server, print)?;
+            Action::CallWithToken(function, role) => {
+                let token = self.call(Role::Server, &format!("print_token {role}"))?;
                 self.guest(step.role)?.call(&format!("{function} '{token}'")).map(drop)
             }
         }

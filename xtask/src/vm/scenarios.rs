@@ -51,8 +51,8 @@ pub(super) enum Action {
     Boot,
     Reboot,
     Call(&'static str),
-    /// Passes the join token for the step's role as the argument.
-    CallWithToken(&'static str),
+    /// Passes a join token as the argument: that for an agent, a server or a witness.
+    CallWithToken(&'static str, &'static str),
     /// Cuts the power as soon as the function returns, and boots again.
     CutPowerAfter(&'static str),
     Inject(Fault),
@@ -144,10 +144,13 @@ const MIXED: &[Step] = &[
     BOOT_AGENT,
     Step {
         is_required: false,
-        ..Step::new("the installer reports an unreachable server", Action::CallWithToken("join_unreachable_server"))
+        ..Step::new(
+            "the installer reports an unreachable server",
+            Action::CallWithToken("join_unreachable_server", "agent"),
+        )
     }
     .on_agent(),
-    Step::new("join the agent", Action::CallWithToken("join_server")).on_agent(),
+    Step::new("join the agent", Action::CallWithToken("join_server", "agent")).on_agent(),
     require("the agent is Ready and has the right architecture", "check_node agent arm64"),
     require("import the image on the agent", "import_image first").on_agent(),
     require("a DaemonSet runs on both architectures", "deploy_daemon_set"),
@@ -215,10 +218,10 @@ const REPLICATION: &[Step] = &[
     require("install the first server", "install_first_server"),
     IMPORT,
     Step::new("boot the second server", Action::Boot).on_agent(),
-    Step::new("join the second server", Action::CallWithToken("join_as_server")).on_agent(),
+    Step::new("join the second server", Action::CallWithToken("join_as_server", "server")).on_agent(),
     IMPORT.on_agent(),
     Step::new("boot the witness", Action::Boot).on_witness(),
-    Step::new("join the witness", Action::CallWithToken("join_as_witness")).on_witness(),
+    Step::new("join the witness", Action::CallWithToken("join_as_witness", "witness")).on_witness(),
     require("PostgreSQL runs on a replicated volume", "deploy_database"),
     CLIENT,
     CLIENT.on_agent(),
@@ -361,7 +364,7 @@ mod tests {
         {
             for step in &plan.steps {
                 assert!(plan.guests.iter().any(|(role, _)| *role == step.role), "{}: {}", plan.name, step.name);
-                if let Action::Call(call) | Action::CallWithToken(call) | Action::CutPowerAfter(call) = step.action {
+                if let Action::Call(call) | Action::CallWithToken(call, _) | Action::CutPowerAfter(call) = step.action {
                     let function = call.split(' ').next().unwrap();
                     assert!(scripts.contains(&format!("\n{function}() {{")), "{function} is not defined");
                 }

@@ -77,8 +77,16 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     base("filter-input", ChainKind::Filter(Hook::Input, REJECT_PRIORITY), to_node);
     // A reply in conntrack state INVALID is not un-NATed, and its receiver would reset the connection.
     let misplaced = pods.map(|pods| Rule::new([Match::Source(pods), Match::InvalidConnection], Action::Drop));
-    let forward =
-        [established.clone()].into_iter().chain(misplaced).chain([unserved.clone(), to_cluster_ip.clone()]).collect();
+    // A CNI plugin may give a pod's packets the node's address, which the peer would accept.
+    let to_peers = inputs.replication.iter().flat_map(|own| &own.peers).map(|(peer, port)| {
+        Rule::new([Match::Destination((*peer).into()), Match::Ports(Protocol::Tcp, *port, *port)], Action::Drop)
+    });
+    let forward = [established.clone()]
+        .into_iter()
+        .chain(misplaced)
+        .chain(to_peers)
+        .chain([unserved.clone(), to_cluster_ip.clone()])
+        .collect();
     base("filter-forward", ChainKind::Filter(Hook::Forward, REJECT_PRIORITY), forward);
     base("filter-output", ChainKind::Filter(Hook::Output, REJECT_PRIORITY), vec![established, unserved, to_cluster_ip]);
 
@@ -101,8 +109,10 @@ fn to_replication_ports(own: &ReplicationPorts) -> [Match; 2] {
 }
 
 fn replication_rules(own: &ReplicationPorts) -> impl Iterator<Item = Rule> {
-    let from = |peer: &IpAddr| [&[Match::Source((*peer).into())][..], &to_replication_ports(own)].concat();
-    let allowed = own.peers.iter().map(move |peer| Rule::new(from(peer), Action::Accept));
+    let allowed = own.peers.iter().map(|(peer, port)| {
+        let (from, to) = (Match::Source((*peer).into()), Match::Destination(own.address.into()));
+        Rule::new([from, to, Match::Ports(Protocol::Tcp, *port, *port)], Action::Accept)
+    });
     allowed.chain([Rule::new(to_replication_ports(own), Action::Drop)])
 }
 

@@ -107,7 +107,9 @@ fn skip_moved_volumes(selection: &mut Selection, options: &RestoreOptions, volum
     let Some(node) = options.volumes_of.as_ref().filter(|_| !selection.is_whole) else { return };
     selection.claims.retain(|saved| {
         let current = volumes.iter().find(|volume| volume.name == saved.volume_name());
-        let moved = current.filter(|volume| volume.node != *node && volume.maintenance.is_none());
+        // A replicated volume has survived on its other node.
+        let has_left = |volume: &Volume| volume.node != *node || is_replicated(&saved.volume);
+        let moved = current.filter(|volume| has_left(volume) && volume.maintenance.is_none());
         let Some(moved) = moved.filter(|_| !options.volumes.contains(&saved.to_string())) else { return true };
         report(&format!(
             "skipping volume {saved}: it is now on node {}; to replace its data, use --volume",
@@ -208,6 +210,10 @@ impl Restore {
                 }
             })?;
             if is_replicated(object) {
+                let record = objects::replicated_volumes::record(object).context("the volume's record is invalid")?;
+                if current.is_none() && !record.directory.is_empty() {
+                    self.storage.containing(&volume.name, &Path::new(&record.directory).join(&record.name))?;
+                }
                 let users = self.cluster.pods_using(&volume).await?.join(", ");
                 let users = if users.is_empty() { users } else { format!(", used by {users}") };
                 losses.extend(current.is_some().then(|| format!("both replicas of {saved}{users}, {with}")));

@@ -12,6 +12,7 @@ use crate::volumes::MOVE;
 use k8s_openapi::api::core::v1::Service;
 use objects::load_balancers::{self, ALLOWED_PORTS_ANNOTATION, REASON_NODE_ADDRESSES, RESERVED_PORTS};
 use objects::local_volumes::MAINTENANCE;
+use objects::replicated_volumes::{self, CONVERTED_FROM};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -181,7 +182,15 @@ fn item(mut object: Value, templates: &BTreeMap<String, Value>) -> ImportItem {
 pub(super) fn restorable_volume(mut volume: Value) -> Value {
     remove_server_fields(&mut volume);
     remove(&mut volume, "/metadata", &["deletionTimestamp", "managedFields"]);
-    remove(&mut volume, "/metadata/annotations", &[MAINTENANCE, MOVE]);
+    remove(&mut volume, "/metadata/annotations", &[MAINTENANCE, MOVE, CONVERTED_FROM]);
+    // The replicas of an abandoned conversion.
+    if volume["metadata"]["annotations"][objects::local_volumes::PROVISIONED_BY] != replicated_volumes::PROVISIONER {
+        remove(&mut volume, "/metadata/annotations", &[replicated_volumes::RECORD]);
+        remove(&mut volume, "/metadata/labels", &replicated_volumes::NODE_LABELS);
+        if let Some(finalizers) = volume.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
+            finalizers.retain(|name| name != replicated_volumes::FINALIZER);
+        }
+    }
     volume
 }
 

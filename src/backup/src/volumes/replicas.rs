@@ -6,9 +6,10 @@
 use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use objects::local_volumes::{self, MAINTENANCE, NODE, SIZE, non_empty_value};
-use objects::replicated_volumes::{self as shared, FINALIZER, NODE_LABELS, Replication};
+use objects::replicated_volumes::{self as shared, CONVERTED_FROM, FINALIZER, NODE_LABELS, Replication};
 use serde_json::{Value, json};
 use transfer::Operation;
 
@@ -16,8 +17,6 @@ use super::relocation::{MOVE, amount, check_no_ephemeral_user};
 use super::{Cluster, Volume};
 use crate::signals::until_signal;
 
-/// Volume annotation: the node and the directory of a converted volume, as a JSON pair, until that is deleted.
-const CONVERTED_FROM: &str = "rk.io/converted-from";
 const REASON: &str = "converting to a replicated volume; run `rk volume replicate` again if it was interrupted";
 
 /// The flags of `rk volume move`.
@@ -74,6 +73,14 @@ impl Cluster {
         Ok(volumes.context("cannot list the replicated volumes")?.iter().filter_map(shared::record).collect())
     }
 
+    async fn class_of(&self, volume: &PersistentVolume) -> anyhow::Result<Option<StorageClass>> {
+        let name = objects::volumes::class_of_volume(volume);
+        if name.is_empty() {
+            return Ok(None);
+        }
+        Api::all(self.client.clone()).get_opt(name).await.with_context(|| format!("cannot get StorageClass {name}"))
+    }
+
     /// The PersistentVolume of a PVC.
     async fn bound_object(&self, namespace: &str, name: &str) -> anyhow::Result<(PersistentVolume, Volume)> {
         let object = self.volumes().get(&self.bound_name(namespace, name).await?).await;
@@ -108,11 +115,12 @@ impl Cluster {
         }
         let (nodes, pods) = (self.all_nodes().await?, self.pods(&volume).await?);
         let node = |name: &str| nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
-        check_target(node(to), to, &pods)?;
+        check_target(node(to), to, &pods, self.class_of(&object).await?.as_ref())?;
         let is_cordoned = |name: &str| node(name).and_then(|node| node.spec.as_ref()?.unschedulable) == Some(true);
         let index = replica_to_move(&record, from, is_cordoned)?;
         let old = record.replicas[index].node.clone();
         self.ready_node(&old).await.context("delete the Node instead, and rk rebuilds its replicas")?;
+        self.ready_node(&record.replicas[1 - index].node).await.context("the other replica must be available")?;
         let warning = format!(
             "the replica of volume {volume} on node {old} is deleted, and rebuilt on node {to}. Pods keep running, but \
              the volume has only one replica until the copy is complete."
@@ -169,9 +177,11 @@ impl Cluster {
         ensure!(volume.created, "volume {volume} has no data yet: recreate its PVC with storageClassName: replicated");
         let pods = self.pods(volume).await?;
         check_no_ephemeral_user(volume, &pods)?;
-        let record = match shared::record(object) {
-            Some(record) => record,
-            None => self.new_record(volume, to, &pods).await?,
+        let mut record = match shared::record(object) {
+            Some(record) => {
+                Replication { bytes: record.bytes.max(shared::device_size(i64::try_from(volume.capacity)?)), ..record }
+            }
+            None => self.new_record(object, volume, to, &pods).await?,
         };
         ensure!(record.replica(&volume.node).is_some(), "volume {volume} has moved since its conversion began");
         let warning = format!(
@@ -181,6 +191,10 @@ impl Cluster {
             host::terminal::format_size(record.bytes)
         );
         tokio::task::spawn_blocking(move || host::terminal::confirm(&warning, yes)).await??;
+        // The question may have taken long.
+        if shared::record(object).is_none() {
+            record.port = port(&self.records().await?)?;
+        }
         let begin = |object: &PersistentVolume, now: &Volume| {
             let is_free = now.maintenance.as_deref().is_none_or(|reason| reason == REASON);
             ensure!(
@@ -191,7 +205,8 @@ impl Cluster {
                 local_volumes::is_local(object) && now.node == volume.node,
                 "another command has changed volume {now}"
             );
-            let mut patch = if shared::record(object).is_some() { json!({}) } else { shared::placement_patch(&record) };
+            let stored = shared::record(object).map(|stored| Replication { bytes: record.bytes, ..stored });
+            let mut patch = shared::placement_patch(stored.as_ref().unwrap_or(&record));
             patch["metadata"]["annotations"][MAINTENANCE] = json!(REASON);
             patch["metadata"]["finalizers"] = finalizers(object, FINALIZER);
             Ok(patch)
@@ -200,17 +215,24 @@ impl Cluster {
         Ok(record)
     }
 
-    async fn new_record(&self, volume: &Volume, to: Option<&str>, pods: &[Pod]) -> anyhow::Result<Replication> {
+    async fn new_record(
+        &self,
+        object: &PersistentVolume,
+        volume: &Volume,
+        to: Option<&str>,
+        pods: &[Pod],
+    ) -> anyhow::Result<Replication> {
         let (nodes, records) = (self.all_nodes().await?, self.records().await?);
         let node = |name: &str| nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
-        check_target(node(&volume.node), &volume.node, pods)?;
+        let class = self.class_of(object).await?;
+        check_target(node(&volume.node), &volume.node, pods, None)?;
         let others = nodes.iter().filter_map(|node| node.metadata.name.as_deref()).filter(|name| *name != volume.node);
         let best = others.min_by_key(|name| {
-            (check_target(node(name), name, pods).is_err(), shared::allocated_bytes(name, &records))
+            (check_target(node(name), name, pods, class.as_ref()).is_err(), shared::allocated_bytes(name, &records))
         });
         let second = to.or(best).context("a replicated volume needs two nodes: add a node")?;
         ensure!(second != volume.node, "--to must name another node than {second}, which gets the first replica");
-        check_target(node(second), second, pods)?;
+        check_target(node(second), second, pods, class.as_ref())?;
         let directory = std::path::Path::new(&volume.path).with_file_name("replicated").to_string_lossy().into_owned();
         let bytes = shared::device_size(i64::try_from(volume.capacity)?);
         Ok(Replication::new(random_name(), directory, port(&records)?, bytes, [&volume.node, second]))
@@ -250,9 +272,9 @@ impl Cluster {
     }
 }
 
-fn check_target(node: Option<&Node>, name: &str, pods: &[Pod]) -> anyhow::Result<()> {
+fn check_target(node: Option<&Node>, name: &str, pods: &[Pod], class: Option<&StorageClass>) -> anyhow::Result<()> {
     let node = node.with_context(|| format!("node {name} does not exist"))?;
-    match shared::obstacle(node, &pods.iter().collect::<Vec<_>>()) {
+    match shared::obstacle(node, &pods.iter().collect::<Vec<_>>(), class) {
         Some(reason) => bail!("node {name} cannot hold a replica: {reason}"),
         None => Ok(()),
     }

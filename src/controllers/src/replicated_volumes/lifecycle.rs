@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::placement::Placement;
-use super::plan;
+use super::plan::{self, Stranded};
 use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
@@ -28,7 +28,7 @@ use crate::volumes::owner;
 /// Deleting a Node is also the usual way to register it again.
 const NODE_DELETION_GRACE: Duration = Duration::from_secs(60);
 const FAILOVER: Disruption =
-    Disruption { reason: "DeletionByVolumeFailover", message: "the pod's replicated volume has moved to another node" };
+    Disruption { reason: "DeletionByVolumeFailover", message: "its replicated volume cannot be used on this node" };
 
 /// Replicated PVs by each of their nodes, and under the empty value.
 const BY_NODE: Index<PersistentVolume> = Index {
@@ -77,7 +77,7 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
     });
     let known = volumes.clone();
     context.feed(nodes, &queue, move |change| {
-        let state = |node: &Arc<Node>| (objects::nodes::is_ready(node), shared::obstacle(node, &[]));
+        let state = |node: &Arc<Node>| (objects::nodes::is_ready(node), shared::obstacle(node, &[], None));
         let is_unchanged = |old| !matches!(change, Change::Deleted(_)) && state(old) == state(change.object());
         if known.count_by_index(&BY_NODE, "") == 0 || change.old().is_some_and(is_unchanged) {
             return Vec::new();
@@ -117,8 +117,10 @@ impl Reconcile for Lifecycle {
         let pods: Vec<&Pod> = pods.iter().flatten().map(Arc::as_ref).collect();
         let mut degradation = shared::degradation(&record, |node| self.is_ready(node));
         if shared::is_replicated(&volume) {
-            for pod in pods.iter().filter(|pod| plan::is_stranded(&record, pod, |node| self.is_ready(node))) {
-                Box::pin(self.evict(pod)).await?;
+            for pod in &pods {
+                if let Some(reason) = plan::stranded(&record, pod, |node| self.is_ready(node)) {
+                    Box::pin(self.evict(pod, reason)).await?;
+                }
             }
             if is_released_for_deletion(&volume) {
                 return self.delete(&volume).await;
@@ -196,15 +198,16 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// The node cannot confirm the deletion. Skipping that is safe only if the pod can write to no other storage.
-    async fn evict(&self, pod: &Pod) -> Result<(), ReconcileError> {
+    /// A lost node cannot confirm the deletion. Skipping that is safe only if the pod can write to no other storage.
+    async fn evict(&self, pod: &Pod, reason: Stranded) -> Result<(), ReconcileError> {
         let key = ObjectKey::of(pod);
         let is_replicated = |claim: String| {
             let volume = self.claims.get(&key.namespace, &claim).and_then(|one| self.volumes.get("", volume_of(&one)?));
             volume.is_some_and(|volume| shared::is_replicated(&volume))
         };
         let mut inline = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let is_fenced = claims_of(pod).into_iter().all(is_replicated)
+        let is_fenced = reason == Stranded::NodeIsLost
+            && claims_of(pod).into_iter().all(is_replicated)
             && !inline.any(|one| one.nfs.is_some() || one.iscsi.is_some());
         if pod.metadata.deletion_timestamp.is_some() && !is_fenced {
             return Ok(());
@@ -237,6 +240,12 @@ impl Lifecycle {
             self.volumes.by_index(&BY_NODE, "").iter().filter_map(|one| shared::record(one)).collect();
         let (nodes, class) = (self.nodes.list(), self.classes.get("", class_of_volume(volume)));
         let preferred: Vec<_> = record.replicas[index].move_to.as_deref().into_iter().collect();
+        // Without a pod, nothing else says which nodes may have the data.
+        let is_restricted =
+            class.as_ref().is_some_and(|class| class.allowed_topologies.iter().flatten().next().is_some());
+        if pods.is_empty() && preferred.is_empty() && !is_restricted && record.epoch > 0 {
+            return Err("rk chooses a node when a pod uses the volume".to_owned());
+        }
         // The volumes of one pod must end up on the same node, so the choice must not depend on the order of the moves.
         let namespace = owner(volume).map(|claim| claim.namespace).unwrap_or_default();
         let sibling =

@@ -21,27 +21,12 @@ pub(super) struct Placement<'a> {
 }
 
 impl<'a> Placement<'a> {
-    fn obstacle(&self, node: &Node) -> Option<String> {
-        let terms = self.class.and_then(|class| class.allowed_topologies.as_deref()).unwrap_or_default();
-        let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
-        let is_allowed = terms.is_empty()
-            || terms.iter().any(|term| {
-                let mut required = term.match_label_expressions.iter().flatten();
-                required.all(|one| label(&one.key).is_some_and(|value| one.values.contains(value)))
-            });
-        if is_allowed {
-            obstacle(node, self.pods)
-        } else {
-            Some("the StorageClass's allowedTopologies exclude it".into())
-        }
-    }
-
     /// The best `N` nodes other than `except`, or why there are not enough.
     pub(super) fn choose<const N: usize>(&self, except: &str) -> Result<[&'a str; N], String> {
         let (mut fit, mut reasons) = (Vec::new(), Vec::new());
         for node in self.nodes {
             let Some(name) = node.metadata.name.as_deref().filter(|name| *name != except) else { continue };
-            match self.obstacle(node) {
+            match obstacle(node, self.pods, self.class) {
                 None => fit.push(name),
                 Some(reason) => reasons.push(format!("node {name}: {reason}")),
             }

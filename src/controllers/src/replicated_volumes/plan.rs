@@ -3,15 +3,31 @@
 use k8s_openapi::api::core::v1::Pod;
 use objects::replicated_volumes::{Replica, ReplicaState, Replication};
 
-/// Whether the pod is bound to a node on which it cannot use the volume, while the other node could run it.
-pub(super) fn is_stranded(record: &Replication, pod: &Pod, is_ready: impl Fn(&str) -> bool) -> bool {
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
-    let Some([own, peer]) = record.pair(node) else { return false };
-    // The replacement of a pod with `nodeName` would return at once, and has no condition until it runs.
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let was_placed = conditions.any(|condition| condition.type_ == "PodScheduled");
-    let is_abandoned = !is_ready(node) && !record.is_primary(node) && peer.is_current() && is_ready(&peer.node);
-    was_placed && (own.state == ReplicaState::Fenced || is_abandoned)
+/// Why a pod cannot use the volume on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stranded {
+    /// The node may be dead, and its replica cannot be written.
+    NodeIsLost,
+    /// The node can stop the pod.
+    ReplicaIsUnusable,
+}
+
+/// `None` if the pod can use the volume, or would have to wait on the other node too.
+pub(super) fn stranded(record: &Replication, pod: &Pod, is_ready: impl Fn(&str) -> bool) -> Option<Stranded> {
+    let node = pod.spec.as_ref()?.node_name.as_deref().filter(|node| !record.is_primary(node))?;
+    let ([own, peer], status) = (record.pair(node)?, pod.status.as_ref()?);
+    // The replacement of a pod with `nodeName` would return at once. It has no such condition until its node reports it.
+    let scheduled = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled");
+    let has_alternative = peer.is_current() && is_ready(&peer.node);
+    if own.state == ReplicaState::Fenced || (!is_ready(node) && has_alternative) {
+        return scheduled.map(|_| Stranded::NodeIsLost);
+    }
+    let mut managers = pod.metadata.managed_fields.iter().flatten().filter_map(|entry| entry.fields_v1.as_ref());
+    let is_pinned = managers.any(|fields| !fields.0["f:spec"]["f:nodeName"].is_null());
+    let is_elsewhere = record.is_primary(&peer.node) || (own.problem.is_some() && peer.problem.is_none());
+    // A running pod without a primary has a failed disk.
+    let has_failed = own.problem.is_some() && status.phase.as_deref() == Some("Running");
+    (has_failed || (!is_pinned && has_alternative && is_elsewhere)).then_some(Stranded::ReplicaIsUnusable)
 }
 
 /// The index of a replica that no longer exists, and can be rebuilt from the other one.
@@ -48,9 +64,17 @@ mod tests {
             (None, [Outdated, Current], true, false),
         ] {
             let is_ready = |node: &str| is_a_ready || node != "a";
-            assert_eq!(is_stranded(&record(primary, states), &pod, is_ready), expected, "{primary:?} {states:?}");
+            assert_eq!(
+                stranded(&record(primary, states), &pod, is_ready) == Some(Stranded::NodeIsLost),
+                expected,
+                "{primary:?} {states:?}"
+            );
         }
-        assert!(!is_stranded(&record(Some("b"), [Fenced, Current]), &Pod { status: None, ..pod }, |_| false));
+        let mut broken = record(None, [Outdated, Current]);
+        assert_eq!(stranded(&broken, &pod, |_| true), None, "it waits for a resync");
+        broken.replicas[0].problem = Some("the disk is full".to_owned());
+        assert_eq!(stranded(&broken, &pod, |_| true), Some(Stranded::ReplicaIsUnusable));
+        assert_eq!(stranded(&record(Some("b"), [Fenced, Current]), &Pod { status: None, ..pod }, |_| false), None);
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
         is_waiting(change.object()).then(|| ObjectKey::of(&**change.object())).into_iter().collect()
     });
     context.feed(&nodes, &queue, move |change| {
-        let obstacle = |node: &Arc<Node>| shared::obstacle(node, &[]);
+        let obstacle = |node: &Arc<Node>| shared::obstacle(node, &[], None);
         let claims = waiting.by_index(&WAITING, "");
         let is_changed = |_: &_| change.old().is_none_or(|old| obstacle(old) != obstacle(change.object()));
         claims.iter().filter(is_changed).map(|claim| ObjectKey::of(&**claim)).collect()

@@ -23,6 +23,8 @@ use kube::api::{Patch, PatchParams};
 use net::Bandwidth;
 use net::cni::{AttachedInterface, Cni, CniError, Network, NetworkAttachment, NetworkError};
 use objects::network_definitions::NetworkAttachmentDefinition;
+use objects::replicated_volumes::{PORTS as REPLICATION_PORTS, SUPPORT, SUPPORTED};
+use objects::volumes::annotation;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
@@ -326,7 +328,13 @@ fn cni_args(pod: &Pod) -> Vec<(String, String)> {
 
 /// The runtime configuration (capability arguments) for the primary network's plugins.
 fn runtime_config(context: &NetworkContext, pod: &Pod) -> Map<String, Value> {
-    let ports = spec::host_ports(pod).into_iter().map(|port| {
+    // The plugin would send the replication of volumes to the pod.
+    let is_reserved = |port: &net::HostPort| {
+        let is_supported =
+            context.own_node().is_some_and(|node| annotation(&node.metadata, SUPPORT) == Some(SUPPORTED));
+        is_supported && port.protocol == net::Protocol::Tcp && REPLICATION_PORTS.contains(&port.host_port)
+    };
+    let ports = spec::host_ports(pod).into_iter().filter(|port| !is_reserved(port)).map(|port| {
         let ip = port.host_ip.map(IpAddr::V4).or(port.host_ip6.map(IpAddr::V6));
         let ip = ip.map(|ip| ip.to_string()).unwrap_or_default();
         let protocol = format!("{:?}", port.protocol).to_lowercase();

@@ -137,7 +137,7 @@ pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        tokio::join!(host::publish(&context, support.as_deref()), replicas, forward_drbd_events(&context.replicated));
+        tokio::join!(host::publish(&context, support.as_deref()), replicas, forward_drbd_events(&context));
     })
 }
 
@@ -213,27 +213,28 @@ fn start_workers(context: &Arc<VolumeContext>, lock: &Arc<File>) -> Vec<BoxFutur
     state.volumes().into_iter().filter_map(start).collect()
 }
 
-/// Only the nodes of the other replicas may connect. `None` without replicas.
+/// Only the node of the other replica may connect to a port. `None` without replicas.
 fn replication_ports(context: &VolumeContext) -> Option<ReplicationPorts> {
     let records: Vec<_> =
         context.replicated.volumes().iter().filter_map(|one| replicated_volumes::record(one)).collect();
     let addresses = context.replicated.peers.borrow();
-    let peers: BTreeSet<_> =
-        records.iter().flat_map(Replication::nodes).filter_map(|node| addresses.of(node)).collect();
+    let of_record =
+        |record: &Replication| Some((addresses.of(&record.pair(&context.config.name)?[1].node)?, record.port));
+    let peers: BTreeSet<_> = records.iter().filter_map(of_record).collect();
     let address = addresses.own().filter(|_| !records.is_empty())?;
     Some(ReplicationPorts { address, ports: PORTS, peers: peers.into_iter().collect() })
 }
 
 /// Stops the resources whose volume no longer names this node. Their files stay.
 async fn remove_orphans(context: &VolumeContext) -> io::Result<()> {
-    let resources = drbd::resources().await?;
+    let resources = drbd::resources(&context.config.root).await?;
     let records: Option<Vec<_>> =
         context.replicated.volumes().iter().map(|one| replicated_volumes::record(one)).collect();
     // Any resource may belong to a volume whose record is damaged.
     let Some(records) = records else { return Ok(()) };
     for resource in resources.iter().filter(|one| records.iter().all(|record| record.name != one.record_name())) {
         if resource.state().await?.is_some_and(|device| device.role == Role::Suspended) {
-            host::abort(&context.runtime, resource).await?;
+            host::abort(&context.runtime, &context.config.root, resource).await?;
         }
         host::stop(resource).await?;
         tracing::warn!(replica = resource.record_name(), "stopped a replica that has no volume; its files remain");
@@ -242,11 +243,12 @@ async fn remove_orphans(context: &VolumeContext) -> io::Result<()> {
 }
 
 /// Wakes a worker when the kernel reports a change of its device.
-async fn forward_drbd_events(state: &ReplicatedVolumes) {
+async fn forward_drbd_events(context: &VolumeContext) {
+    let state = &context.replicated;
     let mut replicas = state.replicas.subscribe();
     while replicas.wait_for(|all| !all.is_empty()).await.is_ok() {
         let forward = async {
-            drbd::load().await?;
+            drbd::load(&context.config.root).await?;
             let mut child = drbd::watch()?;
             let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
             while let Some(line) = lines.next_line().await? {

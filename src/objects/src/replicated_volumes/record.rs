@@ -24,6 +24,9 @@ pub struct Replication {
     pub epoch: u64,
     /// The only node that may write.
     pub primary: Option<String>,
+    /// The node that was the primary most recently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_primary: Option<String>,
     pub formatted: bool,
     pub replicas: [Replica; 2],
 }
@@ -36,9 +39,12 @@ pub struct Replica {
     /// Identifies the files that `state` describes. Another disk at the same path has other files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
-    /// The size of the data file.
+    /// The size of the data file, or 0 if the node does not find it.
     #[serde(default)]
     pub bytes: u64,
+    /// Increases when the replica starts again, so that a delayed request cannot mark it as current.
+    #[serde(default)]
+    pub starts: u64,
     /// The node's last error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -63,7 +69,7 @@ pub enum ReplicaState {
 impl Replica {
     pub fn new(node: &str) -> Self {
         let node = node.to_owned();
-        Self { node, state: ReplicaState::Outdated, files: None, bytes: 0, problem: None, move_to: None }
+        Self { node, state: ReplicaState::Outdated, files: None, bytes: 0, starts: 0, problem: None, move_to: None }
     }
 
     pub fn is_current(&self) -> bool {
@@ -80,7 +86,18 @@ impl Replica {
 impl Replication {
     pub fn new(name: String, directory: String, port: u16, bytes: u64, nodes: [&str; 2]) -> Self {
         let replicas = nodes.map(Replica::new);
-        Self { name, directory, port, bytes, device_bytes: 0, epoch: 0, primary: None, formatted: false, replicas }
+        Self {
+            name,
+            directory,
+            port,
+            bytes,
+            device_bytes: 0,
+            epoch: 0,
+            primary: None,
+            last_primary: None,
+            formatted: false,
+            replicas,
+        }
     }
 
     /// `None` if the text is not a valid record.
@@ -134,7 +151,10 @@ impl Replication {
         let Some([own, peer]) = self.pair(node) else { return false };
         match &self.primary {
             Some(primary) => primary == node,
-            None if peer.is_current() => own.is_current() && own.move_to.is_none(),
+            None if peer.is_current() => {
+                let is_worse = own.move_to.is_some() || (own.problem.is_some() && peer.problem.is_none());
+                own.is_current() && (!is_worse || peer.move_to.is_some())
+            }
             None => own.is_current() || self.epoch == 0,
         }
     }
@@ -170,6 +190,7 @@ impl Replication {
             && (new.epoch == self.epoch || (new.is_primary(node) && Some(new.epoch) == self.epoch.checked_add(1)))
             && (new.formatted == self.formatted || (new.formatted && self.is_primary(node)))
             && (new.device_bytes == self.device_bytes || (is_in_charge && new.device_bytes == self.bytes))
+            && (new.last_primary == self.last_primary || (new.is_primary(node) && new.last_primary == new.primary))
             && is_own_state_valid
             && is_peer_state_valid
             && is_primary_valid
@@ -190,7 +211,7 @@ mod tests {
 
     #[test]
     fn the_stored_format_stays_readable() {
-        let text = r#"{"name":"pvc-1","directory":"/data","port":17000,"bytes":1073741824,"deviceBytes":0,"epoch":3,"primary":"a","formatted":true,"replicas":[{"node":"a","state":"Current","bytes":0},{"node":"b","state":"Fenced","bytes":0}]}"#;
+        let text = r#"{"name":"pvc-1","directory":"/data","port":17000,"bytes":1073741824,"deviceBytes":0,"epoch":3,"primary":"a","formatted":true,"replicas":[{"node":"a","state":"Current","bytes":0,"starts":0},{"node":"b","state":"Fenced","bytes":0,"starts":0}]}"#;
         assert_eq!(Replication::parse(text), Some(record(Some("a"), [Current, Fenced])));
         for (valid, invalid) in [("pvc-1", "../x"), ("/data", "data"), (r#""primary":"a""#, r#""primary":"b""#)] {
             assert_eq!(Replication::parse(&text.replace(valid, invalid)), None, "{invalid}");

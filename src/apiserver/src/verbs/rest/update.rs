@@ -310,12 +310,10 @@ async fn prepare(
     if change.part == Part::Main {
         change.api.allocators.assign(change.api, &scope.resource, &mut draft, Some(old))?;
     }
-    let relocated = if change.part == Part::Main && scope.resource.is("", "persistentvolumes") {
-        volume_relocation::baseline(old, draft.tree()?)
-    } else {
-        None
-    };
-    if relocated.is_some() {
+    let is_volume = scope.resource.is("", "persistentvolumes");
+    let relocated =
+        if is_volume && change.part == Part::Main { volume_relocation::baseline(old, draft.tree()?) } else { None };
+    if relocated.is_some() || (is_volume && volume_relocation::selects_files(change.user, old, draft.tree()?)) {
         Box::pin(change.api.authz.require(&volume_relocation::permission(change.user))).await?;
     }
     let requester = strategy_user(change.user);

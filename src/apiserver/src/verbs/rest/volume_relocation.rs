@@ -37,6 +37,12 @@ pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
     (baseline != *old).then_some(baseline)
 }
 
+/// Whether the update changes an annotation that selects files on a node. NodeRestriction checks the changes of nodes.
+pub(super) fn selects_files(user: &User, old: &Value, new: &Value) -> bool {
+    let differs = |name: &&str| old["metadata"]["annotations"][*name] != new["metadata"]["annotations"][*name];
+    user.node_name().is_none() && [replicated_volumes::RECORD, replicated_volumes::CONVERTED_FROM].iter().any(differs)
+}
+
 /// Choosing a volume's path gives access to the host, so it needs the permission to create a volume with that path.
 pub(super) fn permission(user: &User) -> Attributes<'_> {
     Attributes { verb: "create", version: "v1", resource: "persistentvolumes", ..Attributes::for_user(user) }

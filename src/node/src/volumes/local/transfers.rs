@@ -238,9 +238,16 @@ impl Handler<'_> {
         let _lock = self.lock()?;
         self.check_no_pods()?;
         let mounted = Mounted::new(context, &request.volume)?;
+        mounted.grow(context)?;
         // The next mount has another path, so an interrupted transfer is cleaned up by the next one.
         let work = WorkDir { path: mounted.path().join(".rk-transfer"), min_free_percent: 0 };
         remove_work_dir(&work.path)?;
+        let is_conversion = context.local.volumes.get("", &request.volume).is_some_and(|volume| is_local(&volume));
+        if is_conversion {
+            // The copy of an earlier attempt would only take space.
+            DirBuilder::new().mode(0o700).create(&work.path)?;
+            transfer::replace_contents(&work.path, mounted.path()).and_then(|()| remove_work_dir(&work.path))?;
+        }
         DirBuilder::new().mode(0o700).create(&work.path)?;
         let request = Request { capacity: 0, path: mounted.path().to_owned(), ..request.clone() };
         let received = session.receive_files(&work, &request);

@@ -154,6 +154,17 @@ impl Mounted {
         &self.mount.0
     }
 
+    /// Waits until the device has its requested size, and lets the file system fill it. Blocking.
+    pub(in crate::volumes) fn grow(&self, context: &VolumeContext) -> io::Result<()> {
+        tokio::runtime::Handle::current().block_on(async {
+            let has_grown = |status: &ReplicaStatus| status.record.device_bytes >= status.record.bytes;
+            let status = self.demand.0.status.borrow().clone();
+            // A degraded volume cannot grow, but must remain restorable.
+            let record = wait(context, &self.demand.0, has_grown).await.ok().or(status).map(|status| status.record);
+            drbd::run("resize2fs", &[record.ok_or(io::ErrorKind::NotFound)?.device()]).await.map(drop)
+        })
+    }
+
     /// Fails if the replica was fenced. Its last writes may then have succeeded on this node only.
     pub(in crate::volumes) fn check(&self) -> io::Result<()> {
         if self.demand.0.status.borrow().as_ref().is_some_and(|status| status.is_ready) {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use std::{fs, io};
@@ -15,6 +15,8 @@ pub(super) const TOOL: &str = "drbdsetup";
 /// The prefix of rk's resource names.
 const PREFIX: &str = "rk-";
 const MODULE: &str = "/sys/module/drbd";
+/// A link to the agent directory of the rk that uses DRBD since the boot.
+const OWNER: &str = "/run/rk-drbd-owner";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const FENCING: &str = "--fencing=resource-and-stonith";
 
@@ -65,13 +67,24 @@ pub(super) fn is_loaded() -> bool {
 
 /// Loads the module, and turns its handlers off. `drbdadm` would fail for a resource without a configuration file, which
 /// prevents every resync. Without a `fence-peer` handler, a primary stays suspended until rk resumes it.
-pub(super) async fn load() -> io::Result<()> {
+pub(super) async fn load(agent_dir: &Path) -> io::Result<()> {
     if !is_loaded() {
         run("modprobe", &["drbd"]).await?;
     }
     let (state, handler) = (run(TOOL, &["events2", "--now"]).await?, format!("{MODULE}/parameters/usermode_helper"));
     if let Some(other) = resource_names(&state).find(|name| !name.starts_with(PREFIX)) {
         return Err(io::Error::other(format!("DRBD resource {other} is not rk's, and rk cannot share DRBD")));
+    }
+    let own = agent_dir.canonicalize()?;
+    if let Some(other) = fs::read_link(OWNER).ok().filter(|owner| *owner != own) {
+        if resource_names(&state).next().is_some() {
+            return Err(io::Error::other(format!("another rk, in {}, uses DRBD on this host", other.display())));
+        }
+        fs::remove_file(OWNER)?;
+    }
+    match std::os::unix::fs::symlink(&own, OWNER) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
     }
     fs::write(&handler, "disabled").map_err(|error| io::Error::other(format!("cannot write {handler}: {error}")))
 }
@@ -87,9 +100,10 @@ pub(super) fn record_name(line: &str) -> Option<&str> {
     field(line, "name")?.strip_prefix(PREFIX)
 }
 
-/// All resources of rk in the kernel.
-pub(super) async fn resources() -> io::Result<Vec<Resource>> {
-    if !is_loaded() {
+/// The resources of the rk that has this agent directory. The host may run another one.
+pub(super) async fn resources(agent_dir: &Path) -> io::Result<Vec<Resource>> {
+    let is_owner = |owner: PathBuf| agent_dir.canonicalize().is_ok_and(|dir| dir == owner);
+    if !is_loaded() || !fs::read_link(OWNER).is_ok_and(is_owner) {
         return Ok(Vec::new());
     }
     let state = run(TOOL, &["events2", "--now"]).await?;
@@ -137,10 +151,28 @@ impl Resource {
     pub(super) async fn attach(&self, data: &str, metadata: &str, is_only_current: bool) -> io::Result<()> {
         let minor = self.minor.to_string();
         run("drbdmeta", &[&minor, "v08", metadata, "flex-external", "apply-al"]).await?;
+        // An interrupted start would look like a failed disk.
+        fs::write(self.marker(), "")?;
         run(TOOL, &["new-resource", &self.name]).await?;
         run(TOOL, &["new-minor", &self.name, &minor, "0"]).await?;
         let fencing = if is_only_current { "--fencing=dont-care" } else { FENCING };
-        self.command("attach", &[&[data, metadata, "flexible", fencing], &DISK_OPTIONS[..]].concat()).await
+        self.command("attach", &[&[data, metadata, "flexible", fencing], &DISK_OPTIONS[..]].concat()).await?;
+        fs::remove_file(self.marker())
+    }
+
+    fn marker(&self) -> PathBuf {
+        Path::new("/run").join(format!("{}.attaching", self.name))
+    }
+
+    /// Undoes an [`Self::attach`] that has failed or was interrupted.
+    pub(super) async fn undo_attach(&self) -> io::Result<()> {
+        if !self.marker().exists() {
+            return Ok(());
+        }
+        if self.state().await?.is_some() {
+            self.down().await?;
+        }
+        fs::remove_file(self.marker())
     }
 
     /// Makes the kernel suspend a primary that loses its peer.
@@ -255,4 +287,48 @@ fn parse_endpoints(configuration: &str) -> Option<Endpoints> {
         peer: value("_remote_host", "address")?.parse().ok()?,
         secret: value("net {", "shared-secret").unwrap_or_default().to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The output of drbd-utils 9.22 with Linux 6.1.
+    const STATE: &str = "\
+exists resource name:rk-v role:Primary suspended:no write-ordering:flush
+exists connection name:rk-v peer-node-id:0 conn-name:peer connection:Connected role:Secondary congested:no
+exists device name:rk-v volume:0 minor:17000 disk:UpToDate size:409600 read:2885 written:34307 blocked:no
+exists peer-device name:rk-v peer-node-id:0 conn-name:peer volume:0 replication:Established peer-disk:UpToDate \
+resync-suspended:no received:0 sent:457 out-of-sync:8 pending:0 unacked:0
+exists -
+";
+
+    #[test]
+    fn parses_the_state_of_one_resource() {
+        let healthy = Device {
+            role: Role::Primary,
+            disk: Disk::UpToDate,
+            connection: Connection::Connected,
+            peer_disk: Disk::UpToDate,
+            is_peer_primary: false,
+            out_of_sync_bytes: 8192,
+            bytes: 400 << 20,
+        };
+        assert_eq!(parse(STATE, "rk-v").unwrap(), Some(healthy));
+        assert_eq!(parse(STATE, "rk-other").unwrap(), None);
+        let changed = |old, new| parse(&STATE.replacen(old, new, 1), "rk-v").unwrap().unwrap();
+        assert_eq!(changed("suspended:no", "suspended:fencing"), Device { role: Role::Suspended, ..healthy });
+        assert_eq!(changed("Established", "Off"), Device { connection: Connection::Connecting, ..healthy });
+        assert_eq!(changed("disk:UpToDate", "disk:Failed"), Device { disk: Disk::Diskless, ..healthy });
+        assert!(parse(STATE.trim_end_matches("exists -\n"), "rk-other").is_err(), "a cut listing proves no absence");
+    }
+
+    #[test]
+    fn parses_the_endpoints_of_a_connection() {
+        let shown = "resource rk-v {\n    net {\n        shared-secret   \t\"ada2\";\n    }\n    _remote_host {\n        \
+            address\t\t\tipv6 [fd00::1]:17000;\n    }\n    _this_host {\n        address\t\t\tipv4 10.42.0.1:17000;\n    }\n}\n";
+        let Endpoints { own, peer, secret } = parse_endpoints(shown).unwrap();
+        assert_eq!([address(own), address(peer), secret], ["ipv4:10.42.0.1:17000", "ipv6:[fd00::1]:17000", "ada2"]);
+        assert!(parse_endpoints("resource rk-v {\n    _this_host {\n    }\n}\n").is_none());
+    }
 }

@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use objects::replicated_volumes::Replication;
@@ -21,6 +22,8 @@ const DATA: &str = "data.img";
 const METADATA: &str = "metadata.img";
 const ID: &str = "id";
 const MIB: u64 = 1 << 20;
+/// This much of the disk stays free in addition to the eviction threshold, because evictions free no replica.
+const MARGIN_PERCENT: u64 = 5;
 /// The bitmap has one bit for 4 KiB.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 
@@ -55,7 +58,9 @@ impl ReplicaDir {
         }
     }
 
-    pub(super) async fn create(&self, bytes: u64, min_free_percent: u8) -> io::Result<()> {
+    /// Replaces any existing files, and returns the ID of the new ones.
+    pub(super) async fn create(&self, bytes: u64, min_free_percent: u8) -> io::Result<String> {
+        self.detach().await?;
         self.delete()?;
         durable::create_dir_all_with_mode(&self.0, 0o700).map_err(cannot("create", &self.0))?;
         block_in_place::run(|| self.allocate(bytes, min_free_percent))?;
@@ -63,24 +68,25 @@ impl ReplicaDir {
         run("drbdmeta", &["--force", "-", "v08", &metadata.to_string_lossy(), "flex-external", "create-md"]).await?;
         let id = format!("{:016x}", rand::random::<u64>());
         let commit = || fs::File::open(&metadata)?.sync_all().and(durable::replace(&self.0.join(ID), id.as_bytes()));
-        block_in_place::run(commit).map_err(cannot("write", &self.0))
+        block_in_place::run(commit).map_err(cannot("write", &self.0))?;
+        Ok(id)
     }
 
-    /// A loop device may be smaller than its file, so [`Self::loop_devices`] updates its size too.
-    pub(super) async fn grow(&self, bytes: u64, min_free_percent: u8) -> io::Result<()> {
-        block_in_place::run(|| self.allocate(bytes, min_free_percent))?;
-        self.loop_devices().await.map(drop)
+    pub(super) fn grow(&self, bytes: u64, min_free_percent: u8) -> io::Result<()> {
+        block_in_place::run(|| self.allocate(bytes, min_free_percent))
     }
 
     fn allocate(&self, bytes: u64, min_free_percent: u8) -> io::Result<()> {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let present = fs::metadata(self.0.join(DATA)).map_or(0, |found| found.len());
         let needed = bytes.saturating_sub(present);
         let (size, free, ..) = machine::file_system(&self.0).unwrap_or((0, u64::MAX, 0, 0));
-        let available = free.saturating_sub(size / 100 * u64::from(min_free_percent));
+        let available = free.saturating_sub(size / 100 * (u64::from(min_free_percent) + MARGIN_PERCENT));
         if needed > available {
             let (needed, available, dir) = (needed / MIB, available / MIB, self.0.display());
             let text =
-                format!("{dir} needs {needed} MiB, but only {available} MiB are free above the eviction threshold");
+                format!("{dir} needs {needed} MiB, but only {available} MiB are available without risking evictions");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         for (name, bytes) in [(METADATA, (bytes / BYTES_PER_BITMAP_BYTE + MIB).next_multiple_of(MIB)), (DATA, bytes)] {
@@ -113,7 +119,7 @@ impl ReplicaDir {
         block_in_place::run(delete).map_err(cannot("delete", &self.0))
     }
 
-    /// The loop devices of the data and of the metadata. Sets up those that are missing.
+    /// The loop devices of the data and of the metadata. Sets up those that are missing, and updates the size of the others.
     pub(super) async fn loop_devices(&self) -> io::Result<[String; 2]> {
         Ok([self.loop_device(DATA).await?, self.loop_device(METADATA).await?])
     }

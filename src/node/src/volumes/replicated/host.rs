@@ -62,11 +62,12 @@ pub(super) async fn publish(context: &VolumeContext, support: Option<&str>) {
 }
 
 /// Sends SIGKILL to the pods that have mounted the device, and then fails its I/O. No pod sees a write succeed afterwards.
-pub(super) async fn abort(runtime: &Runtime, resource: &Resource) -> io::Result<()> {
+pub(super) async fn abort(runtime: &Runtime, agent_dir: &Path, resource: &Resource) -> io::Result<()> {
+    let pods_dir = agent_dir.join("pods").canonicalize()?;
     let mounts = mountinfo::mounts_of(makedev(DRBD_MAJOR, resource.minor.into()))?;
     for pod in runtime.list_pods() {
-        let uid = pod.spec.id.to_string();
-        if mounts.iter().any(|point| point.iter().any(|part| *part == *uid)) {
+        let dir = pods_dir.join(pod.spec.id.to_string());
+        if mounts.iter().any(|point| point.starts_with(&dir)) {
             runtime.kill_cgroup(&pod.cgroup_path)?;
         }
     }
@@ -85,18 +86,18 @@ pub(super) async fn remove(resource: &Resource) -> io::Result<()> {
 }
 
 /// Aborts the suspended replicas, whose pods could not end otherwise.
-pub async fn abort_suspended(runtime: &Runtime) -> io::Result<()> {
-    for resource in installed_resources().await? {
+pub async fn abort_suspended(runtime: &Runtime, agent_dir: &Path) -> io::Result<()> {
+    for resource in drbd::resources(agent_dir).await? {
         if resource.state().await?.is_some_and(|device| device.role == Role::Suspended) {
-            abort(runtime, &resource).await?;
+            abort(runtime, agent_dir, &resource).await?;
         }
     }
     Ok(())
 }
 
-/// Stops all replicas of this host. No pod may have mounted them.
-pub async fn stop_all() -> io::Result<()> {
-    for resource in installed_resources().await? {
+/// Stops all replicas of this node. No pod may have mounted them.
+pub async fn stop_all(agent_dir: &Path) -> io::Result<()> {
+    for resource in drbd::resources(agent_dir).await? {
         let mounts = mountinfo::mounts_of(makedev(DRBD_MAJOR, resource.minor.into()))?;
         let mut own = mounts.iter().filter(|point| point.parent().is_some_and(|dir| dir.ends_with(access::MOUNTS_DIR)));
         own.try_for_each(|point| access::unmount(point))?;
@@ -111,8 +112,4 @@ pub(super) async fn stop(resource: &Resource) -> io::Result<()> {
         resource.command("secondary", &[]).await?;
     }
     remove(resource).await
-}
-
-async fn installed_resources() -> io::Result<Vec<Resource>> {
-    if is_installed(drbd::TOOL) { drbd::resources().await } else { Ok(Vec::new()) }
 }

@@ -7,6 +7,7 @@
 //! - A secondary disconnects before it takes over, and does not connect until the old primary has stopped.
 //! - After a boot, a replica does not connect to a primary that still counts on it. DRBD would acknowledge the suspended
 //!   writes without sending them.
+//! - After a boot, only the last primary continues without comparing its disk with the peer's.
 //! - A disk failure on either side ends the connection, because DRBD would continue with one disk without suspending.
 
 use objects::replicated_volumes::ReplicaState::{Current, Fenced, Outdated, Removed, Syncing};
@@ -52,6 +53,16 @@ pub(super) struct Device {
     pub(super) bytes: u64,
 }
 
+impl Device {
+    pub(super) fn is_connected_with_one_disk(&self) -> bool {
+        self.connection == Connection::Connected && (self.disk == Disk::Diskless || self.peer_disk == Disk::Diskless)
+    }
+
+    fn is_in_sync(&self) -> bool {
+        self.connection == Connection::Connected && (self.disk, self.peer_disk) == (Disk::UpToDate, Disk::UpToDate)
+    }
+}
+
 /// The files of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Files {
@@ -79,6 +90,15 @@ pub(super) enum Demand {
     },
 }
 
+/// The state of the peer's Node, which may be up to a minute out of date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerNode {
+    Ready,
+    NotReady,
+    Unreachable,
+    Deleted,
+}
+
 /// The record must be read before the device.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Input<'a> {
@@ -88,10 +108,14 @@ pub(super) struct Input<'a> {
     pub(super) device: Option<Device>,
     pub(super) link: Link,
     pub(super) demand: Demand,
-    /// The peer has been disconnected for long enough to have reacted, or its node is unreachable.
+    /// The peer has been disconnected for long enough to have reacted.
     pub(super) is_peer_overdue: bool,
-    /// This process's last attempt to store a record succeeded, and that record [`is_alone`].
-    pub(super) has_fenced: bool,
+    pub(super) peer_node: PeerNode,
+    /// This process's last attempt to store a record has succeeded, so no earlier request can be applied any more. It is
+    /// false again after [`Step::Down`].
+    pub(super) has_stored: bool,
+    /// The ID of the files that this process has created.
+    pub(super) created_files: Option<&'a str>,
     /// This process has created the file system.
     pub(super) has_formatted: bool,
 }
@@ -99,7 +123,7 @@ pub(super) struct Input<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Wait,
-    /// The only current replica has lost its files.
+    /// The files are not those that the record names, and cannot be replaced yet.
     ReportLoss,
     Store(Box<Replication>),
     CreateFiles,
@@ -130,20 +154,15 @@ pub(super) enum Step {
 impl Step {
     /// Whether the step is safe if the record is only the last one that this process has seen.
     pub(super) fn works_offline(&self, input: &Input<'_>) -> bool {
-        let is_failed = |device: Device| device.disk == Disk::Diskless || device.peer_disk == Disk::Diskless;
-        let is_alone = input.has_fenced && is_alone(input.record, input.node);
+        let is_peer_outdated = input.record.pair(input.node).is_some_and(|[_, peer]| !peer.is_current());
+        let is_alone = input.has_stored && input.record.is_primary(input.node) && is_peer_outdated;
         match self {
             Step::Wait => true,
-            Step::Disconnect => is_alone || input.device.is_some_and(is_failed),
+            Step::Disconnect => is_alone || input.device.is_some_and(|device| device.is_connected_with_one_disk()),
             Step::Resume | Step::Connect { .. } => is_alone,
             _ => false,
         }
     }
-}
-
-/// Whether the record lets the node write without its peer.
-pub(super) fn is_alone(record: &Replication, node: &str) -> bool {
-    record.is_primary(node) && record.pair(node).is_some_and(|[_, peer]| !peer.is_current())
 }
 
 pub(super) fn next_step(input: &Input<'_>) -> Step {
@@ -196,11 +215,15 @@ impl Plan<'_> {
         let Input { device, files, demand, .. } = *self.input;
         if let Some(device) = device {
             let is_failed = device.disk == Disk::Diskless;
-            if device.connection == Connection::Connected && (is_failed || device.peer_disk == Disk::Diskless) {
+            if device.is_connected_with_one_disk() {
                 return Some(Step::Disconnect);
             }
             if is_failed && self.own.is_current() && self.is_dispensable() {
                 return Some(self.give_up(if self.is_primary() { Fenced } else { Outdated }));
+            }
+            // The controller then deletes the pod, so that the device can be attached again.
+            if is_failed && self.own.is_current() && self.is_primary() {
+                return Some(self.store(|record, _, _| record.primary = None));
             }
             match device.role {
                 Role::Secondary if is_failed => return Some(Step::Down),
@@ -216,7 +239,8 @@ impl Plan<'_> {
             Demand::Deleted { keeps_files } => keeps_files,
             _ if self.own.state == Removed => return Some(Step::Wait),
             _ if self.own.move_to.is_none() || self.is_primary() || !self.is_dispensable() => return None,
-            _ if self.own.is_current() => return Some(self.give_up(Outdated)),
+            // The record calls an unused replica current even if its node is dead.
+            _ if self.own.is_current() => return device.filter(Device::is_in_sync).map(|_| self.give_up(Outdated)),
             _ => false,
         };
         Some(match device.map(|device| device.role) {
@@ -234,11 +258,18 @@ impl Plan<'_> {
         let Input { device: None, files, .. } = *self.input else { return None };
         let are_known = files.is_some_and(|files| self.own.files.as_ref() == Some(&files.id));
         Some(match files {
+            Some(files) if are_known && self.own.bytes == 0 => self.store(|_, own, _| own.bytes = files.bytes),
             _ if are_known => Step::Attach { is_only_current: self.own.is_current() && !self.peer.is_current() },
-            _ if self.own.is_current() && self.is_dispensable() => self.give_up(Outdated),
+            _ if self.own.is_current() && self.record.epoch == 0 => self.give_up(Outdated),
+            // The disk may only be mounted late, and the peer may be dead. So the peer decides that this replica is outdated.
+            _ if self.own.is_current() && self.own.bytes > 0 => self.store(|_, own, _| own.bytes = 0),
             _ if self.own.is_current() => Step::ReportLoss,
-            None => Step::CreateFiles,
-            Some(files) => self.store(|_, own, _| (own.files, own.bytes) = (Some(files.id.clone()), files.bytes)),
+            Some(files) if self.input.created_files == Some(files.id.as_str()) => {
+                self.store(|_, own, _| (own.files, own.bytes) = (Some(files.id.clone()), files.bytes))
+            }
+            // DRBD refuses to connect files that are too old. They are replaced only while there is a better replica.
+            Some(_) if !self.is_dispensable() || self.input.peer_node != PeerNode::Ready => Step::ReportLoss,
+            _ => Step::CreateFiles,
         })
     }
 
@@ -249,7 +280,7 @@ impl Plan<'_> {
 
     /// The steps before `last`, which lets this node write without its peer.
     fn continue_alone(&self, device: Device, last: Step) -> Step {
-        if !self.input.has_fenced || self.peer.is_current() {
+        if !self.input.has_stored || self.peer.is_current() {
             self.store(|record, _, peer| {
                 record.epoch += 1;
                 peer.state = if matches!(peer.state, Fenced | Removed) { peer.state } else { Outdated };
@@ -277,26 +308,43 @@ impl Plan<'_> {
         let is_good = self.own.is_current() && device.disk >= Disk::Consistent;
         let claim = |record: &mut Replication, own: &Replica| {
             (record.primary, record.epoch) = (Some(own.node.clone()), record.epoch + 1);
+            record.last_primary.clone_from(&record.primary);
         };
+        // After a boot, the peer may have newer data: DRBD acknowledges writes that reach only the peer's disk.
+        let must_compare = device.disk == Disk::Consistent && self.peer.is_current();
+        // A primary does not wait for its peer's flush, so a secondary can lose the last writes in a power cut.
+        let is_peer_lost = self.input.peer_node == PeerNode::Deleted || self.peer.bytes == 0;
+        let has_all_writes = device.disk == Disk::UpToDate || self.record.last_primary.as_ref() == Some(&self.own.node);
+        let is_peer_silent = self.input.is_peer_overdue || self.input.peer_node == PeerNode::Unreachable;
+        let may_leave_peer = is_good && is_peer_silent && (has_all_writes || is_peer_lost);
         match &self.record.primary {
             Some(_) if self.is_primary() => Some(match is_connected {
-                _ if !is_good || !self.must_be_primary() => self.store(|record, _, _| record.primary = None),
+                _ if !is_good || must_compare || !self.must_be_primary() => {
+                    self.store(|record, _, _| record.primary = None)
+                }
                 true if device.is_peer_primary => return None,
+                // An earlier request may be about to release the volume.
+                true if !self.input.has_stored => self.store(|record, _, _| record.epoch += 1),
                 true => Step::Promote { is_alone: false },
                 false => self.continue_alone(device, Step::Promote { is_alone: true }),
             }),
-            Some(_) if !is_good || !self.input.is_peer_overdue => None,
+            Some(_) if !may_leave_peer => None,
             Some(_) if device.connection != Connection::StandAlone => Some(Step::Disconnect),
             Some(_) => Some(self.store(|record, own, peer| {
                 claim(record, own);
                 peer.state = Fenced;
             })),
-            None => {
-                // The first use needs both replicas. Later, waiting for the connection avoids a needless resync.
-                let may_be_alone = self.record.epoch > 0 && (!self.peer.is_current() || self.input.is_peer_overdue);
-                let is_ready = is_good && self.must_be_primary() && (is_connected || may_be_alone);
-                is_ready.then(|| self.store(|record, own, _| claim(record, own)))
+            None if !is_good || !self.must_be_primary() => None,
+            None if is_connected || !self.peer.is_current() && self.record.epoch > 0 => {
+                Some(self.store(|record, own, _| claim(record, own)))
             }
+            // The first use needs both replicas.
+            None if self.record.epoch == 0 || !may_leave_peer => None,
+            None if device.connection != Connection::StandAlone => Some(Step::Disconnect),
+            None => Some(self.store(|record, own, peer| {
+                claim(record, own);
+                peer.state = Outdated;
+            })),
         }
     }
 
@@ -308,10 +356,13 @@ impl Plan<'_> {
         let is_counted_on = self.own.is_current() && self.record.is_primary(&self.peer.node);
         let has_booted = device.disk == Disk::Consistent;
         let may_connect = self.input.link != Link::Unknown && !is_peer_stopping && !(has_booted && is_counted_on);
+        if may_connect && has_booted && self.record.is_primary(&self.peer.node) && !self.input.has_stored {
+            return Some(self.store(|_, own, _| own.starts = own.starts.wrapping_add(1)));
+        }
         may_connect.then_some(Step::Connect { discards: !self.own.is_current() && self.peer.is_current() })
     }
 
-    /// Whether this node maintains the state of the peer and the size of the device.
+    /// Whether this node maintains the state of the peer.
     fn is_in_charge(&self) -> bool {
         self.is_primary() || (self.record.primary.is_none() && (self.own.is_current() || self.record.epoch == 0))
     }
@@ -323,6 +374,12 @@ impl Plan<'_> {
         let is_connected = device.connection == Connection::Connected && self.input.link == Link::Valid;
         let state = match (device.disk, device.peer_disk) {
             _ if !is_connected && self.peer.state == Syncing => Outdated,
+            // The peer has lost its files.
+            (Disk::Consistent | Disk::UpToDate, _)
+                if !is_connected && self.peer.is_current() && self.peer.bytes == 0 =>
+            {
+                Outdated
+            }
             _ if !is_connected || self.peer.move_to.is_some() => return None,
             (Disk::Inconsistent, Disk::Inconsistent) if self.record.epoch == 0 => {
                 return (self.record.replicas[0].node == self.own.node).then_some(Step::Initialize);
@@ -344,9 +401,9 @@ impl Plan<'_> {
         if self.own.bytes != files.bytes {
             return Some(self.store(|_, own, _| own.bytes = files.bytes));
         }
-        let is_in_sync = device.connection == Connection::Connected
-            && (device.disk, device.peer_disk) == (Disk::UpToDate, Disk::UpToDate);
-        if !self.is_in_charge() || !is_in_sync || self.peer.bytes < wanted || self.record.device_bytes >= wanted {
+        let is_due = self.peer.bytes >= wanted && self.record.device_bytes < wanted;
+        // Only a primary can resize.
+        if !is_due || !device.is_in_sync() || device.role != Role::Primary {
             return None;
         }
         Some(if device.bytes < wanted { Step::Resize } else { self.store(|record, _, _| record.device_bytes = wanted) })

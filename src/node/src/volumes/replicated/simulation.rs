@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use objects::replicated_volumes::{Replica, ReplicaState, Replication};
+use objects::replicated_volumes::{Replica, Replication};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::plan::{Connection, Demand, Device, Disk, Files, Input, Link, Role, Step, is_alone, next_step};
+use super::plan::{Connection, Demand, Device, Disk, Files, Input, Link, PeerNode, Role, Step, next_step};
 
 const NODES: [&str; 2] = ["a", "b"];
 const BYTES: u64 = 1 << 30;
@@ -22,13 +22,15 @@ struct Stored {
     /// It was written without its peer, so it has a new UUID.
     has_diverged: bool,
     is_crashed_primary: bool,
+    has_lost_write: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Process {
     /// The version and the record that it has last seen.
     seen: Option<(u64, Replication)>,
-    has_fenced: bool,
+    has_stored: bool,
+    created_files: Option<String>,
     /// A step that it has decided, and not performed yet.
     pending: Option<Step>,
     disconnected_rounds: u32,
@@ -133,7 +135,9 @@ impl World {
             demand: if *has_pod { Demand::Used } else { Demand::Unused },
             // Safety must not depend on the timer.
             is_peer_overdue: process.disconnected_rounds > 6 || (loses_requests && self.random.random_ratio(1, 30)),
-            has_fenced: process.has_fenced,
+            peer_node: PeerNode::Ready,
+            has_stored: process.has_stored,
+            created_files: process.created_files.as_deref(),
             has_formatted: true,
         };
         process.pending = Some(next_step(&input)).filter(|step| !*is_offline || step.works_offline(&input));
@@ -147,7 +151,7 @@ impl World {
         }
         let is_stored = !is_lost && self.compare_and_swap(node, version, new);
         let process = &mut self.machines[node].process;
-        process.has_fenced = is_stored && is_alone(new, NODES[node]);
+        process.has_stored = is_stored;
         if is_stored {
             process.seen = Some((self.version, new.clone()));
         }
@@ -159,14 +163,21 @@ impl World {
             Step::Store(new) => self.store(node, &new, loses_requests),
             Step::CreateFiles => {
                 let files = Files { id: self.random.random::<u32>().to_string(), bytes: BYTES };
+                self.machines[node].process.created_files = Some(files.id.clone());
                 let (writes, state) = (BTreeSet::new(), Disk::Inconsistent);
-                self.machines[node].stored =
-                    Some(Stored { files, writes, state, has_diverged: false, is_crashed_primary: false });
+                self.machines[node].stored = Some(Stored {
+                    files,
+                    writes,
+                    state,
+                    has_diverged: false,
+                    is_crashed_primary: false,
+                    has_lost_write: false,
+                });
             }
             Step::Attach { is_only_current } => self.attach(node, is_only_current),
             Step::Down => {
                 self.disconnect(node);
-                self.machines[node].device = None;
+                (self.machines[node].device, self.machines[node].process.has_stored) = (None, false);
             }
             Step::Connect { discards } => {
                 (self.device(node).connection, self.machines[node].discards) = (Connection::Connecting, discards);
@@ -278,6 +289,7 @@ impl World {
             let pair = |source: &usize| (devices[*source].disk, devices[1 - source].disk);
             if let Some(source) = (0..2).find(|source| pair(source) == (Disk::UpToDate, Disk::Inconsistent)) {
                 self.stored(1 - source).writes = self.stored(source).writes.clone();
+                self.stored(1 - source).has_lost_write = false;
                 for node in 0..2 {
                     (self.stored(node).has_diverged, self.stored(node).is_crashed_primary) = (false, false);
                     self.set_disk(node, Disk::UpToDate);
@@ -352,10 +364,11 @@ impl World {
         self.machines[node] = Machine { is_off: true, stored, has_pod, ..Machine::default() };
     }
 
-    /// The controller deletes the pod of a fenced node, and the scheduler places a new one.
+    /// The controller deletes a pod that cannot use the volume, and the scheduler places a new one.
     fn schedule(&mut self, evicts: bool) {
         for (machine, replica) in self.machines.iter_mut().zip(&self.record.replicas) {
-            machine.has_pod &= !evicts && replica.state != ReplicaState::Fenced;
+            let has_failed = machine.device.is_some_and(|device| device.disk == Disk::Diskless);
+            machine.has_pod &= !evicts && !has_failed && self.record.is_usable_on(&replica.node);
         }
         let node = self.random.random_range(0..2);
         if self.machines.iter().all(|machine| !machine.has_pod) && self.record.is_usable_on(NODES[node]) {
@@ -368,8 +381,15 @@ impl World {
             && self.delayed.is_empty()
             && self.machines.iter().all(|machine| machine.process.pending.is_none())
             && self.machines.iter().all(|machine| machine.device.is_some_and(|one| one.disk == Disk::UpToDate));
-        match self.random.random_range(0..9) {
+        match self.random.random_range(0..10) {
             0 => self.crash(node),
+            9 => {
+                // A secondary flushes a moment after its primary.
+                if self.is_connected() && self.device(1 - node).is_peer_primary {
+                    self.stored(1 - node).has_lost_write |= self.stored(1 - node).writes.pop_last().is_some();
+                }
+                (0..2).for_each(|node| self.crash(node));
+            }
             1 => self.machines[node].process = Process::default(),
             2 => self.machines[node].is_offline = true,
             3 => (0..2).for_each(|node| self.machines[node].is_offline = true),
@@ -384,7 +404,7 @@ impl World {
                 self.set_disk(node, Disk::Diskless);
                 self.disconnect(node);
             }
-            8 if is_redundant && self.record.is_primary(NODES[1 - node]) => {
+            8 if is_redundant => {
                 self.crash(node);
                 self.machines[node].stored = None;
             }
@@ -412,7 +432,8 @@ impl World {
         }
         for (machine, replica) in self.machines.iter().zip(&self.record.replicas) {
             let known = machine.stored.as_ref().filter(|stored| replica.files.as_ref() == Some(&stored.files.id));
-            let usable = known.filter(|stored| replica.is_current() && stored.state == Disk::Consistent);
+            let usable = known
+                .filter(|stored| replica.is_current() && stored.state == Disk::Consistent && !stored.has_lost_write);
             let is_complete = usable.is_none_or(|stored| stored.writes.is_superset(&self.acknowledged));
             assert!(is_complete, "the current replica on {} lacks a write: {:?}", replica.node, self.record);
         }
@@ -421,7 +442,7 @@ impl World {
 
 #[test]
 fn no_acknowledged_write_is_lost_and_the_volume_recovers() {
-    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 50_000 } else { 300 };
+    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 20_000 } else { 500 };
     let (mut writes, mut takeovers) = (0, 0);
     for seed in 0..seeds {
         let run = std::panic::catch_unwind(|| {
@@ -437,7 +458,7 @@ fn no_acknowledged_write_is_lost_and_the_volume_recovers() {
                 world.tick(false);
                 is_healthy(&world, before)
             });
-            assert!(has_recovered, "{:#?}\n{:#?}", world.record, world.machines);
+            assert!(has_recovered, "{:?}\n{:?}", world.record, world.machines);
             (world.acknowledged.len(), world.takeovers)
         });
         let (acknowledged, taken_over) = run.unwrap_or_else(|_| panic!("seed {seed}"));

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::drbd::{self, Endpoints, Resource};
 use super::files::ReplicaDir;
-use super::plan::{self, Connection, Demand, Device, Disk, Input, Link, Role, Step};
+use super::plan::{self, Connection, Demand, Device, Disk, Input, Link, PeerNode, Role, Step};
 use super::{ReplicaHandle, ReplicaStatus, host};
 use crate::volumes::VolumeContext;
 
@@ -39,7 +39,7 @@ const REPORT_AFTER_FAILURES: u32 = 3;
 struct Surroundings {
     version: Option<String>,
     is_used: bool,
-    is_peer_unreachable: bool,
+    peer_node: PeerNode,
     endpoints: Option<Endpoints>,
 }
 
@@ -73,7 +73,8 @@ pub(super) struct Worker {
     lock: Arc<File>,
     /// Those of the kernel's connection, once they are known.
     endpoints: Option<Endpoints>,
-    has_fenced: bool,
+    has_stored: bool,
+    created_files: Option<String>,
     /// Since when the peer has been disconnected while a server was reachable.
     disconnected_since: Option<Instant>,
     request_timeout: Duration,
@@ -97,7 +98,8 @@ impl Worker {
             record,
             lock,
             endpoints: None,
-            has_fenced: false,
+            has_stored: false,
+            created_files: None,
             disconnected_since: None,
             request_timeout: REQUEST_TIMEOUTS.0,
             attempts: HashMap::new(),
@@ -149,22 +151,23 @@ impl Worker {
             pods.iter().any(|pod| context.is_bound_here(pod) && !is_terminal(pod) && uses_claim(pod, claim))
         });
         let peer = &self.record.pair(node).map_or("", |[_, peer]| &peer.node);
-        let is_silent = |peer: Arc<Node>| {
-            let mut conditions = peer.status.iter().flat_map(|status| status.conditions.iter().flatten());
-            conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
-        };
+        let peer_node = context.node.is_synced_from_server().then(|| peer_node(context.node.get("", peer).as_deref()));
         let at = |ip| SocketAddr::new(ip, self.record.port);
         let link = context.replicated.peers.borrow().link(node, peer, &self.record.name);
         Some(Surroundings {
             version: cached.metadata.resource_version.clone(),
             is_used: has_pod || self.handle.transfers.load(Ordering::Relaxed) > 0,
-            is_peer_unreachable: context.node.is_synced_from_server()
-                && context.node.get("", peer).is_some_and(is_silent),
+            peer_node: peer_node.unwrap_or(PeerNode::NotReady),
             endpoints: link.map(|(own, peer, secret)| Endpoints { own: at(own), peer: at(peer), secret }),
         })
     }
 
     async fn round(&mut self, seen: &Surroundings) -> io::Result<Outcome> {
+        self.resource.undo_attach().await?;
+        // A request can take long, and DRBD meanwhile acknowledges writes that reach only one disk.
+        if self.resource.state().await?.is_some_and(|device| device.is_connected_with_one_disk()) {
+            self.resource.disconnect().await?;
+        }
         let is_online = self.refresh().await;
         if self.surroundings().as_ref() != Some(seen) {
             return Ok(Outcome::Progress);
@@ -184,8 +187,10 @@ impl Worker {
             device,
             link,
             demand: demand(&self.volume, seen.is_used),
-            is_peer_overdue: seen.is_peer_unreachable || overdue_at.is_some_and(|at| now >= at),
-            has_fenced: self.has_fenced,
+            is_peer_overdue: overdue_at.is_some_and(|at| now >= at),
+            peer_node: seen.peer_node,
+            has_stored: self.has_stored,
+            created_files: self.created_files.as_deref(),
             has_formatted: self.handle.has_formatted.load(Ordering::Relaxed),
         };
         let (step, timer) = (plan::next_step(&input), overdue_at.filter(|at| now < *at));
@@ -201,7 +206,14 @@ impl Worker {
                 self.report(None).await;
                 Outcome::Idle(timer)
             }
-            Step::Store(record) => self.store(&record).await,
+            Step::Store(record) => {
+                // The peer relies on the size, so the loop devices must have it.
+                let size = |record: &Replication| record.replica(&self.context.config.name).map(|own| own.bytes);
+                if device.is_some() && size(&record) > size(&self.record) {
+                    self.dir.loop_devices().await?;
+                }
+                self.store(&record).await
+            }
             step => match self.attempt(step, seen).await {
                 Some(next) => Outcome::Idle(Some(timer.map_or(next, |timer| timer.min(next)))),
                 None => Outcome::Progress,
@@ -259,7 +271,7 @@ impl Worker {
         let (api, name) = (Api::<PersistentVolume>::all(self.context.client.clone()), self.name().to_owned());
         let patch = Patch::Merge(replicated_volumes::record_patch(&self.volume, record));
         let result = self.request(api.patch(&name, &PatchParams::default(), &patch)).await;
-        self.has_fenced = result.is_ok() && plan::is_alone(&self.record, &self.context.config.name);
+        self.has_stored = result.is_ok();
         match result {
             Ok(()) if self.record == *record => {
                 let [first, second] = record.replicas.each_ref().map(|one| format!("{}={:?}", one.node, one.state));
@@ -328,22 +340,23 @@ impl Worker {
         match *step {
             Step::Wait | Step::Store(_) => Ok(()),
             Step::ReportLoss => Err(io::Error::other(format!(
-                "the only current replica is missing in {}: mount its disk, or restore a backup into a new PVC",
+                "the files of the replica are not in {}: mount their disk, or start the volume's other node",
                 self.dir.0.display()
             ))),
-            Step::CreateFiles => self.dir.create(self.record.bytes, min_free).await,
-            Step::GrowFiles => self.dir.grow(self.record.bytes, min_free).await,
+            Step::CreateFiles => {
+                self.dir.create(self.record.bytes, min_free).await.map(|id| self.created_files = Some(id))
+            }
+            Step::GrowFiles => self.dir.grow(self.record.bytes, min_free),
             Step::DeleteFiles => self.dir.detach().await.and_then(|()| self.dir.delete()),
             Step::Attach { is_only_current } => {
-                drbd::load().await?;
+                drbd::load(&self.context.config.root).await?;
                 let [data, metadata] = self.dir.loop_devices().await?;
-                let attached = resource.attach(&data, &metadata, is_only_current).await;
-                if attached.is_err() {
-                    host::remove(resource).await?;
-                }
-                attached
+                resource.attach(&data, &metadata, is_only_current).await
             }
-            Step::Down => host::remove(resource).await,
+            Step::Down => {
+                self.has_stored = false;
+                host::remove(resource).await
+            }
             Step::Connect { discards } => {
                 let endpoints = seen.endpoints.as_ref().ok_or_else(|| io::Error::other("the peer has no address"))?;
                 resource.connect(endpoints, discards).await
@@ -356,13 +369,20 @@ impl Worker {
             }
             Step::Resume => resource.unfence("resume-io", &[], &self.lock).await,
             Step::Demote => resource.command("secondary", &[]).await,
-            Step::Abort => host::abort(&self.context.runtime, resource).await,
-            Step::Resize => {
-                self.dir.loop_devices().await?;
-                // Both files have grown by zeros.
-                resource.command("resize", &["--assume-clean"]).await
-            }
+            Step::Abort => host::abort(&self.context.runtime, &self.context.config.root, resource).await,
+            // Both files have grown by zeros.
+            Step::Resize => resource.command("resize", &["--assume-clean"]).await,
         }
+    }
+}
+
+fn peer_node(node: Option<&Node>) -> PeerNode {
+    let Some(node) = node else { return PeerNode::Deleted };
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    match conditions.find(|condition| condition.type_ == "Ready").map(|ready| ready.status.as_str()) {
+        Some("True") => PeerNode::Ready,
+        Some("Unknown") => PeerNode::Unreachable,
+        _ => PeerNode::NotReady,
     }
 }
 
