@@ -7,7 +7,7 @@ import { gzipSync } from 'node:zlib';
 import { go, open, pass, seen, until } from './browser.mjs';
 import { Server } from './server.mjs';
 import { chartCells, MAX_RELEASE_BYTES } from '../../embedded/dashboard/helm.mjs';
-import { backupReport, upgradeReport } from '../../embedded/dashboard/maintenance.mjs';
+import { backupReport, replicationReport, upgradeReport } from '../../embedded/dashboard/maintenance.mjs';
 import { conditionsOf, isCustom, MAX_FIELDS, statusFields, summary } from '../../embedded/dashboard/status.mjs';
 import { podRequest, totalLines } from '../../embedded/dashboard/totals.mjs';
 
@@ -118,6 +118,18 @@ test('backups are healthy only if one has succeeded and none is overdue', () => 
   assert.deepEqual(state({ ...scheduled, nextDueTime: 'soon' }), ['Unknown', 'wait']);
   assert.deepEqual(state({ schedule: '6h', nextDueTime: CREATED }), ['No backup is recorded', 'wait']);
   assert.deepEqual(state({ lastSuccessTime: CREATED }), ['The last backup succeeded', '']);
+});
+
+test('the replication card names the PVC of each degraded volume', () => {
+  const healthy = { metadata: { name: 'a' } };
+  const annotations = { 'rk.io/degraded': 'the replica on node n2 is outdated' };
+  const bound = { metadata: { name: 'b', annotations }, spec: { claimRef: { namespace: 'shop', name: 'db' } } };
+  assert.deepEqual(replicationReport([healthy]), { state: '0 of 1 degraded', tone: 'good', lines: [] });
+  assert.deepEqual(replicationReport([healthy, bound, { metadata: { name: 'c', annotations } }]), {
+    state: '2 of 3 degraded',
+    tone: 'bad',
+    lines: ['shop/db: the replica on node n2 is outdated', 'c: the replica on node n2 is outdated'],
+  });
 });
 
 test('the overview follows upgrades and backups', async () => {

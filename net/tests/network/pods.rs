@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Instant;
 
-use net::{Bandwidth, HostPort, PodAttach, PodRules, PolicyTable, Protocol, ServiceTable};
+use net::{Bandwidth, HostPort, PodAttach, PodRules, PolicyTable, Protocol, ReplicationPorts, ServiceTable};
 
 use crate::lab::{Host, Ns, Segment, can_run, eventually};
 
@@ -209,6 +209,30 @@ fn forwards_host_ports_until_detach() {
     assert_eq!(outside.ask(at(host.ip, 8080)).unwrap().0, "hp");
     host.with(async |net| net.detach("hp").await).unwrap();
     assert!(outside.ask(at(host.ip, 8080)).is_err());
+}
+
+#[test]
+fn only_a_volumes_peer_reaches_its_replication_port() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let (host, peer) = (segment.host(1), segment.host(2));
+    for (own, other) in [(&host, &peer), (&peer, &host)] {
+        let peers = vec![(other.ip.into(), 17000)];
+        let ports = ReplicationPorts { address: own.ip.into(), ports: 17000..=17255, peers };
+        own.with(async move |net| net.set_replication_ports(Some(ports)).await).unwrap();
+    }
+    let _servers = [17000, 17001, 17256].map(|port| host.ns.serve("host", port));
+    let pods = [host.pod("local"), peer.pod("remote")];
+    assert_eq!(peer.ns.ask(at(host.ip, 17000)).unwrap().0, "host");
+    assert!(peer.ns.ask(at(host.ip, 17001)).is_err(), "the port of another volume");
+    for client in [&pods[0].ns, &pods[1].ns, &segment.ns] {
+        assert_eq!(client.ask(at(host.ip, 17256)).unwrap().0, "host");
+        assert!(client.ask(at(host.ip, 17000)).is_err(), "{}", client.name);
+    }
+    host.with(async |net| net.set_replication_ports(None).await).unwrap();
+    assert_eq!(segment.ns.ask(at(host.ip, 17000)).unwrap().0, "host");
 }
 
 #[test]

@@ -494,6 +494,26 @@ pub(crate) mod tests {
         }
 
         #[test]
+        fn pod_follows_the_usable_replica() {
+            use objects::replicated_volumes::ReplicaState::{Current, Outdated};
+            use objects::replicated_volumes::{Replication, source_patch};
+            for (primary, states, expected) in [
+                (Some("a1"), [Current, Current], Some("a1")),
+                (Some("b1"), [Current, Current], Some("b1")),
+                (None, [Outdated, Current], Some("b1")),
+                (None, [Outdated, Outdated], None),
+            ] {
+                let mut record = Replication::new("disk".into(), String::new(), 17000, 1 << 30, ["a1", "b1"]);
+                (record.epoch, record.primary) = (1, primary.map(str::to_owned));
+                record.replicas.iter_mut().zip(states).for_each(|(replica, state)| replica.state = state);
+                let mut cluster = state(&json!({}));
+                add_volume(&mut cluster, "disk", "a", &source_patch(&record));
+                add_claim(&mut cluster, "data", &bound("disk"));
+                assert_eq!(schedule(&with_claims("web", &["data"]), &cluster, 0).ok().as_deref(), expected);
+            }
+        }
+
+        #[test]
         fn honors_csi_volume_limit() {
             let mut cluster = state(&json!({}));
             for name in ["one", "two"] {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POOL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
+const INGRESS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 199);
 const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 const WEB_NAME: &str = "web.default.svc.cluster.local";
 /// The Ingress serves `web`, and a backend that accepts a protocol upgrade and then echoes.
@@ -45,7 +46,7 @@ spec: {selector: {app: echo}, ports: [{port: 8080}]}
 apiVersion: v1
 kind: Service
 metadata: {name: pool}
-spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 8000, targetPort: 8080}]}
+spec: {type: LoadBalancer, loadBalancerIP: 10.99.0.200, selector: {app: web}, ports: [{port: 8000, targetPort: 8080}]}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -205,7 +206,8 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     if !need::met("no_request_fails_when_rk_restarts_or_is_upgraded", need::CLUSTER) {
         return;
     }
-    let mut cluster = Cluster::prepare(&[&format!("--load-balancer-pool={POOL_ADDRESS}/32")]).with_busybox();
+    let mut cluster =
+        Cluster::prepare(&[&format!("--load-balancer-pool={INGRESS_ADDRESS}-{POOL_ADDRESS}")]).with_busybox();
     let (outside, host) = (cluster.client_host(), cluster.server.host.clone());
     cluster.server.start();
     cluster.api_answers();
@@ -213,8 +215,13 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     cluster.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &[&web, &client("client", "server"), OBJECTS].concat());
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/client", "--timeout=60s"]);
+        let has_address = format!("--for=jsonpath={{.status.loadBalancer.ingress[0].ip}}={INGRESS_ADDRESS}");
+        kubectl.ok(&["wait", &has_address, "ingress/web", "--timeout=60s"]);
     });
     let proxy = SocketAddrV4::new(host.address.parse().expect("an address"), 80);
+    until("the Ingress's address answers", TIMEOUT, || {
+        upgraded_connection(&outside, SocketAddrV4::new(INGRESS_ADDRESS, 80))
+    });
     let mut connection = until("the upgrade succeeds", TIMEOUT, || upgraded_connection(&outside, proxy));
     let clients = Clients::start(&cluster, outside, proxy);
     let first = PROCESSES.map(|name| only_process(&host, name, 0));

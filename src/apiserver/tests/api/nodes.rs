@@ -1,6 +1,7 @@
 //! What a node may read and write with its own certificate, which must be no more than upstream allows.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use objects::replicated_volumes::{ReplicaState, Replication, placement_patch, source_patch};
 use serde_json::{Value, json};
 
 use crate::server::{Client, Server};
@@ -281,6 +282,62 @@ async fn node_can_get_only_the_static_local_volumes_that_select_it() {
         assert_forbidden(agent.get(&format!("{volumes}/{name}")).await, "no relationship found");
     }
     assert_forbidden(agent.patch(&format!("{volumes}/own"), MERGE, json!({})).await, "can only get individual");
+}
+
+/// Creates the volume `data`. Its primary is `n1`, and the replica on `n2` is outdated.
+async fn create_replicated_volume(admin: &Client) -> Replication {
+    let mut record = Replication::new("data".into(), String::new(), 17000, 1 << 30, ["n1", "n2"]);
+    (record.epoch, record.primary, record.replicas[0].state) = (1, Some("n1".into()), ReplicaState::Current);
+    let mut volume = source_patch(&record);
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}});
+    objects::patch::merge_patch(&mut volume, json!({"metadata": {"name": "data"}, "spec": spec}));
+    admin.create("/api/v1/persistentvolumes", volume).await;
+    record
+}
+
+#[tokio::test]
+async fn node_makes_only_valid_changes_to_the_record_of_its_replica() {
+    let server = Server::start().await;
+    let mut record = create_replicated_volume(&server.admin()).await;
+    let (path, [primary, outdated, other]) =
+        ("/api/v1/persistentvolumes/data", ["n1", "n2", "n3"].map(|name| node(&server, name)));
+    outdated.until(path, |code, _| code == 200).await;
+    let list = "/api/v1/persistentvolumes?labelSelector=rk.io%2Freplica-1%3Dn2";
+    assert_eq!((outdated.get(list).await.0, other.get(list).await.0), (200, 403));
+    record.replicas[1].state = ReplicaState::Current;
+    let promotion = placement_patch(&record);
+    assert_forbidden(other.patch(path, MERGE, promotion.clone()).await, "can only get individual resources");
+    assert_forbidden(outdated.patch(path, MERGE, promotion.clone()).await, "can only make a valid change");
+    for change in [
+        json!({"metadata": {"labels": {"rk.io/replica-1": "n3"}}}),
+        json!({"metadata": {"annotations": {"rk.io/replication": null}}}),
+        json!({"metadata": {"annotations": {"rk.io/converted-from": "[\"n2\",\"/etc\"]"}}}),
+        json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
+    ] {
+        assert_forbidden(primary.patch(path, MERGE, change).await, "can only make a valid change");
+    }
+    let (code, response) = primary.patch(path, MERGE, promotion).await;
+    assert_eq!(code, 200, "{response}");
+}
+
+#[tokio::test]
+async fn changing_a_replication_record_needs_the_permission_to_create_volumes() {
+    let server = Server::start().await;
+    let (admin, editor, path) = (server.admin(), server.client("editor", &[]), "/api/v1/persistentvolumes/data");
+    let mut record = create_replicated_volume(&admin).await;
+    let (group, metadata) = ("rbac.authorization.k8s.io", json!({"name": "editor"}));
+    let rules = json!([{"apiGroups": [""], "resources": ["persistentvolumes"], "verbs": ["get", "patch"]}]);
+    admin.create(&format!("/apis/{group}/v1/clusterroles"), json!({"metadata": metadata, "rules": rules})).await;
+    let [role, user] = ["ClusterRole", "User"].map(|kind| json!({"apiGroup": group, "kind": kind, "name": "editor"}));
+    let binding = json!({"metadata": metadata, "roleRef": role, "subjects": [user]});
+    admin.create(&format!("/apis/{group}/v1/clusterrolebindings"), binding).await;
+    editor.until(path, |code, _| code == 200).await;
+    assert_eq!(editor.patch(path, MERGE, json!({"metadata": {"labels": {"team": "a"}}})).await.0, 200);
+    record.directory = "/etc".into();
+    assert_forbidden(editor.patch(path, MERGE, placement_patch(&record)).await, "cannot create");
+    record.replicas[1].node = "n3".into();
+    let (code, response) = admin.patch(path, MERGE, source_patch(&record)).await;
+    assert_eq!(code, 200, "the node affinity follows the replicas: {response}");
 }
 
 #[tokio::test]
