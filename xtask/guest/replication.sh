@@ -36,7 +36,7 @@ print_primary() { record | grep --only-matching --perl-regexp '"primary":"\K[a-z
 run_client() {
     while true; do
         seq --format="insert into commits select '$HOSTNAME-$EPOCHSECONDS-%.0f', repeat('x', 1500) from pg_sleep(0.3) returning id;" 100000 |
-            sql | while read -r id; do echo "$id $EPOCHSECONDS." >>~/commits; done || sleep 2
+            sql --file=- | while read -r id; do echo "$id $EPOCHSECONDS." >>~/commits; done || sleep 2
     done
 }
 

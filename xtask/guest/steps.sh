@@ -18,4 +18,5 @@ cd /mnt/test
 . ./rhel.sh
 . ./clock.sh
 . ./replication.sh
+. ./replication-cost.sh
 "$@"

@@ -104,6 +104,7 @@ impl Guests {
                 guest.switch_off();
                 guest.boot()
             }),
+            Action::Measure(function) => guest.call(function).map(|output| print_indented(&output)),
             Action::Inject(fault) => faults::inject(self, fault).map(|seconds| {
                 print_indented(&format!("{}: no commit for {seconds} s", step.name));
             }),

@@ -55,6 +55,8 @@ pub(super) enum Action {
     CallWithToken(&'static str, &'static str),
     /// Cuts the power as soon as the function returns, and boots again.
     CutPowerAfter(&'static str),
+    /// Prints the output of the function.
+    Measure(&'static str),
     Inject(Fault),
     CompareReplicas,
 }
@@ -79,6 +81,10 @@ const fn require(name: &'static str, function: &'static str) -> Step {
 
 const fn check(name: &'static str, function: &'static str) -> Step {
     Step { is_required: false, ..require(name, function) }
+}
+
+const fn measure(name: &'static str, function: &'static str) -> Step {
+    Step { is_required: false, ..Step::new(name, Action::Measure(function)) }
 }
 
 const BOOT: Step = Step::new("boot", Action::Boot);
@@ -213,6 +219,8 @@ const CLOCK: &[Step] = &[
 ];
 
 const CLIENT: Step = require("start a client", "start_client");
+const START_MANUAL: Step = require("configure DRBD by hand", "start_manual_resource");
+const STOP_MANUAL: Step = require("remove that resource", "stop_manual_resource");
 const REPLICATION: &[Step] = &[
     BOOT,
     require("install the first server", "install_first_server"),
@@ -222,6 +230,13 @@ const REPLICATION: &[Step] = &[
     IMPORT.on_agent(),
     Step::new("boot the witness", Action::Boot).on_witness(),
     Step::new("join the witness", Action::CallWithToken("join_as_witness", "witness")).on_witness(),
+    measure("the memory for ten volumes", "measure_memory"),
+    START_MANUAL,
+    START_MANUAL.on_agent(),
+    measure("the write rate", "measure_write_rate"),
+    STOP_MANUAL,
+    STOP_MANUAL.on_agent(),
+    require("deleted volumes leave nothing", "delete_volumes"),
     require("PostgreSQL runs on a replicated volume", "deploy_database"),
     CLIENT,
     CLIENT.on_agent(),
@@ -364,7 +379,11 @@ mod tests {
         {
             for step in &plan.steps {
                 assert!(plan.guests.iter().any(|(role, _)| *role == step.role), "{}: {}", plan.name, step.name);
-                if let Action::Call(call) | Action::CallWithToken(call, _) | Action::CutPowerAfter(call) = step.action {
+                if let Action::Call(call)
+                | Action::Measure(call)
+                | Action::CallWithToken(call, _)
+                | Action::CutPowerAfter(call) = step.action
+                {
                     let function = call.split(' ').next().unwrap();
                     assert!(scripts.contains(&format!("\n{function}() {{")), "{function} is not defined");
                 }
