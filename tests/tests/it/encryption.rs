@@ -18,6 +18,11 @@ const TEXT: &str = "c0rrect-h0rse-battery";
 /// The Secret's value in base64.
 const ENCODED: &str = "YzBycmVjdC1oMHJzZS1iYXR0ZXJ5";
 
+/// A stamp at the start of each sector of the log can split one copy of a text, but not both.
+fn twice(text: &str) -> String {
+    text.repeat(2)
+}
+
 fn run(server: &Server, arguments: &[&str]) -> String {
     let mut command = server.rk(arguments);
     check(command.env("KUBECONFIG", server.kubeconfig()), None).expect("run rk")
@@ -40,7 +45,7 @@ fn key(server: &Server, before: &str) -> String {
 
 fn reads(server: &Server) {
     let get = ["get", "secret", "kept", "-o=jsonpath={.data.password}"];
-    server.kubectl(|kubectl| kubectl.until(TIMEOUT, &get, |text| text == ENCODED));
+    server.kubectl(|kubectl| kubectl.until(TIMEOUT, &get, |text| text == twice(ENCODED)));
 }
 
 fn files_with(server: &Server, text: &str) -> String {
@@ -57,10 +62,10 @@ fn secrets_are_encrypted_and_survive_rotation_and_restore() {
     }
     let flags = ["--disable-agent", "--snapshot-interval=0"];
     let mut cluster = Cluster::start(&flags);
-    let password = format!("--from-literal=password={TEXT}");
+    let password = format!("--from-literal=password={}", twice(TEXT));
     cluster.kubectl(|kubectl| {
         kubectl.ok(&["create", "secret", "generic", "kept", &password]);
-        kubectl.ok(&["create", "configmap", "open", &format!("--from-literal=text={OPEN}")]);
+        kubectl.ok(&["create", "configmap", "open", &format!("--from-literal=text={}", twice(OPEN))]);
     });
     let first = key(&cluster.server, "");
     let saved = check(&mut cluster.server.snapshot(&["save"]), None).expect("take a snapshot");
