@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
 use objects::replicated_volumes::{self as shared, FINALIZER, NODE_LABELS, PORTS, PROVISIONER, Replication};
-use objects::volumes::{annotation, class_of, requested, volume_of};
+use objects::volumes::{SELECTED_NODE, annotation, class_of, requested, volume_of};
 use serde_json::json;
 use tokio::sync::Mutex;
 
@@ -18,7 +18,6 @@ use crate::pvc_protection::{BY_CLAIM, claims_of};
 use crate::runner::{Next, Reconcile};
 use crate::volumes::owner;
 
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The StorageClass parameter for the directory of the replicas.
 const DIRECTORY: &str = "directory";
 
@@ -72,6 +71,12 @@ impl Reconcile for Provisioner {
         let Some(claim) = self.claims.get_key(&key).filter(|claim| is_waiting(claim)) else { return Ok(Next::Done) };
         let class = self.classes.get("", class_of(&claim)).filter(|class| class.provisioner == PROVISIONER);
         let class = class.ok_or_else(|| ReconcileError::Blocked("the PVC's StorageClass does not exist".to_owned()))?;
+        let failure = |reason: String| {
+            let text = format!("failed to provision volume with StorageClass {:?}: {reason}", class_of(&claim));
+            self.events.event(&*claim, EventType::Warning, "ProvisioningFailed", text.clone());
+            ReconcileError::Blocked(text)
+        };
+        check(&claim, &class).map_err(failure)?;
         let (_turn, api) = (self.allocation.lock().await, self.context.cluster_api::<PersistentVolume>());
         // The informer may lack the last volume.
         let volumes = api.list(&ListParams::default().labels(NODE_LABELS[0])).await?;
@@ -79,11 +84,7 @@ impl Reconcile for Provisioner {
         if volumes.iter().any(|volume| volume.metadata.name.as_ref() == Some(&name)) {
             return Ok(Next::Done);
         }
-        let record = self.record(&name, &claim, &class, &volumes).map_err(|reason| {
-            let text = format!("failed to provision volume with StorageClass {:?}: {reason}", class_of(&claim));
-            self.events.event(&*claim, EventType::Warning, "ProvisioningFailed", text.clone());
-            ReconcileError::Blocked(text)
-        })?;
+        let record = self.record(&name, &claim, &class, &volumes).map_err(failure)?;
         api.create(&PostParams::default(), &volume(&claim, &class, &record)?).await?;
         let [first, second] = record.nodes();
         let text = format!("Successfully provisioned volume {name} on nodes {first} and {second}");
@@ -100,7 +101,6 @@ impl Provisioner {
         class: &StorageClass,
         volumes: &[PersistentVolume],
     ) -> Result<Replication, String> {
-        check(claim, class)?;
         let records: Vec<_> = volumes.iter().filter_map(shared::record).collect();
         let full = || format!("the cluster has reached its limit of {} replicated volumes", PORTS.len());
         let port = shared::free_port(&records).ok_or_else(full)?;

@@ -24,7 +24,7 @@ use exposition::Exposition;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use net::{Net, ReplicationPorts};
 use objects::replicated_volumes::{self, NODE_LABELS, PORTS, Replication};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -95,10 +95,14 @@ impl ReplicatedVolumes {
     /// The metrics in the Prometheus text format. They read the kernel, which sends no events during a resync.
     pub(crate) async fn metrics(&self, node: &str) -> String {
         let replicas = self.replicas.borrow().clone();
+        if replicas.is_empty() {
+            return String::new();
+        }
+        let Ok(kernel) = drbd::State::read("all").await else { return String::new() };
         let mut rows = Vec::new();
         for (volume, handle) in replicas {
             let Some(ReplicaStatus { record, .. }) = handle.status.borrow().clone() else { continue };
-            let Ok(device) = drbd::Resource::new(&record.name, record.port).state().await else { continue };
+            let Ok(device) = kernel.device(&drbd::Resource::new(&record.name, record.port)) else { continue };
             let has = |test: fn(Device) -> bool| u64::from(device.is_some_and(test));
             let is_current = record.replica(node).is_some_and(replicated_volumes::Replica::is_current);
             let (connected, suspended) =
@@ -154,17 +158,20 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
     tokio::join!(informers[0].synced(), informers[1].synced(), context.pods.synced());
     state.replicas.send_replace(BTreeMap::new());
     let (mut workers, mut ports, mut sweep_at) = (FuturesUnordered::new(), None, Some(Instant::now()));
-    let mut has_new_volumes = true;
+    let (mut has_new_volumes, mut retry_at) = (true, None);
     loop {
         if std::mem::take(&mut has_new_volumes) {
-            workers.extend(start_workers(context, &lock));
+            // A new replica must not listen before its port is restricted.
             let wanted = replication_ports(context);
-            if wanted != ports {
-                match state.net.set_replication_ports(wanted.clone()).await {
-                    Ok(()) => ports = wanted,
-                    Err(error) => {
-                        tracing::warn!(error = %format_error(&error), "cannot restrict the replication ports")
-                    }
+            let result = if wanted == ports { Ok(()) } else { state.net.set_replication_ports(wanted.clone()).await };
+            retry_at = result.is_err().then(|| Instant::now() + RETRY_DELAY);
+            match result {
+                Ok(()) => {
+                    ports = wanted;
+                    workers.extend(start_workers(context, &lock));
+                }
+                Err(error) => {
+                    tracing::warn!(error = %format_error(&error), "cannot restrict the replication ports; retrying")
                 }
             }
         }
@@ -174,11 +181,20 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
             tokio::join!(informers[0].synced_from_server(), informers[1].synced_from_server());
         };
         let node_changed = async { while nodes.next().await.is_some_and(|change| !affects_readiness(&change)) {} };
+        let pod_changed = async {
+            while let Some(change) = pods.next().await {
+                if has_claims(change.object()) {
+                    return true;
+                }
+            }
+            false
+        };
         tokio::select! {
             Some(_) = first.next() => has_new_volumes = true,
             Some(_) = second.next() => has_new_volumes = true,
             Ok(()) = peers.changed() => has_new_volumes = true,
-            change = pods.next() => if change.is_none() { return Ok(()) },
+            () = client::backoff::until(retry_at) => has_new_volumes = true,
+            is_running = pod_changed => if !is_running { return Ok(()) },
             () = node_changed => {}
             Some(name) = workers.next() => {
                 state.replicas.send_modify(|replicas| drop(replicas.remove::<String>(&name)));
@@ -190,6 +206,11 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
             }),
         }
     }
+}
+
+fn has_claims(pod: &Pod) -> bool {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.any(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some())
 }
 
 /// Starts a worker for each new volume. It is aborted if its future is dropped, and returns the volume's name.

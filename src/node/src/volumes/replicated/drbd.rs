@@ -114,6 +114,20 @@ pub(super) async fn resources(agent_dir: &Path) -> io::Result<Vec<Resource>> {
     Ok(resource_names(&state).filter_map(resource).collect())
 }
 
+/// What the kernel has reported about its resources. `None` if the module is not loaded.
+pub(super) struct State(Option<String>);
+
+impl State {
+    /// `name` is that of a resource, or `all`.
+    pub(super) async fn read(name: &str) -> io::Result<Self> {
+        Ok(Self(if is_loaded() { Some(run(TOOL, &["events2", "--now", "--statistics", name]).await?) } else { None }))
+    }
+
+    pub(super) fn device(&self, resource: &Resource) -> io::Result<Option<Device>> {
+        self.0.as_ref().map_or(Ok(None), |state| parse(state, &resource.name))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Resource {
     name: String,
@@ -131,10 +145,7 @@ impl Resource {
 
     /// `None` if the resource does not exist.
     pub(super) async fn state(&self) -> io::Result<Option<Device>> {
-        if !is_loaded() {
-            return Ok(None);
-        }
-        parse(&run(TOOL, &["events2", "--now", "--statistics", &self.name]).await?, &self.name)
+        State::read(&self.name).await?.device(self)
     }
 
     pub(super) async fn command(&self, name: &str, options: &[&str]) -> io::Result<()> {
