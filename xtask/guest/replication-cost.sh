@@ -92,6 +92,5 @@ stop_manual_resource() {
 delete_volumes() {
     kubectl delete pod,pvc --selector=app=cost
     retry prints '^$' kubectl get pv --output=name
-    prints '^$' find /var/lib/rk/storage/replicated -mindepth 1
-    prints '^$' losetup
+    check_no_replica
 }

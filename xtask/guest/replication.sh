@@ -51,7 +51,15 @@ has_commit_since() { # TIME
     [ "$(commits | tail -n 1 | awk '{print int($2)} END {if (!NR) print 0}')" -gt "$1" ]
 }
 
-mark_fault() { echo "$EPOCHSECONDS" >~/fault; }
+mark_fault() { echo "$EPOCHSECONDS" | tee ~/fault; }
+
+# This is rk's share of a failover. PostgreSQL's recovery follows.
+print_restart() { # TIME
+    local started
+    started=$(kubectl get pod db-0 --output=jsonpath='{.status.containerStatuses[0].state.running.startedAt}')
+    started=$(($(date --date="$started" +%s) - $1))
+    if ((started < 0)); then echo "the container kept running"; else echo "a new container started after $started s"; fi
+}
 
 # Prints the longest time without a commit since the fault.
 check_commits() {
@@ -106,4 +114,36 @@ drain() {
     kubectl drain "$HOSTNAME" --timeout="${WAIT}s"
     retry prints 'ro:Secondary/Primary' cat /proc/drbd
     kubectl uncordon "$HOSTNAME"
+}
+
+start_database_here() {
+    kubectl cordon --selector="kubernetes.io/hostname!=$HOSTNAME"
+    kubectl scale statefulset db --replicas=1
+    retry prints 'ro:Primary/Secondary' cat /proc/drbd
+    kubectl uncordon --selector=kubernetes.io/hostname
+}
+
+remove_witness() { rk member remove witness --yes; }
+
+move_replica() { # NODE
+    retry rk volume move data-db-0 --to "$1" --yes
+    retry prints "\"node\":\"$1\"" record
+    check_redundancy
+    prints "$1 +default/data-db-0 .* Current" rk volume ls
+}
+
+check_no_replica() {
+    prints '^$' find /var/lib/rk/storage/replicated -mindepth 1
+    prints '^$' losetup
+}
+
+check_status_without() { # SERVER
+    retry fails_with "server $1 is unreachable.*data-db-0 is degraded.*delete node $1" rk status
+}
+
+replace_lost_server() { # SERVER
+    rk member remove "$1" --yes
+    kubectl delete node "$1"
+    retry prints "\"node\":\"$HOSTNAME\"" record
+    check_redundancy
 }

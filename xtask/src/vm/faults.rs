@@ -44,11 +44,14 @@ pub(super) const FAULTS: [(&str, Fault); 15] = [
     ("the primary is drained", Fault::PrimaryIsDrained),
 ];
 
-/// Returns the longest time without a commit, in seconds.
+/// How long a fault lasts if no commit is expected meanwhile. It is long enough for the servers to react.
+const HOLD: &str = "sleep 20";
+
+/// Returns the longest time without a commit, and how much of it passed before a new container was started.
 pub(super) fn inject(guests: &mut Guests, fault: Fault) -> anyhow::Result<String> {
     let is_server = guests.call(Server, "print_primary")? == Server.name();
     let (primary, secondary) = if is_server { (Server, Agent) } else { (Agent, Server) };
-    guests.call(Witness, "mark_fault")?;
+    let start = guests.call(Witness, "mark_fault")?;
     let to = |role| [Server, Agent, Witness].map(|other| (other, role));
     let from = |role| [Server, Agent, Witness].map(|other| (role, other));
     let both = |role| [to(role), from(role)].concat();
@@ -61,7 +64,7 @@ pub(super) fn inject(guests: &mut Guests, fault: Fault) -> anyhow::Result<String
         Fault::PrimaryCannotSend => partition(guests, &from(primary), Witness, "check_commits")?,
         Fault::PrimaryCannotReceive => partition(guests, &to(primary), Witness, "check_commits")?,
         // The pool address may be on the server that cannot reach the pod.
-        Fault::ServersAreCutApart => partition(guests, &[(Server, Agent), (Agent, Server)], Witness, "sleep 40")?,
+        Fault::ServersAreCutApart => partition(guests, &[(Server, Agent), (Agent, Server)], Witness, HOLD)?,
         Fault::SecondaryAndWitnessFail => {
             guests.call(Witness, "stop_rk")?;
             guests.guest(secondary)?.switch_off();
@@ -73,7 +76,7 @@ pub(super) fn inject(guests: &mut Guests, fault: Fault) -> anyhow::Result<String
             partition(guests, &both(secondary), primary, "write_much")?;
             guests.call(primary, "wait_for_resync")?;
             let victim = if matches!(fault, Fault::PrimaryLosesPowerInResync) { primary } else { secondary };
-            power_cut(guests, &[victim], "sleep 20")?;
+            power_cut(guests, &[victim], HOLD)?;
         }
         Fault::PrimaryDiskIsFull => drop(guests.call(primary, "fill_disk")?),
         Fault::SecondaryDiskIsFull => drop(guests.call(secondary, "fill_disk")?),
@@ -85,7 +88,8 @@ pub(super) fn inject(guests: &mut Guests, fault: Fault) -> anyhow::Result<String
     [Server, Agent].into_iter().try_for_each(|role| guests.call(role, "check_redundancy").map(drop))?;
     let outage = guests.call(Witness, "check_commits")?;
     [Server, Agent, Witness].into_iter().try_for_each(|role| guests.call(role, "check_no_loss").map(drop))?;
-    Ok(outage)
+    let restart = guests.call(Server, &format!("print_restart {start}"))?;
+    Ok(format!("no commit for {outage} s; {restart}"))
 }
 
 /// The witness's guest runs `meanwhile`.
@@ -106,8 +110,8 @@ fn partition(guests: &mut Guests, blocked: &[(Role, Role)], role: Role, meanwhil
     result.map(drop)
 }
 
-pub(super) fn compare_replicas(guests: &mut Guests) -> anyhow::Result<()> {
-    let [first, second] = [Server, Agent].map(|role| guests.call(role, "print_image_checksum"));
+pub(super) fn compare_replicas(guests: &mut Guests, roles: [Role; 2]) -> anyhow::Result<()> {
+    let [first, second] = roles.map(|role| guests.call(role, "print_image_checksum"));
     ensure!(first? == second?, "the two replicas differ");
     Ok(())
 }

@@ -105,10 +105,12 @@ impl Guests {
                 guest.boot()
             }),
             Action::Measure(function) => guest.call(function).map(|output| print_indented(&output)),
-            Action::Inject(fault) => faults::inject(self, fault).map(|seconds| {
-                print_indented(&format!("{}: no commit for {seconds} s", step.name));
-            }),
-            Action::CompareReplicas => faults::compare_replicas(self),
+            Action::Inject(fault) => faults::inject(self, fault).map(|times| print_indented(&times)),
+            Action::SwitchOff => {
+                guest.switch_off();
+                Ok(())
+            }
+            Action::CompareReplicas(other) => faults::compare_replicas(self, [step.role, other]),
             Action::Call(function) => guest.call(function).map(drop),
             Action::CallWithToken(function, role) => {
                 let token = self.call(Role::Server, &format!("print_token {role}"))?;

@@ -58,7 +58,9 @@ pub(super) enum Action {
     /// Prints the output of the function.
     Measure(&'static str),
     Inject(Fault),
-    CompareReplicas,
+    SwitchOff,
+    /// Compares the guest's replica with that of another guest.
+    CompareReplicas(Role),
 }
 
 impl Step {
@@ -243,11 +245,33 @@ const REPLICATION: &[Step] = &[
     CLIENT.on_witness(),
 ];
 
+const STOP_DATABASE: Step = require("stop PostgreSQL", "stop_database").on_agent();
+const NO_LOSS: Step = require("no committed row is lost", "check_no_loss");
+const COMMITS: Step = require("PostgreSQL commits again", "check_commits").on_witness();
+const AFTER_FAULTS: &[Step] = &[
+    STOP_DATABASE,
+    Step::new("both replicas are equal", Action::CompareReplicas(Role::Server)).on_agent(),
+    require("start PostgreSQL on the first server", "start_database_here"),
+    require("remove the witness", "remove_witness"),
+    require("uninstall the witness", "uninstall").on_witness(),
+    Step::new("join a third server", Action::CallWithToken("join_as_server", "server")).on_witness(),
+    IMPORT.on_witness(),
+    require("rk volume move", "move_replica witness"),
+    require("the old replica is deleted", "check_no_replica").on_agent(),
+    Step::new("the first server is lost", Action::SwitchOff),
+    COMMITS,
+    check("rk status reports the server and the volume", "check_status_without server").on_agent(),
+    require("deleting the Node rebuilds the replica", "replace_lost_server server").on_agent(),
+    COMMITS,
+    NO_LOSS.on_agent(),
+    NO_LOSS.on_witness(),
+    STOP_DATABASE,
+    Step::new("the rebuilt replica is equal", Action::CompareReplicas(Role::Witness)).on_agent(),
+];
+
 fn replication_steps(faults: usize) -> Vec<Step> {
     let faults = FAULTS.into_iter().cycle().take(faults).map(|(name, fault)| Step::new(name, Action::Inject(fault)));
-    let end =
-        [require("stop PostgreSQL", "stop_database"), Step::new("both replicas are equal", Action::CompareReplicas)];
-    REPLICATION.iter().copied().chain(faults).chain(end).collect()
+    REPLICATION.iter().copied().chain(faults).chain(AFTER_FAULTS.iter().copied()).collect()
 }
 
 const GUEST: &[Step] =
