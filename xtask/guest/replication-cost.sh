@@ -90,7 +90,7 @@ stop_manual_resource() {
 }
 
 delete_volumes() {
-    kubectl delete pod,pvc --selector=app=cost
+    retry kubectl delete pod,pvc --selector=app=cost
     retry prints '^$' kubectl get pv --output=name
     check_no_replica
 }

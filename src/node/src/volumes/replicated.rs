@@ -98,7 +98,7 @@ impl ReplicatedVolumes {
         if replicas.is_empty() {
             return String::new();
         }
-        let Ok(kernel) = drbd::State::read("all").await else { return String::new() };
+        let Ok(kernel) = drbd::State::read().await else { return String::new() };
         let mut rows = Vec::new();
         for (volume, handle) in replicas {
             let Some(ReplicaStatus { record, .. }) = handle.status.borrow().clone() else { continue };

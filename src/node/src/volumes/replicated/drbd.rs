@@ -4,10 +4,12 @@ use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use tokio::process::{Child, Command};
+use tokio::sync::Mutex;
 
 use super::plan::{Connection, Device, Disk, Role};
 
@@ -115,12 +117,24 @@ pub(super) async fn resources(agent_dir: &Path) -> io::Result<Vec<Resource>> {
 }
 
 /// What the kernel has reported about its resources. `None` if the module is not loaded.
-pub(super) struct State(Option<String>);
+#[derive(Clone)]
+pub(super) struct State(Option<Arc<str>>);
 
 impl State {
-    /// `name` is that of a resource, or `all`.
-    pub(super) async fn read(name: &str) -> io::Result<Self> {
-        Ok(Self(if is_loaded() { Some(run(TOOL, &["events2", "--now", "--statistics", name]).await?) } else { None }))
+    /// The state at some time after this call. Callers that wait at the same time share one process, so that many volumes
+    /// do not starve a small machine.
+    pub(super) async fn read() -> io::Result<Self> {
+        static LAST: Mutex<Option<(Instant, Result<State, String>)>> = Mutex::const_new(None);
+        let called = Instant::now();
+        let mut last = LAST.lock().await;
+        if let Some((_, result)) = last.as_ref().filter(|(started, _)| *started > called) {
+            return result.clone().map_err(io::Error::other);
+        }
+        let started = Instant::now();
+        let output = if is_loaded() { Some(run(TOOL, &["events2", "--now", "--statistics"]).await) } else { None };
+        let result = output.transpose().map(|output| Self(output.map(Arc::from)));
+        *last = Some((started, result.as_ref().cloned().map_err(io::Error::to_string)));
+        result
     }
 
     pub(super) fn device(&self, resource: &Resource) -> io::Result<Option<Device>> {
@@ -145,7 +159,7 @@ impl Resource {
 
     /// `None` if the resource does not exist.
     pub(super) async fn state(&self) -> io::Result<Option<Device>> {
-        State::read(&self.name).await?.device(self)
+        State::read().await?.device(self)
     }
 
     pub(super) async fn command(&self, name: &str, options: &[&str]) -> io::Result<()> {
