@@ -112,7 +112,10 @@ pub(crate) async fn expire_leases(shared: Arc<Shared>, requests: Requests) {
                 Ok(_) | Err(crate::error::StoreError::LeaseNotFound(_)) => shared.deadlines().remove(id),
                 Err(crate::error::StoreError::Closed) => return,
                 Err(error) => {
-                    tracing::warn!(lease = id, %error, "cannot revoke an expired datastore lease; retrying");
+                    // Without quorum, this would be logged twice a second.
+                    if !matches!(error, crate::error::StoreError::NoLeader) {
+                        tracing::warn!(lease = id, %error, "cannot revoke an expired datastore lease; retrying");
+                    }
                     shared.deadlines().end_later(id, Duration::from_secs(1), Instant::now());
                 }
             }
