@@ -10,7 +10,6 @@ mod hpack;
 mod members;
 mod patches;
 mod protobuf;
-mod proxy_hpack;
 mod proxy_traffic;
 mod quantities;
 mod references;
@@ -90,7 +89,6 @@ pub const TARGETS: &[(&str, Harness)] = &[
             RUNTIME.block_on(proxy::fuzz::http2_targets(frames, size))
         })
     }),
-    ("proxy_hpack", proxy_hpack::run),
     ("proxy_protocol", |input| RUNTIME.block_on(proxy::fuzz::proxy_header(input))),
     ("dns_responses", net::fuzz::upstream_response),
     ("dns", dns::run),

@@ -4,16 +4,16 @@
 //! would silently disable sharing.
 
 use serde::Deserialize;
-use serde_yaml_ng::Value;
+use serde_json::Value;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Config {
     version: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "blank_is_default")]
     flags: Flags,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "blank_is_default")]
     sharing: Sharing,
     /// Resource names per GPU model. The plugin parses this section but ignores it.
     resources: Option<Value>,
@@ -100,7 +100,7 @@ pub(crate) enum MigStrategy {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Sharing {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "blank_is_default")]
     time_slicing: TimeSlicing,
     mps: Option<Value>,
 }
@@ -112,7 +112,7 @@ pub(crate) struct TimeSlicing {
     rename_by_default: bool,
     #[serde(default)]
     pub(crate) fail_requests_greater_than_one: bool,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "blank_is_default")]
     resources: Vec<ReplicatedResource>,
 }
 
@@ -189,6 +189,11 @@ fn deserialize_replicas<'de, D: serde::Deserializer<'de>>(value: D) -> Result<u3
     }
 }
 
+/// A section is blank if its lines are commented out.
+fn blank_is_default<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
     #[error("cannot read the GPU configuration {file}")]
@@ -213,12 +218,12 @@ impl Config {
         let file = path.display().to_string();
         // Windows editors may write a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
-        let read: Result<Option<Self>, _> = serde_yaml_ng::from_str(text);
+        let read: Result<Option<Self>, _> = serde_saphyr::from_str(text);
         let config = match read {
             Ok(config) => config.unwrap_or_default(),
-            // The parser omits the line, or words it differently, for errors at the start of the text.
+            // The parser omits the line for some errors at the start of the text.
             Err(error) => {
-                let mut what = error.to_string().replace(" at position 0", "");
+                let mut what = error.without_snippet().to_string().replace(", column ", " column ");
                 if !what.contains(" at line ") {
                     what.push_str(" at line 1 column 1");
                 }
@@ -280,7 +285,7 @@ impl Config {
 
     /// A warning about settings that have no effect. The plugin's own defaults, which it logs, cause no warning.
     pub(crate) fn ignored_setting_warning(&self) -> Option<&'static str> {
-        let lists = ["gpus", "mig"].map(|list| self.resources.as_ref().and_then(|all| all.get(list)?.as_sequence()));
+        let lists = ["gpus", "mig"].map(|list| self.resources.as_ref().and_then(|all| all.get(list)?.as_array()));
         let mut names = lists.into_iter().flatten().flatten().filter_map(|resource| resource.get("name")?.as_str());
         let is_usual = |name: &str| {
             let name = name.trim_start_matches("nvidia.com/");
@@ -343,7 +348,15 @@ mod tests {
         assert_eq!(config.time_slicing().replicated_resource("nvidia.com/gpu").unwrap().replicas, 4);
         assert_eq!(parse(&format!("\u{feff}{}", SHARED.replace('\n', "\r\n"))).unwrap(), config);
         assert_eq!(parse(&SHARED.replace("nvidia.com/gpu", "gpu")).unwrap(), config);
-        assert_eq!(parse("").unwrap(), Config::default());
+        for blank in [
+            "",
+            "# none\n",
+            "flags:\nsharing:\n",
+            "sharing:\n  timeSlicing:\n",
+            "sharing:\n  timeSlicing:\n    resources:\n",
+        ] {
+            assert_eq!(parse(blank).unwrap(), Config::default(), "{blank}");
+        }
     }
 
     #[test]

@@ -152,9 +152,9 @@ impl Cni {
         self.inner.records.begin(pod, netns, wire.clone())?;
         let (at, mut result) = (CallTarget { pod, netns: Some(netns), attachment: &wire }, None);
         for plugin in &wire.network.plugins {
-            let answer = self.call(CniCommand::Add, at, plugin, result.as_ref()).await?;
+            let response = self.call(CniCommand::Add, at, plugin, result.as_ref()).await?;
             // A chained plugin may print no result.
-            result = if answer.is_null() { result } else { Some(answer) };
+            result = if response.is_null() { result } else { Some(response) };
         }
         let result = result.unwrap_or_else(|| json!({}));
         self.inner.records.set_result(pod, &result)?;
@@ -376,8 +376,8 @@ impl Cni {
         let common = [("CNI_COMMAND", verb.name().to_owned()), ("CNI_PATH", self.cni_path())];
         let environment: Vec<(&str, String)> = common.iter().chain(environment).cloned().collect();
         let request = Value::Object(request.clone()).to_string();
-        let answer = exec::run(program, &environment, request.as_bytes(), verb.timeout()).await;
-        let read = answer.and_then(|answer| parse_output(verb, &answer));
+        let response = exec::run(program, &environment, request.as_bytes(), verb.timeout()).await;
+        let read = response.and_then(|response| parse_output(verb, &response));
         read.map_err(|reason| CniError::Plugin {
             kind: program.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             network: network.name.clone(),
@@ -388,11 +388,11 @@ impl Cni {
 }
 
 /// Parses a plugin's output into its result or its error message.
-fn parse_output(verb: CniCommand, answer: &exec::PluginOutput) -> Result<Value, String> {
-    let output = serde_json::from_slice::<Value>(&answer.output);
-    if answer.succeeded {
+fn parse_output(verb: CniCommand, response: &exec::PluginOutput) -> Result<Value, String> {
+    let output = serde_json::from_slice::<Value>(&response.output);
+    if response.succeeded {
         // Other commands return no result.
-        let blank = answer.output.iter().all(u8::is_ascii_whitespace);
+        let blank = response.output.iter().all(u8::is_ascii_whitespace);
         return if !matches!(verb, CniCommand::Add | CniCommand::Version) || blank {
             Ok(Value::Null)
         } else {
@@ -402,7 +402,7 @@ fn parse_output(verb: CniCommand, answer: &exec::PluginOutput) -> Result<Value, 
     let output = output.unwrap_or_default();
     let text = |key: &str| output.get(key).and_then(Value::as_str).filter(|text| !text.is_empty());
     let Some(message) = text("msg") else {
-        let stderr = String::from_utf8_lossy(&answer.stderr);
+        let stderr = String::from_utf8_lossy(&response.stderr);
         return Err(shortened(if stderr.trim().is_empty() { "no error output" } else { stderr.trim() }));
     };
     let details = text("details").map(|details| format!("; {details}")).unwrap_or_default();

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ipnet::Ipv6Net;
+use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use crate::config::{Backend, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PortConflict, Protocol};
@@ -71,10 +71,6 @@ impl Ipv6Network {
     pub(crate) async fn taken_ports(&self, ports: &[(String, Protocol, u16)]) -> BTreeSet<(Protocol, u16)> {
         self.rules.lock().await.taken_ports(ports)
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Net {
@@ -89,11 +85,11 @@ impl Net {
         }
         let cidr = cidr.map(|cidr| cidr.trunc());
         let fabric = self.inner.fabric.lock().await;
-        let State { desired, active } = *second.state();
+        let State { desired, active } = *second.state.lock();
         if cidr.is_some() && cidr == desired && desired == active {
             return Ok(());
         }
-        second.state().desired = cidr;
+        second.state.lock().desired = cidr;
         match cidr {
             Some(_) => self.bring_up6(&fabric).await,
             None => self.take_down6(&fabric).await,
@@ -150,7 +146,7 @@ impl Net {
 
     /// Pairs an IPv4 address with its IPv6 address.
     fn address_pair(&self, ip: Ipv4Addr) -> Option<AddressPair> {
-        let range = self.inner.ipv6.as_ref()?.state().active?;
+        let range = self.inner.ipv6.as_ref()?.state.lock().active?;
         let first = self.with_ipam(|ipam| Ok(ipam.range())).ok()?;
         Some(AddressPair { ip, ip6: ipam::matching_ipv6(ip, first, range) })
     }
@@ -158,10 +154,10 @@ impl Net {
     /// Configures IPv6 on the existing interfaces. If that fails, pods continue without IPv6.
     async fn bring_up6(&self, fabric: &LinkState) -> Result<(), NetError> {
         let Some(second) = &self.inner.ipv6 else { return Ok(()) };
-        let (Some(up), Some(range)) = (&fabric.up, second.state().desired) else { return Ok(()) };
+        let (Some(up), Some(range)) = (&fabric.up, second.state.lock().desired) else { return Ok(()) };
         let done = self.configure_ipv6(second, up, fabric.peers.as_deref(), range).await;
         if done.is_err() {
-            second.state().active = None;
+            second.state.lock().active = None;
         }
         done
     }
@@ -191,7 +187,7 @@ impl Net {
             self.connect(&up.uplink, up.overlay, peers, Some(gateway.ip6)).await?;
         }
         // Pods attached from now on get their IPv6 address in `attach`.
-        let is_new = second.state().active.replace(range) != Some(range);
+        let is_new = second.state.lock().active.replace(range) != Some(range);
         self.apply_policies6().await?;
         self.apply_host_ports6().await?;
         self.tune_conntrack().await;
@@ -285,7 +281,7 @@ impl Net {
     /// Fails if a host process listens on one of these host ports over IPv6.
     pub(crate) async fn check_host_ports6(&self, ports: &[HostPort]) -> Result<(), NetError> {
         let Some(second) = &self.inner.ipv6 else { return Ok(()) };
-        if second.state().active.is_none() {
+        if second.state.lock().active.is_none() {
             return Ok(());
         }
         second.rules.lock().await.check_host_ports(ports)
@@ -293,7 +289,7 @@ impl Net {
 
     pub(crate) async fn port_conflicts6(&self, ports: &[HostPort]) -> Vec<PortConflict> {
         let Some(second) = &self.inner.ipv6 else { return Vec::new() };
-        if second.state().active.is_none() {
+        if second.state.lock().active.is_none() {
             return Vec::new();
         }
         second.rules.lock().await.conflicts(ports)
@@ -316,7 +312,7 @@ impl Net {
     pub(crate) async fn apply_host_ports6(&self) -> Result<(), NetError> {
         let Some(second) = &self.inner.ipv6 else { return Ok(()) };
         let mut rules = second.rules.lock().await;
-        let Some(range) = second.state().active else { return Ok(()) };
+        let Some(range) = second.state.lock().active else { return Ok(()) };
         // Read under the lock, as for IPv4.
         let ports = self.with_ipam(|ipam| Ok(host_ports(ipam, |ip| ipam::matching_ipv6(ip, ipam.range(), range))))?;
         rules.update(|inputs| (inputs.pod_cidr, inputs.host_ports) = (Some(range), ports)).await
@@ -332,7 +328,7 @@ impl Net {
     }
 
     fn attached6(&self) -> Option<AttachedPods<Ipv6Addr>> {
-        let range = self.inner.ipv6.as_ref()?.state().active?;
+        let range = self.inner.ipv6.as_ref()?.state.lock().active?;
         let AttachedPods { gateway, pods } = self.with_ipam(|ipam| Ok(AttachedPods::from_ipam(ipam))).ok()?;
         let first = self.with_ipam(|ipam| Ok(ipam.range())).ok()?;
         let pods = pods.into_iter().map(|(pod_id, ip)| (pod_id, ipam::matching_ipv6(ip, first, range)));
@@ -342,7 +338,7 @@ impl Net {
     /// Restores what another program removed, and retries failed changes.
     pub(crate) async fn repair6(&self) -> Result<(), NetError> {
         let Some(second) = &self.inner.ipv6 else { return Ok(()) };
-        let State { desired, active } = *second.state();
+        let State { desired, active } = *second.state.lock();
         if desired != active {
             let fabric = self.inner.fabric.lock().await;
             return self.bring_up6(&fabric).await;
@@ -365,7 +361,7 @@ impl Net {
     /// Resets the state after teardown.
     pub(crate) async fn reset6(&self) {
         let Some(second) = &self.inner.ipv6 else { return };
-        *second.state() = State::default();
+        *second.state.lock() = State::default();
         second.rules.lock().await.invalidate();
         second.policies.lock().await.invalidate();
     }

@@ -131,8 +131,8 @@ fn publish<A: Address>(to: &watch::Sender<DesiredRoles<A>>, desired: &BTreeMap<I
 
 async fn run<A: NeighborProtocol>(mut desired: watch::Receiver<DesiredRoles<A>>, socket: Option<OwnedFd>) {
     loop {
-        let is_asked = desired.wait_for(|all| !all.is_empty()).await.is_ok();
-        if !is_asked || desired.has_changed().is_err() {
+        let is_requested = desired.wait_for(|all| !all.is_empty()).await.is_ok();
+        if !is_requested || desired.has_changed().is_err() {
             return;
         }
         if let Err(error) = announce(&mut desired, socket.as_ref()).await {
@@ -234,8 +234,8 @@ impl<A: NeighborProtocol> Responder<A> {
             debug!(%ip, "no interface of this host is in the subnet of the load balancer IP");
         }
         // A host outside the subnet can neither reply nor see other hosts' replies.
-        let asked = desired.keys().filter_map(|ip| Some((*ip, self.subnets.containing(*ip)?.link.ifindex())));
-        self._groups = A::join(&asked.collect::<Vec<_>>())?;
+        let requested = desired.keys().filter_map(|ip| Some((*ip, self.subnets.containing(*ip)?.link.ifindex())));
+        self._groups = A::join(&requested.collect::<Vec<_>>())?;
         let near = desired.iter().filter(|(ip, _)| self.subnets.containing(**ip).is_some());
         let actions = self.failover.set(near.map(|(ip, role)| (*ip, *role)).collect());
         self.perform(actions);

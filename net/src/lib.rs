@@ -83,8 +83,9 @@ pub use wireguard::key::{NoKey, PublicKey};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::dual_stack::Ipv6Network;
@@ -356,8 +357,8 @@ impl Net {
         first.and(self.apply_policies6().await)
     }
 
-    fn lock_node_ip(&self) -> std::sync::MutexGuard<'_, IpAddr> {
-        self.inner.node_ip.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_node_ip(&self) -> parking_lot::MutexGuard<'_, IpAddr> {
+        self.inner.node_ip.lock()
     }
 
     /// The configuration with the current node IP.
@@ -369,8 +370,8 @@ impl Net {
         }
     }
 
-    fn lock_ipam(&self) -> std::sync::MutexGuard<'_, Option<Ipam>> {
-        self.inner.ipam.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_ipam(&self) -> parking_lot::MutexGuard<'_, Option<Ipam>> {
+        self.inner.ipam.lock()
     }
 
     fn with_ipam<T>(&self, act: impl FnOnce(&mut Ipam) -> Result<T, NetError>) -> Result<T, NetError> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::PoisonError;
 
 use ipnet::Ipv4Net;
 use tracing::info;
@@ -131,7 +130,7 @@ impl Net {
     }
 
     pub(crate) fn vxlan_endpoints(&self) -> BTreeMap<IpAddr, IpAddr> {
-        self.inner.vxlan_endpoints.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.vxlan_endpoints.lock().clone()
     }
 
     /// The peers with the addresses that their VXLAN packets have.
@@ -150,7 +149,7 @@ impl Net {
         endpoints: BTreeMap<IpAddr, IpAddr>,
     ) -> Result<(), NetError> {
         let mut fabric = self.inner.fabric.lock().await;
-        *self.inner.vxlan_endpoints.lock().unwrap_or_else(PoisonError::into_inner) = endpoints;
+        *self.inner.vxlan_endpoints.lock() = endpoints;
         if let Some(up) = &fabric.up {
             self.connect(&up.uplink, up.overlay, &peers, self.gateway6()).await?;
             self.inner.host_firewall.open(Some(self.at_endpoints(&peers))).await;

@@ -200,10 +200,10 @@ pub(crate) async fn watch(network: Weak<Inner>) {
     };
     let mut next: Option<Instant> = None;
     loop {
-        let pause = next.map(|at| at.saturating_duration_since(Instant::now()));
+        let delay = next.map(|at| at.saturating_duration_since(Instant::now()));
         tokio::select! {
             () = changed.notified() => {}
-            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
         }
         let Some(inner) = network.upgrade() else { return };
         next = Net { inner }.check_paths().await;

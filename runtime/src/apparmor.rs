@@ -4,16 +4,16 @@
 //! load all other profiles.
 
 use crate::records;
-use crate::shim_client::lock;
 use crate::spec::{AppArmorProfile, ContainerSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::{Mutex, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub enum AppArmorError {
 
 /// Whether AppArmor is enabled in the kernel.
 pub fn is_enabled() -> bool {
-    let enabled = fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|answer| answer.starts_with(b"Y"));
+    let enabled = fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|response| response.starts_with(b"Y"));
     enabled && Path::new(LOADED).exists()
 }
 
@@ -117,7 +117,7 @@ impl Profiles {
     /// Ensures that this release's default profile is loaded, and returns whether it is. It may have been unloaded
     /// externally.
     fn ensure_default(&self) -> Result<bool, AppArmorError> {
-        let mut own = lock(&self.default_state);
+        let mut own = self.default_state.lock();
         if *own == DefaultProfileState::Unavailable {
             return Ok(false);
         }
@@ -270,7 +270,7 @@ mod tests {
         let profiles = Profiles::new(dir.path());
         profiles.ensure_loaded(None).unwrap();
         profiles.ensure_loaded(Some("web")).unwrap();
-        assert_eq!(*lock(&profiles.default_state), DefaultProfileState::Unknown, "nobody looked for rk's own");
+        assert_eq!(*profiles.default_state.lock(), DefaultProfileState::Unknown, "nobody looked for rk's own");
     }
 
     #[test]

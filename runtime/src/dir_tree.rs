@@ -120,8 +120,8 @@ impl HardLinkTable {
 
     fn remember(&mut self, file: u64, names: u64, copy: PathBuf) {
         match self.remaining_bytes.checked_sub(LINK_OVERHEAD_BYTES + copy.as_os_str().len()) {
-            Some(room) => {
-                self.remaining_bytes = room;
+            Some(remaining) => {
+                self.remaining_bytes = remaining;
                 self.copies.insert(file, Link { copy, left: names - 1 });
             }
             None => self.left_out += 1,

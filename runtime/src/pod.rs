@@ -3,14 +3,15 @@
 use crate::images::LayerLease;
 use crate::protocol::{Notice, StateRecord};
 use crate::records::{ContainerRecord, PodDir, PodRecord};
-use crate::shim_client::{ShimClient, lock};
+use crate::shim_client::ShimClient;
 use crate::spec::{ContainerId, ContainerSpec, PodSpec};
 use crate::status::{ContainerState, ContainerStatus, Event, Exit, PodPhase, PodStatus};
 use crate::userns_ids::IdRange;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The exit code that the kubelet reports for a container whose exit was not observed.
@@ -78,12 +79,12 @@ impl Pod {
     }
 
     pub(crate) fn insert(&self, entry: Entry) {
-        lock(&self.state).containers.insert(entry.record.id.clone(), entry);
+        self.state.lock().containers.insert(entry.record.id.clone(), entry);
         self.touch();
     }
 
     pub(crate) fn forget(&self, id: &ContainerId) {
-        lock(&self.state).containers.remove(id);
+        self.state.lock().containers.remove(id);
         self.touch();
     }
 
@@ -100,7 +101,7 @@ impl Pod {
         let Notice::State(id, new) = notice;
         let pod = self.spec.id.clone();
         let event = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let entry = state.containers.get_mut(&id)?;
             let before = std::mem::replace(&mut entry.state, new.clone()).state;
             match (before, new.state, new.exit) {
@@ -121,7 +122,7 @@ impl Pod {
     pub(crate) fn on_shim_exit(&self, reason: &str) -> Vec<Event> {
         let mut events = Vec::new();
         {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.stopping {
                 state.phase = PodPhase::Stopped;
             } else {
@@ -146,15 +147,15 @@ impl Pod {
     }
 
     pub(crate) fn begin_stop(&self) {
-        lock(&self.state).stopping = true;
+        self.state.lock().stopping = true;
     }
 
     pub(crate) fn phase(&self) -> PodPhase {
-        lock(&self.state).phase.clone()
+        self.state.lock().phase.clone()
     }
 
     pub(crate) fn shim_pid(&self) -> i32 {
-        lock(&self.state).shim_pid
+        self.state.lock().shim_pid
     }
 
     pub(crate) fn netns(&self) -> PathBuf {
@@ -164,7 +165,7 @@ impl Pod {
     }
 
     pub(crate) fn status(&self) -> PodStatus {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         PodStatus {
             spec: Arc::clone(&self.spec),
             phase: state.phase.clone(),
@@ -191,15 +192,15 @@ impl Pod {
     }
 
     pub(crate) fn container(&self, id: &ContainerId) -> Option<ContainerStatus> {
-        lock(&self.state).containers.get(id).map(|entry| self.describe(entry))
+        self.state.lock().containers.get(id).map(|entry| self.describe(entry))
     }
 
     pub(crate) fn container_record(&self, id: &ContainerId) -> Option<Arc<ContainerRecord>> {
-        lock(&self.state).containers.get(id).map(|entry| Arc::clone(&entry.record))
+        self.state.lock().containers.get(id).map(|entry| Arc::clone(&entry.record))
     }
 
     pub(crate) fn container_ids(&self) -> Vec<ContainerId> {
-        lock(&self.state).containers.keys().cloned().collect()
+        self.state.lock().containers.keys().cloned().collect()
     }
 }
 

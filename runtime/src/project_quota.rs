@@ -9,7 +9,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Lower IDs are left for manually configured projects.
 const FIRST_PROJECT_ID: u32 = 1 << 30;
@@ -38,7 +39,7 @@ pub fn limit(dir: &Path, name: &str, bytes: u64) -> Result<(), ProjectQuotaError
     }
     let mut project = quota::project(&top)?;
     if project == 0 {
-        let turn = ALLOCATION_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = ALLOCATION_LOCK.lock();
         project = free_project(&top, name)?;
         // Assign the directory itself last, so that an interrupted assignment is redone.
         assign_below(dir, project)?;

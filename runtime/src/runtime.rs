@@ -20,14 +20,14 @@ use crate::pod::Pod;
 use crate::private_files;
 use crate::records;
 use crate::selinux::{self, Levels};
-use crate::shim_client::lock;
 use crate::spec::{ContainerId, PodId, PodSpec, Resources};
 use crate::status::{ContainerStatus, Event, GroupMemory, PodPhase, PodStatus};
 use crate::userns_ids::IdRangeAllocator;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::broadcast;
 
 pub(crate) type Result<T> = std::result::Result<T, RuntimeError>;
@@ -110,12 +110,12 @@ impl Inner {
     }
 
     fn pod(&self, id: &PodId) -> Result<Arc<Pod>> {
-        lock(&self.pods).get(id).cloned().ok_or_else(|| RuntimeError::NoSuchPod(id.clone()))
+        self.pods.lock().get(id).cloned().ok_or_else(|| RuntimeError::NoSuchPod(id.clone()))
     }
 
     /// The pod a container belongs to.
     fn owner(&self, id: &ContainerId) -> Result<Arc<Pod>> {
-        let pods = lock(&self.pods);
+        let pods = self.pods.lock();
         let owner = pods.values().find(|pod| pod.container(id).is_some()).cloned();
         owner.ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))
     }
@@ -144,8 +144,8 @@ impl Runtime {
             changes: broadcast::Sender::new(EVENT_BACKLOG),
             config,
         });
-        for folder in [inner.pods_dir(), inner.netns_dir(), inner.containers_dir()] {
-            private_files::create_dir(&folder).map_err(io_error(&folder))?;
+        for directory in [inner.pods_dir(), inner.netns_dir(), inner.containers_dir()] {
+            private_files::create_dir(&directory).map_err(io_error(&directory))?;
         }
         let shim_cgroup = inner.shim_cgroup();
         inner.cgroups.create(&shim_cgroup).map_err(|source| RuntimeError::Cgroup { path: shim_cgroup, source })?;
@@ -171,12 +171,12 @@ impl Runtime {
                 _ => Err(RuntimeError::PodExists(spec.id)),
             };
         }
-        if !lock(&self.inner.starting).insert(spec.id.clone()) {
+        if !self.inner.starting.lock().insert(spec.id.clone()) {
             return Err(RuntimeError::PodExists(spec.id));
         }
         let id = spec.id.clone();
         let result = spawn::pod(&self.inner, spec).await;
-        lock(&self.inner.starting).remove(&id);
+        self.inner.starting.lock().remove(&id);
         result.map(|pod| pod.status())
     }
 
@@ -197,14 +197,14 @@ impl Runtime {
         cleanup::stop(&self.inner, &pod).await?;
         let containers = pod.container_ids();
         cleanup::remove(&self.inner, &pod).await?;
-        lock(&self.inner.pods).remove(id);
+        self.inner.pods.lock().remove(id);
         *is_removed = true;
         containers.into_iter().for_each(|id| self.inner.publish_change(&pod, id, Transition::Removed));
         Ok(())
     }
 
     pub fn list_pods(&self) -> Vec<PodStatus> {
-        lock(&self.inner.pods).values().map(|pod| pod.status()).collect()
+        self.inner.pods.lock().values().map(|pod| pod.status()).collect()
     }
 
     pub fn pod_status(&self, id: &PodId) -> Result<PodStatus> {

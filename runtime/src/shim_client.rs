@@ -6,9 +6,9 @@ use crate::protocol::{self, Call, Failure, FailureKind, Kind, Notice, Reply, Req
 use crate::records::PodDir;
 use crate::spec::{ContainerId, PodId};
 use crate::sys;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,7 +65,7 @@ impl ShimClient {
         let subject = subject(&call);
         let seq = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        match lock(&self.waiting).as_mut() {
+        match self.waiting.lock().as_mut() {
             Some(waiting) => waiting.insert(seq, sender),
             None => return Err(self.gone()),
         };
@@ -104,7 +104,7 @@ impl ShimClient {
     pub(crate) async fn next_notice(&self, inbox: &mut Inbox) -> Option<Notice> {
         loop {
             let Ok((kind, payload)) = read_frame(&mut inbox.0).await else {
-                lock(&self.waiting).take();
+                self.waiting.lock().take();
                 return None;
             };
             match kind {
@@ -121,7 +121,7 @@ impl ShimClient {
     fn dispatch_response(&self, payload: &[u8]) {
         match serde_json::from_slice::<Response>(payload) {
             Ok(response) => {
-                let waiter = lock(&self.waiting).as_mut().and_then(|waiting| waiting.remove(&response.seq));
+                let waiter = self.waiting.lock().as_mut().and_then(|waiting| waiting.remove(&response.seq));
                 if waiter.is_none_or(|waiter| waiter.send(response.result).is_err()) {
                     tracing::debug!(pod = %self.pod, "dropping shim response: the call was cancelled or timed out");
                 }
@@ -187,9 +187,4 @@ pub(crate) async fn read_frame(reader: &mut (impl AsyncReadExt + Unpin)) -> io::
     let mut payload = vec![0; length];
     reader.read_exact(&mut payload).await?;
     Ok((kind, payload))
-}
-
-/// Ignores poisoning: these locks only protect plain data.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

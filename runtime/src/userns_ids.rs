@@ -3,10 +3,11 @@
 //!
 //! A range is only recorded in its pod's record, so adopting the pod restores the allocation.
 
-use crate::shim_client::lock;
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// The number of IDs per pod.
 pub(crate) const SIZE: u32 = 1 << 16;
@@ -59,7 +60,7 @@ pub(crate) struct IdRange {
 impl IdRangeAllocator {
     /// Allocates a range, or returns `None` if all are in use.
     pub(crate) fn allocate(&self) -> Option<IdRange> {
-        let mut taken = lock(&self.0);
+        let mut taken = self.0.lock();
         let first = (FIRST..END).step_by(SIZE as usize).find(|first| !taken.contains(first))?;
         taken.insert(first);
         Some(IdRange { first, all: self.clone() })
@@ -67,14 +68,14 @@ impl IdRangeAllocator {
 
     /// Reserves the range of an existing pod.
     pub(crate) fn reserve(&self, first: u32) -> IdRange {
-        lock(&self.0).insert(first);
+        self.0.lock().insert(first);
         IdRange { first, all: self.clone() }
     }
 }
 
 impl Drop for IdRange {
     fn drop(&mut self) {
-        lock(&self.all.0).remove(&self.first);
+        self.all.0.lock().remove(&self.first);
     }
 }
 

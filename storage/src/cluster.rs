@@ -19,12 +19,13 @@ mod slow_disk;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::metrics::RaftServerMetrics;
 use openraft::{LogId, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -208,7 +209,7 @@ impl Cluster {
     }
 
     fn heard_leader(&self) -> MutexGuard<'_, Instant> {
-        self.heard_leader.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heard_leader.lock()
     }
 
     /// Whether a quorum of voters has responded recently.
@@ -253,9 +254,9 @@ impl Cluster {
 
     /// Waits until the leader may have changed. Returns false once `deadline` has passed.
     async fn leader_may_have_changed(&self, deadline: Instant) -> bool {
-        let pause = deadline.min(Instant::now() + self.timing.heartbeat / 5);
+        let delay = deadline.min(Instant::now() + self.timing.heartbeat / 5);
         // Also poll, because an RPC response may be newer than the metrics.
-        drop(tokio::time::timeout_at(pause, self.state_changed.notified()).await);
+        drop(tokio::time::timeout_at(delay, self.state_changed.notified()).await);
         Instant::now() < deadline
     }
 }

@@ -160,10 +160,10 @@ impl RestoreTarget {
             Some((ClusterId { id, generation: identity.generation }, identity.node_id))
         });
         let vacating = Self { path: path.to_owned(), present, _lock: lock };
-        for folder in STATE_DIRS {
-            let place = vacating.incoming().join(folder);
+        for directory in STATE_DIRS {
+            let place = vacating.incoming().join(directory);
             disk.create_dir_all(&place).map_err(io)?;
-            for name in files(disk, &vacating.incoming(), folder).map_err(io)? {
+            for name in files(disk, &vacating.incoming(), directory).map_err(io)? {
                 disk.remove(&place.join(name)).map_err(io)?;
             }
         }
@@ -214,9 +214,9 @@ impl RestoreTarget {
 const STATE_DIRS: [&str; 3] = ["", "log", "snapshots"];
 
 /// Lists the state files in one subdirectory. Recycled log segments hold no state and stay for reuse.
-fn files(disk: &dyn Disk, dir: &Path, folder: &str) -> io::Result<Vec<OsString>> {
-    let mut names = disk.list(&dir.join(folder))?;
-    names.retain(|name| !folder.is_empty() || name == "state");
+fn files(disk: &dyn Disk, dir: &Path, directory: &str) -> io::Result<Vec<OsString>> {
+    let mut names = disk.list(&dir.join(directory))?;
+    names.retain(|name| !directory.is_empty() || name == "state");
     names.retain(|name| !name.to_str().is_some_and(segment::is_old));
     Ok(names)
 }
@@ -242,13 +242,13 @@ fn finish(disk: &dyn Disk, path: &Path, identity: &mut Identity) -> io::Result<(
 
 /// Moves the state files. Even after a power failure, each file is in one of the two directories.
 fn move_state(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    for folder in STATE_DIRS {
-        let (source, target) = (from.join(folder), to.join(folder));
+    for directory in STATE_DIRS {
+        let (source, target) = (from.join(directory), to.join(directory));
         disk.create_dir_all(&target)?;
         if !disk.exists(&source) {
             continue;
         }
-        for name in files(disk, from, folder)? {
+        for name in files(disk, from, directory)? {
             disk.rename(&source.join(&name), &target.join(&name))?;
         }
         disk.sync_dir(&target)?;

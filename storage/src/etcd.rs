@@ -25,9 +25,11 @@ mod watch;
 pub mod wire;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use backup::BackupError;
 pub use grpc::MAX_MESSAGE;

@@ -58,10 +58,10 @@ impl Deadlines {
     }
 
     /// Schedules a retry after a failed revocation.
-    pub(crate) fn end_later(&mut self, id: LeaseId, pause: Duration, now: Instant) {
+    pub(crate) fn end_later(&mut self, id: LeaseId, delay: Duration, now: Instant) {
         let Some(deadline) = self.by_lease.get_mut(&id) else { return };
         self.by_time.remove(&(deadline.at, id));
-        deadline.at = now + pause;
+        deadline.at = now + delay;
         self.by_time.insert((deadline.at, id));
     }
 

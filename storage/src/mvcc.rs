@@ -230,8 +230,8 @@ impl Mvcc {
     }
 
     /// Bytes of the newest versions in this directory.
-    pub(crate) fn live_at(&self, folder: &[u8]) -> u64 {
-        self.live.of_folder(folder)
+    pub(crate) fn live_at(&self, directory: &[u8]) -> u64 {
+        self.live.of_folder(directory)
     }
 
     /// The size of all retained versions, including superseded ones. This is the uncompressed size of a snapshot.

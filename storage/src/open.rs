@@ -227,8 +227,8 @@ pub(crate) async fn open(config: &Config) -> Result<Opened, OpenError> {
     if known {
         // Wait for the metrics, so that an open store never reports an empty membership.
         let mut metrics = raft.metrics();
-        let told = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
-        told.await.map(drop).map_err(failed)?;
+        let has_members = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
+        has_members.await.map(drop).map_err(failed)?;
     }
     if alone {
         shared.lead(true);
@@ -243,12 +243,12 @@ fn reserve(files: &LogFiles, dir: &Path) -> Result<(), OpenError> {
 /// Ticks are disabled, because an idle single voter must not wake up; with peers, `cluster::election` replaces them.
 /// openraft's heartbeat and election timeouts then only set its RPC timeout and its leader lease.
 fn raft_config(timing: &Timing) -> openraft::Config {
-    let patience = u64::try_from(timing.heartbeat.as_millis()).unwrap_or(u64::MAX / 8).max(1) * 2;
+    let timeout = u64::try_from(timing.heartbeat.as_millis()).unwrap_or(u64::MAX / 8).max(1) * 2;
     openraft::Config {
         cluster_name: "rk".to_owned(),
-        heartbeat_interval: patience,
-        election_timeout_min: patience + 1,
-        election_timeout_max: patience + 2,
+        heartbeat_interval: timeout,
+        election_timeout_min: timeout + 1,
+        election_timeout_max: timeout + 2,
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::Never,
         // `background` purges the log, because it knows whether other members still need it.

@@ -2,10 +2,11 @@
 //! removed.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::metrics::RaftServerMetrics;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -92,13 +93,13 @@ impl PeerClient {
             tracing::error!(%error, "cannot encode a Raft request");
             CallError::Unreachable
         })?;
-        let answer = tokio::time::timeout(limit, transport.call(id, member, bytes, limit)).await;
-        let answer = match answer {
-            Ok(Ok(answer)) => answer,
+        let reply = tokio::time::timeout(limit, transport.call(id, member, bytes, limit)).await;
+        let reply = match reply {
+            Ok(Ok(reply)) => reply,
             Ok(Err(TransportError::Unreachable)) => return Err(CallError::Unreachable),
             Ok(Err(TransportError::Lost)) | Err(_) => return Err(CallError::Lost),
         };
-        match frame::open_response(&answer) {
+        match frame::open_response(&reply) {
             Ok(Response::Refused(refusal)) => {
                 self.refused(id, member, refusal);
                 Err(CallError::Refused(refusal))
@@ -108,9 +109,9 @@ impl PeerClient {
             }
             Ok(response) => {
                 if proves_space(request) {
-                    self.full().remove(&id);
+                    self.full.lock().remove(&id);
                 }
-                self.last_response.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Instant::now());
+                self.last_response.lock().insert(id, Instant::now());
                 Ok(response)
             }
             Err(refusal) => {
@@ -127,29 +128,25 @@ impl PeerClient {
 
     /// Time since a member's last response.
     pub(crate) fn time_since_response(&self, id: MemberId) -> Option<Duration> {
-        let heard = self.last_response.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = self.last_response.lock();
         heard.get(&id).map(Instant::elapsed)
-    }
-
-    fn full(&self) -> MutexGuard<'_, BTreeSet<MemberId>> {
-        self.full.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a member's last report was that its disk is full.
     pub(crate) fn is_full(&self, id: MemberId) -> bool {
-        self.full().contains(&id)
+        self.full.lock().contains(&id)
     }
 
     /// Drops the state kept for former members.
     pub(crate) fn forget_others(&self, members: &BTreeSet<MemberId>) {
-        self.full().retain(|id| members.contains(id));
-        self.last_response.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| members.contains(id));
+        self.full.lock().retain(|id| members.contains(id));
+        self.last_response.lock().retain(|id, _| members.contains(id));
     }
 
     fn refused(&self, by: MemberId, member: &Member, refusal: Refusal) {
         match refusal {
             Refusal::DiskFull => {
-                if self.full().insert(by) {
+                if self.full.lock().insert(by) {
                     tracing::warn!(
                         member = by,
                         "a Raft member's disk is full; it cannot replicate until space is \
@@ -157,7 +154,7 @@ impl PeerClient {
                     );
                 }
                 // The member is still alive and following.
-                self.last_response.lock().unwrap_or_else(PoisonError::into_inner).insert(by, Instant::now());
+                self.last_response.lock().insert(by, Instant::now());
             }
             // An exclusion stops this member or discards its data, so only full members are trusted with it.
             _ if member.is_witness() => {}

@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -61,14 +62,10 @@ impl RequestQueue {
         Self { queue: Mutex::new(Queue { next: VecDeque::new(), arriving }), sealed: Notify::new() }
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The next request, or `None` once the queue is closed and empty.
     pub(crate) async fn next(&self) -> Option<Pending> {
         poll_fn(|cx| {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             match queue.next.pop_front() {
                 Some(pending) => Poll::Ready(Some(pending)),
                 None => queue.arriving.poll_recv(cx),
@@ -78,14 +75,14 @@ impl RequestQueue {
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        let queue = self.queue();
+        let queue = self.queue.lock();
         queue.next.len() + queue.arriving.len()
     }
 
     /// Waits until `wanted` requests are queued or the queue is closed.
     pub(crate) async fn gathered(&self, wanted: usize) {
         poll_fn(|cx| {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             while queue.next.len() < wanted {
                 match queue.arriving.poll_recv(cx) {
                     Poll::Ready(Some(pending)) => queue.next.push_back(pending),
@@ -99,21 +96,21 @@ impl RequestQueue {
     }
 
     pub(crate) fn put_back(&self, pending: Pending) {
-        self.queue().next.push_front(pending);
+        self.queue.lock().next.push_front(pending);
     }
 
     /// Rejects new requests. Queued requests still get replies.
     pub(crate) fn close(&self) {
-        self.queue().arriving.close();
+        self.queue.lock().arriving.close();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.queue().arriving.is_closed()
+        self.queue.lock().arriving.is_closed()
     }
 
     /// Fails the requests that arrived at or before `since`.
     pub(crate) fn expire(&self, since: Instant) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         while let Some(next) = queue.next.pop_front().or_else(|| queue.arriving.try_recv().ok()) {
             if next.arrived > since {
                 queue.next.push_front(next);
@@ -125,7 +122,7 @@ impl RequestQueue {
 
     /// Takes requests for one entry while `fits` accepts their total size.
     pub(crate) fn gather(&self, mut fits: impl FnMut(usize) -> bool) -> Vec<Pending> {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         let mut batch: Vec<Pending> = Vec::with_capacity((queue.next.len() + queue.arriving.len()).min(MAX_BATCH));
         let mut size = 0;
         while batch.len() < MAX_BATCH && size < MAX_BATCH_BYTES {
@@ -196,7 +193,7 @@ impl Proposal {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<Waiter>> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.lock()
     }
 
     /// Closes an open batch with the waiting requests that fit.

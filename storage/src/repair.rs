@@ -142,13 +142,13 @@ pub fn move_aside(config: &Config) -> Result<PathBuf, OpenError> {
 
 /// Copies what is in a data directory, snapshots and log included.
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    for (folder, wanted) in [("", &["FORMAT", "state"][..]), ("log", &[]), ("snapshots", &[])] {
-        let (source, target) = (from.join(folder), to.join(folder));
+    for (directory, wanted) in [("", &["FORMAT", "state"][..]), ("log", &[]), ("snapshots", &[])] {
+        let (source, target) = (from.join(directory), to.join(directory));
         disk.create_dir_all(&target)?;
         for name in disk.list(&source)? {
             let known = name.to_str().is_some_and(|name| wanted.contains(&name));
             let old = name.to_str().is_some_and(segment::is_old);
-            if known || !folder.is_empty() && !old {
+            if known || !directory.is_empty() && !old {
                 let file = disk.open(&target.join(&name), Mode::Fresh)?;
                 let mut written = BufWriter::with_capacity(COPIED_AT_ONCE, Sequential::new(file.clone()));
                 io::copy(&mut Sequential::new(disk.open(&source.join(&name), Mode::Existing)?), &mut written)?;

@@ -4,10 +4,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
 use openraft::{LogId, StoredMembership};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -194,11 +195,11 @@ impl Shared {
     }
 
     pub(crate) fn prepare(&self, last: Option<LogId<u64>>, state: Applied) {
-        *self.prepared.lock().unwrap_or_else(PoisonError::into_inner) = Some((last, state));
+        *self.prepared.lock() = Some((last, state));
     }
 
     pub(crate) fn prepared(&self) -> Option<(Option<LogId<u64>>, Applied)> {
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.prepared.lock().take()
     }
 
     /// Resets every lease to its full TTL.
@@ -213,25 +214,25 @@ impl Shared {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Applied> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Applied> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     pub(crate) fn hub(&self) -> MutexGuard<'_, Hub> {
-        self.hub.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hub.lock()
     }
 
     pub(crate) fn add_follower(&self, follower: Weak<dyn Follower>) {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner).push(follower);
+        self.followers.lock().push(follower);
     }
 
     /// Notifies the followers after changes were applied. Call this without any lock. A follower's panic is caught.
     pub(crate) fn notify_followers(&self) {
         let followers: Vec<_> = {
-            let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut followers = self.followers.lock();
             followers.retain(|follower| follower.strong_count() > 0);
             followers.iter().filter_map(Weak::upgrade).collect()
         };
@@ -249,7 +250,7 @@ impl Shared {
     }
 
     pub(crate) fn deadlines(&self) -> MutexGuard<'_, Deadlines> {
-        self.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.deadlines.lock()
     }
 }
 

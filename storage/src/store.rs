@@ -6,9 +6,10 @@ mod leases;
 mod membership;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak, atomic};
+use std::sync::{Arc, Weak, atomic};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -81,9 +82,9 @@ impl Slot<'_> {
     }
 
     fn take(self, command: Command, size: usize, local_only: bool) -> ReplyReceiver {
-        let (reply, answered) = oneshot::channel();
+        let (reply, responded) = oneshot::channel();
         self.permit.send(Pending { command, size, local_only, arrived: Instant::now(), reply });
-        answered
+        responded
     }
 }
 
@@ -354,10 +355,10 @@ impl Store {
 
     /// Returns the bytes of all live keys and values, and of those whose key has the form `…/folder/key`. Cheap enough
     /// to call before each write.
-    pub fn live_bytes(&self, folder: &str) -> (u64, u64) {
+    pub fn live_bytes(&self, directory: &str) -> (u64, u64) {
         let state = self.inner.shared.read();
         let (_, all) = state.mvcc.live();
-        (all, state.mvcc.live_in(folder.as_bytes()))
+        (all, state.mvcc.live_in(directory.as_bytes()))
     }
 
     /// The bytes of live keys and values directly under `path`, as in `path/key`.
@@ -412,7 +413,7 @@ impl Store {
             self.inner.cluster.hand_over().await;
         }
         self.inner.closing.send_replace(true);
-        let writer = self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let writer = self.inner.writer.lock().take();
         let Some(writer) = writer else { return };
         report("the writer", writer.await);
         self.inner.upkeep.iter().for_each(AbortHandle::abort);

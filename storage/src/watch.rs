@@ -7,10 +7,11 @@
 //! One task may read many watchers ([`Ready`]), and is woken once however many have events.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::error::WatchError;
@@ -66,13 +67,9 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
-    fn tokens(&self) -> MutexGuard<'_, VecDeque<u64>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, token: u64) {
         let first = {
-            let mut tokens = self.tokens();
+            let mut tokens = self.tokens.lock();
             tokens.push_back(token);
             tokens.len() == 1
         };
@@ -82,11 +79,11 @@ impl Ready {
     }
 
     pub(crate) fn pop(&self) -> Option<u64> {
-        self.tokens().pop_front()
+        self.tokens.lock().pop_front()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.tokens().is_empty()
+        self.tokens.lock().is_empty()
     }
 
     /// Waits until a watcher is ready. Supports one reader, and is cancel-safe.
@@ -130,16 +127,12 @@ impl Slot {
         }
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues all changes of one revision. Returns false once the watcher accepts no more.
     fn offer(&self, revision: Revision, mut events: Vec<Event>) -> bool {
         if revision < self.request.from {
             return true;
         }
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.missed.is_some() {
             return false;
         }
@@ -212,7 +205,7 @@ impl Hub {
         self.closed = true;
         let slots = self.keys.drain().flat_map(|(_, slots)| slots).chain(self.ranges.drain(..));
         for (_, slot) in slots {
-            slot.queue().closed = true;
+            slot.queue.lock().closed = true;
             slot.wake();
         }
     }
@@ -221,7 +214,7 @@ impl Hub {
     pub(crate) fn reset(&mut self, revision: Revision) {
         let slots = self.keys.drain().flat_map(|(_, slots)| slots).chain(self.ranges.drain(..));
         for (_, slot) in slots {
-            slot.queue().rewind.get_or_insert(revision);
+            slot.queue.lock().rewind.get_or_insert(revision);
             slot.wake();
         }
     }
@@ -371,7 +364,7 @@ impl Watcher {
                         self.phase = Phase::Past(next.max(self.slot.request.from));
                     } else if let Some(outcome) = self.idle() {
                         return WatchPoll::Item(outcome);
-                    } else if self.slot.queue().batches.is_empty() {
+                    } else if self.slot.queue.lock().batches.is_empty() {
                         return WatchPoll::Nothing;
                     }
                 }
@@ -393,7 +386,7 @@ impl Watcher {
 
     /// Takes the next buffered batch.
     fn buffered(&mut self) -> Option<WatchBatch> {
-        let mut queue = self.slot.queue();
+        let mut queue = self.slot.queue.lock();
         let batch = queue.pop()?;
         drop(queue);
         self.delivered.fetch_max(batch.revision, Ordering::Relaxed);
@@ -402,7 +395,7 @@ impl Watcher {
 
     /// If the buffer is empty, the revision from which to replay the history.
     fn rewound(&self) -> Option<Revision> {
-        let mut queue = self.slot.queue();
+        let mut queue = self.slot.queue.lock();
         if queue.batches.is_empty() && queue.missed.is_none() { queue.rewind.take() } else { None }
     }
 
@@ -410,14 +403,14 @@ impl Watcher {
     fn idle(&self) -> Option<Result<WatchBatch, WatchError>> {
         {
             // In the common case there is neither, so avoid the state's lock, which would block writers.
-            let queue = self.slot.queue();
+            let queue = self.slot.queue.lock();
             if queue.missed.is_none() && !queue.closed && !queue.progress {
                 return None;
             }
         }
         // Hold the state lock, so that no change is applied between checking the buffer and reading the revision.
         let state = self.shared.read();
-        let mut queue = self.slot.queue();
+        let mut queue = self.slot.queue.lock();
         if !queue.batches.is_empty() {
             return None;
         }
@@ -445,7 +438,7 @@ impl Watcher {
             return Err(WatchError::Closed);
         }
         {
-            let mut queue = self.slot.queue();
+            let mut queue = self.slot.queue.lock();
             for mut batch in replay.batches {
                 if !request.prev_kv {
                     batch.events.iter_mut().for_each(|event| event.prev = None);
@@ -484,7 +477,7 @@ pub struct ProgressHandle {
 impl ProgressHandle {
     /// The empty batch comes after all changes up to now.
     pub fn request(&self) {
-        self.slot.queue().progress = true;
+        self.slot.queue.lock().progress = true;
         self.slot.wake();
     }
 }

@@ -112,7 +112,7 @@ impl Writer {
             if !self.open.is_empty() || !self.unanswered.is_empty() {
                 self.arm_timeout_check();
             }
-            let room = self.open.len() < MAX_OPEN;
+            let has_capacity = self.open.len() < MAX_OPEN;
             let oldest = async {
                 match self.open.front_mut() {
                     Some((_, written, _)) => written.await,
@@ -125,7 +125,7 @@ impl Writer {
                 () = tokio::time::sleep_until(due), if !self.held.is_empty() => return Event::HoldExpired,
                 Some(_) = self.in_flight.join_next() => continue,
                 outcome = oldest => outcome,
-                first = self.lane.next(), if room => {
+                first = self.lane.next(), if has_capacity => {
                     return first.map_or(Event::End, Event::Request);
                 }
                 () = self.timeout_check.as_mut(), if self.timeout_check_armed => return Event::TimeoutCheck,

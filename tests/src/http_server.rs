@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// The responses, by path.
 #[derive(Debug, Default, Clone)]
@@ -51,7 +53,7 @@ impl Site {
 
     /// `METHOD PATH` of every request so far.
     pub fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.asked.lock().clone()
     }
 }
 
@@ -72,7 +74,7 @@ fn answer(mut stream: &TcpStream, pages: &Pages, record: &Mutex<Vec<String>>) ->
             credentials = value.strip_prefix("Basic ").map(str::to_owned);
         }
     }
-    record.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{method} {path}"));
+    record.lock().push(format!("{method} {path}"));
     let (status, page) = match pages.pages.get(path.split('?').next().unwrap_or(path)) {
         _ if pages.basic.is_some() && pages.basic != credentials => {
             ("401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"test\"", None)

@@ -90,9 +90,9 @@ pub fn check(command: &mut Command, input: Option<&str>) -> anyhow::Result<Strin
 pub fn output(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("start {command:?}"))?;
+    let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
     if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
-        stdin.write_all(input.as_bytes()).context("write its standard input")?;
+        stdin.write_all(input.as_bytes()).context("cannot write its standard input")?;
     }
-    child.wait_with_output().with_context(|| format!("wait for {command:?}"))
+    child.wait_with_output().with_context(|| format!("cannot wait for {command:?}"))
 }

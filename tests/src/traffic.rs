@@ -2,12 +2,13 @@
 //! responses.
 
 use nix::sched::{CloneFlags, setns};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,7 @@ impl Traffic {
             while !ending.load(Ordering::Relaxed) {
                 let asked = Instant::now();
                 let outcome = ask.once().map_err(|error| error.to_string());
-                lock(&shared).note(asked, outcome);
+                shared.lock().note(asked, outcome);
                 std::thread::park_timeout(REQUEST_INTERVAL);
             }
         });
@@ -93,20 +94,20 @@ impl Traffic {
 
     /// The number of responses since the results were last taken.
     pub fn answered(&self) -> usize {
-        lock(&self.seen).answered()
+        self.seen.lock().answered()
     }
 
     /// Waits until there are `wanted` responses since the results were last taken.
     pub fn has_answered(&self, wanted: usize, limit: Duration) {
         crate::until(&format!("{}: answers", self.what), limit, || {
-            let seen = lock(&self.seen);
+            let seen = self.seen.lock();
             if seen.answered() >= wanted { Ok(()) } else { Err(format!("{:?}", seen.failures.last())) }
         });
     }
 
     /// Takes the results since the last call. The current gap keeps counting.
     pub fn take(&self) -> Seen {
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         let last = seen.last;
         std::mem::replace(&mut *seen, Seen { last, ..Seen::default() })
     }
@@ -132,10 +133,6 @@ impl Drop for Traffic {
             drop(thread.join());
         }
     }
-}
-
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Ask {

@@ -6,10 +6,12 @@ use crate::kubectl::Kubectl;
 use crate::process::output;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The delay between retries of a write, and between writes that rotate over several servers.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -62,13 +64,13 @@ impl Writer {
                         return;
                     }
                     let (target, several) = {
-                        let list = lock(&list);
+                        let list = list.lock();
                         turn = (turn + 1) % list.len();
                         (list[turn].clone(), list.len() > 1)
                     };
                     let outcome = target.create(&name);
                     let written = outcome.is_ok();
-                    lock(&shared).note(&name, outcome);
+                    shared.lock().note(&name, outcome);
                     if several || !written {
                         std::thread::park_timeout(PAUSE);
                     }
@@ -83,23 +85,23 @@ impl Writer {
 
     /// Adds a target.
     pub fn also(&self, target: Target) {
-        lock(&self.targets).push(target);
+        self.targets.lock().push(target);
     }
 
     pub fn count(&self) -> usize {
-        lock(&self.written).names.len()
+        self.written.lock().names.len()
     }
 
     /// Waits for `more` acknowledged writes, and returns the longest gap between writes since the last call.
     pub fn goes_on(&self, more: usize) -> Duration {
         let wanted = self.count() + more;
         crate::until("writes are acknowledged", START, || (self.count() >= wanted).then_some(()).ok_or("too few"));
-        std::mem::take(&mut lock(&self.written).longest)
+        std::mem::take(&mut self.written.lock().longest)
     }
 
     /// The errors of failed attempts since the last call.
     pub fn refused(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.written).refused)
+        std::mem::take(&mut self.written.lock().refused)
     }
 
     /// Every acknowledged write must be seen by each of these servers.
@@ -109,7 +111,7 @@ impl Writer {
     pub fn end<'a>(self, servers: impl IntoIterator<Item = &'a Server>) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the writer ends");
-        let names = &lock(&self.written).names;
+        let names = &self.written.lock().names;
         assert!(!names.is_empty());
         for server in servers {
             let there = server.kubectl(|kubectl| {
@@ -150,8 +152,4 @@ impl Target {
             Err(format!("{}: {}", self.url.as_deref().unwrap_or_default(), error.trim()))
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

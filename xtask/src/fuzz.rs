@@ -54,7 +54,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     for target in targets.iter().map(String::as_str) {
         let directory = cargo::target_directory().join("fuzz").join(target);
         write_corpus(&directory.join("corpus"), seeds.iter().filter(|seed| seed.target == target))?;
-        if !fuzz(&executable, target, &directory, args.seconds).with_context(|| format!("run the target {target}"))? {
+        if !fuzz(&executable, target, &directory, args.seconds)
+            .with_context(|| format!("cannot run the target {target}"))?
+        {
             failed.push(target);
         }
     }
@@ -67,7 +69,7 @@ fn build() -> anyhow::Result<PathBuf> {
     let mut command = cargo::command();
     command.current_dir(cargo::workspace()).env("RUSTC_WORKSPACE_WRAPPER", cargo::workspace().join("fuzz/instrument"));
     command.args(["build", "--package=rk-fuzz", "--features=libfuzzer", "--message-format=json-render-diagnostics"]);
-    let output = command.stderr(Stdio::inherit()).output().context("run cargo")?;
+    let output = command.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
     ensure!(output.status.success(), "cannot build the fuzz targets");
     let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
     let mut executables = messages.flatten().filter_map(|message| message["executable"].as_str().map(PathBuf::from));
@@ -76,10 +78,10 @@ fn build() -> anyhow::Result<PathBuf> {
 
 /// Adds the seeds to the inputs of earlier runs.
 fn write_corpus<'a>(corpus: &Path, seeds: impl Iterator<Item = &'a Seed<'a>>) -> anyhow::Result<()> {
-    fs::create_dir_all(corpus).with_context(|| format!("create {}", corpus.display()))?;
+    fs::create_dir_all(corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
     for (number, seed) in seeds.enumerate() {
         let path = corpus.join(format!("seed-{number}-{}", if seed.is_accepted { "accept" } else { "reject" }));
-        fs::write(&path, &seed.input).with_context(|| format!("write {}", path.display()))?;
+        fs::write(&path, &seed.input).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }

@@ -16,5 +16,5 @@ pub(crate) const FAILOVER: &[&str] =
 pub(crate) fn run(filters: &[&str]) -> anyhow::Result<()> {
     let mut command = cargo::without_package_variables(cargo::workspace().join("tests/run").as_os_str());
     command.env("RK_LONG_FORM", "1").arg("--run-ignored=all").args(filters);
-    Err(command.exec()).context("run tests/run")
+    Err(command.exec()).context("cannot run tests/run")
 }

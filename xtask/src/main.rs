@@ -61,7 +61,7 @@ impl Forwarded {
         command.args(["run", "--package", "xtask-load"]);
         // `cargo run --release -p xtask` asks for optimized tasks.
         command.args((!cfg!(debug_assertions)).then_some("--release"));
-        Err(command.args(["--", task]).args(&self.arguments).exec()).context("run cargo")
+        Err(command.args(["--", task]).args(&self.arguments).exec()).context("cannot run cargo")
     }
 }
 

@@ -1,6 +1,7 @@
 //! Fuzzes the HPACK decoder. It must return fields or an error, respect the size limit, and return the same fields when
 //! they are re-encoded as literals.
 
+use http2::hpack::write_literal;
 use storage::etcd::read_headers;
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -12,21 +13,6 @@ fn read(blocks: &[&[u8]]) -> (bool, Fields) {
     let mut fields = Fields::new();
     let good = read_headers(blocks.iter().copied(), |name, value| fields.push((name.to_vec(), value.to_vec())));
     (good, fields)
-}
-
-fn string(out: &mut Vec<u8>, bytes: &[u8]) {
-    match bytes.len().checked_sub(127) {
-        None => out.push(u8::try_from(bytes.len()).expect("below 127")),
-        Some(mut rest) => {
-            out.push(127);
-            while rest >= 128 {
-                out.push(u8::try_from(rest % 128).expect("below 128") | 128);
-                rest /= 128;
-            }
-            out.push(u8::try_from(rest).expect("below 128"));
-        }
-    }
-    out.extend(bytes);
 }
 
 /// Each block is prefixed with a length byte; 255 means the rest of the input.
@@ -48,8 +34,8 @@ pub(super) fn run(input: &[u8]) -> bool {
         .iter()
         .map(|(name, value)| {
             let mut block = vec![0x40];
-            string(&mut block, name);
-            string(&mut block, value);
+            write_literal(&mut block, name);
+            write_literal(&mut block, value);
             block
         })
         .collect();

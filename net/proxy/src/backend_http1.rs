@@ -13,13 +13,14 @@ mod socket;
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use egress::http1::Stream;
 use http::{StatusCode, response};
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -29,7 +30,6 @@ use self::response_head::{HeadParser, ResponseHead};
 use self::socket::Socket;
 use super::body::BoxError;
 use super::budget::cost;
-use super::connection_usage::lock;
 use super::pool::{BackendRequest, SendError};
 
 const MIN_READ_SIZE: usize = 8 << 10;
@@ -92,7 +92,7 @@ impl Http1Connection {
     /// Returns the head of the final response.
     pub(crate) async fn send(&mut self, request: &mut BackendRequest<'_>) -> Result<response::Parts, SendError> {
         self.keeps_alive = false;
-        if !poll_fn(|cx| Poll::Ready(lock(&self.socket).leave_idle(cx))).await {
+        if !poll_fn(|cx| Poll::Ready(self.socket.lock().leave_idle(cx))).await {
             return Err(SendError { error: Http1Error::Closed.into(), is_unsent: true });
         }
         self.writer.start(&request.head, request.body.take());
@@ -154,13 +154,13 @@ impl Http1Connection {
 
     /// Appends to `input`. The parsers fail before it holds [`cost::BACKEND_BUFFER`] bytes that they cannot consume.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, BoxError>> {
-        let room = cost::BACKEND_BUFFER - self.input.len();
-        let wanted = self.read_size.min(room);
+        let remaining = cost::BACKEND_BUFFER - self.input.len();
+        let wanted = self.read_size.min(remaining);
         // Chunks that are not yet written keep the buffer alive, so use up most of it before allocating another.
         if !self.input.try_reclaim(wanted) && self.input.capacity() - self.input.len() <= wanted / 2 {
             self.input.reserve(wanted);
         }
-        let count = ready!(lock(&self.socket).poll_read(cx, &mut (&mut self.input).limit(room)))?;
+        let count = ready!(self.socket.lock().poll_read(cx, &mut (&mut self.input).limit(remaining)))?;
         if count >= self.read_size {
             self.read_size = cost::BACKEND_BUFFER.min(2 * self.read_size);
         } else if count < self.read_size / 4 {
@@ -184,12 +184,12 @@ impl Http1Connection {
 
     /// Call after the response. Returns whether the connection can carry another request when its upload has ended.
     pub(crate) fn enter_idle(&mut self) -> bool {
-        self.keeps_alive && self.is_end_stream() && self.input.is_empty() && lock(&self.socket).enter_idle()
+        self.keeps_alive && self.is_end_stream() && self.input.is_empty() && self.socket.lock().enter_idle()
     }
 
     /// Call after a 101 response. Returns the stream, and the bytes that were already read from it.
     pub(crate) fn into_upgraded(self) -> Option<(Box<dyn Stream>, BytesMut)> {
-        let stream = lock(&self.socket).take_stream()?;
+        let stream = self.socket.lock().take_stream()?;
         Some((stream, self.input))
     }
 }

@@ -4,11 +4,12 @@
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex as Lock, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
 use http::header::{self, HeaderMap};
+use parking_lot::Mutex as Lock;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -47,10 +48,6 @@ impl Default for BasicAuthenticator {
 }
 
 impl BasicAuthenticator {
-    fn verified(&self) -> MutexGuard<'_, HashSet<CacheKey>> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The error response, if authentication fails. `who` is the route's namespace and the client IP.
     pub(crate) async fn refuse(
         &self,
@@ -80,13 +77,13 @@ impl BasicAuthenticator {
 
     async fn compare(&self, hash: &str, password: String, (namespace, client): (&str, IpAddr)) -> bool {
         let mark = self.keys.each_ref().map(|key| key.hash_one((hash, &password)));
-        if self.verified().contains(&mark) {
+        if self.verified.lock().contains(&mark) {
             return true;
         }
         // A client that waits in one namespace does not block others.
         let _client = self.locks.lock_for((namespace, client_network(client))).lock_owned().await;
         // A page's requests arrive together, with the same password.
-        if self.verified().contains(&mark) {
+        if self.verified.lock().contains(&mark) {
             return true;
         }
         let _namespace = self.locks.lock_for(namespace).lock_owned().await;
@@ -99,7 +96,7 @@ impl BasicAuthenticator {
         });
         let fits = compared.await.unwrap_or_default();
         if fits {
-            let mut known = self.verified();
+            let mut known = self.verified.lock();
             if known.len() >= MAX_CACHED_PASSWORDS {
                 known.clear();
             }
@@ -137,7 +134,7 @@ mod tests {
             assert_eq!(refusal.status, StatusCode::UNAUTHORIZED);
             assert_eq!(refusal.headers, [(header::WWW_AUTHENTICATE, value("Basic realm=\"the shop\""))]);
         }
-        assert!(all.verified().is_empty() && all.refuse(&sign_in, &right, who).await.is_none());
+        assert!(all.verified.lock().is_empty() && all.refuse(&sign_in, &right, who).await.is_none());
         // Make further hash checks impossible.
         all.slots.close();
         assert!(all.refuse(&sign_in, &right, who).await.is_none());

@@ -58,15 +58,15 @@ pub(crate) struct ClientCertPolicy {
 }
 
 impl ClientCertPolicy {
-    pub(crate) fn new(asked: ClientAuthConfig, resolver: &Arc<Resolver>) -> Result<Self, Error> {
-        let checker = Arc::new(ChainVerifier::new(&asked));
-        let subject = asked.named.as_ref().map(|named| anywhere(&named.subject)).transpose();
+    pub(crate) fn new(requested: ClientAuthConfig, resolver: &Arc<Resolver>) -> Result<Self, Error> {
+        let checker = Arc::new(ChainVerifier::new(&requested));
+        let subject = requested.named.as_ref().map(|named| anywhere(&named.subject)).transpose();
         let subject = subject.map_err(|error| Error::General(error.to_string()))?;
-        let security = asked.security.clone().unwrap_or_default();
+        let security = requested.security.clone().unwrap_or_default();
         let accepting = |is_strict, is_mandatory| {
             let verifier = HandshakeVerifier { checker: Arc::clone(&checker), is_strict, is_mandatory };
             let mut config = resolver.server_config(Arc::new(verifier), &security)?;
-            if asked.requests_certificate() {
+            if requested.requests_certificate() {
                 // A resumed session would skip the certificate exchange.
                 config.session_storage = Arc::new(NoServerSessionStorage {});
                 config.send_tls13_tickets = 0;
@@ -74,10 +74,10 @@ impl ClientCertPolicy {
             Ok::<_, Error>(config)
         };
         let (strict, lenient) = (accepting(true, true)?, accepting(false, false)?);
-        let mut any = accepting(true, asked.demand != ClientAuthMode::Optional)?;
+        let mut any = accepting(true, requested.demand != ClientAuthMode::Optional)?;
         any.alpn_protocols.clear();
         let [strict, any, lenient] = [strict, any, lenient].map(|config| TlsAcceptor::from(Arc::new(config)));
-        Ok(Self { config: asked, checker, subject, strict, any, lenient })
+        Ok(Self { config: requested, checker, subject, strict, any, lenient })
     }
 
     /// Whether the policy was built from this configuration.

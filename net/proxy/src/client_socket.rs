@@ -111,19 +111,19 @@ impl AsyncRead for ClientSocket {
         }
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
-            let room = buffer.remaining();
+            let remaining = buffer.remaining();
             // A short read means that the socket is drained, so skip the extra system call until the next readiness
             // event.
             let read = self.stream.try_io(Interest::READABLE, || match self.stream.try_read_buf(buffer)? {
-                count if 0 < count && count < room => Err(ErrorKind::WouldBlock.into()),
+                count if 0 < count && count < remaining => Err(ErrorKind::WouldBlock.into()),
                 _ => Ok(()),
             });
             if let Some(usage) = &self.usage {
-                usage.received(room - buffer.remaining());
+                usage.received(remaining - buffer.remaining());
             }
             match read {
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
-                Err(_) if buffer.remaining() == room => {}
+                Err(_) if buffer.remaining() == remaining => {}
                 Ok(()) | Err(_) => return Poll::Ready(Ok(())),
             }
         }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// In-flight counts by key hash.
 #[derive(Default)]
@@ -16,7 +18,7 @@ pub(crate) struct ConcurrencyPermit {
 
 impl ConcurrencyLimiter {
     fn all(&self) -> MutexGuard<'_, BTreeMap<u64, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns `None` if the key has reached its limit.

@@ -4,10 +4,11 @@
 //! still be buffered: as an incomplete handshake, incomplete headers, or data in an HTTP/2 flow-control window. So
 //! these bytes are charged, up to what the protocol can buffer.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::Version;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -18,10 +19,6 @@ use super::interim_responses::InterimQueue;
 
 /// The most that a TLS handshake or a request's headers can buffer. Such a buffer does not shrink.
 pub(crate) const READ_BUFFER: usize = 64 << 10;
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(crate) struct ConnectionUsage {
     pub(crate) charge: Arc<Charge>,
@@ -53,7 +50,7 @@ impl ConnectionUsage {
 
     /// Call with the size of each read from the socket.
     pub(crate) fn received(&self, bytes: usize) {
-        let mut input = lock(&self.input);
+        let mut input = self.input.lock();
         input.received = input.limit.min(input.received + bytes);
         let needed = input.received / cost::STEP * cost::STEP;
         if needed > input.charged {
@@ -64,7 +61,7 @@ impl ConnectionUsage {
 
     /// Sets how much input the connection's protocol can buffer.
     pub(crate) fn limit_input(&self, limit: usize) {
-        let mut input = lock(&self.input);
+        let mut input = self.input.lock();
         input.limit = limit;
         self.trim(&mut input, limit);
     }
@@ -79,7 +76,7 @@ impl ConnectionUsage {
 
     /// Records whether a request's body may have buffered data, and whether it might before.
     pub(crate) fn set_body_unread(&self, before: bool, now: bool) {
-        let mut input = lock(&self.input);
+        let mut input = self.input.lock();
         input.unread_bodies = input.unread_bodies + usize::from(now) - usize::from(before);
         if input.unread_bodies == 0 {
             input.received = 0;
@@ -87,7 +84,7 @@ impl ConnectionUsage {
     }
 
     pub(crate) fn register(&self, request: &Arc<InFlight>) {
-        let mut requests = lock(&self.requests);
+        let mut requests = self.requests.lock();
         if requests.len() == requests.capacity() {
             requests.retain(|request| request.strong_count() > 0);
         }
@@ -98,7 +95,7 @@ impl ConnectionUsage {
     }
 
     fn requests(&self) -> Vec<Arc<InFlight>> {
-        lock(&self.requests).iter().filter_map(Weak::upgrade).collect()
+        self.requests.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Whether no request is in flight, other than aborted ones.
@@ -109,7 +106,7 @@ impl ConnectionUsage {
     /// Aborts the responses that have made no progress for `deadline`, and returns their number. Also releases the
     /// charge for uploads that have ended.
     pub(crate) fn sweep(&self, deadline: Duration) -> usize {
-        let mut input = lock(&self.input);
+        let mut input = self.input.lock();
         if input.unread_bodies == 0 {
             self.trim(&mut input, READ_BUFFER);
         }

@@ -11,18 +11,18 @@ pub(crate) mod fuzz;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::body::BoxError;
 use super::budget::{Charge, cost};
-use super::connection_usage::lock;
 use super::write_forwarding::forward_writes;
 
 const FRAME_HEADER: usize = 9;
@@ -68,19 +68,19 @@ impl DataFrames {
         // Any body keeps the whole table alive, even after the connection is closed.
         tokio::spawn(async move {
             evicted.cancelled().await;
-            let readers = frames.upgrade().map(|frames| std::mem::take(&mut *lock(&frames.readers)));
+            let readers = frames.upgrade().map(|frames| std::mem::take(&mut *frames.readers.lock()));
             readers.iter().flatten().filter_map(Weak::upgrade).for_each(Reader::abort);
         });
         this
     }
 
     pub(crate) fn charged(&self) -> usize {
-        lock(&self.counts).charged
+        self.counts.lock().charged
     }
 
     /// Hold this while frames may arrive for a body that is not yet a [`CountedBody`].
     pub(crate) fn unread(self: &Arc<Self>) -> Unread {
-        lock(&self.counts).unread += 1;
+        self.counts.lock().unread += 1;
         Unread(Arc::clone(self))
     }
 
@@ -91,7 +91,7 @@ impl DataFrames {
     }
 
     fn received(&self, frames: usize, bytes: usize) {
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         counts.frames += frames;
         counts.peak_frames = counts.peak_frames.max(counts.frames);
         counts.retained = (counts.retained + bytes).min(counts.frames.saturating_mul(cost::FRAME_BUFFER));
@@ -104,7 +104,7 @@ impl DataFrames {
 
     fn consumed(&self, frame: &Frame<Bytes>) {
         if frame.data_ref().is_some_and(|data| !data.is_empty()) {
-            let mut counts = lock(&self.counts);
+            let mut counts = self.counts.lock();
             counts.frames = counts.frames.saturating_sub(1);
         }
     }
@@ -115,7 +115,7 @@ pub(crate) struct Unread(Arc<DataFrames>);
 
 impl Drop for Unread {
     fn drop(&mut self) {
-        let mut counts = lock(&self.0.counts);
+        let mut counts = self.0.counts.lock();
         counts.unread -= 1;
         if counts.unread == 0 {
             (counts.frames, counts.retained) = (0, 0);
@@ -206,16 +206,16 @@ struct ReaderState {
 
 impl Reader {
     fn poll_frame(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        lock(&self.state).task = Some(cx.waker().clone());
+        self.state.lock().task = Some(cx.waker().clone());
         let waker = Waker::from(Arc::clone(self));
-        let polled = match &mut *lock(&self.body) {
+        let polled = match &mut *self.body.lock() {
             Some(body) => Pin::new(body).poll_frame(&mut Context::from_waker(&waker)),
             None => return Poll::Ready(Some(Err("the HTTP/2 connection was closed to free memory".into()))),
         };
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             self.frames.consumed(frame);
         } else {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             // Otherwise a frame has arrived since the poll.
             if state.task.is_some() {
                 state.unread = None;
@@ -225,7 +225,7 @@ impl Reader {
     }
 
     fn abort(self: Arc<Self>) {
-        let body = lock(&self.body).take();
+        let body = self.body.lock().take();
         drop(body);
         self.wake();
     }
@@ -233,7 +233,7 @@ impl Reader {
 
 impl Wake for Reader {
     fn wake(self: Arc<Self>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(task) = state.task.take() else { return };
         state.unread.get_or_insert_with(|| self.frames.unread());
         drop(state);
@@ -253,7 +253,7 @@ impl CountedBody {
         let Some(frames) = frames.filter(|_| !body.is_end_stream()) else { return Self::Plain(body) };
         let state = Mutex::new(ReaderState { unread: Some(frames.unread()), task: None });
         let reader = Arc::new(Reader { frames: Arc::clone(frames), body: Mutex::new(Some(body)), state });
-        let mut readers = lock(&frames.readers);
+        let mut readers = frames.readers.lock();
         if readers.len() == readers.capacity() {
             readers.retain(|reader| reader.strong_count() > 0);
         }
@@ -280,14 +280,14 @@ impl Body for CountedBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Plain(body) => body.is_end_stream(),
-            Self::Http2(reader) => lock(&reader.body).as_ref().is_some_and(Body::is_end_stream),
+            Self::Http2(reader) => reader.body.lock().as_ref().is_some_and(Body::is_end_stream),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Plain(body) => body.size_hint(),
-            Self::Http2(reader) => lock(&reader.body).as_ref().map(Body::size_hint).unwrap_or_default(),
+            Self::Http2(reader) => reader.body.lock().as_ref().map(Body::size_hint).unwrap_or_default(),
         }
     }
 }
@@ -295,7 +295,7 @@ impl Body for CountedBody {
 impl Drop for CountedBody {
     fn drop(&mut self) {
         let Self::Http2(reader) = self else { return };
-        let (body, buffered) = (lock(&reader.body).take(), lock(&reader.frames.counts).frames);
+        let (body, buffered) = (reader.body.lock().take(), reader.frames.counts.lock().frames);
         // Subtracts the frames that are dropped with the body.
         if let Some(mut body) = body {
             for _ in 0..buffered {
@@ -304,7 +304,7 @@ impl Drop for CountedBody {
                 reader.frames.consumed(&frame);
             }
         }
-        *lock(&reader.state) = ReaderState::default();
+        *reader.state.lock() = ReaderState::default();
     }
 }
 

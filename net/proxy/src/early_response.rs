@@ -190,8 +190,8 @@ pub(crate) fn client_address(visitor: &ClientConnection, headers: &HeaderMap) ->
     let Some(relays) = &visitor.trusted_proxies else { return visitor.address };
     let mut found = visitor.address;
     let lists = headers.get_all(&FORWARDED_FOR).iter().rev();
-    for told in lists.flat_map(|list| list.to_str().unwrap_or_default().rsplit(',')) {
-        let Ok(ip) = told.trim().parse::<IpAddr>() else { break };
+    for response_headers in lists.flat_map(|list| list.to_str().unwrap_or_default().rsplit(',')) {
+        let Ok(ip) = response_headers.trim().parse::<IpAddr>() else { break };
         found = SocketAddr::new(ip, 0);
         if !cidrs_contain(relays, found) {
             break;
@@ -234,8 +234,8 @@ fn origin(cors: &Cors, headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 fn preflight(cors: &Cors, headers: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
-    let mut told = cors_headers(cors, headers);
-    if !told.is_empty() {
+    let mut response_headers = cors_headers(cors, headers);
+    if !response_headers.is_empty() {
         // With credentials, browsers treat `*` as a literal name, so echo the requested values instead.
         let named = |list: &str, request: HeaderName| match list {
             "" => None,
@@ -243,24 +243,24 @@ fn preflight(cors: &Cors, headers: &HeaderMap) -> Vec<(HeaderName, HeaderValue)>
             list => Some(value(list)),
         };
         let methods = named(&cors.methods, header::ACCESS_CONTROL_REQUEST_METHOD);
-        told.extend(methods.map(|methods| (header::ACCESS_CONTROL_ALLOW_METHODS, methods)));
+        response_headers.extend(methods.map(|methods| (header::ACCESS_CONTROL_ALLOW_METHODS, methods)));
         let names = named(&cors.headers, header::ACCESS_CONTROL_REQUEST_HEADERS);
-        told.extend(names.map(|names| (header::ACCESS_CONTROL_ALLOW_HEADERS, names)));
-        told.push((header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from(cors.max_age)));
+        response_headers.extend(names.map(|names| (header::ACCESS_CONTROL_ALLOW_HEADERS, names)));
+        response_headers.push((header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from(cors.max_age)));
     }
-    told
+    response_headers
 }
 
 /// The CORS headers of every cross-origin response.
 pub(crate) fn cors_headers(cors: &Cors, headers: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
     let Some(origin) = origin(cors, headers) else { return Vec::new() };
-    let mut told =
+    let mut response_headers =
         vec![(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin), (header::VARY, HeaderValue::from_static("Origin"))];
     if cors.credentials {
-        told.push((header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true")));
+        response_headers.push((header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true")));
     }
-    told.extend(cors.expose.as_ref().map(|names| (header::ACCESS_CONTROL_EXPOSE_HEADERS, value(names))));
-    told
+    response_headers.extend(cors.expose.as_ref().map(|names| (header::ACCESS_CONTROL_EXPOSE_HEADERS, value(names))));
+    response_headers
 }
 
 /// Tests of the responses that the proxy generates itself.

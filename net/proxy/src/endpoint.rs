@@ -8,17 +8,17 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use super::client_socket::ClientSocket;
-use super::connection_usage::lock;
 
 /// How long an unreachable endpoint is tried last.
 pub(crate) const UNHEALTHY_MILLIS: u64 = 10_000;
@@ -61,7 +61,7 @@ impl Endpoint {
     /// Call after the address has left the table.
     pub(crate) fn remove(&self) {
         self.removed.cancel();
-        let sockets = std::mem::take(&mut *lock(&self.sockets));
+        let sockets = std::mem::take(&mut *self.sockets.lock());
         sockets.iter().filter_map(Weak::upgrade).for_each(|socket| socket.start_probing());
     }
 
@@ -78,7 +78,7 @@ impl Endpoint {
     pub(crate) async fn connect(&self) -> io::Result<BackendSocket> {
         let socket = ClientSocket::new(TcpStream::connect(self.address).await?)?;
         let liveness = Arc::new(Liveness { socket: socket.clone(), state: Mutex::default() });
-        let mut sockets = lock(&self.sockets);
+        let mut sockets = self.sockets.lock();
         if self.removed.is_cancelled() {
             return Err(removed());
         }
@@ -116,7 +116,7 @@ impl Liveness {
     }
 
     fn update(&self, change: impl FnOnce(&mut LivenessState)) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         change(&mut state);
         let wanted = state.is_probing && (1..=MAX_CHECKED_BYTES).contains(&state.unanswered);
         if std::mem::replace(&mut state.has_ack_timeout, wanted) != wanted {

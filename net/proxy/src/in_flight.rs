@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -18,11 +18,12 @@ use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::body::{Body, BoxError};
 use super::budget::{Charge, cost};
-use super::connection_usage::{ConnectionUsage, lock};
+use super::connection_usage::ConnectionUsage;
 use super::headers;
 use super::match_budget::RequestBudget;
 use super::refusals::Refusal;
@@ -84,7 +85,7 @@ impl InFlight {
     pub(crate) fn admit(&self, namespace: &str, client: IpAddr, extra: usize) -> Result<(), Refusal> {
         let charge = self.connection.charge.admit(namespace, client, cost::REQUEST + extra)?;
         self.charge.get_or_init(|| charge);
-        lock(&self.progress).charged = cost::INCLUDED;
+        self.progress.lock().charged = cost::INCLUDED;
         Ok(())
     }
 
@@ -94,7 +95,7 @@ impl InFlight {
 
     /// Charges memory that the request holds from now on.
     pub(crate) fn hold(&self, bytes: usize) {
-        self.grow(&mut lock(&self.progress), bytes);
+        self.grow(&mut self.progress.lock(), bytes);
     }
 
     fn grow(&self, progress: &mut Progress, bytes: usize) {
@@ -137,7 +138,7 @@ impl InFlight {
             return response;
         }
         response.map(|body| {
-            *lock(&self.source) = Some(body);
+            *self.source.lock() = Some(body);
             TrackedBody(self).boxed_unsync()
         })
     }
@@ -156,7 +157,7 @@ impl InFlight {
     /// Counts data as unwritten until it is dropped.
     fn chunk(self: &Arc<Self>, data: Bytes, holds_backend: bool) -> Bytes {
         let cost = data.len().max(MIN_CHUNK_COST);
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         progress.unwritten += cost;
         progress.since = Some(Instant::now());
         // The backend connection's buffer grows with the chunks that it reads.
@@ -172,13 +173,13 @@ impl InFlight {
     }
 
     pub(crate) fn is_aborted(&self) -> bool {
-        lock(&self.progress).is_aborted
+        self.progress.lock().is_aborted
     }
 
     /// Releases the backend connection if the response has missed the deadline. An HTTP/2 client gets a stream reset
     /// when it reads again; until then, the request stays charged.
     pub(crate) fn abort_if_unread(&self, deadline: Duration) -> bool {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         let is_late = progress.unwritten > 0 && progress.since.is_some_and(|since| since.elapsed() >= deadline);
         if progress.is_aborted || !is_late {
             return false;
@@ -195,7 +196,7 @@ impl InFlight {
     }
 
     fn drop_source(&self) {
-        let source = lock(&self.source).take();
+        let source = self.source.lock().take();
         drop(source);
     }
 }
@@ -204,7 +205,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.set_body_unread(false);
         if self.charge.get().is_none() {
-            self.connection.charge.release(lock(&self.progress).charged);
+            self.connection.charge.release(self.progress.lock().charged);
         }
     }
 }
@@ -224,7 +225,7 @@ impl AsRef<[u8]> for Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        let mut progress = lock(&self.request.progress);
+        let mut progress = self.request.progress.lock();
         progress.unwritten -= self.cost;
         progress.since = Some(Instant::now());
         let waker = progress.waker.take();
@@ -241,11 +242,11 @@ impl http_body::Body for TrackedBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let request = &self.0;
-        let mut source = lock(&request.source);
+        let mut source = request.source.lock();
         let Some(body) = source.as_mut() else {
             return Poll::Ready(Some(Err("the client did not read the response in time".into())));
         };
-        let mut progress = lock(&request.progress);
+        let mut progress = request.progress.lock();
         if progress.unwritten >= HIGH_WATERMARK {
             progress.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -257,11 +258,11 @@ impl http_body::Body for TrackedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.0.source).as_ref().is_some_and(Body::is_end_stream)
+        self.0.source.lock().as_ref().is_some_and(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        lock(&self.0.source).as_ref().map(Body::size_hint).unwrap_or_default()
+        self.0.source.lock().as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }
 

@@ -6,15 +6,16 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use http::{HeaderMap, StatusCode, Version, header, response};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::connection_usage::{ConnectionUsage, lock};
+use super::connection_usage::ConnectionUsage;
 use super::headers;
 use super::in_flight::InFlight;
 
@@ -42,7 +43,7 @@ impl InterimQueue {
 
     fn take(&self) -> Vec<u8> {
         self.has_queued.store(false, Ordering::Relaxed);
-        std::mem::take(&mut lock(&self.queued))
+        std::mem::take(&mut self.queued.lock())
     }
 }
 
@@ -68,7 +69,7 @@ impl<'a> InterimSender<'a> {
         let Some(allowance) = self.allowance.checked_sub(response.len()) else { return };
         self.allowance = allowance;
         self.in_flight.hold(response.len());
-        lock(&queue.queued).extend_from_slice(&response);
+        queue.queued.lock().extend_from_slice(&response);
         queue.has_queued.store(true, Ordering::Relaxed);
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
-use std::sync::{Arc, Mutex as Lock, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex as Lock;
 use tokio::sync::Mutex;
 
 #[derive(Default)]
@@ -14,7 +15,7 @@ pub(crate) struct KeyedLocks {
 
 impl KeyedLocks {
     pub(crate) fn lock_for(&self, key: impl Hash) -> Arc<Mutex<()>> {
-        let mut locks = self.by_hash.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.by_hash.lock();
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
         }
@@ -41,6 +42,6 @@ mod tests {
         }
         drop(turn);
         assert!(all.lock_for("shop").try_lock().is_ok());
-        assert!(all.by_hash.lock().unwrap().capacity() < 64, "unused locks are removed");
+        assert!(all.by_hash.lock().capacity() < 64, "unused locks are removed");
     }
 }

@@ -68,11 +68,12 @@ mod write_forwarding;
 use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use exposition::Exposition as _;
+use parking_lot::Mutex;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, UdpSocket};
@@ -182,7 +183,7 @@ impl Proxy {
     /// Replaces the routing table. Requests in flight continue, but none is sent to an endpoint that was removed.
     #[doc(hidden)]
     pub fn set_table(&self, table: table::Table) {
-        let _updating = connection_usage::lock(&self.updating);
+        let _updating = self.updating.lock();
         let owners: HashSet<String> = table.routes.iter().map(|route| route.owner.clone()).collect();
         let before = self.shared.live.load_full();
         let live = Arc::new(ActiveConfig::new(table, &before, &self.tools));

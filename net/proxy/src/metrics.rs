@@ -1,10 +1,10 @@
 //! Request metrics per route owner, in the Prometheus text format.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use exposition::Exposition;
+use parking_lot::Mutex;
 
 /// Upper bounds in milliseconds.
 const BUCKETS: [u32; 9] = [5, 10, 25, 50, 100, 250, 1000, 5000, 30_000];
@@ -24,7 +24,7 @@ pub(crate) struct Metrics(Mutex<BTreeMap<String, Counts>>);
 impl Metrics {
     /// `took` is the time until the response headers.
     pub(crate) fn count(&self, owner: &str, code: u16, took: Duration) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if !all.contains_key(owner) {
             all.insert(owner.to_owned(), Counts::default());
         }
@@ -39,12 +39,12 @@ impl Metrics {
 
     /// Drops the metrics of deleted owners.
     pub(crate) fn retain(&self, is_there: impl Fn(&str) -> bool) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|owner, _| owner.is_empty() || is_there(owner));
     }
 
     pub(crate) fn text(&self) -> String {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         let mut text = String::new();
         if all.is_empty() {
             return text;

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use http::{HeaderMap, Request, header, request, response};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::runtime::Handle;
@@ -275,10 +276,6 @@ impl Pool {
         Self { idle: Mutex::default(), budget, tls: with_alpn(tls, b"http/1.1"), tls_h2: with_alpn(tls, b"h2") }
     }
 
-    fn idle(&self) -> MutexGuard<'_, IdleConnections> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns an idle connection, or opens a new one.
     pub(crate) async fn checkout(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         match self.take_idle(&target.key()) {
@@ -291,7 +288,7 @@ impl Pool {
     async fn open(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         let sender = target.endpoint.attempt(timeout, Box::pin(self.connect(&target))).await?;
         if let Sender::Shared(stream) = &sender {
-            let mut idle = self.idle();
+            let mut idle = self.idle.lock();
             if !target.endpoint.removed.is_cancelled() {
                 idle.shared.insert(target.key(), stream.connection.clone());
             }
@@ -301,11 +298,11 @@ impl Pool {
 
     fn take_idle(&self, key: &Key) -> Option<(Sender, ReusableTimer)> {
         if matches!(key.1, Protocol::H2c | Protocol::H2) {
-            let connection = self.idle().shared.get(key).filter(|sender| sender.is_usable()).cloned()?;
+            let connection = self.idle.lock().shared.get(key).filter(|sender| sender.is_usable()).cloned()?;
             return Some((Sender::shared(connection), ReusableTimer::default()));
         }
         loop {
-            let IdleConnection { connection, timer, since } = self.idle().single.get_mut(key)?.pop_back()?;
+            let IdleConnection { connection, timer, since } = self.idle.lock().single.get_mut(key)?.pop_back()?;
             // After this, the budget cannot close the connection.
             connection.charge.reset(0);
             if !connection.http1.is_closed() && since.elapsed() < IDLE_TIMEOUT {
@@ -335,7 +332,7 @@ impl Pool {
 
     fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Box<ChargedConnection>, timer: ReusableTimer) {
         let (key, since) = (target.key(), Instant::now());
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         if target.endpoint.removed.is_cancelled() {
             return;
         }
@@ -352,7 +349,7 @@ impl Pool {
     async fn expire(self: Arc<Self>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            let mut idle = self.idle();
+            let mut idle = self.idle.lock();
             idle.single.retain(|_, waiting| {
                 waiting.retain(|connection| connection.since.elapsed() < IDLE_TIMEOUT);
                 !waiting.is_empty()
@@ -366,7 +363,7 @@ impl Pool {
 
     /// Drops a failed HTTP/2 connection, so that the next request opens a new one.
     pub(crate) fn forget(&self, target: &ConnectTarget) {
-        self.idle().shared.remove(&target.key());
+        self.idle.lock().shared.remove(&target.key());
     }
 
     /// Closes connections to removed endpoints or with outdated TLS settings, once their requests finish.
@@ -375,7 +372,7 @@ impl Pool {
         let is_alive = |(address, _, trust): &Key| {
             live.endpoints.contains_key(address) && trust.is_none_or(|trust| trusts.contains(&trust))
         };
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         idle.single.retain(|key, _| is_alive(key));
         idle.shared.retain(|key, _| is_alive(key));
     }

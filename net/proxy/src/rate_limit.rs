@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Mutex, PoisonError};
 
 use http::HeaderMap;
+use parking_lot::Mutex;
 
 use super::early_response::{ClientConnection, cidrs_contain, client_address};
 use super::table::{Limit, Options};
@@ -52,7 +52,7 @@ impl RateLimiter {
     fn admits(&self, client: u64, limit: &Limit, now: u64) -> bool {
         let apart = u64::from(limit.seconds.max(1)) * SECOND / u64::from(limit.requests.max(1));
         let early = apart.saturating_mul(u64::from(limit.burst));
-        let mut clients = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.0.lock();
         let Clients { due: all, pruned } = &mut *clients;
         let is_full = all.len() >= MAX_ENTRIES && !all.contains_key(&client);
         if is_full || now > *pruned + PRUNE_INTERVAL {
@@ -113,10 +113,10 @@ mod tests {
         for client in 0..=(2 * MAX_ENTRIES as u64) {
             assert!(limits.admits(client, &limit, 1));
         }
-        assert!(limits.0.lock().unwrap().due.len() <= MAX_ENTRIES);
+        assert!(limits.0.lock().due.len() <= MAX_ENTRIES);
         assert!(
             (1..1000).all(|client| limits.admits(client, &limit, 1)) && limits.admits(0, &limit, 2 * PRUNE_INTERVAL)
         );
-        assert!(limits.0.lock().unwrap().due.capacity() < 10);
+        assert!(limits.0.lock().due.capacity() < 10);
     }
 }

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use exposition::Exposition as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ pub(crate) struct Refusals(Mutex<BTreeMap<Refusal, Counter>>);
 
 impl Refusals {
     fn counters(&self) -> MutexGuard<'_, BTreeMap<Refusal, Counter>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn count(&self, refusal: Refusal, client: IpAddr, namespace: Option<&str>) {

@@ -5,7 +5,6 @@
 
 pub(crate) mod fuzz;
 
-mod hpack;
 pub(crate) mod http1;
 pub(crate) mod http2;
 

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
@@ -38,10 +39,6 @@ struct UdpSession {
 
 type UdpSessions = Arc<Mutex<BTreeMap<SocketAddr, Arc<UdpSession>>>>;
 
-fn locked(clients: &UdpSessions) -> MutexGuard<'_, BTreeMap<SocketAddr, Arc<UdpSession>>> {
-    clients.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The port and address that clients send to.
 type Destination = (u16, ListenAddress);
 
@@ -52,18 +49,18 @@ pub(crate) async fn serve(
     shared: Arc<ProxyState>,
     stop: CancellationToken,
 ) {
-    let (socket, clients, mut answers) = (Arc::new(socket), UdpSessions::default(), JoinSet::new());
+    let (socket, clients, mut responses) = (Arc::new(socket), UdpSessions::default(), JoinSet::new());
     let mut bytes = vec![0_u8; MAX_DATAGRAM_BYTES];
     loop {
         let received = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(_) = answers.join_next() => continue,
+            Some(_) = responses.join_next() => continue,
             received = socket.recv_from(&mut bytes) => received,
         };
         // Errors refer to datagrams sent earlier.
         let Ok((length, from)) = received else { continue };
-        let known = locked(&clients).get(&from).cloned();
+        let known = clients.lock().get(&from).cloned();
         let client = match known {
             Some(client) => {
                 client.is_active.store(true, Ordering::Relaxed);
@@ -72,16 +69,16 @@ pub(crate) async fn serve(
             None => match open_session(destination, from, &shared) {
                 Ok(client) => {
                     let client = Arc::new(client);
-                    locked(&clients).insert(from, Arc::clone(&client));
+                    clients.lock().insert(from, Arc::clone(&client));
                     let (socket, clients) = (Arc::clone(&socket), Arc::clone(&clients));
-                    let answered = Arc::clone(&client);
-                    answers.spawn(async move {
+                    let responded = Arc::clone(&client);
+                    responses.spawn(async move {
                         tokio::select! {
-                            () = relay_replies(&socket, from, &answered) => {}
-                            () = answered.endpoint.removed.cancelled() => {}
-                            () = answered.reservation.evicted.cancelled() => {}
+                            () = relay_replies(&socket, from, &responded) => {}
+                            () = responded.endpoint.removed.cancelled() => {}
+                            () = responded.reservation.evicted.cancelled() => {}
                         }
-                        locked(&clients).remove(&from);
+                        clients.lock().remove(&from);
                     });
                     client
                 }
@@ -95,7 +92,7 @@ pub(crate) async fn serve(
         client.socket.send(&bytes[..length]).await.ok();
     }
     // These tasks hold the socket too.
-    answers.shutdown().await;
+    responses.shutdown().await;
 }
 
 /// Connects a new socket for a client to an endpoint of the port's backend.

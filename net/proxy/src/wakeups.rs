@@ -2,14 +2,13 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::time::Sleep;
-
-use super::connection_usage::lock;
 
 struct Signal {
     is_woken: AtomicBool,
@@ -19,7 +18,7 @@ struct Signal {
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::Release);
-        let task = lock(&self.task).clone();
+        let task = self.task.lock().clone();
         task.wake();
     }
 }
@@ -31,7 +30,7 @@ pub(crate) async fn when_woken<F: Future>(future: F) -> F::Output {
     poll_fn(|cx| {
         if !task.will_wake(cx.waker()) {
             task.clone_from(cx.waker());
-            lock(&signal.task).clone_from(&task);
+            signal.task.lock().clone_from(&task);
         }
         if !signal.is_woken.load(Ordering::Acquire) || !signal.is_woken.swap(false, Ordering::AcqRel) {
             return Poll::Pending;
@@ -88,7 +87,7 @@ impl Future for Timeout {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        lock(&self.timer.0).poll_until(self.deadline, cx)
+        self.timer.0.lock().poll_until(self.deadline, cx)
     }
 }
 

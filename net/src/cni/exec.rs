@@ -53,7 +53,7 @@ pub(super) async fn run(
         child.wait().await.map(|status| PluginOutput { succeeded: status.success(), output, stderr: complaint })
     };
     match timeout(time_limit, talk).await {
-        Ok(answer) => answer.map_err(|error| error.to_string()),
+        Ok(response) => response.map_err(|error| error.to_string()),
         Err(_) => {
             // Kill its children too.
             if let Some(group) = group {

@@ -6,8 +6,9 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -72,21 +73,17 @@ impl Records {
         Ok(Self { dir, by_pod: Mutex::new(known) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Record>> {
-        self.by_pod.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get(&self, pod: &str) -> Option<Record> {
-        self.lock().get(pod).cloned()
+        self.by_pod.lock().get(pod).cloned()
     }
 
     pub(super) fn pods(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
+        self.by_pod.lock().keys().cloned().collect()
     }
 
     /// Whether the pod's network setup was completed during the current boot.
     pub(super) fn is_complete(&self, pod: &str) -> bool {
-        self.lock().get(pod).is_some_and(|record| record.whole && record.boot == boot())
+        self.by_pod.lock().get(pod).is_some_and(|record| record.whole && record.boot == boot())
     }
 
     pub(super) fn begin(&self, pod: &str, netns: &Path, wire: NetworkAttachment) -> Result<(), NetError> {
@@ -127,14 +124,14 @@ impl Records {
         let path = self.dir.join(format!("{pod}.json"));
         let failed = |source| NetError::File { path: path.clone(), source };
         if record.wires.is_empty() {
-            self.lock().remove(pod);
+            self.by_pod.lock().remove(pod);
             return match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
                 _ => Ok(()),
             };
         }
         let written = run_blocking(|| write(&path, &record)).map_err(failed);
-        self.lock().insert(pod.to_owned(), record);
+        self.by_pod.lock().insert(pod.to_owned(), record);
         written
     }
 }

@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 pub(super) struct FairLimiter {
     state: Mutex<State>,
@@ -21,7 +23,7 @@ impl FairLimiter {
 
     /// Acquires a slot, unless the client has reached its share.
     pub(super) fn try_acquire(self: &Arc<Self>, client: IpAddr) -> Option<ClientPermit> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.taken.get(&client).copied().unwrap_or(0) >= state.available {
             return None;
         }
@@ -29,10 +31,6 @@ impl FairLimiter {
         *state.taken.entry(client).or_default() += 1;
         drop(state);
         Some(ClientPermit { limiter: Arc::clone(self), client })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -44,7 +42,7 @@ pub(super) struct ClientPermit {
 
 impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut state = self.limiter.state();
+        let mut state = self.limiter.state.lock();
         state.available += 1;
         if let Some(own) = state.taken.get_mut(&self.client) {
             *own -= 1;
@@ -68,7 +66,7 @@ mod tests {
         let (flood, other) = (all_of(1), all_of(2));
         assert_eq!((flood.len(), other.len()), (8, 4));
         drop((flood, other));
-        assert!(places.state().taken.is_empty());
+        assert!(places.state.lock().taken.is_empty());
         assert_eq!(all_of(3).len(), 8);
     }
 }

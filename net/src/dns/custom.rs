@@ -213,12 +213,12 @@ impl FixedResponse {
     fn reply(&self, query: &Message, question: &Query) -> QueryAction {
         let (mut reply, kind, mut alias) = (empty_reply(query, self.code.into()), question.query_type(), None);
         for FixedRecord { ttl, data } in &self.records {
-            let is_asked = kind == RecordType::ANY || data.record_type() == kind;
+            let is_requested = kind == RecordType::ANY || data.record_type() == kind;
             let target = match data {
-                RData::CNAME(CNAME(target)) if !is_asked => Some(target),
+                RData::CNAME(CNAME(target)) if !is_requested => Some(target),
                 _ => None,
             };
-            if is_asked || target.is_some() {
+            if is_requested || target.is_some() {
                 reply.answers.push(Record::from_rdata(question.name().clone(), *ttl, data.clone()));
             }
             alias = alias.or(target);

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The minimum time between two health checks of an unresponsive server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,7 +17,7 @@ pub(super) struct Health(Mutex<HashMap<SocketAddr, Instant>>);
 
 impl Health {
     fn unresponsive(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the servers in query order, with unresponsive ones last, and the servers that are due for a check.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use exposition::{Exposition, labels};
 use hickory_proto::op::{Message, ResponseCode};
+use parking_lot::Mutex;
 
 /// Buckets of the request duration histogram, starting at 0.25 ms and doubling.
 const BUCKETS: usize = 16;
@@ -54,7 +54,7 @@ pub(super) struct Metrics(Mutex<Counts>);
 impl Metrics {
     pub(super) fn count(&self, query_labels: &QueryLabels, reply: &Message) {
         let took = query_labels.since.elapsed();
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         *counts.requests.entry((query_labels.family, query_labels.proto, query_labels.kind)).or_default() += 1;
         *counts.responses.entry(code(reply.metadata.response_code)).or_default() += 1;
         counts.total_duration += took;
@@ -66,7 +66,7 @@ impl Metrics {
 
     /// Records a cache hit or miss.
     pub(super) fn record_cache_lookup(&self, found: Option<&Message>) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         match found.map(|answer| answer.answers.is_empty()) {
             Some(false) => counts.hits.0 += 1,
             Some(true) => counts.hits.1 += 1,
@@ -76,7 +76,7 @@ impl Metrics {
 
     /// `cache_entries` holds the numbers of positive and negative cache entries.
     pub(super) fn text(&self, cache_entries: (usize, usize)) -> String {
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.0.lock();
         let mut text = String::new();
         if !counts.requests.is_empty() {
             write(&counts, cache_entries, &mut text);

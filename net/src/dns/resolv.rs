@@ -2,10 +2,10 @@
 
 use futures::future::BoxFuture;
 use nix::net::if_::if_nametoindex;
+use parking_lot::Mutex;
 use std::fs;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The file in which systemd-resolved lists its upstream servers.
@@ -57,7 +57,7 @@ impl HostResolvers {
     pub(super) fn into_source(self) -> ResolverSource {
         let file = Mutex::new(self);
         Box::new(move || {
-            let (list, _) = file.lock().unwrap_or_else(PoisonError::into_inner).current(Instant::now());
+            let (list, _) = file.lock().current(Instant::now());
             Box::pin(std::future::ready(list))
         })
     }

@@ -6,12 +6,13 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::RwLock;
 use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -76,13 +77,13 @@ impl Shared {
 
     pub(super) fn set_zone(&self, mut zone: Zone) {
         zone.dedup_records();
-        let previous = self.zone.write().unwrap_or_else(PoisonError::into_inner).replace(zone);
+        let previous = self.zone.write().replace(zone);
         // Queries do not wait while a large zone is freed.
         drop(previous);
     }
 
     pub(super) fn update_zone(&self, delta: ZoneDelta) {
-        if let Some(zone) = self.zone.write().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(zone) = self.zone.write().as_mut() {
             zone.apply(delta);
         }
     }
@@ -103,8 +104,7 @@ impl Shared {
 
     /// Answers from the zone, shuffling the addresses.
     fn decide(&self, query: &Message) -> (QueryAction, ForwardTarget) {
-        let (mut step, forwarding) =
-            self.custom.load().answer(query, self.zone.read().unwrap_or_else(PoisonError::into_inner).as_ref());
+        let (mut step, forwarding) = self.custom.load().answer(query, self.zone.read().as_ref());
         if let QueryAction::Reply(reply) = &mut step {
             reply.answers.shuffle(&mut rand::rng());
             // A CNAME must precede its target's records.

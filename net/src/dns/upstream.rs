@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -66,32 +67,28 @@ impl Upstream {
     ) -> Option<Message> {
         let own = self.servers().await;
         let key: Key = (normalize_name(&question.name().to_ascii()), question.query_type(), dnssec, chosen.clone());
-        let cached = self.cache().get(&key, Instant::now());
+        let cached = self.cache.lock().get(&key, Instant::now());
         metrics.record_cache_lookup(cached.as_ref());
         if cached.is_some() {
             return cached;
         }
         let answer = self.query_servers(chosen.as_deref().unwrap_or(&own), question, dnssec).await?;
-        self.cache().put(key, &answer, Instant::now());
+        self.cache.lock().put(key, &answer, Instant::now());
         Some(answer)
     }
 
     /// The numbers of positive and negative cache entries.
     pub(super) fn cache_sizes(&self) -> (usize, usize) {
-        self.cache().sizes()
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().sizes()
     }
 
     /// Clears the cache when the servers change, because the new ones may resolve names differently.
     async fn servers(&self) -> Vec<SocketAddr> {
         let list = (self.source)().await;
-        let mut previous = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut previous = self.servers.lock();
         if *previous != list {
             previous.clone_from(&list);
-            self.cache().clear();
+            self.cache.lock().clear();
         }
         list
     }
@@ -151,19 +148,15 @@ impl Upstream {
             // The server rejected EDNS, not the question.
             Ok(other) if !is_refusal(&other) => {
                 tracing::debug!(%server, "upstream DNS server does not support EDNS");
-                self.without_edns().insert(server, Instant::now());
+                self.without_edns.lock().insert(server, Instant::now());
                 Ok(other)
             }
             _ => Ok(answer),
         }
     }
 
-    fn without_edns(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
-        self.without_edns.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn lacks_edns(&self, server: SocketAddr) -> bool {
-        let mut old = self.without_edns();
+        let mut old = self.without_edns.lock();
         old.retain(|_, since| since.elapsed() < EDNS_RETRY_INTERVAL);
         old.contains_key(&server)
     }

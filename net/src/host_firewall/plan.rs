@@ -62,8 +62,8 @@ pub(crate) fn plan(tables: &[Table], links: Option<&TrafficSelectors>) -> Plan {
             }
             let rule = refusal.map(|refusal| describe(refusal, chain)).unwrap_or_default();
             if table.owned {
-                let told = links.is_none_or(|links| already_allows(table, links, hook));
-                plan.conflicts.extend((!told).then(|| owned(table, name, rule, links)));
+                let is_allowed = links.is_none_or(|links| already_allows(table, links, hook));
+                plan.conflicts.extend((!is_allowed).then(|| owned(table, name, rule, links)));
                 continue;
             }
             plan.changes.push(Change {

@@ -52,7 +52,7 @@ pub(super) trait NeighborProtocol: Address {
 
     /// Joins the multicast groups needed to receive requests for these IPs on their interfaces, if any. Membership
     /// lasts while the returned socket is open.
-    fn join(asked: &[(Self, usize)]) -> io::Result<Option<Socket>>;
+    fn join(requested: &[(Self, usize)]) -> io::Result<Option<Socket>>;
 }
 
 impl NeighborProtocol for Ipv4Addr {

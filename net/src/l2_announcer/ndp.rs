@@ -79,13 +79,13 @@ impl NeighborProtocol for Ipv6Addr {
     }
 
     /// NICs and switches deliver multicast only to group members.
-    fn join(asked: &[(Self, usize)]) -> io::Result<Option<Socket>> {
-        if asked.is_empty() {
+    fn join(requested: &[(Self, usize)]) -> io::Result<Option<Socket>> {
+        if requested.is_empty() {
             return Ok(None);
         }
         let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
         // Several addresses may share a group.
-        let groups: BTreeSet<_> = asked.iter().map(|(ip, interface)| (group(*ip), *interface)).collect();
+        let groups: BTreeSet<_> = requested.iter().map(|(ip, interface)| (group(*ip), *interface)).collect();
         for (group, interface) in groups {
             let joined = u32::try_from(interface).map_err(io::Error::other);
             if let Err(error) = joined.and_then(|interface| socket.join_multicast_v6(&group, interface)) {

@@ -239,11 +239,13 @@ impl RouteSocket {
         let is_list = flags & NLM_F_DUMP == NLM_F_DUMP;
         let _turn = if is_list { Some(self.listing.lock().await) } else { None };
         for _ in 0..ATTEMPTS {
-            let mut answers = self.handle.clone().request(request.clone()).map_err(io::Error::other)?;
+            let mut responses = self.handle.clone().request(request.clone()).map_err(io::Error::other)?;
             let (mut taken, mut is_complete, mut is_interrupted) = (Vec::new(), false, false);
-            while let Some(answer) = timeout(RESPONSE_TIMEOUT, answers.next()).await.map_err(|_| Errno::ETIMEDOUT)? {
-                is_interrupted |= answer.header.flags & NLM_F_DUMP_INTR != 0;
-                let (code, rest) = match answer.payload {
+            while let Some(response) =
+                timeout(RESPONSE_TIMEOUT, responses.next()).await.map_err(|_| Errno::ETIMEDOUT)?
+            {
+                is_interrupted |= response.header.flags & NLM_F_DUMP_INTR != 0;
+                let (code, rest) = match response.payload {
                     NetlinkPayload::InnerMessage(message) => {
                         taken.extend(take(message));
                         continue;
@@ -455,8 +457,8 @@ impl RouteSocket {
         let mut message = NsidMessage::default();
         message.attributes = vec![NsidAttribute::Fd(fd)];
         let read = |message| if let Message::NewNsId(message) = message { Some(message.attributes) } else { None };
-        let answers = self.request(Message::GetNsId(message), NLM_F_ACK, read).await?;
-        Ok(answers.into_iter().flatten().any(|one| matches!(one, NsidAttribute::Id(number) if number >= 0)))
+        let responses = self.request(Message::GetNsId(message), NLM_F_ACK, read).await?;
+        Ok(responses.into_iter().flatten().any(|one| matches!(one, NsidAttribute::Id(number) if number >= 0)))
     }
 }
 

@@ -7,13 +7,14 @@
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram as StdDatagram;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::libc::MSG_TRUNC;
 use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, setsockopt, socket, sockopt,
 };
+use parking_lot::Mutex;
 use rtnetlink::sys::Socket as Netlink;
 use rtnetlink::sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER};
 use tokio::net::UnixDatagram;
@@ -144,10 +145,10 @@ impl Socket {
         }
         let socket = Arc::clone(&self.0);
         let asking = tokio::task::spawn_blocking(move || {
-            let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
+            let socket = socket.lock();
             for _ in 0..ATTEMPTS {
-                if let Some(answers) = exchange(&socket, &request.bytes, &mut take)? {
-                    return Ok(answers);
+                if let Some(responses) = exchange(&socket, &request.bytes, &mut take)? {
+                    return Ok(responses);
                 }
             }
             Err(Errno::EINTR.into())
@@ -159,7 +160,7 @@ impl Socket {
 /// Returns `None` if the dump was interrupted by a change.
 fn exchange<T>(socket: &Netlink, request: &[u8], take: impl FnMut(&[u8]) -> Option<T>) -> Result<Option<Vec<T>>> {
     socket.send(request, 0)?;
-    let mut answers =
+    let mut responses =
         ResponseCollector { take, taken: Vec::new(), first_error: None, is_complete: false, is_interrupted: false };
     let mut buffer = Vec::with_capacity(RECEIVE_BUFFER);
     let mut is_lossy = false;
@@ -168,7 +169,7 @@ fn exchange<T>(socket: &Netlink, request: &[u8], take: impl FnMut(&[u8]) -> Opti
         match socket.recv(&mut buffer, MSG_TRUNC) {
             Ok(length) => {
                 is_lossy |= length > buffer.len();
-                messages(&buffer).for_each(|message| answers.add(&message));
+                messages(&buffer).for_each(|message| responses.add(&message));
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -177,11 +178,11 @@ fn exchange<T>(socket: &Netlink, request: &[u8], take: impl FnMut(&[u8]) -> Opti
             Err(error) => return Err(error.into()),
         }
     }
-    match answers.first_error {
+    match responses.first_error {
         Some(refusal) => Err(refusal),
         None if is_lossy => Err(Errno::ENOBUFS.into()),
-        None if !answers.is_complete => Err(io::Error::other("no netlink response from the kernel").into()),
-        None => Ok((!answers.is_interrupted).then_some(answers.taken)),
+        None if !responses.is_complete => Err(io::Error::other("no netlink response from the kernel").into()),
+        None => Ok((!responses.is_interrupted).then_some(responses.taken)),
     }
 }
 

@@ -108,14 +108,14 @@ impl Wireguard {
     async fn resolve_family(&self) -> Result<u16> {
         let mut request = Request::default();
         request.push(CONTROLLER, ACK, (GET_FAMILY, 0), &Attributes::new().text(FAMILY_NAME, "wireguard"));
-        let mut answers = self.socket.request(request, |answer| short(answer.get(HEADER..)?, FAMILY_ID)).await?;
-        answers.pop().ok_or_else(|| Errno::ENOENT.into())
+        let mut responses = self.socket.request(request, |response| short(response.get(HEADER..)?, FAMILY_ID)).await?;
+        responses.pop().ok_or_else(|| Errno::ENOENT.into())
     }
 
     pub(crate) async fn device(&self, name: &str) -> Result<Device> {
         let mut request = Request::default();
         request.push(self.family().await?, LIST, (GET_DEVICE, 0), &Attributes::new().text(DEVICE_NAME, name));
-        let pieces = self.socket.request(request, |answer| answer.get(HEADER..).map(Device::read)).await?;
+        let pieces = self.socket.request(request, |response| response.get(HEADER..).map(Device::read)).await?;
         Ok(Device::join(pieces))
     }
 

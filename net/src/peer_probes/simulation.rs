@@ -90,8 +90,8 @@ impl Cluster {
         };
         for node in 0..size {
             cluster.restart(node);
-            let pause = seconds(1).mul_f64(cluster.random.random()) / u32::try_from(size).unwrap();
-            cluster.run(pause);
+            let delay = seconds(1).mul_f64(cluster.random.random()) / u32::try_from(size).unwrap();
+            cluster.run(delay);
         }
         cluster.run(seconds(3));
         cluster

@@ -124,19 +124,19 @@ impl Removal {
     /// Removes the directory `name` in `beside`, first moving its subdirectories up into `beside` under numeric names.
     /// The counter `lifted` is the only state.
     fn flatten(&mut self, beside: &File, name: &OsStr, lifted: &mut u64) -> io::Result<()> {
-        let mut folder = match open(beside, name) {
+        let mut directory = match open(beside, name) {
             Err(error) if is_gone(&error) => return Ok(()),
             Err(error) => return self.closed(error),
-            Ok(folder) => folder,
+            Ok(directory) => directory,
         };
         for _ in 0..MAX_PASSES {
             loop {
-                let portion = entries::read(&folder)?;
+                let portion = entries::read(&directory)?;
                 if portion.as_slice().is_empty() {
                     break;
                 }
                 for found in portion {
-                    if let Err(error) = self.lift(&found.within(&folder), beside, lifted)
+                    if let Err(error) = self.lift(&found.within(&directory), beside, lifted)
                         && !is_gone(&error)
                     {
                         return Err(error);
@@ -144,7 +144,7 @@ impl Removal {
                 }
             }
             match unlink(beside, name, UnlinkatFlags::RemoveDir) {
-                Err(Errno::ENOTEMPTY | Errno::EEXIST) => folder.rewind()?,
+                Err(Errno::ENOTEMPTY | Errno::EEXIST) => directory.rewind()?,
                 removed => return removed.map_err(with_hint),
             }
         }
@@ -173,8 +173,8 @@ fn numbered(number: u64) -> OsString {
     number.to_string().into()
 }
 
-fn unlink(folder: &File, name: &OsStr, flags: UnlinkatFlags) -> Result<(), Errno> {
-    match unlinkat(Some(folder.as_raw_fd()), name, flags) {
+fn unlink(directory: &File, name: &OsStr, flags: UnlinkatFlags) -> Result<(), Errno> {
+    match unlinkat(Some(directory.as_raw_fd()), name, flags) {
         Err(Errno::ENOENT) => Ok(()),
         result => result,
     }
@@ -202,12 +202,13 @@ pub(super) mod tests {
 
     /// Creates nested directories beyond the maximum path length and returns the deepest.
     pub(in crate::dir_tree) fn dig(top: &Path, depth: usize) -> File {
-        let mut folder = File::open(top).unwrap();
+        let mut directory = File::open(top).unwrap();
         for _ in 0..depth {
-            mkdirat(Some(folder.as_raw_fd()), "d", Mode::S_IRWXU).unwrap();
-            folder = open_confined(&folder, Path::new("d"), libc::O_DIRECTORY, 0, Confine::NoLinks).unwrap().into();
+            mkdirat(Some(directory.as_raw_fd()), "d", Mode::S_IRWXU).unwrap();
+            directory =
+                open_confined(&directory, Path::new("d"), libc::O_DIRECTORY, 0, Confine::NoLinks).unwrap().into();
         }
-        folder
+        directory
     }
 
     #[test]
@@ -230,9 +231,9 @@ pub(super) mod tests {
         let top = tempfile::tempdir().unwrap();
         let tree = top.path().join("tree");
         fs::create_dir(&tree).unwrap();
-        let folder = dig(&tree, Removal::DEEPEST - 1);
+        let directory = dig(&tree, Removal::DEEPEST - 1);
         // Paths from the root of the tree would be too long, so go through the descriptor.
-        let at = |rest: &str| Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(rest);
+        let at = |rest: &str| Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(rest);
         for number in 0..40 {
             fs::create_dir_all(at(&format!("{number}/1/2/{number}"))).unwrap();
             fs::write(at(&format!("{number}/1/3")), "").unwrap();
@@ -248,7 +249,7 @@ pub(super) mod tests {
     fn visits_and_removes_wide_directories_once() {
         let top = tempfile::tempdir().unwrap();
         let tree = top.path().join("tree");
-        let deep = (0..40).fold(tree.clone(), |folder, _| folder.join("d"));
+        let deep = (0..40).fold(tree.clone(), |directory, _| directory.join("d"));
         for number in 0..100 {
             // A batch holds fewer than twenty such names.
             let name = format!("{number:0200}");

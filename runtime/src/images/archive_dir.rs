@@ -25,9 +25,9 @@ pub fn open_archive(path: &Path) -> io::Result<File> {
     Ok(File::from(OwnedFd::from(reader)))
 }
 
-fn write(folder: &Path, into: impl Write) -> io::Result<()> {
+fn write(directory: &Path, into: impl Write) -> io::Result<()> {
     let mut tar = tar::Builder::new(into);
-    tar.append_dir_all("", folder)?;
+    tar.append_dir_all("", directory)?;
     tar.into_inner()?.flush()
 }
 

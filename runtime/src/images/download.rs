@@ -10,13 +10,13 @@ use super::registry::Session;
 use super::store::{Store, bad_digest};
 use super::{ImageError, Progress};
 use crate::dir_tree::discard;
-use crate::shim_client::lock;
 use http::StatusCode;
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
@@ -45,14 +45,14 @@ struct PartialFileLock(PathBuf);
 
 impl PartialFileLock {
     fn try_acquire(path: &Path) -> Option<Self> {
-        let mut claimed = lock(&LOCKED_FILES);
+        let mut claimed = LOCKED_FILES.lock();
         claimed.get_or_insert_default().insert(path.to_path_buf()).then(|| Self(path.to_path_buf()))
     }
 }
 
 impl Drop for PartialFileLock {
     fn drop(&mut self) {
-        if let Some(claimed) = lock(&LOCKED_FILES).as_mut() {
+        if let Some(claimed) = LOCKED_FILES.lock().as_mut() {
             claimed.remove(&self.0);
         }
     }

@@ -10,12 +10,12 @@ use super::pipeline::{GrowingFile, Written, decompress_ahead};
 use super::registry::{ATTEMPTS, Client, Session, read_body};
 use super::store::{Origin, StagedLayer, Store, layer_dirs};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
-use crate::shim_client::lock;
 use http::HeaderValue;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -140,7 +140,7 @@ impl Puller {
     }
 
     fn pull_lock(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut in_flight = lock(&self.in_flight);
+        let mut in_flight = self.in_flight.lock();
         in_flight.retain(|_, turn| turn.strong_count() > 0);
         if let Some(turn) = in_flight.get(key).and_then(Weak::upgrade) {
             return turn;
@@ -261,9 +261,9 @@ impl Puller {
         };
         let layers = found.manifest.layers.len();
         report_progress(progress, Progress::Resolved { digest: found.digest.clone(), layers });
-        let folders = layer_dirs(&found.config.rootfs.diff_ids);
-        let _lease = Store::lease(&self.store, &folders);
-        let authorization = lock(&session.authorization).clone();
+        let directories = layer_dirs(&found.config.rootfs.diff_ids);
+        let _lease = Store::lease(&self.store, &directories);
+        let authorization = session.authorization.lock().clone();
         self.fetch_layers(&source, peers.as_ref(), authorization.clone(), &found, (shared, progress)).await?;
         let layers = found.manifest.layers.iter().filter(|layer| shared && !self.store.has_blob(&layer.digest));
         let unkept: Vec<Descriptor> = layers.cloned().collect();
@@ -372,7 +372,7 @@ impl Puller {
                         return Ok(blob);
                     }
                     let session = source.session();
-                    *lock(&session.authorization) = authorization;
+                    *session.authorization.lock() = authorization;
                     let is_peer = source.marks.is_some();
                     let observer = if is_peer { Observer::progress_only(report) } else { Observer { report, written } };
                     download(&store, &session, &layer, observer).await
@@ -470,7 +470,7 @@ async fn fetch_for_sharing(
 ) {
     for layer in layers {
         let session = source.session();
-        lock(&session.authorization).clone_from(&authorization);
+        session.authorization.lock().clone_from(&authorization);
         match download(&store, &session, &layer, Observer::progress_only(|_| ())).await {
             Ok(blob) => crate::block_in_place::run(|| store.keep_file(&layer.digest, &blob.path)),
             Err(error) => {
@@ -530,9 +530,9 @@ async fn find(session: &Session<'_>, name: &ImageRef) -> Result<ResolvedImage, I
 /// Fetches a small document and returns it with its digest, which is verified if `expected` is set.
 async fn document(session: &Session<'_>, path: &str, expected: Option<&str>) -> Result<(Vec<u8>, String), ImageError> {
     let accept: &[&str] = if path.starts_with("manifests/") { &MEDIA_TYPES } else { &[] };
-    let answer = session.get(path, accept, None).await?;
+    let response = session.get(path, accept, None).await?;
     let limit = usize::try_from(MAX_DOCUMENT).unwrap_or(usize::MAX);
-    let bytes = read_body(answer, limit).await?.to_vec();
+    let bytes = read_body(response, limit).await?.to_vec();
     let actual = digest::sha256(&bytes);
     match expected {
         Some(expected) if expected != actual => {

@@ -11,14 +11,13 @@ use super::connect::{Dialer, Io, TransportSecurity};
 use super::endpoint::{Endpoint, PEERS, split_port};
 use super::peer_registry::{ARCHITECTURE_HEADER, MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
-use crate::shim_client::lock;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, RANGE, USER_AGENT, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 const MAX_REDIRECTS: usize = 10;
@@ -98,7 +97,7 @@ impl Client {
         if endpoint.is_peers() {
             return Ok((self.send_to_peers(request.clone()).await?, TransportSecurity::Plain));
         }
-        let known = endpoint.security.or_else(|| lock(&self.security).get(&endpoint.authority).copied());
+        let known = endpoint.security.or_else(|| self.security.lock().get(&endpoint.authority).copied());
         if let Some(security) = known {
             return Ok((self.send(endpoint, &endpoint.authority, security, request.clone()).await?, security));
         }
@@ -107,7 +106,7 @@ impl Client {
         for security in [first, TransportSecurity::Plain] {
             outcome = self.send(endpoint, &endpoint.authority, security, request.clone()).await.map(|a| (a, security));
             if outcome.is_ok() {
-                lock(&self.security).insert(endpoint.authority.clone(), security);
+                self.security.lock().insert(endpoint.authority.clone(), security);
                 break;
             }
         }
@@ -211,7 +210,7 @@ impl Session<'_> {
         template: &RequestTemplate,
     ) -> Result<(Response<Incoming>, TransportSecurity), ImageError> {
         let mut request = template.at(&template.target)?;
-        if let Some(authorization) = lock(&self.authorization).clone() {
+        if let Some(authorization) = self.authorization.lock().clone() {
             request.headers_mut().insert(AUTHORIZATION, authorization);
         }
         self.client.send_detecting_scheme(&self.endpoint, &request).await
@@ -253,7 +252,7 @@ impl Session<'_> {
             };
             let is_own = authority == self.endpoint.authority
                 && (security == original_security || security == TransportSecurity::Verified);
-            let own_authorization = || lock(&self.authorization).clone().filter(|_| is_own);
+            let own_authorization = || self.authorization.lock().clone().filter(|_| is_own);
             response = send(own_authorization()).await?;
             if response.status() == StatusCode::UNAUTHORIZED {
                 let challenges = challenges(&response);

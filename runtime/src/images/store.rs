@@ -13,12 +13,11 @@ use super::preload::PreloadState;
 use super::{ImageError, ImageRecord, ImageRef, RegistriesConfig};
 use crate::dir_tree::discard;
 use crate::records;
-use crate::shim_client::lock;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 
@@ -73,7 +72,7 @@ impl Store {
             }
             match records::read::<ImageRecord>(&entry.path()) {
                 Ok(record) => {
-                    lock(&store.state).images.insert(record.id.clone(), record);
+                    store.state.lock().images.insert(record.id.clone(), record);
                 }
                 Err(error) => tracing::warn!(path = ?entry.path(), %error, "skipping unreadable image record"),
             }
@@ -133,8 +132,8 @@ impl Store {
         if config.is_some() {
             self.sync_layer_names()?;
         }
-        let _writing = lock(&self.writing);
-        let known = lock(&self.state).images.get(id).cloned();
+        let _writing = self.writing.lock();
+        let known = self.state.lock().images.get(id).cloned();
         let mut record = match (&known, config) {
             (Some(known), _) => known.clone(),
             (None, Some(config)) => self.record_of(id, config),
@@ -158,7 +157,9 @@ impl Store {
         if let Some(digest) = repo_digest.filter(|d| !record.repo_digests.contains(d)) {
             record.repo_digests.push(digest);
         }
-        let others: Vec<ImageRecord> = lock(&self.state)
+        let others: Vec<ImageRecord> = self
+            .state
+            .lock()
             .images
             .values()
             .filter(|other| other.id != id && other.names.iter().any(|n| names.contains(n)))
@@ -183,7 +184,7 @@ impl Store {
     /// The caller must hold `writing`.
     fn write(&self, record: ImageRecord) -> Result<(), ImageError> {
         self.save(&record)?;
-        lock(&self.state).images.insert(record.id.clone(), record);
+        self.state.lock().images.insert(record.id.clone(), record);
         self.changes.send_modify(|_| ());
         Ok(())
     }
@@ -212,7 +213,7 @@ impl Store {
     }
 
     pub(super) fn get(&self, name_or_id: &str) -> Option<ImageRecord> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if let Some(record) = state.images.get(name_or_id) {
             return Some(record.clone());
         }
@@ -238,7 +239,7 @@ impl Store {
     }
 
     pub(super) fn list(&self) -> Vec<ImageRecord> {
-        lock(&self.state).images.values().cloned().collect()
+        self.state.lock().images.values().cloned().collect()
     }
 
     pub(super) fn remove(&self, name_or_id: &str) -> Result<(), ImageError> {
@@ -260,14 +261,14 @@ impl Store {
     }
 
     fn drop_image(&self, record: &ImageRecord) -> Result<(), ImageError> {
-        let _writing = lock(&self.writing);
+        let _writing = self.writing.lock();
         self.delete(record)
     }
 
     /// Removes an image for garbage collection, unless an import has pinned it since it was selected.
     pub(super) fn drop_unless_pinned(&self, id: &str) -> Result<(), ImageError> {
-        let _writing = lock(&self.writing);
-        let unpinned = lock(&self.state).images.get(id).filter(|record| !record.pinned).cloned();
+        let _writing = self.writing.lock();
+        let unpinned = self.state.lock().images.get(id).filter(|record| !record.pinned).cloned();
         unpinned.map_or(Ok(()), |record| self.delete(&record))
     }
 
@@ -281,7 +282,7 @@ impl Store {
         for digest in record.repo_digests.iter().filter_map(|d| d.split_once('@')).filter_map(|(_, d)| hex(d)) {
             discard(&self.blobs_dir().join(digest));
         }
-        lock(&self.state).images.remove(&record.id);
+        self.state.lock().images.remove(&record.id);
         Ok(())
     }
 
@@ -297,8 +298,8 @@ impl Store {
     pub(super) fn change(&self, name_or_id: &str, change: impl FnOnce(&mut ImageRecord)) -> Result<(), ImageError> {
         let id = self.present(name_or_id)?.id;
         // Hold the lock across read and write: a pull may rename the image, or it may be removed concurrently.
-        let _writing = lock(&self.writing);
-        let known = lock(&self.state).images.get(&id).cloned();
+        let _writing = self.writing.lock();
+        let known = self.state.lock().images.get(&id).cloned();
         let mut record = known.ok_or_else(|| ImageError::NotPresent(name_or_id.to_owned()))?;
         change(&mut record);
         self.write(record)

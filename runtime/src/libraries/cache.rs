@@ -80,13 +80,13 @@ fn parse(bytes: &[u8]) -> Option<Vec<Entry>> {
         (text.len() <= limit).then(|| text.to_vec())
     };
     // Bound the total size: many entries that point to one long string would exhaust memory.
-    let mut room = bytes.len().saturating_mul(4);
+    let mut remaining = bytes.len().saturating_mul(4);
     let mut entries = Vec::with_capacity(count);
     for at in (0..count).map(|index| HEAD + index * ENTRY) {
         let hwcap = u64::from(number(bytes, at + 16)?) | u64::from(number(bytes, at + 20)?) << 32;
         if hwcap & HWCAP_EXTENSION == 0 {
             let (name, path) = (text(at + 4, MAX_NAME_BYTES)?, text(at + 8, MAX_PATH_BYTES)?);
-            room = room.checked_sub(name.len() + path.len())?;
+            remaining = remaining.checked_sub(name.len() + path.len())?;
             entries.push(Entry { flags: number(bytes, at)?, hwcap, name, path });
         }
     }

@@ -7,7 +7,7 @@ use crate::pod::{Entry, Pod, unknown_exit};
 use crate::private_files;
 use crate::protocol::StateRecord;
 use crate::records::{self, ContainerRecord, PodDir, PodRecord};
-use crate::shim_client::{ShimClient, lock};
+use crate::shim_client::ShimClient;
 use crate::spec::{ContainerId, PodId};
 use crate::status::{ContainerState, PodPhase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,8 +37,8 @@ pub(super) async fn all(inner: &Arc<Inner>) -> Result<()> {
 /// Finishes removing containers that were killed before they started, because the previous runtime died during their
 /// removal. Otherwise they would count as failed, and fail a pod with `restartPolicy: Never`.
 pub(super) async fn finish_removals(runtime: &Runtime) {
-    let living = runtime.list_pods().into_iter().filter(|pod| pod.phase == PodPhase::Ready);
-    for container in living.flat_map(|pod| pod.containers) {
+    let live = runtime.list_pods().into_iter().filter(|pod| pod.phase == PodPhase::Ready);
+    for container in live.flat_map(|pod| pod.containers) {
         let was_killed = container.exit.is_some_and(|exit| exit.signal == Some(libc::SIGKILL));
         if was_killed
             && container.started_at.is_none()
@@ -67,7 +67,7 @@ async fn adopt_pod(inner: &Arc<Inner>, dir: PodDir, record: PodRecord) {
             tracing::info!(pod = %id, pid, containers = states.len(), "adopted running shim");
             let states: BTreeMap<_, _> = states.into_iter().collect();
             let pod = block_in_place::run(|| assemble(inner, dir, record, PodPhase::Ready, pid, Some(link), states));
-            lock(&inner.pods).insert(id, Arc::clone(&pod));
+            inner.pods.lock().insert(id, Arc::clone(&pod));
             spawn::watch(inner, &pod, inbox);
         }
         None => load_dead_pod(inner, dir, record, id).await,
@@ -85,7 +85,7 @@ async fn load_dead_pod(inner: &Arc<Inner>, dir: PodDir, record: PodRecord, id: P
     tracing::info!(pod = %id, ?phase, "found pod whose shim is not running");
     let pod = block_in_place::run(|| assemble(inner, dir, record, phase, 0, None, BTreeMap::new()));
     cleanup::kill_leftovers(inner, &pod).await;
-    lock(&inner.pods).insert(id, pod);
+    inner.pods.lock().insert(id, pod);
 }
 
 /// Builds a pod from its records and the states that its shim reports.
@@ -98,15 +98,15 @@ fn assemble(
     link: Option<ShimClient>,
     mut states: BTreeMap<ContainerId, StateRecord>,
 ) -> Arc<Pod> {
-    let living = link.is_some();
+    let live = link.is_some();
     let ids = record.first_id.map(|first| inner.ids.reserve(first));
     if let Some(label) = &record.selinux {
         inner.levels.reserve(&record.spec.id, &label.level);
     }
     let pod = Pod::new(dir, record, ids, phase.clone(), pid, link);
-    let Ok(folders) = fs::read_dir(pod.dir.containers()) else { return Arc::new(pod) };
-    for folder in folders.flatten() {
-        let id = ContainerId::new(folder.file_name().to_string_lossy());
+    let Ok(directories) = fs::read_dir(pod.dir.containers()) else { return Arc::new(pod) };
+    for directory in directories.flatten() {
+        let id = ContainerId::new(directory.file_name().to_string_lossy());
         let container = pod.dir.container(&id);
         let record: ContainerRecord = match records::read(&container.record()) {
             Ok(record) => record,
@@ -119,7 +119,7 @@ fn assemble(
         let state = match (states.remove(&id), records::read::<StateRecord>(&container.state())) {
             (Some(state), _) => state,
             (None, Ok(state)) if state.state == ContainerState::Exited => state,
-            (None, _) if living => {
+            (None, _) if live => {
                 // The previous runtime died between writing the record and creating the container.
                 cleanup::container_files(inner, &pod, &record);
                 continue;
@@ -148,7 +148,7 @@ fn lost(state: Option<StateRecord>, phase: &PodPhase) -> StateRecord {
 /// Removes writable layers and namespaces of unknown pods. The state directory does not survive a reboot.
 fn sweep(inner: &Arc<Inner>) {
     let (containers, pods): (BTreeSet<String>, BTreeSet<String>) = {
-        let pods = lock(&inner.pods);
+        let pods = inner.pods.lock();
         let containers = pods.values().flat_map(|pod| pod.container_ids()).map(|id| id.to_string()).collect();
         (containers, pods.keys().map(ToString::to_string).collect())
     };
@@ -164,7 +164,7 @@ fn sweep(inner: &Arc<Inner>) {
     }
 }
 
-fn unknown_entries(folder: &Path, known: &BTreeSet<String>) -> Vec<std::path::PathBuf> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+fn unknown_entries(directory: &Path, known: &BTreeSet<String>) -> Vec<std::path::PathBuf> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries.flatten().filter(|e| !known.contains(&*e.file_name().to_string_lossy())).map(|e| e.path()).collect()
 }

@@ -100,8 +100,8 @@ impl Runtime {
         };
         let dir = pod.dir.container(&id);
         block_in_place::run(|| -> Result<()> {
-            for folder in [dir.path(), &record.writable] {
-                private_files::create_dir(folder).map_err(io_error(folder))?;
+            for directory in [dir.path(), &record.writable] {
+                private_files::create_dir(directory).map_err(io_error(directory))?;
             }
             records::write(&dir.record(), &record).map_err(io_error(&dir.record()))
         })?;

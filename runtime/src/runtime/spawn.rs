@@ -11,7 +11,7 @@ use crate::protocol::{Reply, StateRecord};
 use crate::records::{self, PodDir, PodLabel, PodRecord};
 use crate::selinux::{self, Options};
 use crate::shim::READY;
-use crate::shim_client::{self, Inbox, ShimClient, lock};
+use crate::shim_client::{self, Inbox, ShimClient};
 use crate::spec::{ContainerId, PodId, PodSpec};
 use crate::status::PodPhase;
 use crate::userns_ids::{IdRange, check_user_namespaces};
@@ -46,7 +46,7 @@ pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
     match start(inner, &dir, &record).await {
         Ok((link, inbox, pid)) => {
             let pod = Arc::new(Pod::new(dir, record, ids, PodPhase::Ready, pid, Some(link)));
-            lock(&inner.pods).insert(id, Arc::clone(&pod));
+            inner.pods.lock().insert(id, Arc::clone(&pod));
             watch(inner, &pod, inbox);
             Ok(pod)
         }
@@ -75,8 +75,8 @@ fn allocate_id_range(inner: &Inner, spec: &PodSpec) -> Result<Option<IdRange>> {
 
 /// Creates the directories, record and cgroup that the shim needs.
 fn prepare(inner: &Inner, dir: &PodDir, record: &PodRecord) -> Result<()> {
-    for folder in [dir.path().to_path_buf(), dir.containers(), dir.oci_root()] {
-        private_files::create_dir(&folder).map_err(io_error(&folder))?;
+    for directory in [dir.path().to_path_buf(), dir.containers(), dir.oci_root()] {
+        private_files::create_dir(&directory).map_err(io_error(&directory))?;
     }
     records::write(&dir.record(), record).map_err(io_error(&dir.record()))?;
     if let Some(path) = &record.netns {
@@ -112,16 +112,16 @@ async fn launch(inner: &Arc<Inner>, dir: &PodDir) -> Result<()> {
         .await
         .map_err(|error| RuntimeError::ShimStart(error.to_string()))?
         .map_err(io_error(&inner.config.exe))?;
-    let answer = String::from_utf8_lossy(&output.stdout);
-    let answer = answer.trim();
-    if answer == READY {
+    let response = String::from_utf8_lossy(&output.stdout);
+    let response = response.trim();
+    if response == READY {
         return Ok(());
     }
     let log = fs::read_to_string(dir.log()).unwrap_or_default();
-    Err(RuntimeError::ShimStart(match (answer, log.trim()) {
+    Err(RuntimeError::ShimStart(match (response, log.trim()) {
         ("", "") => format!("it exited with {}", output.status),
         ("", log) => log.to_owned(),
-        (answer, _) => answer.to_owned(),
+        (response, _) => response.to_owned(),
     }))
 }
 

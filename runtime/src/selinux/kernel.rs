@@ -16,8 +16,8 @@ fn read(name: &str) -> Option<String> {
 fn ask(name: &str, question: &str) -> io::Result<String> {
     let mut file = File::options().read(true).write(true).open(Path::new(SELINUXFS).join(name))?;
     file.write_all(question.as_bytes())?;
-    let mut answer = String::new();
-    file.read_to_string(&mut answer).map(|_| answer)
+    let mut response = String::new();
+    file.read_to_string(&mut response).map(|_| response)
 }
 
 /// `None` if SELinux is off, or has no policy.
@@ -45,21 +45,21 @@ pub(super) fn can_run(own: &str, container: &str) -> bool {
 
 fn allows(source: &str, target: &str, class: &str, permission: &str) -> bool {
     let decide = || {
-        let answer = ask("access", &format!("{source} {target} {}", read(&format!("class/{class}/index"))?)).ok()?;
-        is_granted(&answer, &read(&format!("class/{class}/perms/{permission}"))?)
+        let response = ask("access", &format!("{source} {target} {}", read(&format!("class/{class}/index"))?)).ok()?;
+        is_granted(&response, &read(&format!("class/{class}/perms/{permission}"))?)
     };
     decide() == Some(true)
 }
 
 /// The label of a file that `process` creates in a directory with the label `dir`.
 pub(super) fn new_file_label(process: &str, dir: &str) -> Option<String> {
-    let answer = ask("create", &format!("{process} {dir} {}", read("class/file/index")?)).ok()?;
-    Some(answer.trim_end_matches('\0').to_owned())
+    let response = ask("create", &format!("{process} {dir} {}", read("class/file/index")?)).ok()?;
+    Some(response.trim_end_matches('\0').to_owned())
 }
 
 /// An answer starts with the mask of the allowed permissions, which are numbered from 1.
-fn is_granted(answer: &str, permission: &str) -> Option<bool> {
-    let allowed = u32::from_str_radix(answer.split(' ').next()?, 16).ok()?;
+fn is_granted(response: &str, permission: &str) -> Option<bool> {
+    let allowed = u32::from_str_radix(response.split(' ').next()?, 16).ok()?;
     Some(allowed.checked_shr(permission.parse::<u32>().ok()?.checked_sub(1)?)? & 1 == 1)
 }
 

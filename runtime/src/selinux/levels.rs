@@ -1,10 +1,9 @@
 //! Gives each pod a level with two categories that no other pod on the node has.
 
-use crate::shim_client::lock;
 use crate::spec::PodId;
+use parking_lot::Mutex;
 use rand::Rng;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 /// The number of categories in the distributions' policies.
 const CATEGORIES: u16 = 1024;
@@ -20,7 +19,7 @@ impl Levels {
 
     /// There are over 500,000 levels, far more than a node has pods.
     fn allocate_from(&self, pod: &PodId, mut category: impl FnMut() -> u16) -> String {
-        let mut levels = lock(&self.0);
+        let mut levels = self.0.lock();
         loop {
             let (a, b) = (category(), category());
             let level = format!("s0:c{},c{}", a.min(b), a.max(b));
@@ -32,11 +31,11 @@ impl Levels {
     }
 
     pub(crate) fn reserve(&self, pod: &PodId, level: &str) {
-        lock(&self.0).insert(pod.clone(), level.to_owned());
+        self.0.lock().insert(pod.clone(), level.to_owned());
     }
 
     pub(crate) fn release(&self, pod: &PodId) {
-        lock(&self.0).remove(pod);
+        self.0.lock().remove(pod);
     }
 }
 

@@ -133,9 +133,9 @@ impl Server {
     }
 
     /// Handles the result of creating an exec's process.
-    pub(super) fn on_exec_spawned(&mut self, id: u64, answer: Result<SpawnedProcess, Failure>) {
+    pub(super) fn on_exec_spawned(&mut self, id: u64, response: Result<SpawnedProcess, Failure>) {
         let Some(exec) = self.execs.get_mut(&id) else { return };
-        let result = answer.and_then(|made| {
+        let result = response.and_then(|made| {
             exec.pid = Some(made.pid);
             made.master
                 .map_or(Ok(()), |master| exec.streams.set_master(master))

@@ -74,10 +74,10 @@ impl Log {
         let mut entries = Vec::with_capacity(data.len() + 64);
         let pending = &mut self.pending[stream as usize];
         while !data.is_empty() {
-            let room = CHUNK - pending.len();
-            let (text, rest, full) = match data.iter().take(room + 1).position(|b| *b == b'\n') {
+            let remaining = CHUNK - pending.len();
+            let (text, rest, full) = match data.iter().take(remaining + 1).position(|b| *b == b'\n') {
                 Some(end) => (&data[..end], &data[end + 1..], Some('F')),
-                None if data.len() > room => (&data[..room], &data[room..], Some('P')),
+                None if data.len() > remaining => (&data[..remaining], &data[remaining..], Some('P')),
                 None => (data, &data[data.len()..], None),
             };
             pending.extend_from_slice(text);
@@ -124,8 +124,8 @@ impl Log {
 
     fn try_append(&mut self, mut entries: &[u8]) -> io::Result<()> {
         while !entries.is_empty() {
-            let room = usize::try_from(self.limits.max_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
-            let fitting = match entries.get(..room) {
+            let remaining = usize::try_from(self.limits.max_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
+            let fitting = match entries.get(..remaining) {
                 None => entries.len(),
                 Some(start) => start.iter().rposition(|b| *b == b'\n').map_or(0, |end| end + 1),
             };

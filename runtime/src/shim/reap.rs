@@ -42,11 +42,11 @@ impl Server {
     /// Handles a job that has replied, or died without replying.
     pub(super) fn finish_job(&mut self, number: u64) {
         let Some((job, purpose)) = self.jobs.remove(&number) else { return };
-        let answer = job.read_result();
-        let pid = answer.as_ref().ok().map(|made| made.pid);
+        let response = job.read_result();
+        let pid = response.as_ref().ok().map(|made| made.pid);
         match purpose {
             Purpose::Create(id, caller) => {
-                let result = answer.and_then(|made| {
+                let result = response.and_then(|made| {
                     let Some(container) = self.containers.get_mut(&id) else { return Ok(Reply::Done) };
                     container.state.pid = made.pid;
                     if let Some(master) = made.master {
@@ -59,7 +59,7 @@ impl Server {
                 });
                 self.created(&id, caller, result);
             }
-            Purpose::Exec(id) => self.on_exec_spawned(id, answer),
+            Purpose::Exec(id) => self.on_exec_spawned(id, response),
         }
         if let Some((pid, code)) = pid.and_then(|pid| self.unclaimed.remove_entry(&pid)) {
             self.handle_exit(pid, code);

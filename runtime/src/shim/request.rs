@@ -48,7 +48,7 @@ impl Server {
     }
 
     fn request(&mut self, caller: Caller, call: Call) {
-        let answer = match call {
+        let response = match call {
             Call::Hello => self.hello(caller),
             Call::Create(id) => self.create(&id, caller),
             Call::Start(id) => self.start(&id, caller),
@@ -62,7 +62,7 @@ impl Server {
                 Ok(Some(Reply::Done))
             }
         };
-        match answer {
+        match response {
             Ok(Some(reply)) => self.respond(caller, Ok(reply)),
             Ok(None) => {}
             Err(failure) => self.respond(caller, Err(failure)),

@@ -179,8 +179,8 @@ impl Server {
     fn add_execs<'a>(&'a self, add: &mut impl FnMut(Source, BorrowedFd<'a>, PollFlags)) {
         for (id, exec) in &self.execs {
             // No output may precede the call's response.
-            let answered = exec.caller.is_none();
-            if answered && self.clients.get(&exec.client).is_some_and(|c| c.connection.has_capacity()) {
+            let responded = exec.caller.is_none();
+            if responded && self.clients.get(&exec.client).is_some_and(|c| c.connection.has_capacity()) {
                 for (stream, fd) in exec.streams.output_fds() {
                     add(Source::ExecOutput(*id, stream), fd, PollFlags::POLLIN);
                 }

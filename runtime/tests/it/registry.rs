@@ -10,12 +10,13 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use runtime::images::{RegistriesConfig, Rewrite};
 use runtime::{Auth, ImageError, ImageRef, Progress, Runtime, RuntimeConfig};
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::net::TcpListener;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -117,7 +118,7 @@ impl Registry {
         let Some(digest) = digest.filter(|_| self.moves_blobs) else { return self.answer(request) };
         if !safe {
             let shown = request.headers().get("authorization").and_then(|v| v.to_str().ok());
-            self.leaked_credentials.lock().unwrap().extend(shown.map(str::to_owned));
+            self.leaked_credentials.lock().extend(shown.map(str::to_owned));
             return self.blob(request, &self.blobs[digest]);
         }
         redirect(&self.address, request)
@@ -126,7 +127,7 @@ impl Registry {
     fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path().to_owned();
         let head = if request.method() == "HEAD" { "HEAD " } else { "" };
-        self.requests.lock().unwrap().push(format!("{head}{path}"));
+        self.requests.lock().push(format!("{head}{path}"));
         let reply = |status: StatusCode, body: &[u8]| {
             let mut response = Response::new(Full::from(body.to_vec()));
             *response.status_mut() = status;
@@ -143,7 +144,7 @@ impl Registry {
         let shown = request.headers().get("authorization").and_then(|v| v.to_str().ok()).unwrap_or_default();
         let good = "Basic bWU6c2VjcmV0"; // me:secret
         if self.gate == AuthMode::AnonymousBearer && shown == good {
-            self.leaked_credentials.lock().unwrap().push(shown.to_owned());
+            self.leaked_credentials.lock().push(shown.to_owned());
         }
         if path == "/token" {
             let asked = request.uri().query().unwrap_or_default();
@@ -201,7 +202,7 @@ impl Registry {
     }
 
     fn count(&self, part: &str) -> usize {
-        self.requests.lock().unwrap().iter().filter(|p| p.contains(part)).count()
+        self.requests.lock().iter().filter(|p| p.contains(part)).count()
     }
 }
 
@@ -215,7 +216,7 @@ fn redirect(address: &str, request: &Request<Incoming>) -> Response<Full<Bytes>>
 }
 
 fn take(counter: &Mutex<u32>) -> bool {
-    let mut counter = counter.lock().unwrap();
+    let mut counter = counter.lock();
     let left = *counter > 0;
     *counter = counter.saturating_sub(1);
     left
@@ -247,7 +248,7 @@ async fn an_image_is_pulled_once_and_for_this_platform() {
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let name = registry.name();
     let steps = Mutex::new(Vec::new());
-    let tell = |step| steps.lock().unwrap().push(step);
+    let tell = |step| steps.lock().push(step);
     let images = runtime.images();
     let (first, second) =
         tokio::join!(images.pull(&name, &Auth::Anonymous, tell), images.pull(&name, &Auth::Anonymous, |_| ()));
@@ -255,7 +256,7 @@ async fn an_image_is_pulled_once_and_for_this_platform() {
     assert_eq!(image.id, second.unwrap().id);
     assert_eq!(image.names, [name.to_string()]);
     assert_eq!(image.repo_digests, [format!("{}@{}", name.repository(), sha256(&registry.manifest))]);
-    let steps = steps.into_inner().unwrap();
+    let steps = steps.into_inner();
     assert!(matches!(steps[0], Progress::Resolved { layers: 1, .. }));
     let layer = sha256(&gzip(&busybox_layer()));
     assert_eq!(registry.count(&layer), 1, "the layer is downloaded once");
@@ -292,8 +293,8 @@ async fn resumes_interrupted_downloads() {
     }
     let host = Host::new().await;
     let registry = Registry::new(AuthMode::Open);
-    *registry.interruptions.lock().unwrap() = 2;
-    *registry.outages.lock().unwrap() = 1;
+    *registry.interruptions.lock() = 2;
+    *registry.outages.lock() = 1;
     let registry = registry.listen(None).await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     runtime.images().pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap();
@@ -318,12 +319,12 @@ async fn download_resumes_after_restart() {
     let least = Mutex::new(u64::MAX);
     let tell = |step| {
         if let Progress::Downloading { done, .. } = step {
-            let mut least = least.lock().unwrap();
+            let mut least = least.lock();
             *least = done.min(*least);
         }
     };
     runtime.images().pull(&registry.name(), &Auth::Anonymous, tell).await.unwrap();
-    assert!(*least.lock().unwrap() >= layer.len() as u64 / 3);
+    assert!(*least.lock() >= layer.len() as u64 / 3);
     host.close().await;
 }
 
@@ -390,7 +391,7 @@ async fn tries_mirrors_before_registry() {
     let runtime = fresh(&host, config(&urls, "team/$1")).await;
     let record = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap();
     assert!(record.names.contains(&name.to_string()), "{record:?}");
-    assert!(mirror.requests.lock().unwrap().iter().any(|path| path == "/v2/team/app/manifests/1"));
+    assert!(mirror.requests.lock().iter().any(|path| path == "/v2/team/app/manifests/1"));
 
     let runtime = fresh(&host, config(&urls, "absent/$1")).await;
     let error = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap_err().to_string();
@@ -455,7 +456,7 @@ async fn credentials_of_a_tls_registry_never_go_over_plain_http() {
     let ca_files = [&moving, &asking].map(|registry| (registry.address.clone(), ca_file.clone())).into();
     let runtime = fresh(&host, RegistriesConfig { ca_files, ..RegistriesConfig::default() }).await;
     runtime.images().pull(&moving.name(), &me(), |_| ()).await.unwrap();
-    assert!(moving.leaked_credentials.lock().unwrap().is_empty(), "a redirect to the same host, without TLS");
+    assert!(moving.leaked_credentials.lock().is_empty(), "a redirect to the same host, without TLS");
     let error = runtime.images().pull(&asking.name(), &me(), |_| ()).await.unwrap_err();
     assert!(error.to_string().contains("plain HTTP"), "{error}");
     host.close().await;

@@ -67,13 +67,13 @@ struct PullRequest {
 /// Binds the socket with mode 0600, replacing a stale one.
 pub fn bind(state_dir: &Path) -> anyhow::Result<UnixListener> {
     let path = socket_path(state_dir);
-    std::fs::create_dir_all(state_dir).with_context(|| format!("create directory {}", state_dir.display()))?;
+    std::fs::create_dir_all(state_dir).with_context(|| format!("cannot create directory {}", state_dir.display()))?;
     if let Err(error) = std::fs::remove_file(&path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(error).with_context(|| format!("replace {}", path.display()));
+        return Err(error).with_context(|| format!("cannot replace {}", path.display()));
     }
-    let listener = UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?;
+    let listener = UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }

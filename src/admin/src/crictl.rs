@@ -154,11 +154,11 @@ async fn connect(store: &StoreOptions) -> anyhow::Result<AdminClient> {
 }
 
 async fn pods(store: &StoreOptions) -> anyhow::Result<Vec<Pod>> {
-    let folder = &store.data_dir;
+    let directory = &store.data_dir;
     ensure!(
-        folder.exists() || AdminClient::connect(&store.state_dir).await?.is_some(),
+        directory.exists() || AdminClient::connect(&store.state_dir).await?.is_some(),
         "no node has run on this host: {} does not exist; use --data-dir to select another directory",
-        folder.display()
+        directory.display()
     );
     match StoreAccess::open(store).await? {
         StoreAccess::Running(rk) => rk.containers().await,

@@ -45,9 +45,10 @@ pub async fn write_cdi(
     let specification = inventory.cdi(Some(capabilities))?;
     match output {
         Some(file) => {
-            let folder = file.parent().context("--output must be a file")?;
-            std::fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
-            std::fs::write(&file, specification).with_context(|| format!("write {}", file.display()))?;
+            let directory = file.parent().context("--output must be a file")?;
+            std::fs::create_dir_all(directory)
+                .with_context(|| format!("cannot create directory {}", directory.display()))?;
+            std::fs::write(&file, specification).with_context(|| format!("cannot write {}", file.display()))?;
         }
         None => println!("{specification}"),
     }

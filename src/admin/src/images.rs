@@ -47,23 +47,23 @@ pub async fn lock_store(data_dir: &Path) -> anyhow::Result<File> {
         }
         Ok(file)
     });
-    locked.await.context("the image store lock task failed")?.with_context(|| format!("lock {place}"))
+    locked.await.context("the image store lock task failed")?.with_context(|| format!("cannot lock {place}"))
 }
 
 /// Imports the images in an archive. `-` is standard input.
 pub async fn import_archive(store: &StoreOptions, file: PathBuf) -> anyhow::Result<()> {
-    let door = open_as_root(store).await?;
-    for record in door.import(file).await? {
-        let told = if record.names.is_empty() { std::slice::from_ref(&record.id) } else { &record.names[..] };
-        told.iter().for_each(|name| println!("{name}"));
+    let access = open_as_root(store).await?;
+    for record in access.import(file).await? {
+        let lines = if record.names.is_empty() { std::slice::from_ref(&record.id) } else { &record.names[..] };
+        lines.iter().for_each(|name| println!("{name}"));
     }
     Ok(())
 }
 
 /// Lists the images on this node.
 pub async fn list(store: &StoreOptions) -> anyhow::Result<()> {
-    let door = open_as_root(store).await?;
-    let records = match door {
+    let access = open_as_root(store).await?;
+    let records = match access {
         StoreAccess::Running(rk) => rk.images().await?,
         StoreAccess::Direct(runtime, _) => runtime.images().list(),
     };
@@ -73,13 +73,13 @@ pub async fn list(store: &StoreOptions) -> anyhow::Result<()> {
 
 /// Removes images by name or ID.
 pub async fn remove(store: &StoreOptions, force: bool, names: Vec<String>) -> anyhow::Result<()> {
-    let door = open_as_root(store).await?;
-    let mut door = Some(door);
+    let access = open_as_root(store).await?;
+    let mut access = Some(access);
     for name in names {
-        let users = match door.take() {
+        let users = match access.take() {
             Some(StoreAccess::Direct(runtime, turn)) => {
                 let users = runtime.remove_image(&name, force)?;
-                door = Some(StoreAccess::Direct(runtime, turn));
+                access = Some(StoreAccess::Direct(runtime, turn));
                 users
             }
             Some(StoreAccess::Running(rk)) => rk.remove(&name, force).await?,
@@ -100,8 +100,8 @@ pub async fn remove(store: &StoreOptions, force: bool, names: Vec<String>) -> an
 
 /// Pulls an image. `creds` is `user:password`.
 pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) -> anyhow::Result<()> {
-    let door = open_as_root(store).await?;
-    let records = match door {
+    let access = open_as_root(store).await?;
+    let records = match access {
         StoreAccess::Running(rk) => rk.pull(image, creds).await?,
         StoreAccess::Direct(runtime, _turn) => {
             let name: ImageRef = image.parse()?;
@@ -140,13 +140,13 @@ impl StoreAccess {
         let runtime = Runtime::open(RuntimeConfig {
             root: store_path(&data_dir),
             state: host::paths::real_path(&args.state_dir)?,
-            exe: std::env::current_exe().context("find rk's own executable")?,
+            exe: std::env::current_exe().context("cannot find rk's own executable")?,
             cgroup_parent: args.cgroup_root.clone(),
             // Only the running rk can share images between nodes.
             registries: RegistriesConfig { shared: BTreeSet::new(), ..registries::load(&args.registries)? },
         })
         .await
-        .context("open the image store")?;
+        .context("cannot open the image store")?;
         Ok(Self::Direct(runtime, turn))
     }
 
@@ -158,8 +158,8 @@ impl StoreAccess {
         if file.as_os_str() == "-" {
             return rk.import(tokio::io::stdin()).await;
         }
-        let archive = open_archive(&file).with_context(|| format!("open {}", file.display()))?;
-        rk.import(tokio::fs::File::from_std(archive)).await.with_context(|| format!("import {}", file.display()))
+        let archive = open_archive(&file).with_context(|| format!("cannot open {}", file.display()))?;
+        rk.import(tokio::fs::File::from_std(archive)).await.with_context(|| format!("cannot import {}", file.display()))
     }
 }
 
@@ -169,9 +169,9 @@ pub async fn import(images: Images, file: PathBuf) -> anyhow::Result<Vec<ImageRe
         let archive: Box<dyn Read> = if file.as_os_str() == "-" {
             Box::new(std::io::stdin().lock())
         } else {
-            Box::new(open_archive(&file).with_context(|| format!("open {}", file.display()))?)
+            Box::new(open_archive(&file).with_context(|| format!("cannot open {}", file.display()))?)
         };
-        images.import(archive).with_context(|| format!("import {}", file.display()))
+        images.import(archive).with_context(|| format!("cannot import {}", file.display()))
     })
     .await
     .context("the import task failed")?

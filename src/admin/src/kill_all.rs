@@ -36,49 +36,51 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
     let mounting = mount_parents(&data_dir)?;
     let mut failed = Failures::default();
     let sandboxes = Sandboxes::open(&state_dir, &cgroup_root).and_then(|sandboxes| sandboxes.remove_all());
-    failed.record(sandboxes.context("stop the Ingress proxy and the DNS server"));
+    failed.record(sandboxes.context("cannot stop the Ingress proxy and the DNS server"));
     let _turn = failed.record(images::lock_store(&data_dir).await);
     let runtime = Runtime::open(RuntimeConfig {
         root: images::store_path(&data_dir),
         state: state_dir.clone(),
-        exe: std::env::current_exe().context("find rk's own executable")?,
+        exe: std::env::current_exe().context("cannot find rk's own executable")?,
         cgroup_parent: cgroup_root.clone(),
         registries: RegistriesConfig::default(),
     })
     .await;
-    if let Some(runtime) = failed.record(runtime.context("find the containers")) {
+    if let Some(runtime) = failed.record(runtime.context("cannot find the containers")) {
         failed.record(
             Box::pin(node::abort_suspended_replicas(&runtime, &data_dir.join("agent")))
                 .await
-                .context("stop the replicated volumes"),
+                .context("cannot stop the replicated volumes"),
         );
         remove_pods(&runtime, &cgroup_root, &mut failed).await;
     }
     // Another kubelet may share this directory, so unmount only rk's volumes.
     let volumes = node::storage_folders(&kubelet_dir);
-    let folders: Vec<&Path> = mounting.iter().chain([&state_dir]).chain(&volumes).map(PathBuf::as_path).collect();
-    if failed.record(unmount_below(&folders)).is_some() && failed.0.is_empty() {
+    let directories: Vec<&Path> = mounting.iter().chain([&state_dir]).chain(&volumes).map(PathBuf::as_path).collect();
+    if failed.record(unmount_below(&directories)).is_some() && failed.0.is_empty() {
         let moved = node::move_pod_directories_back(&data_dir.join("agent"), &kubelet_dir);
-        failed.record(moved.context("move the pods' directories to the data directory"));
+        failed.record(moved.context("cannot move the pods' directories to the data directory"));
     }
-    failed.record(Box::pin(node::stop_replicas(&data_dir.join("agent"))).await.context("stop the replicated volumes"));
+    failed.record(
+        Box::pin(node::stop_replicas(&data_dir.join("agent"))).await.context("cannot stop the replicated volumes"),
+    );
     let network = Net::remove(&NetConfig { state_dir: data_dir.join("agent/net"), ..NetConfig::default() }).await;
-    failed.record(network.context("remove the pod network"));
+    failed.record(network.context("cannot remove the pod network"));
     failed.report()
 }
 
 async fn remove_pods(runtime: &Runtime, cgroup_root: &str, failed: &mut Failures) {
     for pod in runtime.list_pods() {
         let id = &pod.spec.id;
-        let stopped = runtime.stop_pod(id).await.with_context(|| format!("stop pod {id}"));
+        let stopped = runtime.stop_pod(id).await.with_context(|| format!("cannot stop pod {id}"));
         if failed.record(stopped).is_some() {
-            failed.record(runtime.remove_pod(id).await.with_context(|| format!("remove pod {id}")));
+            failed.record(runtime.remove_pod(id).await.with_context(|| format!("cannot remove pod {id}")));
         }
     }
-    failed.record(runtime.remove_cgroup(cgroup_root).context("remove the cgroups"));
+    failed.record(runtime.remove_cgroup(cgroup_root).context("cannot remove the cgroups"));
     // If it still has processes, they belong to another kubelet.
     if cgroup_root == DEFAULT_CGROUP_ROOT && !runtime.is_cgroup_in_use("/kubepods") {
-        failed.record(runtime.remove_cgroup("/kubepods").context("remove the pods' cgroups"));
+        failed.record(runtime.remove_cgroup("/kubepods").context("cannot remove the pods' cgroups"));
     }
 }
 
@@ -112,11 +114,11 @@ fn mount_parents(data_dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Unmounts everything below the given directories: pod volumes and root file systems. Succeeds if no mount remains.
-fn unmount_below(folders: &[&Path]) -> anyhow::Result<()> {
+fn unmount_below(directories: &[&Path]) -> anyhow::Result<()> {
     let mounted = || -> anyhow::Result<Vec<PathBuf>> {
         // Mount points chosen by pods may not be UTF-8.
-        let table = std::fs::read("/proc/self/mountinfo").context("read /proc/self/mountinfo")?;
-        Ok(points_below(&String::from_utf8_lossy(&table), folders))
+        let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
+        Ok(points_below(&String::from_utf8_lossy(&table), directories))
     };
     let mut errors = Vec::new();
     // Unmount in reverse order, because mounts may be stacked.
@@ -134,9 +136,9 @@ fn unmount_below(folders: &[&Path]) -> anyhow::Result<()> {
     bail!("still mounted: {} ({})", left.join(", "), errors.join(", "))
 }
 
-/// The mounts below `folders`. A mount on the directory itself is the user's disk and is skipped.
-fn points_below(table: &str, folders: &[&Path]) -> Vec<PathBuf> {
-    let below = |point: &PathBuf| folders.iter().any(|top| point.starts_with(top) && point != top);
+/// The mounts below `directories`. A mount on the directory itself is the user's disk and is skipped.
+fn points_below(table: &str, directories: &[&Path]) -> Vec<PathBuf> {
+    let below = |point: &PathBuf| directories.iter().any(|top| point.starts_with(top) && point != top);
     mount_points(table).into_iter().filter(below).collect()
 }
 
@@ -190,7 +192,7 @@ mod tests {
         let mut failed = Failures::default();
         assert_eq!(failed.record(Ok(1)), Some(1));
         Failures::default().report().unwrap();
-        failed.record::<()>(Err(anyhow::anyhow!("busy").context("stop pod a")));
+        failed.record::<()>(Err(anyhow::anyhow!("busy").context("cannot stop pod a")));
         failed.record::<()>(Err(anyhow::anyhow!("still mounted: /x")));
         let text = failed.report().unwrap_err().to_string();
         assert!(text.contains("stop pod a: busy\n  still mounted: /x\n") && text.contains("reboot"), "{text}");

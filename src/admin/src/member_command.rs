@@ -51,8 +51,8 @@ pub(crate) async fn admin_request<T: DeserializeOwned>(
     let config = kubeconfig::read_for_command(kubeconfig)?;
     let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
     let request = Request::builder().method(method).uri(path);
-    let answer = https.send(request.body(Bytes::new()).context("invalid name in the request path")?).await?;
-    serde_json::from_slice(&answer).context("cannot parse the server's response")
+    let response = https.send(request.body(Bytes::new()).context("invalid name in the request path")?).await?;
+    serde_json::from_slice(&response).context("cannot parse the server's response")
 }
 
 /// Posts a JSON body and ignores the response body.
@@ -107,17 +107,21 @@ fn removal_message(removed: &MemberRow) -> String {
 pub fn recover(data_dir: &Path) -> anyhow::Result<()> {
     startup_requirements::require_root("rk member recover")?;
     let data_dir = host::paths::real_path(data_dir)?;
-    let folder = local_state::store_dir(&data_dir);
-    ensure!(local_state::has_store(&data_dir), "{} contains no server datastore: check --data-dir", folder.display());
+    let directory = local_state::store_dir(&data_dir);
+    ensure!(
+        local_state::has_store(&data_dir),
+        "{} contains no server datastore: check --data-dir",
+        directory.display()
+    );
     ensure!(
         !local_state::removed_path(&data_dir).exists(),
         "this server was removed from its cluster: run the recovery on a server that is still a member"
     );
-    let forced = match storage::force_one_voter(&storage::Config::new(&folder, 0)) {
+    let forced = match storage::force_one_voter(&storage::Config::new(&directory, 0)) {
         Err(OpenError::Locked { .. }) => {
             anyhow::bail!("rk server is running on this host: stop it first (systemctl stop rk)")
         }
-        forced => forced.with_context(|| format!("recover {}", folder.display()))?,
+        forced => forced.with_context(|| format!("cannot recover {}", directory.display()))?,
     };
     println!(
         "This server is now a single-server cluster, generation {}, with all of its data. The previous \

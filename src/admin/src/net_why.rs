@@ -92,11 +92,13 @@ impl ClusterObjects {
     async fn read(client: kube::Client) -> anyhow::Result<Self> {
         let all = ListParams::default();
         Ok(Self {
-            pods: Api::<Pod>::all(client.clone()).list(&all).await.context("list the pods")?,
-            namespaces: Api::<Namespace>::all(client.clone()).list(&all).await.context("list the namespaces")?,
+            pods: Api::<Pod>::all(client.clone()).list(&all).await.context("cannot list the pods")?,
+            namespaces: Api::<Namespace>::all(client.clone()).list(&all).await.context("cannot list the namespaces")?,
             policies: {
-                let policies =
-                    Api::<NetworkPolicy>::all(client.clone()).list(&all).await.context("list the network policies")?;
+                let policies = Api::<NetworkPolicy>::all(client.clone())
+                    .list(&all)
+                    .await
+                    .context("cannot list the network policies")?;
                 policies.into_iter().map(Arc::new).collect()
             },
             admin_policies: [
@@ -105,8 +107,8 @@ impl ClusterObjects {
                 admin_policies::<BaselineAdminNetworkPolicy>(&client).await?,
             ]
             .concat(),
-            services: Api::<Service>::all(client.clone()).list(&all).await.context("list the services")?,
-            nodes: Api::<Node>::all(client).list(&all).await.context("list the nodes")?,
+            services: Api::<Service>::all(client.clone()).list(&all).await.context("cannot list the services")?,
+            nodes: Api::<Node>::all(client).list(&all).await.context("cannot list the nodes")?,
         })
     }
 
@@ -263,7 +265,7 @@ where
     K: kube::Resource<DynamicType = ()> + ClusterWide + DeserializeOwned,
 {
     let listed = Api::<K>::all(client.clone()).list(&ListParams::default()).await;
-    let listed = client::retry::optional(listed).with_context(|| format!("list the {}", K::plural(&())))?;
+    let listed = client::retry::optional(listed).with_context(|| format!("cannot list the {}", K::plural(&())))?;
     Ok(listed.iter().flatten().map(ClusterPolicy::from_object).collect())
 }
 

@@ -49,7 +49,7 @@ pub async fn create_expiring(
 /// Lists the bootstrap tokens.
 pub async fn list(kubeconfig: &Path, output: ListFormat) -> anyhow::Result<()> {
     let kind = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
-    let found = secrets(kubeconfig)?.list(&kind).await.context("list the tokens")?;
+    let found = secrets(kubeconfig)?.list(&kind).await.context("cannot list the tokens")?;
     match output {
         ListFormat::Table => print!("{}", table(&found, Timestamp::now())),
         ListFormat::Json => println!("{}", serde_json::to_string_pretty(&json_rows(&found))?),
@@ -62,7 +62,7 @@ pub async fn delete(kubeconfig: &Path, tokens: &[String]) -> anyhow::Result<()> 
     let secrets = secrets(kubeconfig)?;
     for id in tokens.iter().map(|token| id_of(token)) {
         let removed = secrets.delete(&format!("{PREFIX}{id}"), &DeleteParams::default()).await;
-        removed.with_context(|| format!("remove the token {id:?}"))?;
+        removed.with_context(|| format!("cannot remove the token {id:?}"))?;
         println!("removed token {id}");
     }
     Ok(())
@@ -156,7 +156,7 @@ pub async fn rotate(kubeconfig: &Path, which: Option<TokenRole>, new: Option<&st
 /// Fetches the CA certificate whose hash is in tokens. The kubeconfig may predate a CA rotation.
 async fn fetch_ca(https: &HttpsClient) -> anyhow::Result<CertificateDer<'static>> {
     let sent = https.send(Request::get(CA_PATH).body(Bytes::new())?).await?;
-    CertificateDer::from_pem_slice(&sent).context("read the CA certificate")
+    CertificateDer::from_pem_slice(&sent).context("cannot read the CA certificate")
 }
 
 type IdAndSecret = (String, String);
@@ -207,7 +207,7 @@ async fn create(
         ..Secret::default()
     };
     let api: Api<Secret> = Api::namespaced(client::https(config.into_https())?, "kube-system");
-    api.create(&PostParams::default(), &object).await.context("write the token")?;
+    api.create(&PostParams::default(), &object).await.context("cannot write the token")?;
     Ok(JoinToken::new(&ca, &id, &secret))
 }
 

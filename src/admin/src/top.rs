@@ -138,7 +138,7 @@ async fn fetch_history(client: &Client, path: String) -> anyhow::Result<HistoryR
     let text = client
         .request_text(request)
         .await
-        .context("get the usage history (use --namespace to query a single namespace)")?;
+        .context("cannot get the usage history (use --namespace to query a single namespace)")?;
     serde_json::from_str(&text).context("cannot parse the usage history: the server may run an older version of rk")
 }
 

@@ -102,9 +102,9 @@ struct PageMeta {
     next: String,
 }
 
-/// Lists local volumes and snapshots. `folder` names additional directories to search.
-pub async fn list(kubeconfig: &Path, folder: Vec<PathBuf>, output: ListFormat) -> anyhow::Result<()> {
-    let rows = list_volumes(kubeconfig, folder).await?;
+/// Lists local volumes and snapshots. `directory` names additional directories to search.
+pub async fn list(kubeconfig: &Path, directory: Vec<PathBuf>, output: ListFormat) -> anyhow::Result<()> {
+    let rows = list_volumes(kubeconfig, directory).await?;
     match output {
         ListFormat::Table => print!("{}", table(&rows)),
         ListFormat::Json => println!("{}", serde_json::to_string_pretty(&rows)?),
@@ -113,21 +113,21 @@ pub async fn list(kubeconfig: &Path, folder: Vec<PathBuf>, output: ListFormat) -
 }
 
 /// Deletes orphaned volume directories on a node.
-pub async fn remove(kubeconfig: &Path, node: &str, folders: Vec<PathBuf>) -> anyhow::Result<()> {
+pub async fn remove(kubeconfig: &Path, node: &str, dirs: Vec<PathBuf>) -> anyhow::Result<()> {
     let owned = api_volumes(kubeconfig).await?;
-    for folder in folders {
-        let elsewhere = owned.iter().filter(|row| row.folder == folder && !row.node.is_empty() && row.node != node);
+    for directory in dirs {
+        let elsewhere = owned.iter().filter(|row| row.folder == directory && !row.node.is_empty() && row.node != node);
         let mut nodes: BTreeSet<String> = elsewhere.map(|row| row.node.clone()).collect();
         if !nodes.is_empty() {
             nodes.insert(node.to_owned());
         }
         let directories =
-            list_directories(kubeconfig, nodes, &folder.parent().map(Path::to_owned).into_iter().collect()).await;
-        if let Some((relation, row)) = user(&owned, node, &folder, &directories) {
-            bail!("cannot remove {} on node {node}: {}", folder.display(), in_use_message(relation, row));
+            list_directories(kubeconfig, nodes, &directory.parent().map(Path::to_owned).into_iter().collect()).await;
+        if let Some((relation, row)) = user(&owned, node, &directory, &directories) {
+            bail!("cannot remove {} on node {node}: {}", directory.display(), in_use_message(relation, row));
         }
-        admin_request::<bool>(kubeconfig, Method::DELETE, &node_volumes_path(node, [folder.as_path()])).await?;
-        println!("{} is removed", folder.display());
+        admin_request::<bool>(kubeconfig, Method::DELETE, &node_volumes_path(node, [directory.as_path()])).await?;
+        println!("{} is removed", directory.display());
     }
     Ok(())
 }
@@ -166,10 +166,10 @@ async fn all<T: DeserializeOwned>(kubeconfig: &Path, path: &str) -> anyhow::Resu
     }
 }
 
-fn node_volumes_path<'f>(node: &str, folders: impl IntoIterator<Item = &'f Path>) -> String {
+fn node_volumes_path<'f>(node: &str, directories: impl IntoIterator<Item = &'f Path>) -> String {
     let mut query = Serializer::new(String::new());
-    for folder in folders {
-        query.append_pair("folder", &folder.to_string_lossy());
+    for directory in directories {
+        query.append_pair("folder", &directory.to_string_lossy());
     }
     format!("/api/v1/nodes/{node}/proxy/volumes?{}", query.finish())
 }

@@ -45,11 +45,13 @@ use std::{
 };
 
 use k8s_openapi::api::{core::v1::Pod, scheduling::v1::PriorityClass};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::{
     decode::decode_ref,
     status::Status,
     strategy::{Draft, deletion::DeleteOptions},
 };
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::{
@@ -153,8 +155,13 @@ impl AdmissionContext<'_> {
         if let Some(pod) = self.pod.get() {
             return Ok(pod.clone());
         }
-        let pod: Arc<Pod> = Arc::new(decode_ref(object).map_err(Status::internal)?);
+        let pod: Arc<Pod> = Arc::new(typed(object)?);
         Ok(self.pod.get_or_init(|| pod).clone())
+    }
+
+    /// The stored object, decoded.
+    fn old_as<T: DeserializeOwned>(&self) -> Result<Option<T>, Status> {
+        self.old.map(typed).transpose()
     }
 
     fn is(&self, group: &str, plural: &str) -> bool {
@@ -186,12 +193,21 @@ impl AdmissionContext<'_> {
     }
 }
 
+/// Decodes an object that its strategy has accepted.
+fn typed<T: DeserializeOwned>(object: &Value) -> Result<T, Status> {
+    decode_ref(object).map_err(Status::internal)
+}
+
+fn name_of(metadata: &ObjectMeta) -> &str {
+    metadata.name.as_deref().unwrap_or_default()
+}
+
 /// Runs the mutating plugins: built-in ones, then policies, then webhooks. If a policy or webhook changes the object,
 /// all run once more. The result matches the kind's type; added fields are defaulted when the object is prepared for
 /// storage.
 pub(crate) async fn mutate(review: &mut AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     review.api.watch_cache.sync_with_store().await;
-    namespace_lifecycle::check(review, draft.tree()?).await?;
+    namespace_lifecycle::check(review, draft.view()?).await?;
     let (mut policy_reinvocation, mut webhook_reinvocation) =
         (ReinvocationState::default(), ReinvocationState::default());
     for _ in 0..2 {
@@ -201,7 +217,7 @@ pub(crate) async fn mutate(review: &mut AdmissionContext<'_>, draft: &mut Draft)
             break;
         }
         owner_references::remove_duplicates(
-            draft.tree()?,
+            draft.metadata_mut()?,
             owner_references::DuplicateSource::Mutation,
             review.warnings,
         );
@@ -213,15 +229,16 @@ async fn mutate_built_in(review: &mut AdmissionContext<'_>, draft: &mut Draft) -
     if review.is_main("", "pods", AdmissionOperation::Create) {
         pods::mutate(review, draft).await
     } else if review.is_main("", "pods", AdmissionOperation::Update) {
-        pods::mutate_update(draft.typed_mut()?, review.old, review.api.config.toleration_seconds);
+        pods::mutate_update(draft.edit()?, review.old, review.api.config.toleration_seconds);
         Ok(())
     } else if review.is_main("scheduling.k8s.io", "podgroups", AdmissionOperation::Create) {
-        pod_groups::mutate(review, draft.tree_mut()?)
+        pod_groups::mutate(review, draft.edit()?)
     } else {
         if review.is("", "services") {
-            reserved_ports::mutate(review, draft.tree()?).await;
+            let old = review.old_as()?;
+            reserved_ports::mutate(review, draft.edit()?, old.as_ref()).await;
         } else if review.is("", "nodes") {
-            node_restriction::load_balancer_labels::mutate(review, draft.tree()?)?;
+            node_restriction::load_balancer_labels::mutate(review, draft)?;
         }
         if review.operation == AdmissionOperation::Create { defaults::mutate(review, draft) } else { Ok(()) }
     }
@@ -248,9 +265,10 @@ pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&
     } else if review.is("", "namespaces") {
         pod_security::namespace(review, object).await?;
     } else if review.is("", "services") {
-        reserved_ports::validate(review, object)?;
-        cluster_dns::validate(review, object)?;
-        external_addresses::validate(review, object).await?;
+        let (new, old) = (typed(object)?, review.old_as()?);
+        reserved_ports::validate(review, &new, old.as_ref())?;
+        cluster_dns::validate(review, &new, old.as_ref())?;
+        external_addresses::validate(review, &new, old.as_ref()).await?;
     } else if review.is("", "secrets") {
         tls_secrets::warn(review, object);
     } else if review.is("resource.k8s.io", "resourceclaims") || review.is("resource.k8s.io", "resourceclaimtemplates") {

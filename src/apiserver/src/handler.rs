@@ -17,7 +17,7 @@ use std::{
     net::SocketAddr,
     panic::AssertUnwindSafe,
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -26,6 +26,7 @@ use futures::FutureExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header::CACHE_CONTROL};
 use http_body_util::Full;
 use objects::status::Status;
+use parking_lot::Mutex;
 
 use crate::{
     access::{
@@ -96,10 +97,10 @@ pub(crate) async fn handle(handler: Arc<ApiHandler>, origin: Origin, request: Re
     let mut trail = AuditTrail::new(request.headers());
     handler.metrics.in_flight.inc();
     // Boxed, or every open connection would reserve memory for this large future.
-    let answer = Box::pin(process_request(&handler, origin, request, &request_line, &mut trail));
-    let answered = AssertUnwindSafe(answer).catch_unwind().await;
+    let reply = Box::pin(process_request(&handler, origin, request, &request_line, &mut trail));
+    let responded = AssertUnwindSafe(reply).catch_unwind().await;
     handler.metrics.in_flight.dec();
-    let mut response = match answered {
+    let mut response = match responded {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => respond::status(&status),
         Err(_) => {
@@ -193,9 +194,9 @@ async fn process_request(
         let why = format!("the server is starting: waiting for {what}");
         return Err(Status::unavailable(why).with_retry_after(RETRY_AFTER_SECONDS));
     }
-    let asking = user.clone();
+    let requester = user.clone();
     let user = authorization::impersonated(handler, user, request.headers()).await?;
-    if !Arc::ptr_eq(&asking, &user) {
+    if !Arc::ptr_eq(&requester, &user) {
         trail.record_impersonation(&user);
     }
     // In-process components limit their own load, and must keep working when clients flood the server.
@@ -220,11 +221,12 @@ async fn process_request(
         uri: uri.clone(),
         head,
     };
-    let answered = authorize_and_execute(handler, &mut call, target, verb, (flow.as_ref(), reservation.as_ref())).await;
-    let answered = answered.map(|response| respond::with_warnings(response, &call.warnings));
+    let responded =
+        authorize_and_execute(handler, &mut call, target, verb, (flow.as_ref(), reservation.as_ref())).await;
+    let responded = responded.map(|response| respond::with_warnings(response, &call.warnings));
     let sent = match reservation {
-        Some(reservation) => answered.and_then(|response| reservation.until_sent(response)),
-        None => answered,
+        Some(reservation) => responded.and_then(|response| reservation.until_sent(response)),
+        None => responded,
     };
     let mut response = sent.unwrap_or_else(|status| respond::error_response(&call, &status));
     if let Some(flow) = flow {

@@ -176,9 +176,9 @@ fn secret_of(token: &str) -> String {
 /// Volumes are moved, so k3s containers must not keep writing to them.
 fn is_k3s_running() -> bool {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut folders = processes.map(|process| process.path());
-    folders.any(|folder| {
-        let read = |name: &str| std::fs::read(folder.join(name)).unwrap_or_default();
+    let mut directories = processes.map(|process| process.path());
+    directories.any(|directory| {
+        let read = |name: &str| std::fs::read(directory.join(name)).unwrap_or_default();
         is_k3s_process(&read("comm"), &read("cmdline"))
     })
 }

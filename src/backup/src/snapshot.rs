@@ -134,14 +134,14 @@ pub async fn prune(location: Location, name: String, keep: usize) -> anyhow::Res
     }
     for name in &local {
         let path = dir.join(name);
-        std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         println!("removed {name}");
     }
     let Some(s3) = s3_config::for_command(s3, &kubeconfig).await? else { return Ok(()) };
     let bucket = S3Bucket::new(&s3)?;
     let remote = expired(&bucket.list().await?);
     if !remote.is_empty() {
-        confirm(&deletion_warning(&remote, "the S3 bucket"), yes).context("prune the S3 bucket")?;
+        confirm(&deletion_warning(&remote, "the S3 bucket"), yes).context("cannot prune the S3 bucket")?;
     }
     for name in &remote {
         bucket.delete(name).await?;
@@ -184,7 +184,7 @@ async fn delete(dir: &Path, name: &str, bucket: Option<&S3Bucket>) -> anyhow::Re
         // Do not delete files that are not snapshots.
         let foreign = matches!(archive::describe(&path), Err(archive::ArchiveError::Foreign { .. }));
         ensure!(!foreign, "{} is not an rk snapshot: remove it manually", path.display());
-        std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         println!("removed {}", path.display());
     }
     if let Some(bucket) = bucket {

@@ -125,7 +125,7 @@ impl Cluster {
 
     /// The volumes that are not being deleted, sorted by name.
     pub async fn list(&self) -> anyhow::Result<Vec<Volume>> {
-        let objects = self.volumes().list(&ListParams::default()).await.context("list the PersistentVolumes")?;
+        let objects = self.volumes().list(&ListParams::default()).await.context("cannot list the PersistentVolumes")?;
         // A PersistentVolume that is deleted before its PVC stays in use.
         let in_use = objects.iter().filter(|volume| {
             let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     async fn object(&self, name: &str) -> anyhow::Result<(PersistentVolume, Volume)> {
-        let object = self.volumes().get(name).await.with_context(|| format!("get PersistentVolume {name}"))?;
+        let object = self.volumes().get(name).await.with_context(|| format!("cannot get PersistentVolume {name}"))?;
         let volume = Volume::from_object(&object);
         Ok((object, volume.with_context(|| format!("PersistentVolume {name} is not a volume of rk's local storage"))?))
     }
@@ -154,7 +154,7 @@ impl Cluster {
     /// The name of the PersistentVolume that a PVC names.
     async fn bound_name(&self, namespace: &str, name: &str) -> anyhow::Result<String> {
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
-        let claim = claims.get_opt(name).await.with_context(|| format!("get PVC {namespace}/{name}"))?;
+        let claim = claims.get_opt(name).await.with_context(|| format!("cannot get PVC {namespace}/{name}"))?;
         let claim = claim.with_context(|| format!("PVC {namespace}/{name} does not exist"))?;
         let bound = claim.spec.and_then(|spec| spec.volume_name).filter(|bound| !bound.is_empty());
         bound.with_context(|| format!("PVC {namespace}/{name} has no volume yet"))
@@ -215,10 +215,11 @@ impl Cluster {
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, transfer::PROTOCOL)
             .body(Full::new(Bytes::new()))?;
-        let response = egress::http1::send(self.https.connect().await?, request).await.context("send the request")?;
+        let response =
+            egress::http1::send(self.https.connect().await?, request).await.context("cannot send the request")?;
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(response).await.context("upgrade the connection");
+            return hyper::upgrade::on(response).await.context("cannot upgrade the connection");
         }
         let body = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
         let body = body.map(|body| body.to_bytes()).unwrap_or_default();

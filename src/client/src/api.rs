@@ -71,9 +71,9 @@ impl<K: DeserializeOwned> Api<K> {
 
     /// Lists all matching objects in one response. Objects that cannot be decoded are logged and skipped.
     pub async fn list(&self, params: &ListParams) -> Result<Vec<K>> {
-        let answer = send(&self.client, self.request.list(params)).await?;
+        let response = send(&self.client, self.request.list(params)).await?;
         let mut objects = Vec::new();
-        for item in Page::parse(&answer)?.items() {
+        for item in Page::parse(&response)?.items() {
             match decode(item) {
                 Ok(object) => objects.push(object),
                 Err(error) => {

@@ -4,30 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// A delay that doubles from `first` to `max`. Each delay has up to 25% jitter, so that clients do not retry in
-/// lockstep.
-#[derive(Clone, Debug)]
-pub struct Backoff {
-    first: Duration,
-    max: Duration,
-    next: Duration,
-}
-
-impl Backoff {
-    pub fn new(first: Duration, max: Duration) -> Self {
-        Self { first, max, next: first }
-    }
-
-    pub fn reset(&mut self) {
-        self.next = self.first;
-    }
-
-    pub fn next_delay(&mut self) -> Duration {
-        let delay = self.next;
-        self.next = (delay * 2).min(self.max);
-        delay.mul_f64(rand::random_range(0.75..=1.0))
-    }
-}
+pub use egress::backoff::Backoff;
 
 /// Returns a random duration up to `within`, to spread out callers that would otherwise act at the same time.
 pub fn scatter(within: Duration) -> Duration {

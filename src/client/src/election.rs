@@ -364,9 +364,9 @@ impl Election {
     /// Returns false if the Lease is lost, or could soon be taken over.
     async fn renew_in_time(&self, held: &mut HeldLease) -> bool {
         let (duration, slowdown) = (self.duration_of(held), self.slowdown());
-        let patience = duration.saturating_sub(self.timing.retry);
-        let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + patience);
-        let give_up_if_slow = held.answered + patience.saturating_sub(self.timing.retry / 2);
+        let timeout = duration.saturating_sub(self.timing.retry);
+        let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + timeout);
+        let give_up_if_slow = held.answered + timeout.saturating_sub(self.timing.retry / 2);
         let mut renewal = pin!(self.renew_until_done(held, slowdown));
         match timeout_at(give_up, &mut renewal).await {
             Err(_) if self.is_too_short(duration) => timeout_at(give_up_if_slow, renewal).await.unwrap_or(false),
@@ -465,8 +465,9 @@ impl Election {
 /// Leader election tests against the fake API server, with paused time.
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-    use std::sync::{Arc, Mutex};
 
     use jiff::SignedDuration;
     use tokio::task::JoinHandle;
@@ -482,11 +483,11 @@ mod tests {
 
     impl Record {
         fn note(&self, who: &str, begins: bool) {
-            self.0.lock().unwrap().push((who.to_owned(), begins, Instant::now()));
+            self.0.lock().push((who.to_owned(), begins, Instant::now()));
         }
 
         fn all(&self) -> Vec<(String, bool, Instant)> {
-            self.0.lock().unwrap().clone()
+            self.0.lock().clone()
         }
 
         async fn until(&self, who: &str, begins: bool) -> Instant {

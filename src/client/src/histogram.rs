@@ -3,10 +3,10 @@
 pub use crate::compat::in_histogram::*;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use exposition::Exposition;
+use parking_lot::Mutex;
 
 /// Upper bucket bounds in milliseconds, without `+Inf`.
 const BUCKET_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 500, 1000, 5000, 10_000, 60_000, 300_000];
@@ -60,21 +60,17 @@ impl<K> HistogramFamily<K> {
     pub const fn new() -> Self {
         Self(Mutex::new(BTreeMap::new()))
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<K, LatencyHistogram>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<K: Ord> HistogramFamily<K> {
     pub fn observe(&self, what: K, took: Duration) {
-        self.lock().entry(what).or_default().observe(took);
+        self.0.lock().entry(what).or_default().observe(took);
     }
 
     /// Renders a histogram. Each label ends with a comma.
     pub fn histogram(&self, text: &mut String, name: &str, labels: impl Fn(&K) -> String) {
         let mut all: BTreeMap<String, LatencyHistogram> = BTreeMap::new();
-        for (what, times) in self.lock().iter() {
+        for (what, times) in self.0.lock().iter() {
             all.entry(labels(what)).or_default().add(times);
         }
         text.family(name, "histogram", "");
@@ -87,7 +83,7 @@ impl<K: Ord> HistogramFamily<K> {
     /// increment shows as a change.
     pub fn counter(&self, text: &mut String, name: &str, labels: impl Fn(&K) -> String, counts: impl Fn(&K) -> bool) {
         let mut all: BTreeMap<String, u64> = BTreeMap::new();
-        for (what, times) in self.lock().iter() {
+        for (what, times) in self.0.lock().iter() {
             *all.entry(labels(what)).or_default() += if counts(what) { times.count() } else { 0 };
         }
         text.family(name, "counter", "");

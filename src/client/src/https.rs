@@ -105,8 +105,8 @@ pub fn https(config: HttpsConfig) -> Result<kube::Client, HttpsError> {
     let dialer = if by_name { dialer.to_api_server() } else { dialer };
     let transport = Transport::new(servers, dialer, authorization);
     let send = move |request: Request<Body>| {
-        let asked = RequestTimer::start(request.method());
-        transport.clone().send(request).inspect(move |answer| asked.record(answer))
+        let timer = RequestTimer::start(request.method());
+        transport.clone().send(request).inspect(move |response| timer.record(response))
     };
     Ok(kube::Client::new(tower::service_fn(send), "default"))
 }

@@ -3,12 +3,13 @@
 
 use std::any::{Any, TypeId};
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kube::core::DynamicObject;
 use kube::core::metadata::PartialObjectMeta;
 use kube::discovery::ApiResource;
+use parking_lot::Mutex;
 use tokio::runtime::{EnterGuard, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -80,16 +81,12 @@ struct Shared {
 }
 
 impl Shared {
-    fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Scoped informers share no objects. They can be many, and each event would be looked up in all of them.
     fn group(&self, kind: TypeId, scope: &Scope) -> StoreGroup {
         if *scope != Scope::all() {
             return StoreGroup::default();
         }
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner).entry(kind).or_default().clone()
+        self.groups.lock().entry(kind).or_default().clone()
     }
 
     /// Tasks spawned while the guard lives run on the informers' runtime.
@@ -112,7 +109,7 @@ struct View {
 
 impl Drop for View {
     fn drop(&mut self) {
-        self.shared.registry().retain(|_, entry| {
+        self.shared.registry.lock().retain(|_, entry| {
             entry.holders.remove(&self.holder);
             if entry.holders.is_empty() {
                 entry.stop.cancel();
@@ -184,7 +181,7 @@ impl Informers {
 
     /// Returns the number of informers.
     pub fn count(&self) -> usize {
-        self.shared.registry().len()
+        self.shared.registry.lock().len()
     }
 
     /// The informer of all objects of `K`.
@@ -196,7 +193,7 @@ impl Informers {
     /// `Scope::fields("spec.nodeName=…")`.
     pub fn scoped<K: Observed<DynamicType = ()>>(&self, scope: Scope) -> Informer<K> {
         let holder = self.view.as_ref().map_or(OWN, |view| view.holder);
-        let mut registry = self.shared.registry();
+        let mut registry = self.shared.registry.lock();
         let key = (TypeId::of::<K>(), scope);
         if let Some(entry) = registry.get_mut(&key)
             && let Some(informer) = entry.informer.downcast_ref::<Informer<K>>()

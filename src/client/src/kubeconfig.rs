@@ -3,12 +3,15 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use objects::kubeconfig::{self, Cluster, User};
-use serde::de::Error as _;
-use serde_yaml_ng::{Mapping, Value};
+use objects::yaml::emit;
+use serde::de::{DeserializeOwned, Error as _};
+use serde_json::Value;
 
 use crate::https::{Credentials, HttpsConfig};
 use crate::servers::ServerList;
 use crate::tls::Identity;
+
+type Mapping = serde_json::Map<String, Value>;
 
 /// The name of the cluster, user and context, and the fallback if another cluster already uses it.
 const DEFAULT_NAME: &str = "default";
@@ -93,14 +96,10 @@ current-context: {name}
     /// # Errors
     /// Fails if `there` is not a kubeconfig.
     pub fn render_into(&self, there: &str) -> Result<String, KubeconfigError> {
-        let before: Value = serde_yaml_ng::from_str(there)?;
-        if before.is_null() {
-            return Ok(self.render());
-        }
-        let mut all: Mapping = serde_yaml_ng::from_value(before)?;
+        let Some(mut all) = read::<Option<Mapping>>(there)? else { return Ok(self.render()) };
         let name = if self.can_use_default_name(&all)? { DEFAULT_NAME } else { FALLBACK_NAME };
         let own = self.render_as(name);
-        let fresh: Mapping = serde_yaml_ng::from_str(&own)?;
+        let fresh: Mapping = read(&own)?;
         for list in LISTS {
             let mut wanted = entries(&fresh, list)?;
             for entry in entries(&all, list)? {
@@ -125,14 +124,14 @@ current-context: {name}
             text.push_str(&format!("current-context: {name}\n"));
         }
         // If the line-based edit gave a different result, re-serialize. That loses only the formatting.
-        let is_same = serde_yaml_ng::from_str::<Mapping>(&text).is_ok_and(|read| read == all);
-        Ok(if is_same { text } else { serde_yaml_ng::to_string(&all)? })
+        let is_same = read::<Mapping>(&text).is_ok_and(|read| read == all);
+        Ok(if is_same { text } else { emit::write(&all.into()) })
     }
 
     /// Whether [`Self::render_into`] would replace a cluster with a different address and CA. That may be an earlier rk
     /// cluster or an unrelated one.
     pub fn displaces(&self, there: &str) -> bool {
-        let Ok(all) = serde_yaml_ng::from_str::<Mapping>(there) else { return false };
+        let Ok(all) = read::<Mapping>(there) else { return false };
         let name = if self.can_use_default_name(&all).unwrap_or(false) { DEFAULT_NAME } else { FALLBACK_NAME };
         let authority = STANDARD.encode(&self.ca_pem);
         entries(&all, "clusters").unwrap_or_default().iter().filter(|entry| name_of(entry) == Some(name)).any(|entry| {
@@ -143,7 +142,7 @@ current-context: {name}
 
     /// Whether the kubeconfig has credentials for more than one user.
     pub fn has_multiple_users(text: &str) -> bool {
-        let users = serde_yaml_ng::from_str(text).and_then(|all: Mapping| entries(&all, "users"));
+        let users = read(text).and_then(|all: Mapping| entries(&all, "users"));
         users.is_ok_and(|users| users.len() > 1)
     }
 
@@ -184,10 +183,16 @@ fn without_port(server: &str) -> &str {
     server.rsplit_once(':').map_or(server, |(machine, _)| machine)
 }
 
+/// The error type is that of the released [`KubeconfigError`].
+fn read<T: DeserializeOwned>(text: &str) -> Result<T, serde_yaml_ng::Error> {
+    let document = kubeconfig::document(text.as_bytes()).map_err(serde_yaml_ng::Error::custom)?;
+    serde_json::from_value(document.unwrap_or_default()).map_err(serde_yaml_ng::Error::custom)
+}
+
 /// The entries of a list that may be missing or null.
 fn entries(all: &Mapping, list: &str) -> Result<Vec<Value>, serde_yaml_ng::Error> {
-    let found: Option<Vec<Value>> = serde_yaml_ng::from_value(all.get(list).cloned().unwrap_or_default())?;
-    Ok(found.unwrap_or_default())
+    let found: Result<Option<Vec<Value>>, _> = serde_json::from_value(all.get(list).cloned().unwrap_or_default());
+    Ok(found.map_err(serde_yaml_ng::Error::custom)?.unwrap_or_default())
 }
 
 fn name_of(entry: &Value) -> Option<&str> {
@@ -206,7 +211,7 @@ fn edited(there: &str, wanted: &Mapping, name: &str) -> Result<String, serde_yam
         let next = lines.peek().copied().unwrap_or_default();
         let indent = &next[..next.len() - next.trim_start_matches(' ').len()];
         let own: Vec<_> = entries(wanted, list)?.into_iter().take(1).collect();
-        for line in serde_yaml_ng::to_string(&own)?.lines() {
+        for line in emit::write(&own.into()).lines() {
             text.extend([indent, line, "\n"]);
         }
         let begins = format!("{indent}- ");
@@ -219,8 +224,8 @@ fn edited(there: &str, wanted: &Mapping, name: &str) -> Result<String, serde_yam
             while let Some(more) = lines.next_if(|line| line.starts_with(' ') && !line.starts_with(&begins)) {
                 entry.push_str(more);
             }
-            let read: Vec<Value> = serde_yaml_ng::from_str(&entry).unwrap_or_default();
-            if read.first().and_then(name_of) != Some(name) {
+            let parsed: Vec<Value> = read(&entry).unwrap_or_default();
+            if parsed.first().and_then(name_of) != Some(name) {
                 text.push_str(&entry);
             }
         }

@@ -30,8 +30,8 @@ impl RequestTimer {
         Self { method, at: Instant::now() }
     }
 
-    pub(crate) fn record<B, E>(&self, answer: &Result<Response<B>, E>) {
-        let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
+    pub(crate) fn record<B, E>(&self, response: &Result<Response<B>, E>) {
+        let code = response.as_ref().ok().map(|response| response.status().as_u16());
         REQUESTS.observe((self.method, code), self.at.elapsed());
     }
 }
@@ -39,11 +39,11 @@ impl RequestTimer {
 /// Returns the metrics in the Prometheus text format.
 pub fn metrics() -> String {
     let mut text = String::new();
-    let answered = |(method, code): &(&str, Option<u16>)| {
+    let responded = |(method, code): &(&str, Option<u16>)| {
         let code = code.map_or_else(|| "<error>".to_owned(), |code| code.to_string());
         labels(&[("code", &code), ("method", method)])
     };
-    REQUESTS.counter(&mut text, "rest_client_requests_total", answered, |_| true);
+    REQUESTS.counter(&mut text, "rest_client_requests_total", responded, |_| true);
     REQUESTS.histogram(&mut text, "rest_client_request_duration_seconds", |(method, _)| labels(&[("verb", method)]));
     text
 }

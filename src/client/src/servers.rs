@@ -9,9 +9,10 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -66,7 +67,7 @@ impl ServerList {
     /// Creates a list that tries the `given` servers in order until others are discovered.
     pub fn new(given: Vec<String>) -> Self {
         let shared = Shared { active: watch::Sender::new(given.clone()), state: Mutex::default() };
-        shared.lock().configured = given;
+        shared.state.lock().configured = given;
         Self { shared: Arc::new(shared) }
     }
 
@@ -74,8 +75,8 @@ impl ServerList {
     /// servers.
     pub fn spread(given: Vec<String>, seed: &str, known: KnownServers) -> Self {
         let list = Self::new(given);
-        list.shared.lock().seed = seed.to_owned();
-        list.shared.lock().former = known.former;
+        list.shared.state.lock().seed = seed.to_owned();
+        list.shared.state.lock().former = known.former;
         list.learn(known.servers);
         list
     }
@@ -84,7 +85,7 @@ impl ServerList {
     pub fn learn(&self, mut servers: Vec<String>) -> bool {
         servers.sort();
         servers.dedup();
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if servers.is_empty() || servers == state.discovered {
             return false;
         }
@@ -100,7 +101,7 @@ impl ServerList {
     }
 
     pub fn known(&self) -> KnownServers {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         KnownServers { servers: state.discovered.clone(), former: state.former.clone() }
     }
 
@@ -111,12 +112,12 @@ impl ServerList {
 
     /// Returns all servers in the order in which they should be tried now.
     pub fn candidates(&self) -> Vec<String> {
-        self.shared.lock().candidates(Instant::now())
+        self.shared.state.lock().candidates(Instant::now())
     }
 
     /// Records that the server works. It is tried first from now on.
     pub fn mark_healthy(&self, server: &str) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.current.as_deref() != Some(server) {
             state.current = Some(server.to_owned());
         }
@@ -125,7 +126,7 @@ impl ServerList {
 
     /// Records that the server is unreachable or unhealthy.
     pub fn mark_failed(&self, server: &str) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let count = state.failures.get(server).map_or(0, |failure| failure.count).saturating_add(1);
         state.failures.insert(server.to_owned(), Failure { at: Instant::now(), count });
     }
@@ -133,7 +134,7 @@ impl ServerList {
     /// Requests a move to the client's preferred discovered server. Returns whether a move is needed.
     pub fn rebalance(&self) -> bool {
         let now = Instant::now();
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let first = state.discovered.iter().min_by_key(|server| state.rank(server)).cloned();
         let works = |server: &String| !state.failures.get(server).is_some_and(|failure| failure.is_penalized(now));
         state.move_to =
@@ -142,11 +143,11 @@ impl ServerList {
     }
 
     pub(crate) fn take_move_target(&self) -> Option<String> {
-        self.shared.lock().move_to.take()
+        self.shared.state.lock().move_to.take()
     }
 
     pub fn is_empty(&self) -> bool {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         state.configured.is_empty() && state.discovered.is_empty() && state.former.is_empty()
     }
 }
@@ -154,12 +155,6 @@ impl ServerList {
 impl From<Vec<String>> for ServerList {
     fn from(servers: Vec<String>) -> Self {
         Self::new(servers)
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

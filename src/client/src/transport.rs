@@ -30,7 +30,7 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let timer = RequestTimer::start(request.method());
-        self.0.call(request).inspect(move |answer| timer.record(answer)).boxed()
+        self.0.call(request).inspect(move |response| timer.record(response)).boxed()
     }
 }
 

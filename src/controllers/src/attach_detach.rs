@@ -11,7 +11,7 @@ mod in_flight;
 mod plan;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::retry::{is_already_exists, optional};
@@ -20,6 +20,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -174,7 +175,7 @@ impl Reconcile for Controller {
 
 impl Controller {
     fn node_states(&self) -> MutexGuard<'_, HashMap<String, NodeState>> {
-        self.node_states.lock().unwrap_or_else(PoisonError::into_inner)
+        self.node_states.lock()
     }
 
     /// The current Node, or its last known state if it was deleted.

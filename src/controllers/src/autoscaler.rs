@@ -13,7 +13,7 @@ mod replicas;
 mod target;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
@@ -28,6 +28,7 @@ use kube::api::PostParams;
 use objects::pods::is_selectable;
 use objects::quantity::Quantity;
 use objects::selector::Selector;
+use parking_lot::Mutex;
 
 use self::failure::HpaError;
 use self::limits::{ScaleHistory, min_replicas};
@@ -93,12 +94,12 @@ pub(crate) fn start(context: &Context) {
 
 impl Controller {
     fn with_state<T>(&self, key: &ObjectKey, with: impl FnOnce(&mut HpaState) -> T) -> T {
-        with(self.states.lock().unwrap_or_else(PoisonError::into_inner).entry(key.clone()).or_default())
+        with(self.states.lock().entry(key.clone()).or_default())
     }
 
     /// Records `selector` for this HPA and returns all HPAs that select any of `pods`.
     fn hpas_selecting(&self, key: &ObjectKey, selector: &Selector, pods: &[Arc<Pod>]) -> Vec<ObjectKey> {
-        let mut selectors = self.selectors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut selectors = self.selectors.lock();
         selectors.insert(key, selector);
         selectors.selecting(&key.namespace, pods)
     }
@@ -122,8 +123,8 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(autoscaler) = self.autoscalers.get_key(&key) else {
-            self.states.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
-            self.selectors.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+            self.states.lock().remove(&key);
+            self.selectors.lock().remove(&key);
             return Ok(Next::Done);
         };
         let status = autoscaler.status.clone().unwrap_or_default();

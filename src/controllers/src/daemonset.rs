@@ -176,8 +176,8 @@ impl Controller {
             (NodeSummary::new(set, hash), (self.nodes.list(), owned))
         };
         let (omitted, now) = (summary.omitted(), Timestamp::now());
-        let pause = |pod: &Pod| self.failure_backoff.delay(key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
-        let state = plan::DaemonSetState { set, nodes: &nodes, pods: &owned, omitted, hash, backoff: &pause, now };
+        let delay = |pod: &Pod| self.failure_backoff.delay(key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
+        let state = plan::DaemonSetState { set, nodes: &nodes, pods: &owned, omitted, hash, backoff: &delay, now };
         let plan = plan::plan(&state);
         summary.record(&state, &plan);
         self.summaries.commit(key, summary);
@@ -263,8 +263,8 @@ impl Controller {
             self.events.event(set, EventType::Normal, "SuccessfulDelete", text);
         }
         let pod = |at: usize| daemon_pod::pod_for(set, &plan.create[at], hash);
-        let told = (&self.expectations, &self.events);
-        let error = pod_control::slow_start_create(&api, set, told, plan.create.len(), &pod).await.or(refused);
+        let observers = (&self.expectations, &self.events);
+        let error = pod_control::slow_start_create(&api, set, observers, plan.create.len(), &pod).await.or(refused);
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }

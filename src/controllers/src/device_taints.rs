@@ -6,7 +6,7 @@
 mod rules;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{EventRecorder, EventType, Index, Informer, ObjectKey};
@@ -16,6 +16,7 @@ use k8s_openapi::api::resource::v1::{
     DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim, ResourceClaimConsumerReference, ResourceSlice,
 };
 use objects::devices::{consumers, is_group, is_tainted_by, tolerates};
+use parking_lot::Mutex;
 
 use self::rules::EvictionCounts;
 use crate::context::{Context, synced};
@@ -150,7 +151,7 @@ impl Controller {
     /// When the claim's pods must be evicted, if ever.
     fn eviction_time(&self, key: &ObjectKey, claim: &ResourceClaim, now: Timestamp) -> Option<Timestamp> {
         let (mut end, rules): (Option<Timestamp>, _) = (None, self.rules.list());
-        let (home, mut seen) = (allocated_node(claim), self.seen.lock().unwrap_or_else(PoisonError::into_inner));
+        let (home, mut seen) = (allocated_node(claim), self.seen.lock());
         for (driver, pool, device, tolerations) in allocated_devices(claim) {
             let mut slices = self.slices.by_index(&OF_POOL, &format!("{driver}/{pool}"));
             slices.retain(|slice| may_describe_node(slice, home));
@@ -160,11 +161,11 @@ impl Controller {
             let taints = devices.filter(|known| known.name == device).flat_map(|known| known.taints.iter().flatten());
             let by_rule = rules.iter().filter(|rule| is_tainted_by(rule, (driver, pool, device)));
             for taint in taints.chain(by_rule.map(|rule| &rule.spec.taint)) {
-                let Some(patience) = toleration_period(taint, tolerations) else { continue };
+                let Some(timeout) = toleration_period(taint, tolerations) else { continue };
                 let id = (key.clone(), format!("{driver}/{pool}/{device}/{}", taint.key));
                 let since = taint.time_added.as_ref().map(|time| time.0);
                 let since = since.unwrap_or_else(|| *seen.entry(id).or_insert(now));
-                let until = since.checked_add(patience).unwrap_or(Timestamp::MAX);
+                let until = since.checked_add(timeout).unwrap_or(Timestamp::MAX);
                 end = Some(end.map_or(until, |end| end.min(until)));
             }
         }
@@ -176,7 +177,7 @@ impl Controller {
 
     /// Records whether an eviction is pending, and returns the previous value.
     fn set_pending_eviction(&self, key: &ObjectKey, is_awaited: bool) -> bool {
-        let mut awaited = self.pending_evictions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut awaited = self.pending_evictions.lock();
         if is_awaited { !awaited.insert(key.clone()) } else { awaited.remove(key) }
     }
 

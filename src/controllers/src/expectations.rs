@@ -3,12 +3,12 @@
 //! so no events have to be counted.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use client::informer::Observed;
 use client::{Informer, ObjectKey};
 use kube::Resource;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Expectations expire after this time, in case the watch never delivers the write.
@@ -32,7 +32,7 @@ pub(crate) struct Expectations {
 
 impl Expectations {
     fn edit(&self, owner: &ObjectKey, change: impl FnOnce(&mut Pending)) {
-        let mut all = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.pending.lock();
         let fresh = || Pending { created: 0, deleted: HashMap::new(), since: Instant::now() };
         let pending = all.entry(owner.clone()).or_insert_with(fresh);
         pending.since = Instant::now();
@@ -58,7 +58,7 @@ impl Expectations {
 
     /// Whether `informer` shows all that was written for `owner`.
     pub(crate) fn satisfied<K: Observed>(&self, owner: &ObjectKey, informer: &Informer<K>) -> bool {
-        let mut all = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.pending.lock();
         let Some(pending) = all.get_mut(owner) else { return true };
         pending.deleted.retain(|key, uid| {
             informer.get_key(key).is_some_and(|object| {
@@ -74,7 +74,7 @@ impl Expectations {
     }
 
     pub(crate) fn forget(&self, owner: &ObjectKey) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(owner);
+        self.pending.lock().remove(owner);
     }
 }
 

@@ -7,12 +7,13 @@
 //! Failure counts are kept in memory, because the pods may be deleted. The time is a parameter.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::ObjectKey;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use parking_lot::Mutex;
 
 use crate::pods;
 
@@ -36,8 +37,8 @@ struct FailureStreak {
 impl FailureStreak {
     /// The remaining back-off.
     fn left(&self, now: Timestamp) -> Option<Duration> {
-        let pause = (INITIAL_BACKOFF * 2_i32.pow((self.count - 1).min(16))).min(MAX_BACKOFF);
-        Duration::try_from(pause - now.duration_since(self.at)).ok().filter(|left| !left.is_zero())
+        let delay = (INITIAL_BACKOFF * 2_i32.pow((self.count - 1).min(16))).min(MAX_BACKOFF);
+        Duration::try_from(delay - now.duration_since(self.at)).ok().filter(|left| !left.is_zero())
     }
 }
 
@@ -54,7 +55,7 @@ impl FailureBackoff {
         if !failed_at_once(ended) {
             return None;
         }
-        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = self.owners.lock();
         let slots = owners.entry(owner.clone()).or_default();
         // Also drop entries from the future, in case the clock was set back.
         slots.retain(|_, series| (SignedDuration::ZERO..RESET_AFTER).contains(&now.duration_since(series.at)));
@@ -84,7 +85,7 @@ impl FailureBackoff {
     }
 
     pub(crate) fn forget(&self, owner: &ObjectKey) {
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner).remove(owner);
+        self.owners.lock().remove(owner);
     }
 }
 

@@ -4,31 +4,30 @@
 //! The controller has its own user because it creates role bindings. [`plan`] describes a Job's permissions.
 
 mod job_spec;
+mod owned_objects;
 mod plan;
 mod release;
+mod secret_watch;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::retry::{is_already_exists, is_namespace_terminating, optional};
-use client::{Api, EventRecorder, EventType, Informer, Informers, ObjectKey, Scope};
+use client::{Api, EventRecorder, EventType, Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use kube::core::Status;
-use kube::core::metadata::PartialObjectMeta;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use objects::helm::{HelmChart, HelmChartConfig, HelmChartStatus};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use parking_lot::Mutex;
 use serde_json::json;
 
+use self::owned_objects::{belongs_to, create_if_absent, remove, upsert};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::queue::Queue;
@@ -316,54 +315,6 @@ impl HelmChartController {
         }
         Ok(())
     }
-
-    /// Secrets that the chart takes values from, watched from now on: their changes upgrade the release.
-    fn secrets(
-        &self,
-        key: &ObjectKey,
-        chart: &HelmChart,
-        config: Option<&HelmChartConfig>,
-    ) -> Result<Vec<Arc<Secret>>, ReconcileError> {
-        let more = config.into_iter().flat_map(|config| &config.spec.values_secrets);
-        let named = chart.spec.values_secrets.iter().chain(more).filter(|secret| !secret.ignore_updates);
-        let names = named.map(|secret| secret.name.clone()).filter(|name| !name.is_empty());
-        // Uninstalling needs no values.
-        let is_staying = chart.metadata.deletion_timestamp.is_none();
-        let names: BTreeSet<String> = names.filter(|_| is_staying).collect();
-        let Some(secrets) = self.watch_secrets(key, names.clone()) else { return Ok(Vec::new()) };
-        if !secrets.is_synced() {
-            // Treating them as missing would trigger an upgrade.
-            return Err(ReconcileError::Blocked("the Secrets with the chart's values are not listed yet".to_owned()));
-        }
-        Ok(names.iter().filter_map(|name| secrets.get(&key.namespace, name)).collect())
-    }
-
-    /// Sets the Secrets that the chart depends on. All charts in a namespace share one watch.
-    fn watch_secrets(&self, key: &ObjectKey, names: BTreeSet<String>) -> Option<Informer<Secret>> {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        if names.is_empty() {
-            let own = watched.get(&key.namespace)?;
-            if own.forget(&key.name) {
-                watched.remove(&key.namespace);
-            }
-            return None;
-        }
-        let own = watched.entry(key.namespace.clone()).or_insert_with(|| {
-            let informers = self.context.informers.borrowed();
-            let secrets: Informer<Secret> = informers.scoped(Scope::secrets(&key.namespace));
-            let (named, home) = (Arc::new(Mutex::new(SecretsByChart::new())), key.namespace.clone());
-            let charts = Arc::clone(&named);
-            self.context.feed(&secrets, &self.wake, move |change| {
-                let secret = change.object().metadata.name.as_deref().unwrap_or_default();
-                let charts = charts.lock().unwrap_or_else(PoisonError::into_inner);
-                let taking = charts.iter().filter(|(_, names)| names.contains(secret));
-                taking.map(|(chart, _)| ObjectKey::new(home.clone(), chart.clone())).collect()
-            });
-            SecretWatch { secrets, named, _informers: informers }
-        });
-        own.named().insert(key.name.clone(), names);
-        Some(own.secrets.clone())
-    }
 }
 
 /// Charts of a namespace, and the Secrets that each takes values from.
@@ -377,72 +328,12 @@ struct SecretWatch {
     _informers: Informers,
 }
 
-impl SecretWatch {
-    fn named(&self) -> MutexGuard<'_, SecretsByChart> {
-        self.named.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether no other chart is left.
-    fn forget(&self, chart: &str) -> bool {
-        let mut named = self.named();
-        named.remove(chart);
-        named.is_empty()
-    }
-}
-
 /// The ClusterRoleBinding name of a cluster-wide chart. Colons prevent collisions between namespaces.
 fn binding(chart: &HelmChart) -> String {
     match namespace(chart) {
         SYSTEM => format!("helm-{SYSTEM}-{}", name(chart)),
         other => format!("helm:{other}:{}", name(chart)),
     }
-}
-
-/// Creates or replaces an object of the chart. `known` reads the existing object, which the user of `api` may not.
-async fn upsert<K>(known: &Api<PartialObjectMeta<K>>, api: &Api<K>, chart: &HelmChart, object: &K) -> kube::Result<()>
-where
-    K: Resource<DynamicType = ()> + Clone + Serialize + DeserializeOwned,
-{
-    match api.create(&PostParams::default(), object).await {
-        Err(error) if is_already_exists(&error) => {}
-        made => return made.map(drop),
-    }
-    let name = object.meta().name.clone().unwrap_or_default();
-    let found = known.get(&name).await?.metadata;
-    if !belongs_to(&found, chart) {
-        let why = format!("{} \"{name}\" already exists and does not belong to this HelmChart", K::kind(&()));
-        return Err(kube::Error::Api(Status::failure(&why, "Forbidden").with_code(403).boxed()));
-    }
-    let mut object = object.clone();
-    // Replace only the object that was checked.
-    object.meta_mut().resource_version = found.resource_version;
-    api.replace(&name, &PostParams::default(), &object).await.map(drop)
-}
-
-/// Creates the object if it does not exist, so that user changes are kept.
-async fn create_if_absent<K: Serialize + DeserializeOwned>(
-    api: &Api<K>,
-    object: serde_json::Value,
-) -> kube::Result<()> {
-    let object: K = serde_json::from_slice(object.to_string().as_bytes()).map_err(kube::Error::SerdeError)?;
-    match api.create(&PostParams::default(), &object).await {
-        Err(error) if is_already_exists(&error) => Ok(()),
-        made => made.map(drop),
-    }
-}
-
-/// Whether the object belongs to the chart. The name alone proves nothing.
-fn belongs_to(meta: &ObjectMeta, chart: &HelmChart) -> bool {
-    meta.labels.as_ref().and_then(|labels| labels.get(LABEL)).is_some_and(|of| of == name(chart))
-}
-
-/// Deletes an object of the chart. `known` reads the object, which the user of `api` may not.
-async fn remove<K>(known: &Api<PartialObjectMeta<K>>, api: &Api<K>, chart: &HelmChart, name: &str) -> kube::Result<()> {
-    let found = known.get_opt(name).await?.map(|object| object.metadata);
-    let Some(meta) = found.filter(|meta| belongs_to(meta, chart)) else { return Ok(()) };
-    let only = Preconditions { uid: meta.uid, resource_version: None };
-    let params = DeleteParams { preconditions: Some(only), ..DeleteParams::background() };
-    optional(api.delete(name, &params).await).map(drop)
 }
 
 /// Tests of the plan, the generated Jobs, and the controller against the fake API server.

@@ -5,9 +5,10 @@
 //! sync, because changes are coalesced and a sync may have read a state that is never delivered.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::ObjectKey;
+use parking_lot::{Mutex, MutexGuard};
 
 /// After more changes without a sync, the next sync reads all inputs. This bounds the memory of a key that needs no sync.
 const MAX_CHANGED: usize = 1024;
@@ -43,7 +44,7 @@ impl<S> Incremental<S> {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Entry<S>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes the key's state and its changed inputs. Call it before reading any input.

@@ -139,8 +139,8 @@ impl Controller {
             pod_control::report_throttled(&self.events, job);
         }
         let pod = |at: usize| accessors::pod(job, plan.create[at], plan.count_before(plan.create[at]));
-        let told = (&self.expectations, &self.events);
-        let error = pod_control::slow_start_create(&api, job, told, plan.create.len(), &pod).await;
+        let observers = (&self.expectations, &self.events);
+        let error = pod_control::slow_start_create(&api, job, observers, plan.create.len(), &pod).await;
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }

@@ -13,7 +13,7 @@ mod sharing;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
@@ -23,6 +23,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use objects::load_balancers as shared;
 pub use objects::load_balancers::{AddressPool, REQUESTED_IP_ANNOTATIONS};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::plan::{Assignment, ClusterSnapshot, plan, warnings};
@@ -174,8 +175,8 @@ impl Reconcile for Controller {
 }
 
 impl Controller {
-    fn reported(&self) -> std::sync::MutexGuard<'_, HashMap<ObjectKey, AssignmentProblem>> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reported(&self) -> parking_lot::MutexGuard<'_, HashMap<ObjectKey, AssignmentProblem>> {
+        self.reported.lock()
     }
 
     /// Forgets the Services that no longer have a problem.

@@ -5,13 +5,14 @@
 mod cidr_set;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::retry::is_not_found;
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use self::cidr_set::CidrSet;
@@ -85,15 +86,11 @@ pub(crate) fn start(context: &Context) {
 fn feed(context: &Context, nodes: &Informer<Node>, queue: &Queue, ledgers: Allocators) {
     context.feed(nodes, queue, move |change| match change {
         Change::Added(node) | Change::Modified { new: node, .. } => {
-            let lacks_one = lock(&ledgers).iter().any(|allocator| !allocator.has_cidr(node));
+            let lacks_one = ledgers.lock().iter().any(|allocator| !allocator.has_cidr(node));
             if lacks_one { vec![ObjectKey::of(&**node)] } else { Vec::new() }
         }
-        Change::Deleted(_) => lock(&ledgers).iter_mut().flat_map(|allocator| allocator.waiting.drain()).collect(),
+        Change::Deleted(_) => ledgers.lock().iter_mut().flat_map(|allocator| allocator.waiting.drain()).collect(),
     });
-}
-
-fn lock(ledgers: &Mutex<Vec<CidrAllocator>>) -> MutexGuard<'_, Vec<CidrAllocator>> {
-    ledgers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A node's `podCIDRs`, or else its `podCIDR`.
@@ -187,7 +184,7 @@ impl Controller {
     fn desired_cidrs(&self, node: &Node) -> Option<DesiredCidrs> {
         let mut ranges: Vec<String> = ranges_of(node).into_iter().map(str::to_owned).collect();
         let (known, mut exhausted) = (ranges.len(), false);
-        for allocator in lock(&self.allocators).iter_mut().filter(|allocator| !allocator.has_cidr(node)) {
+        for allocator in self.allocators.lock().iter_mut().filter(|allocator| !allocator.has_cidr(node)) {
             match allocator.assign(node, &self.nodes) {
                 Allocation::Write(range) => ranges.push(range.to_string()),
                 Allocation::Written => return None,
@@ -220,7 +217,7 @@ impl Reconcile for Controller {
         let api = self.context.cluster_api::<Node>();
         match api.patch(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await {
             Ok(_) => {
-                lock(&self.allocators).iter_mut().for_each(|allocator| allocator.wrote(&node));
+                self.allocators.lock().iter_mut().for_each(|allocator| allocator.wrote(&node));
                 tracing::info!(node = %key, ranges = ranges.join(","), "assigned pod CIDR to node");
             }
             Err(error) if is_not_found(&error) => {}

@@ -12,7 +12,7 @@ mod plan;
 mod taints;
 mod zones;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::retry::optional;
@@ -22,6 +22,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference, Pod};
 use kube::api::{Patch, PatchParams, PostParams};
 use objects::nodes::is_ready;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -63,7 +64,7 @@ pub(crate) fn start(context: &Context) {
     context.feed(&leases, &queue, move |change| {
         let lease = change.object();
         if !matches!(change, Change::Deleted(_)) {
-            lock(&seen).renewed(
+            seen.lock().renewed(
                 lease.metadata.name.as_deref().unwrap_or_default(),
                 health::renewal(lease),
                 Instant::now(),
@@ -101,10 +102,6 @@ fn feed_nodes(context: &Context, nodes: &Informer<Node>, queue: &Queue) {
     });
 }
 
-fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn name_of(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
@@ -112,7 +109,7 @@ fn name_of(node: &Node) -> &str {
 impl Controller {
     fn observe(&self, node: &Node, now: Instant) -> (Liveness, Transition) {
         let lease = self.leases.get(LEASE_NAMESPACE, name_of(node));
-        lock(&self.health).observe(node, lease.as_deref().and_then(health::renewal), now)
+        self.health.lock().observe(node, lease.as_deref().and_then(health::renewal), now)
     }
 
     fn record(&self, node: &Node, reason: &str, message: String) {
@@ -120,7 +117,7 @@ impl Controller {
     }
 
     fn forget(&self, name: &str) {
-        let Some(uid) = lock(&self.health).forget(name) else { return };
+        let Some(uid) = self.health.lock().forget(name) else { return };
         let node = ObjectReference {
             api_version: Some("v1".into()),
             kind: Some("Node".into()),
@@ -161,14 +158,14 @@ impl Controller {
 
     fn may_evict(&self, node: &Node, now: Instant) -> (bool, Option<Duration>) {
         if taints::eviction_key(node).is_none() {
-            let mut zones = lock(&self.zones);
+            let mut zones = self.zones.lock();
             if zones.is_in_outage() {
                 zones.observe(&zones::count_for(&self.nodes, node), now);
             }
             return (false, None);
         }
         let counts = zones::count_for(&self.nodes, node);
-        match lock(&self.zones).admit(&counts, node, taints::evicts(node), now) {
+        match self.zones.lock().admit(&counts, node, taints::evicts(node), now) {
             Admission::Now => (true, None),
             Admission::In(wait) => (false, Some(wait)),
             Admission::Held => (false, None),
@@ -190,7 +187,7 @@ impl Controller {
         if let Some(error) = refused {
             return Err(error.into());
         }
-        lock(&self.health).marked(node);
+        self.health.lock().marked(node);
         Ok(())
     }
 }
@@ -221,7 +218,7 @@ impl Reconcile for Controller {
             self.record(&node, "NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name));
         }
         let tainted = self.write_taints(&node, now, wall).await;
-        let owes_marks = lock(&self.health).has_unmarked_pods(&key.name);
+        let owes_marks = self.health.lock().has_unmarked_pods(&key.name);
         if owes_marks || health::is_unknown(&node) {
             self.mark_pods_not_ready(&key.name, wall).await?;
         }

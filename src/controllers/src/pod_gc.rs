@@ -7,7 +7,7 @@
 mod plan;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Observed;
@@ -16,6 +16,7 @@ use client::{Change, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Preconditions};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::plan::is_out_of_service;
@@ -43,10 +44,6 @@ struct Controller {
 /// When each pod's node was first found missing, by pod.
 type Missing = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 
-fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The queue key for limiting terminated pods. It cannot collide, because pods always have a namespace.
 fn count_key() -> ObjectKey {
     ObjectKey::cluster("ended pods")
@@ -63,7 +60,7 @@ pub(crate) fn start(context: &Context) {
         let node = change.object();
         if matches!(change, Change::Added(_)) {
             let pods = on.on_node(node.metadata.name.as_deref().unwrap_or_default());
-            let mut missing = lock(&returned);
+            let mut missing = returned.lock();
             for key in keys(&pods) {
                 missing.remove(&key);
             }
@@ -88,10 +85,10 @@ fn track_terminated(context: &Context, queue: &Queue) -> Arc<Mutex<TerminatedPod
         context.feed_pods(queue, move |change| {
             let pod: &Pod = change.object();
             if matches!(change, Change::Deleted(_)) || !pods::is_terminal(pod) {
-                lock(&tracked).remove(&ObjectKey::of(pod));
+                tracked.lock().remove(&ObjectKey::of(pod));
                 return Vec::new();
             }
-            lock(&tracked).insert(pod);
+            tracked.lock().insert(pod);
             if change.old().is_some_and(|old| pods::is_terminal(old)) { Vec::new() } else { vec![count_key()] }
         });
     }
@@ -103,7 +100,7 @@ fn feed_pods(context: &Context, nodes: &Informer<Node>, queue: &Queue, missing: 
     context.feed_pods(queue, move |change| {
         let pod = change.object();
         if matches!(change, Change::Deleted(_)) {
-            lock(&missing).remove(&ObjectKey::of(&**pod));
+            missing.lock().remove(&ObjectKey::of(&**pod));
             return Vec::new();
         }
         let mut keys = Vec::new();
@@ -124,7 +121,7 @@ fn feed_pods(context: &Context, nodes: &Informer<Node>, queue: &Queue, missing: 
 impl Controller {
     /// How long the pod's node has been missing; `None` if it is there.
     fn missing_for(&self, pod: &ObjectKey, node: &str, now: Instant) -> Option<Duration> {
-        let mut missing = lock(&self.missing);
+        let mut missing = self.missing.lock();
         if self.nodes.get("", node).is_some() {
             missing.remove(pod);
             return None;
@@ -154,7 +151,7 @@ impl Controller {
     }
 
     async fn limit_ended(&self) -> Result<(), ReconcileError> {
-        let surplus = lock(&self.terminated).surplus(self.context.config.terminated_pod_threshold);
+        let surplus = self.terminated.lock().surplus(self.context.config.terminated_pod_threshold);
         let mut failure = Ok(());
         for key in surplus {
             let Some(pod) = self.pods.get_key(&key).filter(|pod| pods::is_terminal(pod)) else { continue };

@@ -6,10 +6,11 @@
 //! namespace has a bucket too, so that a busy namespace does not delay a quiet one.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::ObjectKey;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -161,7 +162,7 @@ impl QueueState {
 
     /// Releases memory after a burst, which may have needed far more capacity than usual.
     fn shrink(&mut self) {
-        let is_wasted = |room: usize, used: usize| room > MIN_CAPACITY && used < room / 8;
+        let is_wasted = |remaining: usize, used: usize| remaining > MIN_CAPACITY && used < remaining / 8;
         if is_wasted(self.dirty.capacity(), self.dirty.len()) {
             self.dirty.shrink_to(MIN_CAPACITY);
         }
@@ -227,7 +228,7 @@ impl Queue {
     }
 
     fn edit<T>(&self, change: impl FnOnce(&mut QueueState) -> T) -> T {
-        let mut state: MutexGuard<'_, QueueState> = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state: MutexGuard<'_, QueueState> = self.shared.state.lock();
         let result = change(&mut state);
         self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));
         drop(state);
@@ -246,7 +247,7 @@ impl Queue {
             Urgency::Immediate => self.add(key),
             Urgency::Batched => {
                 self.shared.adds.inc();
-                let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = self.shared.state.lock();
                 let is_new = state.add_batched(key, Instant::now());
                 self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));
                 drop(state);
@@ -305,7 +306,7 @@ impl Queue {
         loop {
             let changed = self.shared.changed.notified();
             let (key, due) = {
-                let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = self.shared.state.lock();
                 state.handle_clock_jumps(*clock_jumps.borrow_and_update(), Instant::now());
                 let key = state.take(Instant::now());
                 self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));

@@ -118,8 +118,8 @@ impl<K: Replicated> Controller<K> {
         {
             let pod =
                 pod_control::pod(template, &key.name, &key.namespace, controller_ref::controller_reference(owner));
-            let told = (&self.expectations, &self.events);
-            refused = pod_control::slow_start_create(&api, owner, told, plan.create, &|_| pod.clone()).await;
+            let observers = (&self.expectations, &self.events);
+            refused = pod_control::slow_start_create(&api, owner, observers, plan.create, &|_| pod.clone()).await;
         }
         // Concurrent deletions share a commit, and their endpoints leave the EndpointSlice in few writes.
         for batch in plan.delete.chunks(pod_control::MAX_BATCH_SIZE) {
@@ -172,8 +172,8 @@ impl<K: Replicated> Reconcile for Controller<K> {
                 plan.create = 0;
             }
             if plan.create > 0 {
-                let (room, wait) = self.failure_backoff.creation_budget(&key, &pods, now);
-                plan.create = plan.create.min(room);
+                let (remaining, wait) = self.failure_backoff.creation_budget(&key, &pods, now);
+                plan.create = plan.create.min(remaining);
                 again = wait;
             }
             refused = self.scale(&owner, &key, &plan).await;

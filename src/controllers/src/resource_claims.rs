@@ -175,8 +175,8 @@ impl ClaimCreator {
             Step::Create(made) => {
                 let api = self.context.api::<ResourceClaim>(&key.namespace);
                 let made = api.create(&PostParams::default(), &made).await;
-                let told = |error: &kube::Error| format!("create ResourceClaim : {}", client::format_error(error));
-                let made = made.inspect_err(|error| self.report_failure(owner, claim, &told(error)))?;
+                let message = |error: &kube::Error| format!("create ResourceClaim : {}", client::format_error(error));
+                let made = made.inspect_err(|error| self.report_failure(owner, claim, &message(error)))?;
                 self.expectations.expect_write(key, &made);
                 Ok(made.metadata.name)
             }

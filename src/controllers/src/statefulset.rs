@@ -189,8 +189,8 @@ impl Controller {
                 Step::Update(pod) => self.delete(key, view.set, &pod).await?,
                 Step::Replace(pod) => {
                     // A newer template may fix the failure.
-                    let pause = self.failure_backoff.delay(key, pods::name(&pod), &pod, view.now);
-                    if let Some(left) = pause.filter(|_| !view.is_outdated(&pod)) {
+                    let delay = self.failure_backoff.delay(key, pods::name(&pod), &pod, view.now);
+                    if let Some(left) = delay.filter(|_| !view.is_outdated(&pod)) {
                         again = Some(again.map_or(left, |again| again.min(left)));
                         continue;
                     }
@@ -334,8 +334,8 @@ impl Reconcile for Controller {
         let (status, next) = status::status(&view, collisions);
         self.write_status(&set, status).await?;
         self.trim_history(&view, &owned, &existing).await?;
-        let pause = carried?;
-        Ok(Next::soonest([next, pause]))
+        let delay = carried?;
+        Ok(Next::soonest([next, delay]))
     }
 }
 

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use egress::backoff::Backoff;
 use net::dns::{HostResolvers, ZoneDelta};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -72,25 +73,21 @@ impl Supervisor {
         self.kind
     }
 
-    fn lock_adopted(&self) -> MutexGuard<'_, BTreeMap<SocketId, Socket>> {
-        self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The sockets that workers served when rk started. Empty after the first [`Supervisor::apply`].
     pub fn adopted_sockets(&self) -> Vec<Socket> {
-        self.lock_adopted().values().cloned().collect()
+        self.adopted.lock().values().cloned().collect()
     }
 
     /// Returns an adopted socket, or opens a new one in the calling thread's network namespace.
     pub fn open(&self, id: SocketId) -> io::Result<Socket> {
-        let adopted = self.lock_adopted().get(&id).cloned();
+        let adopted = self.adopted.lock().get(&id).cloned();
         adopted.map_or_else(|| Socket::open(id), Ok)
     }
 
     /// Replaces the worker's configuration and sockets. No worker is started without sockets. Returns whether the
     /// configuration is in effect; if not, the supervisor keeps trying.
     pub async fn apply(&self, config: Config, sockets: Vec<Socket>) -> bool {
-        self.lock_adopted().clear();
+        self.adopted.lock().clear();
         let request = Request::Configure { config, sockets: sockets.iter().map(Socket::id).collect() };
         let (request, updated) = (serde_json::to_vec(&request), (self.kind == Kind::Dns).then(|| Box::new(request)));
         let (done, applied) = oneshot::channel();
@@ -155,7 +152,7 @@ struct Task {
     renewal: Option<Instant>,
     /// The earliest time for the next start, and the interval that led to it.
     next_start: Instant,
-    backoff: Duration,
+    backoff: Backoff,
     failures: watch::Sender<String>,
 }
 
@@ -172,7 +169,7 @@ impl Task {
             retry: None,
             renewal: None,
             next_start: Instant::now(),
-            backoff: RESTART_INTERVAL,
+            backoff: Backoff::without_jitter(RESTART_INTERVAL, MAX_START_BACKOFF),
             failures: watch::Sender::default(),
         }
     }
@@ -304,7 +301,7 @@ impl Task {
             within(RESPONSE_TIMEOUT, worker.send_config(&desired.sockets, &desired.request)).await?;
             self.configured().await?;
             self.next_start = self.next_start.min(Instant::now() + RESTART_INTERVAL);
-            self.backoff = RESTART_INTERVAL;
+            self.backoff.reset();
         }
         for worker in std::mem::take(&mut self.outdated) {
             tracing::info!(process = self.kind.name(), "draining the data plane process of the previous version");
@@ -314,8 +311,7 @@ impl Task {
     }
 
     async fn start(&mut self) -> io::Result<()> {
-        self.next_start = Instant::now() + self.backoff;
-        self.backoff = (self.backoff * 2).min(MAX_START_BACKOFF);
+        self.next_start = Instant::now() + self.backoff.next_delay();
         let name = self.launcher.new_name(self.kind);
         let start =
             async { Connection::open(self.kind, name.clone(), self.launcher.spawn(self.kind, &name).await?).await };

@@ -12,6 +12,8 @@
 #![forbid(unsafe_code)]
 
 mod address_policy;
+#[doc(hidden)]
+pub mod backoff;
 mod compat;
 mod connection;
 mod happy_eyeballs;

@@ -1,8 +1,8 @@
 //! Hosts that bypass the proxy: those in `NO_PROXY`, parsed as in Go, and the cluster's own addresses.
 
 use ipnet::IpNet;
+use parking_lot::RwLock;
 use std::net::IpAddr;
-use std::sync::{PoisonError, RwLock};
 
 /// The cluster's own addresses, which always bypass the proxy.
 static CLUSTER: RwLock<Vec<Pattern>> = RwLock::new(Vec::new());
@@ -23,7 +23,7 @@ pub(crate) enum Pattern {
 
 /// Adds entries in `NO_PROXY` syntax that bypass the proxy from now on.
 pub fn exempt<T: AsRef<str>>(entries: impl IntoIterator<Item = T>) {
-    let mut known = CLUSTER.write().unwrap_or_else(PoisonError::into_inner);
+    let mut known = CLUSTER.write();
     for pattern in entries.into_iter().flat_map(|entry| parse(entry.as_ref())) {
         if !known.contains(&pattern) {
             known.push(pattern);
@@ -87,7 +87,7 @@ pub(crate) fn is_exempt(list: &[Pattern], host: &str, port: u16) -> bool {
     if host == "localhost" || address.is_some_and(|address| address.is_loopback()) {
         return true;
     }
-    let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
+    let cluster = CLUSTER.read();
     list.iter().chain(cluster.iter()).any(|pattern| pattern.matches(&host, address, port))
 }
 

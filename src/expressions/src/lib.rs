@@ -42,6 +42,8 @@ mod library;
 pub mod limits;
 mod parser;
 mod schema;
+#[doc(hidden)]
+pub mod syntax;
 mod tree;
 mod types;
 mod value;

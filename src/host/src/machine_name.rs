@@ -60,7 +60,7 @@ pub fn save(data_dir: &Path, name: &str) -> anyhow::Result<()> {
     if files::read_if_present(&path)?.is_some_and(|kept| kept.trim() == name) {
         return Ok(());
     }
-    files::write_private(&path, format!("{name}\n").as_bytes()).context("save the node name")
+    files::write_private(&path, format!("{name}\n").as_bytes()).context("cannot save the node name")
 }
 
 fn load(data_dir: &Path) -> anyhow::Result<Option<String>> {
@@ -90,7 +90,7 @@ fn decide(kept: Option<String>, given: Option<String>, host: &str, path: &Path) 
 
 /// The host name, lower-case.
 fn host_name() -> anyhow::Result<String> {
-    let name = nix::unistd::gethostname().context("read the host name")?;
+    let name = nix::unistd::gethostname().context("cannot read the host name")?;
     Ok(name.to_string_lossy().to_lowercase())
 }
 

@@ -23,15 +23,15 @@ pub fn require_root(what: &str) -> anyhow::Result<()> {
 pub fn create_private_dir(path: &Path) -> anyhow::Result<()> {
     durable::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o700)))
-        .with_context(|| format!("create the private directory {}", path.display()))
+        .with_context(|| format!("cannot create the private directory {}", path.display()))
 }
 
 /// Locks the data directory against other rk processes until the result is dropped. The lock file contains the PID.
 /// Waits briefly for a process that is exiting.
 pub fn lock_data_dir(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
-    let folder = data_dir.join("agent");
-    create_private_dir(&folder)?;
-    let path = folder.join("rk.pid");
+    let directory = data_dir.join("agent");
+    create_private_dir(&directory)?;
+    let path = directory.join("rk.pid");
     let place = || format!("lock {}", path.display());
     let lock = || {
         let file = fs::File::options().create(true).truncate(false).read(true).write(true).open(&path)?;
@@ -57,7 +57,7 @@ pub fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     let is_in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
     match retry_while_held(|| TcpListener::bind(address), is_in_use) {
         Ok(listener) => {
-            listener.set_nonblocking(true).context("set the listener non-blocking")?;
+            listener.set_nonblocking(true).context("cannot set the listener non-blocking")?;
             Ok(listener)
         }
         Err(error) if is_in_use(&error) => {
@@ -65,7 +65,7 @@ pub fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
             let owner = port_owner(port, Protocol::Tcp).unwrap_or_else(|| "another process".to_owned());
             bail!("port {port} is in use by {owner}: stop it, or choose another port with --https-listen-port")
         }
-        Err(error) => Err(error).with_context(|| format!("listen on {address}")),
+        Err(error) => Err(error).with_context(|| format!("cannot listen on {address}")),
     }
 }
 

@@ -171,9 +171,9 @@ impl CertificateRenewer {
             }
             Err(error) => {
                 let count = self.backoffs.get(&key).map_or(0, |backoff| backoff.count);
-                let pause = retry_delay(count, &error);
-                self.backoffs.insert(key, OrderBackoff { count: count + 1, until: Instant::now() + pause });
-                let minutes = pause.as_secs() / 60;
+                let delay = retry_delay(count, &error);
+                self.backoffs.insert(key, OrderBackoff { count: count + 1, until: Instant::now() + delay });
+                let minutes = delay.as_secs() / 60;
                 (
                     EventType::Warning,
                     "CertificateNotIssued",

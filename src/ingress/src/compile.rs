@@ -11,6 +11,7 @@ mod nginx;
 mod passthrough;
 mod priorities;
 mod refused_routes;
+mod services;
 mod settings;
 mod tls_options;
 mod traefik_backends;
@@ -18,11 +19,9 @@ mod traefik_ingresses;
 
 pub use crate::compat::in_compile::*;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort};
-use k8s_openapi::api::discovery::v1::Endpoint;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressRule, IngressSpec,
 };
@@ -36,6 +35,7 @@ use self::conflicts::PathOwners;
 use self::nginx::SharedHostSettings;
 use self::priorities::Priorities;
 use self::refused_routes::WithdrawnHosts;
+pub(super) use self::services::{app_protocol, endpoints, find, parse_backend_key};
 use self::settings::Settings;
 use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor, foreign_annotations};
 use super::classes::{self, Flavor};
@@ -43,7 +43,7 @@ use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
 use super::table_entries::{TableEntries, TableEntry};
 use super::traefik::{Traefik, with_legacy_rewrite};
-use objects::endpoints::{SlicesByService, address, is_ready, is_serving_and_terminating};
+use objects::endpoints::SlicesByService;
 
 pub use credentials::secrets;
 pub use custom_responses::config_maps;
@@ -58,9 +58,6 @@ const CHALLENGE: &str = "rk.io/acme-challenge";
 const TLS_ACME: &str = "kubernetes.io/tls-acme";
 /// The annotation of a Secret whose certificate was issued through ACME.
 pub const ISSUED: &str = "rk.io/acme-issued";
-
-/// The maximum number of Service ports listed in the event about a missing port.
-const MAX_LISTED_PORTS: usize = 10;
 
 /// The objects that Ingresses refer to.
 pub struct CompileInputs<'a> {
@@ -452,49 +449,6 @@ impl Compiler<'_> {
     }
 }
 
-/// Resolves a backend to its table key, port and Service, or to an event reason and message.
-pub(super) fn find(
-    inputs: &CompileInputs<'_>,
-    namespace: &str,
-    backend: &IngressBackend,
-) -> Result<(String, ServicePort, Arc<Service>), (&'static str, String)> {
-    let unsupported = || ("BackendUnsupported", "a backend must be a Service in the same namespace".to_owned());
-    let wanted = backend.service.as_ref().ok_or_else(unsupported)?;
-    let missing = || ("ServiceNotFound", format!("Service {:?} does not exist", wanted.name));
-    let service = (inputs.service)(namespace, &wanted.name).ok_or_else(missing)?;
-    let spec = service.spec.as_ref();
-    if spec.is_some_and(|spec| spec.type_.as_deref() == Some("ExternalName")) {
-        let instead = "use a Service without a selector and an EndpointSlice with the address instead";
-        return Err((
-            "BackendUnsupported",
-            format!("Service {:?} is of type ExternalName, which is not supported: {instead}", wanted.name),
-        ));
-    }
-    let port = wanted.port.clone().unwrap_or_default();
-    let is_wanted = |one: &&ServicePort| match &port.name {
-        Some(name) => one.name.as_ref() == Some(name),
-        None => port.number == Some(one.port),
-    };
-    let ports = spec.and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
-    let Some(found) = ports.iter().find(is_wanted) else {
-        let wanted_port = port.name.or(port.number.map(|number| number.to_string())).unwrap_or_default();
-        let there: Vec<String> = ports.iter().take(MAX_LISTED_PORTS).map(|one| one.port.to_string()).collect();
-        let more = if ports.len() > MAX_LISTED_PORTS { " and others" } else { "" };
-        let message =
-            format!("Service {:?} has no port {wanted_port:?}; its ports are {}{more}", wanted.name, there.join(", "));
-        return Err(("ServicePortNotFound", message));
-    };
-    let found = found.clone();
-    Ok((format!("backend/{namespace}/{}/{}", wanted.name, found.port), found, service))
-}
-
-/// The namespace, Service name and port number in a key from [`find`].
-pub(super) fn parse_backend_key(key: &str) -> Option<(&str, &str, i32)> {
-    let (namespace, rest) = key.strip_prefix("backend/")?.split_once('/')?;
-    let (name, port) = rest.split_once('/')?;
-    Some((namespace, name, port.parse().ok()?))
-}
-
 pub(super) fn text(secret: &Secret, key: &str) -> String {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
@@ -513,41 +467,6 @@ fn has_tls(spec: &IngressSpec, host: Option<&str>) -> bool {
     })
 }
 
-pub(super) fn app_protocol(name: Option<&str>) -> Protocol {
-    match name {
-        Some("kubernetes.io/h2c" | "h2c" | "grpc") => Protocol::H2c,
-        Some("https" | "kubernetes.io/wss") => Protocol::Https,
-        _ => Protocol::Http,
-    }
-}
-
-/// The endpoints of a Service port: the ready ones, or else those that are terminating but still serving. A dual-stack
-/// pod counts once, with its IPv4 address.
-///
-/// Most endpoint changes cause no compilation. If another entry depends on the result, add that case to
-/// `controller::backends`.
-pub(super) fn endpoints(slices: &SlicesByService<'_>, service: &Service, port: &ServicePort) -> Vec<SocketAddr> {
-    let name = port.name.as_deref().unwrap_or_default();
-    let those = |fits: fn(&Endpoint) -> bool| {
-        let mut places = BTreeSet::new();
-        for slice in slices.for_service(service) {
-            let ports = slice.ports.iter().flatten().filter(|one| one.name.as_deref().unwrap_or_default() == name);
-            for number in ports.filter_map(|one| u16::try_from(one.port?).ok()) {
-                let found = slice.endpoints.iter().flatten().filter(|endpoint| fits(endpoint)).filter_map(address);
-                // Exclude loopback and link-local addresses, which the proxy would reach from the node itself.
-                let found = found.filter(|ip: &IpAddr| !egress::is_special(*ip));
-                places.extend(found.map(|ip| SocketAddr::new(ip, number)));
-            }
-        }
-        if places.iter().any(SocketAddr::is_ipv4) {
-            places.retain(SocketAddr::is_ipv4);
-        }
-        places.into_iter().collect::<Vec<_>>()
-    };
-    let ready = those(is_ready);
-    if ready.is_empty() { those(is_serving_and_terminating) } else { ready }
-}
-
 /// Tests of Ingress compilation in a namespace with one Service.
 #[cfg(test)]
 mod tests {
@@ -555,9 +474,11 @@ mod tests {
     pub(super) use crate::gateways::Gateways;
     pub(super) use crate::hosts::SHARED;
     pub(super) use k8s_openapi::ByteString;
+    pub(super) use k8s_openapi::api::core::v1::ServicePort;
     pub(super) use k8s_openapi::api::discovery::v1::EndpointSlice;
     pub(super) use proxy::{ClientAuthMode, L4Protocol};
     pub(super) use serde_json::{Value, json};
+    pub(super) use std::net::SocketAddr;
 
     /// The settings in their wire format.
     pub(super) fn as_sent(options: &Options) -> proxy::Options {

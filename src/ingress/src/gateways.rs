@@ -15,9 +15,11 @@ mod gateway_spec;
 mod grpc;
 mod listener_ports;
 mod listener_sets;
+mod listeners;
 mod route_kinds;
 mod route_view;
 mod rules;
+mod status;
 
 pub use crate::compat::in_gateways::*;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,27 +29,23 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::{
     BackendTLSPolicy, GROUP, GRPCRoute, Gateway, GatewayClass, HTTPRoute, Listener, ListenerSet, Reference,
-    ReferenceGrant, RouteKind, TCPRoute, TLSRoute, UDPRoute,
+    ReferenceGrant, TCPRoute, TLSRoute, UDPRoute,
 };
 use proxy::Certificate;
 use serde_json::{Value, json};
 
 use self::addresses::GatewayBinding;
 pub use self::addresses::{gateway_service_name, requested_addresses};
-use self::attach::Attachments;
 use self::backend_tls::Policies;
 use self::certificates::certificates;
-use self::conflicts::AcceptedListeners;
-use self::frontend_validation::ClientValidation;
 use self::gateway_spec::Refusal;
-use self::listener_ports::ListenerPorts;
 pub use self::listener_ports::ReservedPorts;
 pub(super) use self::listener_sets::ListenerSetView;
 pub(super) use self::route_view::RouteView;
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
+use self::status::{accepted, condition, gateway_status, is_condition_true};
 use super::compile::{CompileInputs, age};
-use super::hosts::listener_port;
 use super::namespace_budgets::TOO_LARGE;
 use super::reference_grants::permit;
 use super::table_entries::{TableEntries, TableEntry};
@@ -95,86 +93,6 @@ pub struct StatusUpdate {
     pub addresses: Vec<String>,
     /// The Gateway's dedicated addresses, if Gateways get them.
     pub own: Option<Vec<String>>,
-}
-
-/// Changes a condition from `True` to `False`.
-fn set_condition_false(conditions: &mut Value, kind: &str, reason: &str, message: &str) {
-    let all = conditions.as_array_mut().into_iter().flatten();
-    for one in all.filter(|one| one["type"] == kind && one["status"] == "True") {
-        (one["status"], one["reason"], one["message"]) = (json!("False"), json!(reason), json!(message));
-    }
-}
-
-fn is_condition_true(conditions: &Value, kind: &str) -> bool {
-    conditions.as_array().into_iter().flatten().any(|one| one["type"] == kind && one["status"] == "True")
-}
-
-impl StatusUpdate {
-    fn new(kind: &'static str, meta: &ObjectMeta, status: Value) -> Self {
-        let (namespace, name) = names(meta);
-        Self { kind, namespace, name, uid: meta.uid.clone(), status, ..Self::default() }
-    }
-
-    /// The status if no node can open the ports in `closed`.
-    pub fn with_unavailable_ports(&self, closed: &BTreeSet<i32>) -> Self {
-        let mut finding = self.clone();
-        if self.ports.iter().all(|port| !closed.contains(port)) {
-            return finding;
-        }
-        let listeners = finding.status["listeners"].as_array_mut().into_iter().flatten();
-        for (listener, _) in listeners.zip(&self.ports).filter(|(_, port)| closed.contains(*port)) {
-            let message = "the port is in use on every node; see the nodes' events for what is using it";
-            set_condition_false(&mut listener["conditions"], "Accepted", UNAVAILABLE, message);
-            set_condition_false(&mut listener["conditions"], "Programmed", "Invalid", "");
-        }
-        let mut listeners = finding.status["listeners"].as_array().into_iter().flatten();
-        let is_open = listeners.any(|listener| is_condition_true(&listener["conditions"], "Accepted"));
-        let conditions = &mut finding.status["conditions"];
-        for one in conditions.as_array_mut().into_iter().flatten() {
-            if one["type"] == "Accepted" && one["status"] == "True" {
-                one["reason"] = json!(NOT_VALID);
-            }
-        }
-        if !is_open {
-            set_condition_false(conditions, "Accepted", NOT_VALID, "");
-            set_condition_false(conditions, "Programmed", "Invalid", "");
-        }
-        finding
-    }
-
-    /// A Gateway's status with its addresses: the requested ones, or else its dedicated ones, or else those of the
-    /// nodes.
-    pub fn status_with_addresses(&self, nodes: &[&str]) -> Value {
-        let mut status = self.status.clone();
-        let own: Vec<&str> = self.own.iter().flatten().map(String::as_str).collect();
-        let (found, strange) = if self.addresses.is_empty() {
-            (if self.own.is_some() { own } else { nodes.to_vec() }, None)
-        } else {
-            let all: Vec<&str> = nodes.iter().copied().chain(own).collect();
-            let strange = self.addresses.iter().find(|wanted| !all.contains(&wanted.as_str()));
-            (all.into_iter().filter(|ip| self.addresses.iter().any(|wanted| wanted == ip)).collect(), strange)
-        };
-        if let Some(strange) = strange {
-            let message = format!(
-                "{strange} is neither an address of a node that serves Gateways nor available from \
-                 --load-balancer-pool"
-            );
-            set_condition_false(&mut status["conditions"], "Programmed", "AddressNotUsable", &message);
-        } else if found.is_empty() && self.own.is_some() {
-            let message =
-                "no address from --load-balancer-pool is assigned yet; see the events of the Gateway's Service";
-            set_condition_false(&mut status["conditions"], "Programmed", "AddressNotAssigned", message);
-        }
-        status["addresses"] = found.into_iter().map(|ip| json!({"type": "IPAddress", "value": ip})).collect();
-        status
-    }
-}
-
-/// Builds a status condition.
-fn condition(kind: &str, holds: bool, reason: &str, message: &str, meta: &ObjectMeta) -> Value {
-    let status = if holds { "True" } else { "False" };
-    let generation = meta.generation.unwrap_or_default();
-    json!({"type": kind, "status": status, "reason": reason, "message": message, "observedGeneration": generation})
 }
 
 fn names(meta: &ObjectMeta) -> (String, String) {
@@ -252,8 +170,8 @@ impl Gateways {
         pieces.extend(addresses::listener_placeholders(&listeners, inputs));
         let identities = seats.iter().filter_map(|binding| binding.identity.clone()).collect();
         let mut by_owner: HashMap<_, Vec<usize>> = HashMap::new();
-        for (at, door) in listeners.iter().enumerate() {
-            by_owner.entry(names(&door.gateway.metadata)).or_default().push(at);
+        for (at, listener) in listeners.iter().enumerate() {
+            by_owner.entry(names(&listener.gateway.metadata)).or_default().push(at);
         }
         let scene = ListenerIndex { listeners, by_owner, policies: Policies::new(&self.policies), identities };
         let mut guests: Vec<_> = self.route_views().collect();
@@ -280,120 +198,6 @@ impl Gateways {
         findings.extend(self.policy_statuses(&scene.policies, &entered.reached, inputs));
         (pieces, findings)
     }
-
-    /// Resolves the listeners of `owners`, and returns them in that order. A port goes to the namespace that used it
-    /// first, and then to the first listener.
-    fn resolve_listeners<'a>(
-        &self,
-        owners: &[ListenerOwner<'a>],
-        inputs: &CompileInputs<'_>,
-        pieces: &mut TableEntries,
-    ) -> (Vec<ResolvedListener<'a>>, ListenerPorts) {
-        let all = owners.iter().flat_map(|owner| owner.gateway.spec.listeners.iter().map(|one| (*owner, one)));
-        let mut all: Vec<_> = all.enumerate().collect();
-        all.sort_by_cached_key(|(_, (owner, listener))| {
-            inputs.hosts.later_position(&owner.root.metadata, &listener_port(listener)?)
-        });
-        let (mut ports, mut accepted) = (ListenerPorts::default(), AcceptedListeners::default());
-        let mut resolved = BTreeMap::new();
-        for (index, (owner, listener)) in all {
-            resolved.insert(index, self.resolve_listener(owner, listener, inputs, pieces, (&mut ports, &mut accepted)));
-        }
-        (resolved.into_values().collect(), ports)
-    }
-
-    /// Resolves a listener and its certificates.
-    fn resolve_listener<'a>(
-        &self,
-        whose: ListenerOwner<'a>,
-        listener: &'a Listener,
-        inputs: &CompileInputs<'_>,
-        pieces: &mut TableEntries,
-        (entrances, claims): (&mut ListenerPorts, &mut AcceptedListeners),
-    ) -> ResolvedListener<'a> {
-        let ListenerOwner { kind, gateway, root, at, binding } = whose;
-        let mode = listener.tls.as_ref().and_then(|tls| tls.mode.as_deref());
-        let passes = listener.protocol == "TLS" && mode == Some("Passthrough");
-        let terminates_tls = matches!(listener.protocol.as_str(), "HTTPS" | "TLS") && !passes;
-        let refused = self.validate_listener(gateway, listener, terminates_tls, inputs);
-        let refused = refused.or_else(|| claims.refusal(at, listener));
-        let is_asking = terminates_tls && refused.is_none();
-        let asked = if is_asking {
-            self.client_validation((root, gateway), listener, inputs, pieces)
-        } else {
-            ClientValidation::default()
-        };
-        let refused = refused.or(asked.refused).or_else(|| self.open(gateway, binding, listener, entrances));
-        if refused.is_none() {
-            claims.record(at, listener);
-        }
-        let served = kinds(&listener.protocol);
-        let wanted = listener.allowed_routes.as_ref().map(|allowed| allowed.kinds.as_slice()).unwrap_or_default();
-        let is_served = |one: &RouteKind| {
-            one.group.as_deref().is_none_or(|group| group == GROUP) && served.contains(&one.kind.as_str())
-        };
-        let is_wanted = |kind: &str| wanted.is_empty() || wanted.iter().any(|one| is_served(one) && one.kind == kind);
-        let own = served.iter().copied().filter(|kind| is_wanted(kind)).collect();
-        let mut unresolved = None;
-        if !served.is_empty() && !wanted.iter().all(is_served) {
-            unresolved = Some(("InvalidRouteKinds", format!("this listener supports only {}", served.join(" and "))));
-        }
-        unresolved = unresolved.or(asked.unresolved);
-        if terminates_tls && refused.is_none() {
-            let bad = self.certificates((kind, gateway), listener, inputs, pieces);
-            unresolved = unresolved.or(bad);
-        }
-        let (clients, is_insecure) = (asked.name, asked.is_open && refused.is_none());
-        ResolvedListener {
-            kind,
-            gateway,
-            root,
-            binding,
-            listener,
-            terminates_tls,
-            clients,
-            is_insecure,
-            refused,
-            unresolved,
-            kinds: own,
-        }
-    }
-
-    /// Why the listener is rejected, regardless of its port.
-    fn validate_listener(
-        &self,
-        gateway: &Gateway,
-        listener: &Listener,
-        terminates_tls: bool,
-        inputs: &CompileInputs<'_>,
-    ) -> Option<Refusal> {
-        let home = gateway.metadata.namespace.as_deref().unwrap_or_default();
-        let host = listener.hostname.as_deref().map(str::to_ascii_lowercase);
-        if host.is_some_and(|host| inputs.hosts.conflicting_owner(&host, &[home]).is_some()) {
-            return Some((HOST_TAKEN, HOST_TAKEN_MESSAGE));
-        }
-        if kinds(&listener.protocol).is_empty() {
-            return Some(("UnsupportedProtocol", "the supported protocols are HTTP, HTTPS, TLS, TCP and UDP"));
-        }
-        let of_tls = || gateway_spec::tls_refusal(gateway, listener).filter(|_| terminates_tls);
-        gateway_spec::refusal(gateway).or_else(of_tls)
-    }
-
-    /// Reserves the listener's port, or returns why it is unavailable.
-    fn open(
-        &self,
-        gateway: &Gateway,
-        seat: &GatewayBinding,
-        listener: &Listener,
-        doors: &mut ListenerPorts,
-    ) -> Option<Refusal> {
-        let name = Some(&gateway.spec.gateway_class_name);
-        let class = self.own_classes().find(|class| class.metadata.name.as_ref() == name);
-        let allowed = class.map_or("", |class| listener_ports::allowed(class));
-        let wanted = (listener.port, listener.protocol.as_str());
-        let opened = doors.open(&self.own_ports, allowed, wanted, seat.addresses.as_ref());
-        opened.err().map(|why| (UNAVAILABLE, why))
-    }
 }
 
 /// The listeners, policies and client certificates that routes attach to.
@@ -410,7 +214,7 @@ impl<'a> ListenerIndex<'a> {
     /// The listeners of a Gateway or ListenerSet, with their indexes.
     fn listeners_of(&self, kind: &str, owner: &(String, String)) -> Vec<(usize, &ResolvedListener<'a>)> {
         let all = self.by_owner.get(owner).into_iter().flatten().map(|at| (*at, &self.listeners[*at]));
-        all.filter(|(_, door)| door.kind == kind).collect()
+        all.filter(|(_, listener)| listener.kind == kind).collect()
     }
 }
 
@@ -442,94 +246,6 @@ struct ResolvedListener<'a> {
     unresolved: Option<Problem>,
     /// The route kinds that may attach.
     kinds: Vec<&'static str>,
-}
-
-/// The route kinds that a protocol supports.
-fn kinds(protocol: &str) -> &'static [&'static str] {
-    match protocol {
-        "HTTP" | "HTTPS" => &["HTTPRoute", "GRPCRoute"],
-        "TLS" => &["TLSRoute"],
-        "TCP" => &["TCPRoute"],
-        "UDP" => &["UDPRoute"],
-        _ => &[],
-    }
-}
-
-fn accepted(class: &GatewayClass) -> StatusUpdate {
-    let conditions = [condition("Accepted", true, "Accepted", "served by every node", &class.metadata)];
-    StatusUpdate::new("GatewayClass", &class.metadata, json!({"conditions": conditions}))
-}
-
-fn gateway_status(
-    (kind, gateway): (&str, &Gateway),
-    seat: &GatewayBinding,
-    scene: &ListenerIndex<'_>,
-    entered: &Attachments,
-) -> StatusUpdate {
-    let meta = &gateway.metadata;
-    let own = scene.listeners_of(kind, &names(meta)).into_iter();
-    // A ListenerSet counts as attached only if it is fully accepted.
-    let is_set = kind == "ListenerSet";
-    let (mut all_well, mut is_open) = (true, false);
-    let (mut is_resolved, mut is_insecure) = (true, false);
-    let listeners: Vec<Value> = own
-        .map(|(at, door)| {
-            let (reason, message) = door.refused.unwrap_or(("Accepted", ""));
-            let is_accepted = door.refused.is_none();
-            let resolved = door.unresolved.is_none();
-            let (unresolved, why) =
-                door.unresolved.as_ref().map_or(("ResolvedRefs", ""), |(reason, why)| (*reason, why.as_str()));
-            let is_programmed = is_accepted && resolved;
-            let is_valid = is_accepted && (resolved || !is_set);
-            all_well &= is_valid;
-            is_open |= is_valid;
-            is_resolved &= resolved;
-            is_insecure |= door.is_insecure;
-            let is_conflict = conflicts::is_conflict(reason);
-            let programmed = match is_programmed {
-                true => "Programmed",
-                false if is_conflict => reason,
-                false => "Invalid",
-            };
-            let conflict = if is_conflict { reason } else { "NoConflicts" };
-            let conditions = [
-                condition("Accepted", is_accepted, reason, message, meta),
-                condition("Conflicted", is_conflict, conflict, "", meta),
-                condition("ResolvedRefs", resolved, unresolved, why, meta),
-                condition("Programmed", is_programmed, programmed, "", meta),
-            ];
-            let kinds: Vec<Value> = door.kinds.iter().map(|kind| json!({"group": GROUP, "kind": kind})).collect();
-            json!({
-                "name": door.listener.name,
-                "supportedKinds": kinds,
-                "attachedRoutes": entered.counts.get(&at).copied().unwrap_or_default(),
-                "conditions": conditions,
-            })
-        })
-        .collect();
-    let (reason, message) =
-        gateway_spec::refusal(gateway).unwrap_or((if all_well { "Accepted" } else { NOT_VALID }, ""));
-    let programmed = match is_open {
-        true => "Programmed",
-        false if is_set => NOT_VALID,
-        false => "Invalid",
-    };
-    let unresolved = seat.problem.as_ref().map(|(reason, message)| (*reason, message.as_str()));
-    let unresolved = unresolved.or((!is_resolved).then_some(("ListenersNotResolved", "")));
-    let (resolved, why) = unresolved.unwrap_or(("ResolvedRefs", ""));
-    let mut conditions = vec![
-        condition("Accepted", is_open, reason, message, meta),
-        condition("Programmed", is_open, programmed, "", meta),
-        condition("ResolvedRefs", unresolved.is_none(), resolved, why, meta),
-    ];
-    if is_insecure {
-        let message = "clients are accepted without a valid certificate";
-        conditions.push(condition("InsecureFrontendValidationMode", true, "ConfigurationChanged", message, meta));
-    }
-    let ports = gateway.spec.listeners.iter().map(|listener| listener.port).collect();
-    let status = json!({"conditions": conditions, "listeners": listeners});
-    let addresses = gateway_spec::addresses(gateway);
-    StatusUpdate { ports, addresses, ..StatusUpdate::new("Gateway", meta, status) }
 }
 
 /// Tests with a Gateway in namespace `infra` and routes in `shop`, which has the Services `old` and `new`.

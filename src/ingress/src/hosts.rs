@@ -11,12 +11,13 @@ pub(crate) mod records;
 pub(crate) mod test_cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::Listener;
 use objects::traefik::IngressRouteSpec;
+use parking_lot::Mutex;
 use proxy::{Certificate, ROUTE_NAMESPACES_ONLY};
 
 use self::gateway_routes::RouteClaim;

@@ -115,15 +115,15 @@ pub fn table(pieces: &TableEntries) -> Table {
 
 /// The ports to open.
 pub fn listen_ports(pieces: &TableEntries) -> ListenPorts {
-    let mut doors = ListenPorts::new();
+    let mut listen_ports = ListenPorts::new();
     for piece in pieces.values() {
         match piece {
-            TableEntry::Routes(_) => doors.extend([(80, false), (443, true)]),
-            TableEntry::Doors(more) => doors.extend(more),
+            TableEntry::Routes(_) => listen_ports.extend([(80, false), (443, true)]),
+            TableEntry::Doors(more) => listen_ports.extend(more),
             _ => {}
         }
     }
-    doors
+    listen_ports
 }
 
 /// The UDP ports to open, on the node's addresses or on an address that is redirected to the proxy.
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(serde_json::from_str::<TableEntry>(&text).unwrap(), more);
         let mut pieces = TableEntries::from([("route/a".to_owned(), TableEntry::Routes(Vec::new()))]);
         assert_eq!(listen_ports(&pieces), ListenPorts::from([(80, false), (443, true)]));
-        pieces.insert("doors".to_owned(), more);
+        pieces.insert("listen_ports".to_owned(), more);
         assert_eq!(listen_ports(&pieces).len(), 3);
         assert_eq!(listen_ports(&TableEntries::new()), ListenPorts::new());
     }

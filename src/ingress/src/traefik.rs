@@ -186,7 +186,7 @@ impl Traefik {
             let name = spec.tls.as_ref()?.secret_name.clone()?;
             Some((meta.namespace.clone()?, name))
         });
-        let authorities = self.tls_options.values().flat_map(|option| {
+        let cas = self.tls_options.values().flat_map(|option| {
             let names = option.spec["clientAuth"]["secretNames"].as_array().into_iter().flatten();
             names.filter_map(move |name| Some((option.metadata.namespace.clone()?, name.as_str()?.to_owned())))
         });
@@ -198,7 +198,7 @@ impl Traefik {
                 Some((one.metadata.namespace.clone()?, name.to_owned()))
             })
         });
-        certificates.chain(authorities).chain(stores).chain(credentials).chain(self.transport_secrets()).collect()
+        certificates.chain(cas).chain(stores).chain(credentials).chain(self.transport_secrets()).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 //! upstream Kustomize.
 //!
 //! [`loader`] reads the files and [`build`] processes them. The other modules do no I/O. Objects are unordered JSON,
-//! and [`crate::printers::yaml`] serializes them as upstream does. Nothing is fetched from the network and no programs
+//! and [`objects::yaml::emit`] serializes them as upstream does. Nothing is fetched from the network and no programs
 //! are run.
 
 mod build;
@@ -29,12 +29,12 @@ mod select;
 mod transformer_config;
 mod variables;
 
+use objects::yaml;
 use serde_json::{Map, Value};
 
 use crate::cli::flags::Args;
 use crate::error::{Result, local_error};
 use crate::printers::output::print_text;
-use crate::printers::yaml;
 use build::{Accumulator, Build};
 use kustomization::Kustomization;
 use loader::{KustomizationDir, LoadLimits};
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         },
         managed_by_label: args.on("enable-managedby-label"),
     };
-    let text = objects(dir, options)?.iter().map(yaml::write).collect::<Vec<_>>().join("---\n");
+    let text = objects(dir, options)?.iter().map(yaml::emit::write).collect::<Vec<_>>().join("---\n");
     match args.text("output").filter(|path| !path.is_empty()) {
         Some(path) => std::fs::write(path, text).map_err(|error| local_error(format!("{path}: {error}"))),
         None => print_text(&text),
@@ -102,12 +102,10 @@ pub(crate) fn objects(dir: &str, options: BuildOptions) -> Result<Vec<Value>> {
             dir.shown(name)
         )));
     }
-    let is_asked = |what: &str| file.build_metadata.iter().any(|asked| asked == what);
-    if let Some(unknown) = file
-        .build_metadata
-        .iter()
-        .find(|asked| !["originAnnotations", "transformerAnnotations", "managedByLabel"].contains(&asked.as_str()))
-    {
+    let is_requested = |what: &str| file.build_metadata.iter().any(|requested| requested == what);
+    if let Some(unknown) = file.build_metadata.iter().find(|requested| {
+        !["originAnnotations", "transformerAnnotations", "managedByLabel"].contains(&requested.as_str())
+    }) {
         return Err(local_error(format!("{}: unknown buildMetadata option {unknown}", dir.shown(name))));
     }
     let build = Build::new(!file.build_metadata.is_empty());
@@ -125,8 +123,8 @@ pub(crate) fn objects(dir: &str, options: BuildOptions) -> Result<Vec<Value>> {
     });
     order::sort(&mut resources, file.sort_options.as_ref(), options.keep_order)?;
     for resource in &mut resources {
-        finish(resource, is_asked("originAnnotations"), is_asked("transformerAnnotations"));
-        if options.managed_by_label || is_asked("managedByLabel") {
+        finish(resource, is_requested("originAnnotations"), is_requested("transformerAnnotations"));
+        if options.managed_by_label || is_requested("managedByLabel") {
             add_managed_by_label(resource);
         }
     }
@@ -148,8 +146,8 @@ fn finish(resource: &mut Resource, has_origin: bool, has_changes: bool) {
             *value = text.into();
         }
     }
-    for (name, text, is_asked) in [(ORIGIN, origin, has_origin), (CHANGES, changes, has_changes)] {
-        if is_asked && !text.is_empty() {
+    for (name, text, is_requested) in [(ORIGIN, origin, has_origin), (CHANGES, changes, has_changes)] {
+        if is_requested && !text.is_empty() {
             annotations.insert(name.to_owned(), text.into());
         }
     }
@@ -181,7 +179,7 @@ mod tests {
 
     fn written(folder: &Path, wishes: BuildOptions) -> Result<String> {
         let found = objects(&folder.display().to_string(), wishes)?;
-        Ok(found.iter().map(yaml::write).collect::<Vec<_>>().join("---\n"))
+        Ok(found.iter().map(yaml::emit::write).collect::<Vec<_>>().join("---\n"))
     }
 
     #[test]

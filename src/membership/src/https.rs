@@ -61,7 +61,8 @@ impl HttpsClient {
         let (head, body) = response.into_parts();
         let body = tokio::time::timeout(self.timeout, Limited::new(body, MAX_RESPONSE_BYTES).collect()).await;
         let body = body.context("timed out reading the server's response")?;
-        let body = body.map_err(|error| anyhow::anyhow!(error)).context("read the server's response")?.to_bytes();
+        let body =
+            body.map_err(|error| anyhow::anyhow!(error)).context("cannot read the server's response")?.to_bytes();
         if head.status.is_success() {
             return Ok(body);
         }
@@ -78,23 +79,23 @@ impl HttpsClient {
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             bail!("the server responded with {} instead of opening the tunnel", response.status());
         }
-        Ok(TokioIo::new(hyper::upgrade::on(response).await.context("upgrade the connection")?))
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.context("cannot upgrade the connection")?))
     }
 
     /// Opens a TLS connection for callers that do their own HTTP.
     pub async fn connect(&self) -> anyhow::Result<TlsStream<OutboundStream>> {
         let place = || format!("connect to {}", self.server);
         let stream = self.dialer.dial(&self.server).await.with_context(place)?;
-        set_keepalive(stream.get_ref().0.tcp()).context("set TCP keepalives")?;
+        set_keepalive(stream.get_ref().0.tcp()).context("cannot set TCP keepalives")?;
         Ok(stream)
     }
 
     async fn exchange(&self, mut request: Request<Bytes>) -> anyhow::Result<Response<Incoming>> {
         let stream = self.connect().await?;
-        let host = self.server.trim_start_matches("https://").parse().context("build the Host header")?;
+        let host = self.server.trim_start_matches("https://").parse().context("cannot build the Host header")?;
         request.headers_mut().insert(header::HOST, host);
-        let answer = async { http1::send(stream, request.map(Full::new)).await.context("send the request") };
-        tokio::time::timeout(self.timeout, answer).await.context("the server did not respond in time")?
+        let response = async { http1::send(stream, request.map(Full::new)).await.context("cannot send the request") };
+        tokio::time::timeout(self.timeout, response).await.context("the server did not respond in time")?
     }
 }
 

@@ -54,7 +54,8 @@ pub fn write_local_server(kubeconfig: &Path, server: &str, local: &str) -> anyho
     let (file, _) =
         open(&path).with_context(|| format!("{} was replaced while it was being written", path.display()))?;
     // The file holds no secret, and every reader of the kubeconfig needs it.
-    file.set_permissions(Permissions::from_mode(0o644)).with_context(|| format!("set the mode of {}", path.display()))
+    file.set_permissions(Permissions::from_mode(0o644))
+        .with_context(|| format!("cannot set the mode of {}", path.display()))
 }
 
 fn local_server(kubeconfig: &Path, server: &str) -> Option<String> {
@@ -101,13 +102,13 @@ pub fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<
         open(path).with_context(|| format!("{} was replaced while it was being written", path.display()))?;
     let owner = owner.filter(|owner| *owner != born.uid());
     if owner.is_some() || group.is_some() {
-        fchown(&file, owner, group).with_context(|| format!("set the owner and group of {}", path.display()))?;
+        fchown(&file, owner, group).with_context(|| format!("cannot set the owner and group of {}", path.display()))?;
     }
     file.set_permissions(Permissions::from_mode(mode))
-        .with_context(|| format!("set mode {mode:o} on {}", path.display()))?;
+        .with_context(|| format!("cannot set mode {mode:o} on {}", path.display()))?;
     // The next start sets the mode and group again, but it takes the owner from the file.
     if owner.is_some() {
-        file.sync_all().with_context(|| format!("sync {}", path.display()))?;
+        file.sync_all().with_context(|| format!("cannot sync {}", path.display()))?;
     }
     Ok(())
 }
@@ -157,18 +158,18 @@ fn open(path: &Path) -> Option<(File, Metadata)> {
 /// The owner to preserve, only if that user also owns the directory. In a shared directory, anyone could plant the file
 /// to get the key.
 fn owner_of(path: &Path, metadata: &Metadata) -> Option<u32> {
-    parent_metadata(path).map(|folder| folder.uid()).filter(|owner| *owner == metadata.uid())
+    parent_metadata(path).map(|directory| directory.uid()).filter(|owner| *owner == metadata.uid())
 }
 
 /// Whether the existing content may be kept. In a shared directory anyone could plant it, and kubectl runs its exec
 /// plugins.
 fn is_trusted(path: &Path, metadata: &Metadata) -> bool {
-    let is_for_all = parent_metadata(path).is_none_or(|folder| folder.mode() & 0o022 != 0);
+    let is_for_all = parent_metadata(path).is_none_or(|directory| directory.mode() & 0o022 != 0);
     !is_for_all || owner_of(path, metadata).is_some() || metadata.uid() == nix::unistd::geteuid().as_raw()
 }
 
 fn parent_metadata(path: &Path) -> Option<Metadata> {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new(".")).metadata().ok()
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new(".")).metadata().ok()
 }
 
 fn merged(path: &Path, file: File, config: &Kubeconfig) -> anyhow::Result<String> {
@@ -197,7 +198,7 @@ fn set_aside(path: &Path, error: &anyhow::Error) -> anyhow::Result<()> {
     let aside = backup_path(path, "broken");
     // Omit the error's sources, which may quote the file.
     tracing::warn!(file = %path.display(), aside = %aside.display(), %error, "cannot merge into the existing kubeconfig; renaming it and writing a new one");
-    std::fs::rename(path, aside).with_context(|| format!("move {} aside", path.display()))
+    std::fs::rename(path, aside).with_context(|| format!("cannot move {} aside", path.display()))
 }
 
 /// Resolves a group name or number to a GID.

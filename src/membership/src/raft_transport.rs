@@ -21,9 +21,10 @@ use http::Request;
 use http_body_util::Full;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use pki::Identity;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use storage::{Answer, Member, MemberId, Transport, TransportError};
 
@@ -97,7 +98,7 @@ impl Peers {
     /// Records that the member `from` announced the addresses `to`. The recorded addresses are still tried, and its
     /// identity is verified at all of them.
     pub(crate) fn moved(&self, id: MemberId, from: &Member, to: &[String]) {
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.moved.lock();
         if from.addresses == to {
             moved.remove(&id);
         } else {
@@ -107,8 +108,8 @@ impl Peers {
 
     /// Like `moved`, for addresses reported by another server. It never overrides an announcement.
     pub(crate) fn moved_according_to_peer(&self, id: MemberId, from: &Member, to: &[String]) {
-        let told = |known: &AddressOverride| known.from == *from;
-        let known = self.moved.lock().unwrap_or_else(PoisonError::into_inner).get(&id).is_some_and(told);
+        let matches = |known: &AddressOverride| known.from == *from;
+        let known = self.moved.lock().get(&id).is_some_and(matches);
         if !known {
             self.moved(id, from, to);
         }
@@ -116,7 +117,7 @@ impl Peers {
 
     /// A member's addresses: the announced ones first, then the recorded ones.
     pub fn addresses(&self, id: MemberId, member: &Member) -> Vec<String> {
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.moved.lock();
         match moved.get(&id) {
             Some(known) if known.from == *member => known.to.iter().chain(&member.addresses).cloned().collect(),
             // The membership has been updated since.
@@ -130,7 +131,7 @@ impl Peers {
 
     fn peer(&self, id: MemberId, member: &Member) -> Arc<Peer> {
         let member = Member { name: member.name.clone(), addresses: self.addresses(id, member) };
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if let Some(peer) = known.get(&id).filter(|peer| peer.member == member) {
             return peer.clone();
         }
@@ -202,7 +203,7 @@ impl PeerConnector {
             identity.server_name().or_else(|| witness::member_name(&identity.user, &identity.groups))
         });
         ensure!(found == Some(name), "{address} is member {found:?}, not {name:?}");
-        crate::https::set_keepalive(stream.get_ref().0.tcp()).context("set TCP keepalives")?;
+        crate::https::set_keepalive(stream.get_ref().0.tcp()).context("cannot set TCP keepalives")?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())

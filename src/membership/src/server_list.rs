@@ -30,7 +30,7 @@ pub fn path(data_dir: &Path) -> PathBuf {
 pub fn load(path: &Path) -> KnownServers {
     let kept = files::read_if_present(path).map_err(anyhow::Error::from);
     let parsed = kept.and_then(|text| match text {
-        Some(text) => serde_json::from_str(&text).with_context(|| format!("parse {}", path.display())),
+        Some(text) => serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display())),
         None => Ok(KnownServers::default()),
     });
     let mut known = parsed.unwrap_or_else(|error| {

@@ -70,7 +70,7 @@ fn token_secret(server_token: &JoinToken, service_account_key: &str) -> anyhow::
 /// The witness token of the server with this data directory.
 pub fn token(data_dir: &Path) -> anyhow::Result<String> {
     let path = server_token_path(data_dir);
-    let server: JoinToken = files::read(&path)?.parse().with_context(|| format!("read {}", path.display()))?;
+    let server: JoinToken = files::read(&path)?.parse().with_context(|| format!("cannot read {}", path.display()))?;
     let secret = token_secret(&server, &files::read(&data_dir.join("server/tls/service-account.key"))?)?;
     Ok(format!("K10{}::{TOKEN_USER}:{secret}", server.ca_hash()))
 }

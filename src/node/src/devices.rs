@@ -5,6 +5,7 @@
 //! (pods keep their devices across restarts of rk) and applies the container edits. A node without devices costs only a
 //! listening socket. The pod workers and the node status call this module.
 
+mod admission;
 pub(crate) mod allocations;
 pub(crate) mod cdi;
 pub(crate) mod container_edits;
@@ -22,13 +23,14 @@ pub(crate) mod topology;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 use client::format_error;
 use gpu::Gpus;
-use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus, Pod};
+use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use parking_lot::Mutex;
 use runtime::{ContainerSpec, block_in_place};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -38,8 +40,6 @@ use self::dra::DraManager;
 use crate::config::NodeConfig;
 use crate::context::{Context, deref_to_base};
 use crate::node_status::machine::MachineInfo;
-use crate::plan::PodFailure;
-use crate::spec::{self, ContainerRole};
 use allocations::{Allocations, DeviceUnit, InsufficientDevices};
 use container_edits::DeviceEdits;
 use topology::{TopologyAffinityError, TopologyPolicy};
@@ -147,10 +147,6 @@ impl DeviceManager {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, DeviceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notifies the receiver when units or resources change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
@@ -158,7 +154,7 @@ impl DeviceManager {
 
     /// Registers or replaces the provider of a resource.
     pub(crate) fn connect(&self, resource: &str, source: &Arc<dyn DeviceProvider>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if source.is_builtin() || !state.is_builtin(resource) {
             state.providers.insert(resource.to_owned(), source.clone());
         }
@@ -166,7 +162,7 @@ impl DeviceManager {
 
     /// Whether a built-in provider offers the resource.
     pub(crate) fn is_builtin(&self, resource: &str) -> bool {
-        self.lock().is_builtin(resource)
+        self.state.lock().is_builtin(resource)
     }
 
     /// Updates the units that the provider offers.
@@ -205,7 +201,7 @@ impl DeviceManager {
 
     /// The node labels that rk has set to describe the devices.
     pub(crate) fn labels(&self) -> BTreeSet<String> {
-        self.lock().allocations.labels.clone()
+        self.state.lock().allocations.labels.clone()
     }
 
     pub(crate) fn save_labels(&self, labels: BTreeSet<String>) {
@@ -214,11 +210,11 @@ impl DeviceManager {
 
     /// The pod and container of every user of the device or of a part of it.
     pub(crate) fn owners(&self, device: &str) -> Vec<(String, String)> {
-        self.lock().allocations.owners(device)
+        self.state.lock().allocations.owners(device)
     }
 
     fn change(&self, act: impl FnOnce(&mut DeviceState) -> bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if act(&mut state) {
             if let Err(error) = self.write_checkpoint(&mut state) {
                 tracing::warn!(error = %format_error(&error), "cannot update the device checkpoint");
@@ -241,7 +237,7 @@ impl DeviceManager {
 
     /// Adds the resources' capacity and allocatable amounts to the node status.
     pub(crate) fn add_to_status(&self, status: &mut NodeStatus) {
-        for (name, amount) in self.lock().allocations.amounts() {
+        for (name, amount) in self.state.lock().allocations.amounts() {
             status.capacity.get_or_insert_default().insert(name.clone(), Quantity(amount.all.to_string()));
             status.allocatable.get_or_insert_default().insert(name, Quantity(amount.healthy.to_string()));
         }
@@ -249,12 +245,12 @@ impl DeviceManager {
 
     /// Whether the device manager reports this resource's amount.
     pub(crate) fn manages(&self, resource: &str) -> bool {
-        self.lock().allocations.has_resource(resource)
+        self.state.lock().allocations.has_resource(resource)
     }
 
     /// Returns the node without the device resources, because a pod may keep its units while their provider is down.
     pub(crate) fn strip_device_resources(&self, node: Arc<NodeObject>) -> Arc<NodeObject> {
-        let state = self.lock();
+        let state = self.state.lock();
         let counted = |name: &String| state.allocations.has_resource(name);
         let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
         if !allocatable.is_some_and(|all| all.keys().any(counted)) {
@@ -266,115 +262,9 @@ impl DeviceManager {
         Arc::new(rest)
     }
 
-    /// Allocates the requested units to the pod's containers, or rejects the pod as upstream does. If the units belong
-    /// to pods whose object is already deleted (see `lives`), it waits for their release, because the scheduler no
-    /// longer counts them.
-    pub(crate) async fn admit(&self, pod: &Pod, lives: &(dyn Fn(&str) -> bool + Sync)) -> Result<(), PodFailure> {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut returns = self.releases.subscribe();
-        loop {
-            let Err(error) = self.allocate_pod(uid, pod).await else { return Ok(()) };
-            self.retain_owners(|known| known != uid);
-            let comes_back = match &error {
-                DeviceError::Shortage(short) => {
-                    let stays = |owner: &str| owner.starts_with(CLAIM_PREFIX) || lives(owner);
-                    self.lock().allocations.is_release_pending(short, &stays)
-                }
-                _ => false,
-            };
-            if !comes_back || returns.changed().await.is_err() {
-                return Err(admission_failure(&error));
-            }
-        }
-    }
-
-    async fn allocate_pod(&self, uid: &str, pod: &Pod) -> Result<(), DeviceError> {
-        // Later containers reuse the devices of init containers.
-        let mut reusable: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (role, container) in spec::containers(pod).into_iter().filter(|(role, _)| *role != ContainerRole::Ephemeral)
-        {
-            let mut requested = allocations::requested_devices(&container);
-            let is_claimed = |resource: &String| dra::pod_claims::is_claimed(pod, &container.name, resource);
-            requested.retain(|resource, _| self.manages(resource) && !is_claimed(resource));
-            let numa_affinity = self.align(uid, &container.name, &requested, &reusable)?;
-            for (resource, count) in requested {
-                let reusable = reusable.entry(resource.clone()).or_default();
-                let units = self
-                    .allocate_resource(uid, &container.name, (resource.as_str(), count), reusable, numa_affinity)
-                    .await?;
-                match role {
-                    ContainerRole::Init => reusable.extend(units),
-                    _ => reusable.retain(|unit| !units.contains(unit)),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The NUMA nodes that the container's devices should come from, if it matters. A container with checkpointed
-    /// devices was already admitted before the restart.
-    fn align(
-        &self,
-        uid: &str,
-        container: &str,
-        requested: &BTreeMap<String, usize>,
-        reusable: &BTreeMap<String, BTreeSet<String>>,
-    ) -> Result<Option<u64>, TopologyAffinityError> {
-        let state = self.lock();
-        let has = |resource: &String| state.allocations.existing_units(uid, container, resource).is_some();
-        if self.topology == TopologyPolicy::None || requested.keys().any(has) {
-            return Ok(None);
-        }
-        let demand = |(resource, count): (&String, &usize)| {
-            state.allocations.topology_request(resource, *count, reusable.get(resource))
-        };
-        topology::align(self.topology, &requested.iter().map(demand).collect::<Vec<_>>())
-    }
-
-    async fn allocate_resource(
-        &self,
-        uid: &str,
-        container: &str,
-        (resource, count): (&str, usize),
-        reusable: &BTreeSet<String>,
-        numa_affinity: Option<u64>,
-    ) -> Result<Vec<String>, DeviceError> {
-        let (source, free, aligned) = {
-            let state = self.lock();
-            if let Some(units) = state.allocations.existing_units(uid, container, resource) {
-                return Ok(units);
-            }
-            let aligned =
-                numa_affinity.map(|nodes| state.allocations.free_on_numa_nodes(resource, nodes)).unwrap_or_default();
-            (state.providers.get(resource).cloned(), state.allocations.free(resource), aligned)
-        };
-        // The provider chooses among the NUMA-aligned units, if there are enough.
-        let is_enough = !aligned.is_empty() && reusable.len() + aligned.len() >= count;
-        let offered = if is_enough { &aligned } else { &free };
-        let said = match &source {
-            Some(source) if reusable.len() < count && reusable.len() + offered.len() > count => {
-                let must: Vec<_> = reusable.iter().cloned().collect();
-                source.preferred_allocation(&[&must[..], offered].concat(), &must, count).await
-            }
-            _ => Vec::new(),
-        };
-        let preferred = if is_enough { [said, aligned].concat() } else { [aligned, said].concat() };
-        let units = self.lock().allocations.allocate(uid, container, resource, count, reusable, &preferred)?;
-        let edits = match source {
-            Some(source) => source.allocate(&units).await.map_err(DeviceError::Provider)?,
-            None => DeviceEdits::default(),
-        };
-        let mut state = self.lock();
-        state.allocations.set_edits(uid, container, resource, edits);
-        self.write_checkpoint(&mut state)?;
-        drop(state);
-        self.changes.send_replace(());
-        Ok(units)
-    }
-
     /// Allocates this specific unit to a ResourceClaim, or names its current owner.
     pub(crate) fn allocate_to_claim(&self, claim: &str, resource: &str, unit: &str) -> Result<(), String> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(owner) = state.allocations.allocate_exact(&format!("{CLAIM_PREFIX}{claim}"), resource, unit) {
             let owner =
                 owner.strip_prefix(CLAIM_PREFIX).map_or_else(|| format!("pod {owner}"), |uid| format!("claim {uid}"));
@@ -385,7 +275,8 @@ impl DeviceManager {
 
     /// The ResourceClaims that have units.
     fn claimed(&self) -> BTreeSet<String> {
-        self.lock()
+        self.state
+            .lock()
             .allocations
             .holders()
             .filter_map(|owner| owner.strip_prefix(CLAIM_PREFIX))
@@ -408,12 +299,12 @@ impl DeviceManager {
 
     /// The units that are allocated to pods without a ResourceClaim.
     pub(crate) fn in_use(&self) -> BTreeSet<String> {
-        self.lock().allocations.in_use(|owner| !owner.starts_with(CLAIM_PREFIX))
+        self.state.lock().allocations.in_use(|owner| !owner.starts_with(CLAIM_PREFIX))
     }
 
     /// The number of healthy units that are not allocated.
     pub(crate) fn free_count(&self, resource: &str) -> usize {
-        self.lock().allocations.free(resource).len()
+        self.state.lock().allocations.free(resource).len()
     }
 
     /// Releases the pod's units.
@@ -446,10 +337,10 @@ impl DeviceManager {
         container: &mut ContainerSpec,
         claimed: DeviceEdits,
     ) -> Result<Vec<String>, DeviceError> {
-        let allocated = self.lock().allocations.container_allocations(uid, &container.name);
+        let allocated = self.state.lock().allocations.container_allocations(uid, &container.name);
         let mut all = claimed;
         for (resource, grant) in allocated {
-            let source = self.lock().providers.get(&resource).cloned();
+            let source = self.state.lock().providers.get(&resource).cloned();
             let edits = grant.edits.unwrap_or_default();
             match source {
                 Some(source) => all.extend(source.prepare(&grant.units).await.map_err(DeviceError::Provider)?),
@@ -466,19 +357,6 @@ impl DeviceManager {
         let gpus = std::mem::take(&mut all.gpus);
         all.apply(container);
         Ok(gpus)
-    }
-}
-
-/// The pod's admission failure, in upstream's words.
-fn admission_failure(error: &DeviceError) -> PodFailure {
-    match error {
-        DeviceError::Unaligned(unaligned) => {
-            PodFailure { reason: "TopologyAffinityError".to_owned(), message: unaligned.to_string() }
-        }
-        _ => PodFailure {
-            reason: "UnexpectedAdmissionError".to_owned(),
-            message: format!("Allocate failed due to {}, which is unexpected", format_error(error)),
-        },
     }
 }
 

@@ -4,7 +4,6 @@
 
 mod authority;
 pub(crate) mod client;
-mod frames;
 pub(crate) mod server;
 
 use std::fmt;

@@ -454,7 +454,7 @@ mod tests {
         client.channel(255, &[0]).await;
         let client = client.finish().await;
         assert_eq!((client.channels[1].as_str(), &client.status()["status"]), ("to the container", &"Success".into()));
-        let spec = node.attached.lock().unwrap().unwrap();
+        let spec = node.attached.lock().unwrap();
         assert!(spec.stdin && spec.stdout && spec.stderr);
     }
 

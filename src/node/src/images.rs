@@ -13,12 +13,13 @@ mod secrets;
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::{EventType, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
+use parking_lot::{Mutex, MutexGuard};
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
@@ -127,7 +128,7 @@ impl ImagePuller {
     }
 
     fn pulling(&self) -> MutexGuard<'_, HashMap<String, usize>> {
-        self.pulling.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pulling.lock()
     }
 
     /// Notifies the receiver when images are added or removed.
@@ -140,7 +141,7 @@ impl ImagePuller {
     }
 
     fn failing(&self) -> MutexGuard<'_, HashMap<(String, String), PullFailure>> {
-        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failing.lock()
     }
 
     /// Forgets the failures of a deleted pod.

@@ -28,6 +28,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::format_error;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use k8s_openapi::api::core::v1::Node as NodeObject;
@@ -74,14 +75,14 @@ async fn run(context: Arc<NetworkContext>) {
     context.node.synced().await;
     let (mut nodes, own) = (NodeView::new(&context.node), context.config.name.as_str());
     let mut applied = AppliedNetwork::default();
-    let mut delay = INITIAL_RETRY_DELAY;
+    let mut backoff = Backoff::without_jitter(INITIAL_RETRY_DELAY, Duration::from_secs(30));
     let mut in_sync = true;
     let mut key_valid_for = wireguard_key::KEY_LIFETIME;
     loop {
         // Wake up on a change, or to retry what the kernel rejected.
         tokio::select! {
             is_alive = nodes.next(|change| affects_network(change, own)) => if !is_alive { return },
-            () = tokio::time::sleep(delay), if !in_sync => delay = (delay * 2).min(Duration::from_secs(30)),
+            () = backoff.sleep(), if !in_sync => {}
             () = tokio::time::sleep(key_valid_for), if in_sync => {}
             () = context.policies.synced(), if !in_sync && !context.policies.is_synced() => {}
         }
@@ -92,7 +93,7 @@ async fn run(context: Arc<NetworkContext>) {
             None => in_sync = false,
         }
         if in_sync {
-            delay = INITIAL_RETRY_DELAY;
+            backoff.reset();
         }
     }
 }

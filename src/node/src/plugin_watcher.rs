@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::format_error;
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_all};
@@ -139,12 +140,12 @@ async fn changed(mut changes: Vec<DirWatch>) {
 
 /// Registers a plugin, retrying until it succeeds.
 async fn register_with_retry(handlers: PluginHandlers, socket: PathBuf) {
-    let mut backoff = INITIAL_RETRY_DELAY;
+    let mut backoff = Backoff::without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         match register(&handlers, &socket).await {
             Ok(Some(plugin_task)) => return plugin_task.await,
             Ok(None) => return,
-            Err(error) if backoff == INITIAL_RETRY_DELAY => {
+            Err(error) if backoff.peek() == INITIAL_RETRY_DELAY => {
                 tracing::warn!(socket = %socket.display(), error = %format_error(&error), "cannot register a kubelet \
                     plugin; retrying");
             }
@@ -152,8 +153,7 @@ async fn register_with_retry(handlers: PluginHandlers, socket: PathBuf) {
                 tracing::debug!(socket = %socket.display(), error = %format_error(&error), "cannot register plugin")
             }
         }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+        backoff.sleep().await;
     }
 }
 

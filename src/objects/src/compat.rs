@@ -168,3 +168,20 @@ mod methods {
         }
     }
 }
+
+impl crate::strategy::Draft {
+    #[deprecated(note = "use `tree_mut`")]
+    pub fn tree(&mut self) -> Result<&mut serde_json::Value, crate::status::Status> {
+        self.tree_mut()
+    }
+
+    #[deprecated(note = "`tree_mut` does this")]
+    pub fn forget_type(&mut self) {}
+
+    #[deprecated(note = "use `tree_mut`")]
+    pub fn typed_mut<T: serde::Serialize + serde::de::DeserializeOwned + std::any::Any + Send + Sync>(
+        &mut self,
+    ) -> Result<&mut T, crate::status::Status> {
+        self.decode()
+    }
+}

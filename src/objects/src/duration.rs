@@ -1,5 +1,6 @@
 //! Durations: Go's text form (`1h30m`), and the short form of ages in tables.
 
+use expressions::syntax::{DurationError, parse_nanoseconds};
 use jiff::{SignedDuration, Timestamp};
 
 /// An invalid duration, with the message of Go's `time.ParseDuration`.
@@ -18,56 +19,11 @@ pub enum ParseError {
 /// # Errors
 /// When the text has another form or overflows.
 pub fn parse(text: &str) -> Result<SignedDuration, ParseError> {
-    let invalid = || ParseError::Invalid(text.to_owned());
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    if rest == "0" {
-        return Ok(SignedDuration::ZERO);
-    }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    let mut nanos = 0_i128;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(end);
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
-            return Err(invalid());
-        }
-        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(end);
-        let scale = match unit {
-            "" => return Err(ParseError::MissingUnit(text.to_owned())),
-            _ => unit_nanos(unit)
-                .ok_or_else(|| ParseError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() })?,
-        };
-        nanos += part(whole, fraction, scale).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    let nanos = i64::try_from(if negative { -nanos } else { nanos }).map_err(|_| invalid())?;
-    Ok(SignedDuration::from_nanos(nanos))
-}
-
-fn unit_nanos(unit: &str) -> Option<i128> {
-    Some(match unit {
-        "ns" => 1,
-        "us" | "µs" | "μs" => 1_000,
-        "ms" => 1_000_000,
-        "s" => 1_000_000_000,
-        "m" => 60_000_000_000,
-        "h" => 3_600_000_000_000,
-        _ => return None,
+    parse_nanoseconds(text).map(SignedDuration::from_nanos).map_err(|error| match error {
+        DurationError::Invalid => ParseError::Invalid(text.to_owned()),
+        DurationError::MissingUnit => ParseError::MissingUnit(text.to_owned()),
+        DurationError::UnknownUnit(unit) => ParseError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() },
     })
-}
-
-fn part(whole: &str, fraction: &str, scale: i128) -> Option<i128> {
-    let parse = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<i64>().ok().map(i128::from) };
-    let fraction = &fraction[..fraction.len().min(15)];
-    let below = parse(fraction)? * scale / 10_i128.pow(u32::try_from(fraction.len()).ok()?);
-    Some(parse(whole)? * scale + below)
 }
 
 /// Go's text form: `1h30m0s`, `1.5s`, `300ms`.

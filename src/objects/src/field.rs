@@ -356,8 +356,8 @@ impl Errors {
     }
 
     pub fn extend(&mut self, other: Errors) {
-        let room = MAX_ERRORS.saturating_sub(self.0.len());
-        self.0.extend(other.0.into_iter().take(room));
+        let remaining = MAX_ERRORS.saturating_sub(self.0.len());
+        self.0.extend(other.0.into_iter().take(remaining));
     }
 
     /// Adds the errors of a nested object, prefixed with `path`.

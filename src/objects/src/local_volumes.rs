@@ -37,8 +37,8 @@ const SHARED: [&str; 5] = ["home", "run", "var", "var/home", "var/lib"];
 ///
 /// Under system and user directories the name must be one that the provisioner generates, because a `pathPattern` lets
 /// a PVC's owner choose an existing directory.
-pub fn may_remove(folder: &Path) -> bool {
-    let below = folder.strip_prefix("/").unwrap_or(folder);
+pub fn may_remove(directory: &Path) -> bool {
+    let below = directory.strip_prefix("/").unwrap_or(directory);
     let mut names = below.iter();
     let (Some(top), Some(last)) = (names.next(), names.next_back()) else { return false };
     let is_shared = || SHARED.iter().any(|shared| below.parent() == Some(Path::new(shared)));

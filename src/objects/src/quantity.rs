@@ -1,6 +1,6 @@
 //! Resource quantities: `500m`, `1.5Gi`, `2e3`.
 //!
-//! This is rk's only quantity parser. Values are exact integer counts of 10⁻⁹. That covers everything the API allows
+//! Values are exact integer counts of 10⁻⁹. That covers everything the API allows
 //! (up to 2⁶³-1 in magnitude, finer fractions rounded up) and sums of billions of such values, so an addition can
 //! always be undone. A quantity keeps its suffix format and prints in canonical form, capped at the maximum. The rules
 //! are those of `k8s.io/apimachinery/pkg/api/resource`.
@@ -10,6 +10,7 @@ use std::fmt;
 use std::ops::{Add, AddAssign, Neg, Sub, SubAssign};
 use std::str::FromStr;
 
+use expressions::syntax::{QuantityParts, Suffix};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 
 const NANO: i128 = 1_000_000_000;
@@ -199,9 +200,9 @@ impl FromStr for Quantity {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let parts = split(text)?;
-        let (format, exp10, shift) = suffix(parts.suffix)?;
-        if parts.whole.is_empty() && parts.fraction.is_empty() {
+        let parts = QuantityParts::split(text).ok_or(ParseError::Format)?;
+        let (format, exp10, shift) = scale(parts.suffix().ok_or(ParseError::Suffix)?);
+        if !parts.has_digits() {
             return Err(ParseError::Number);
         }
         let nanos = whole_amount(&parts, exp10, shift).unwrap_or_else(|| amount(&parts, exp10, shift)).min(MAX);
@@ -211,70 +212,17 @@ impl FromStr for Quantity {
     }
 }
 
-struct Parts<'a> {
-    negative: bool,
-    whole: &'a str,
-    fraction: &'a str,
-    suffix: &'a str,
-}
-
-fn split(text: &str) -> Result<Parts<'_>, ParseError> {
-    if text.is_empty() {
-        return Err(ParseError::Format);
-    }
-    let (negative, rest) = match text.as_bytes()[0] {
-        b'-' => (true, &text[1..]),
-        b'+' => (false, &text[1..]),
-        _ => (false, text),
-    };
-    let (whole, rest) = rest.split_at(leading(rest, |c| c.is_ascii_digit()));
-    let (fraction, suffix) = match rest.strip_prefix('.') {
-        Some(rest) => rest.split_at(leading(rest, |c| c.is_ascii_digit())),
-        None => ("", rest),
-    };
-    let tail = &suffix[leading(suffix, |c| b"eEinumkKMGTP".contains(&c))..];
-    let digits = tail.strip_prefix(['-', '+']).unwrap_or(tail);
-    if !digits.bytes().all(|c| c.is_ascii_digit()) {
-        return Err(ParseError::Format);
-    }
-    Ok(Parts { negative, whole, fraction, suffix })
-}
-
-fn leading(text: &str, fits: impl Fn(u8) -> bool) -> usize {
-    text.bytes().position(|c| !fits(c)).unwrap_or(text.len())
-}
-
 /// Format, power of ten and power of two of a suffix.
-fn suffix(suffix: &str) -> Result<(Format, i32, u32), ParseError> {
-    let decimal = |exponent| Ok((Format::DecimalSi, exponent, 0));
-    let binary = |shift| Ok((Format::BinarySi, 0, shift));
+fn scale(suffix: Suffix) -> (Format, i32, u32) {
     match suffix {
-        "n" => decimal(-9),
-        "u" => decimal(-6),
-        "m" => decimal(-3),
-        "" => decimal(0),
-        "k" => decimal(3),
-        "M" => decimal(6),
-        "G" => decimal(9),
-        "T" => decimal(12),
-        "P" => decimal(15),
-        "E" => decimal(18),
-        "Ki" => binary(10),
-        "Mi" => binary(20),
-        "Gi" => binary(30),
-        "Ti" => binary(40),
-        "Pi" => binary(50),
-        "Ei" => binary(60),
-        _ => {
-            let exponent = suffix.strip_prefix(['e', 'E']).ok_or(ParseError::Suffix)?;
-            let exponent = exponent.parse::<i32>().map_err(|_| ParseError::Suffix)?;
-            Ok((Format::DecimalExponent, exponent, 0))
-        }
+        Suffix::Decimal(power) => (Format::DecimalSi, power, 0),
+        Suffix::Binary(power) => (Format::BinarySi, 0, power),
+        Suffix::Exponent(power) => (Format::DecimalExponent, power, 0),
     }
 }
 
 /// [`amount`] for the usual case of a whole number that needs no rounding.
-fn whole_amount(parts: &Parts<'_>, exp10: i32, shift: u32) -> Option<i128> {
+fn whole_amount(parts: &QuantityParts<'_>, exp10: i32, shift: u32) -> Option<i128> {
     if !parts.fraction.is_empty() {
         return None;
     }
@@ -283,7 +231,7 @@ fn whole_amount(parts: &Parts<'_>, exp10: i32, shift: u32) -> Option<i128> {
 }
 
 /// The magnitude in nanos, rounded up, saturating above [`MAX`].
-fn amount(parts: &Parts<'_>, exp10: i32, shift: u32) -> i128 {
+fn amount(parts: &QuantityParts<'_>, exp10: i32, shift: u32) -> i128 {
     let digits: Vec<u8> = parts.whole.bytes().chain(parts.fraction.bytes()).map(|c| c - b'0').collect();
     let Some(first) = digits.iter().position(|d| *d != 0) else { return 0 };
     let point = i64::try_from(parts.whole.len()).unwrap_or(i64::MAX).saturating_add(i64::from(exp10));
@@ -364,8 +312,9 @@ mod tests {
         let mut compared = 0;
         for whole in ["0", "007", "1", "250", "1023", "9223372036854775807", "18446744073709551615"] {
             for unit in ["", "n", "u", "m", "k", "G", "E", "Ki", "Gi", "Ei", "e-10", "e-9", "e4", "e29", "e99"] {
-                let parts = Parts { negative: false, whole, fraction: "", suffix: unit };
-                let (_, exp10, shift) = suffix(unit).unwrap();
+                let text = format!("{whole}{unit}");
+                let parts = QuantityParts::split(&text).unwrap();
+                let (_, exp10, shift) = scale(parts.suffix().unwrap());
                 if let Some(nanos) = whole_amount(&parts, exp10, shift) {
                     assert_eq!(nanos.min(MAX), amount(&parts, exp10, shift).min(MAX), "{whole}{unit}");
                     compared += 1;

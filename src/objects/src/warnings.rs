@@ -36,8 +36,8 @@ impl WarningList {
     }
 
     fn extend(&mut self, texts: impl IntoIterator<Item = String>) {
-        let room = MAX_WARNINGS.saturating_sub(self.0.len());
-        self.0.extend(texts.into_iter().take(room));
+        let remaining = MAX_WARNINGS.saturating_sub(self.0.len());
+        self.0.extend(texts.into_iter().take(remaining));
     }
 }
 
@@ -159,9 +159,9 @@ pub(crate) fn quota(quota: &ResourceQuota) -> Vec<String> {
         // For these two, the bare resource name means requests.
         let bare =
             || amount(name).filter(|_| ["cpu", "memory"].contains(name)).map(|amount| ((*name).to_owned(), amount));
-        let (least, asked) = amount(&least).map(|amount| (least, amount)).or_else(bare)?;
-        let limit = amount(&most).filter(|limit| asked > *limit)?;
-        Some(format!("ResourceQuota {least} ({asked}) should be less than {most} ({limit})"))
+        let (least, requested) = amount(&least).map(|amount| (least, amount)).or_else(bare)?;
+        let limit = amount(&most).filter(|limit| requested > *limit)?;
+        Some(format!("ResourceQuota {least} ({requested}) should be less than {most} ({limit})"))
     };
     ["cpu", "memory", "storage", "ephemeral-storage"].iter().filter_map(warnings).collect()
 }

@@ -8,6 +8,8 @@
 
 mod compose;
 mod document;
+#[doc(hidden)]
+pub mod emit;
 mod encoding;
 mod node;
 mod scalar;

@@ -89,7 +89,7 @@ fn expand_crictl_alias(mut args: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsStr
 
 fn run(args: Vec<std::ffi::OsString>) -> anyhow::Result<ExitAction> {
     let command = cli::parse(args)?;
-    let runtime = threads::runtime("rk").context("start the async runtime")?;
+    let runtime = threads::runtime("rk").context("cannot start the async runtime")?;
     let outcome = runtime.block_on(command.run());
     runtime.shutdown_timeout(threads::SHUTDOWN_TIMEOUT);
     outcome

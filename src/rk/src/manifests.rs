@@ -46,10 +46,10 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// Applies every document of a YAML or JSON text.
 pub(crate) async fn apply(client: &Client, text: &str) -> anyhow::Result<()> {
     for object in objects(text) {
-        let object = object.context("parse the manifest")?;
+        let object = object.context("cannot parse the manifest")?;
         server_side_apply::apply(client, &object, FieldOwner::Manifest)
             .await
-            .with_context(|| format!("apply {:?}", object.name))?;
+            .with_context(|| format!("cannot apply {:?}", object.name))?;
     }
     Ok(())
 }
@@ -65,14 +65,14 @@ pub(crate) async fn create_missing(client: &Client, text: &str) -> anyhow::Resul
     let mut outcome = Ok(());
     for object in objects(text) {
         let supplied = async {
-            let object = object.context("parse the manifest")?;
+            let object = object.context("cannot parse the manifest")?;
             let missing = !server_side_apply::exists(client, &object)
                 .await
-                .with_context(|| format!("check whether {:?} exists", object.name))?;
+                .with_context(|| format!("cannot check whether {:?} exists", object.name))?;
             if missing {
                 server_side_apply::apply(client, &object, FieldOwner::User)
                     .await
-                    .with_context(|| format!("apply {:?}", object.name))?;
+                    .with_context(|| format!("cannot apply {:?}", object.name))?;
             }
             anyhow::Ok(())
         };
@@ -133,8 +133,8 @@ async fn run(
     node: &str,
     disabled: &[String],
 ) -> anyhow::Result<()> {
-    let (mut folder, events) = DirWatcher::open(root)?;
-    let found = folder.changed(&[]).into_iter();
+    let (mut directory, events) = DirWatcher::open(root)?;
+    let found = directory.changed(&[]).into_iter();
     let (others, wanted): (Vec<_>, Vec<_>) = found.partition(|(file, _)| addon::is_disabled(root, disabled, file));
     let others = paths(&others);
     for name in addon::unknown(root, disabled, &others) {
@@ -149,7 +149,7 @@ async fn run(
         withdrawn.await;
         anyhow::Ok(())
     };
-    let kept = Box::pin(sync_loop(informers, client, node, (folder, events), wanted, (root, disabled)));
+    let kept = Box::pin(sync_loop(informers, client, node, (directory, events), wanted, (root, disabled)));
     tokio::try_join!(withdrawn, kept)?;
     Ok(())
 }
@@ -163,7 +163,7 @@ async fn sync_loop(
     informers: &Informers,
     client: &Client,
     node: &str,
-    (mut folder, mut events): (DirWatcher, Events),
+    (mut directory, mut events): (DirWatcher, Events),
     wanted: Vec<FoundFile>,
     (root, disabled): (&Path, &[String]),
 ) -> anyhow::Result<()> {
@@ -198,7 +198,7 @@ async fn sync_loop(
                 let events = dir_watcher::gather(first, &mut events).await;
                 queue.drop_removed();
                 backoff.reset();
-                load_files(root, folder.changed(&events).into_iter().filter(is_wanted).collect(), &mut queue, &mut reporter);
+                load_files(root, directory.changed(&events).into_iter().filter(is_wanted).collect(), &mut queue, &mut reporter);
             }
             () = changed(&mut signals) => {}
             () = until(again) => {}

@@ -386,7 +386,7 @@ pub(crate) mod tests {
 
         fn chosen(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<Option<String>> {
             let name = |volume: Arc<PersistentVolume>| volume.metadata.name.clone().unwrap();
-            required_bindings(pod, cluster, node).into_iter().map(|wish| wish.volume.map(name)).collect()
+            required_bindings(pod, cluster, node).into_iter().map(|requested| requested.volume.map(name)).collect()
         }
 
         const BY_HAND: &str = "kubernetes.io/no-provisioner";

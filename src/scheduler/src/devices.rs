@@ -11,9 +11,10 @@ use k8s_openapi::api::resource::v1::{
 };
 use objects::devices::selector::Selector;
 use objects::devices::{consumers, is_allocated, is_extended_claim, is_reserved_for, is_resource_of, owner};
+use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Size of the compiled selector cache.
 const MAX_CACHED_SELECTORS: usize = 200;
@@ -215,7 +216,7 @@ impl DeviceCache {
 
     /// The compiled expression or its compile error.
     pub(crate) fn selector(&self, expression: &str) -> Result<Arc<Selector>, String> {
-        let mut known = self.selectors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.selectors.lock();
         if let Some(known) = known.get(expression) {
             return known.clone();
         }
@@ -230,6 +231,6 @@ impl DeviceCache {
     /// How many expressions are kept.
     #[cfg(test)]
     pub(crate) fn compiled(&self) -> usize {
-        self.selectors.lock().unwrap().len()
+        self.selectors.lock().len()
     }
 }

@@ -6,8 +6,9 @@
 use crate::state::NodeInfo;
 use crate::work_count;
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// A node's position in the table. It is reused after the node is deleted.
 pub(crate) type NodeId = usize;
@@ -148,7 +149,7 @@ impl NodeTable {
         for key in node.metadata.labels.iter().flat_map(BTreeMap::keys) {
             *self.label_keys.entry(key.clone()).or_default() += 1;
         }
-        self.cache.get_mut().unwrap_or_else(PoisonError::into_inner).clear();
+        self.cache.get_mut().clear();
     }
 
     pub(crate) fn remove(&mut self, name: &str) -> Option<NodeInfo> {
@@ -156,7 +157,7 @@ impl NodeTable {
         let info = self.slots.get_mut(id)?.take()?;
         self.free.push(id);
         self.remove_label_keys(&info.node);
-        self.cache.get_mut().unwrap_or_else(PoisonError::into_inner).clear();
+        self.cache.get_mut().clear();
         Some(info)
     }
 
@@ -173,7 +174,7 @@ impl NodeTable {
     /// The nodes that pass `filter`, which may read only a node's name, labels and spec. `description` is the cache
     /// key: it must contain every other input of the filter.
     pub(crate) fn subset(&self, description: String, filter: impl Fn(&NodeInfo) -> bool) -> Arc<NodeSet> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if let Some(set) = cache.sets.get(&description) {
             return set.clone();
         }
@@ -198,7 +199,7 @@ impl NodeTable {
             return None;
         }
         let cache_key = (key.map(str::to_owned), eligible.map(|set| set.id));
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if let Some(domains) = cache.domains.get(&cache_key) {
             return Some(domains.clone());
         }
@@ -278,7 +279,7 @@ mod tests {
         for number in 0..=MAX_CACHED {
             table.subset(number.to_string(), |_| true);
         }
-        assert_eq!(table.cache.lock().unwrap().sets.len(), 1);
+        assert_eq!(table.cache.lock().sets.len(), 1);
     }
 
     #[test]
@@ -286,6 +287,6 @@ mod tests {
         let table = NodeTable::default();
         table.subset("x".repeat(MAX_CACHED_KEY_BYTES), |_| true);
         table.subset(String::new(), |_| true);
-        assert_eq!(table.cache.lock().unwrap().sets.len(), 1);
+        assert_eq!(table.cache.lock().sets.len(), 1);
     }
 }

@@ -8,7 +8,9 @@ use crate::label_index::{Property, SelectorIndex, Token, TokenIndex, TokenLists,
 use crate::node_table::{DomainId, Domains, MAX_CACHED_KEY_BYTES, NodeId};
 use crate::state::PodInfo;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 /// All counts are dropped when there are this many.
 const MAX_CACHED_COUNTS: usize = 4096;
@@ -261,7 +263,7 @@ impl PodIndex {
 
     fn update_counts(&mut self, pod: &PodInfo, tokens: &[Token], node: NodeId, change: i64, namespaces: &Namespaces) {
         add_to(&mut self.priorities, pod.priority(), change);
-        let cache = self.cache.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.get_mut();
         cache.counters.update(tokens, |counter| {
             if counter.query.matches(pod, namespaces) {
                 // No cycle runs now, so the table is not shared and not copied.
@@ -272,7 +274,7 @@ impl PodIndex {
 
     /// Drops the counts if a `namespaceSelector` may now select other pods.
     pub(crate) fn namespace_labels_changed(&mut self) {
-        let cache = self.cache.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.get_mut();
         if cache.reads_namespace_labels {
             *cache = CountCache::default();
         }
@@ -290,7 +292,7 @@ impl PodIndex {
     }
 
     fn table(&self, query: &PodQuery, domains: Arc<Domains>, namespaces: &Namespaces) -> Arc<CountTable> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let key = (query.clone(), domains.id);
         if let Some(counter) = cache.counters.get_mut(&key) {
             return counter.table.clone();
@@ -472,7 +474,7 @@ mod tests {
             PodSelector::in_namespace(objects::selector::Selector::nothing(), &"x".repeat(MAX_CACHED_KEY_BYTES));
         cluster.counts(PodQuery::ActiveSelected(Arc::new(large)), None, None);
         cluster.counts(PodQuery::ActiveOwned("o".to_owned()), None, None);
-        assert_eq!(cluster.index().cache.lock().unwrap().counters.len(), 1);
+        assert_eq!(cluster.index().cache.lock().counters.len(), 1);
     }
 
     #[test]

@@ -8,8 +8,10 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::files::failed;
 
@@ -93,7 +95,7 @@ impl Freezer {
         timeout: Duration,
         work: &mut dyn FnMut(Instant) -> io::Result<()>,
     ) -> io::Result<()> {
-        let _turn = FREEZE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = FREEZE_LOCK.lock();
         let watchdog = self.spawn_watchdog(cgroups).inspect_err(|error| {
             tracing::warn!(%error, "cannot start /bin/sh; if rk is killed now, pods stay frozen until it restarts");
         });
@@ -129,7 +131,7 @@ pub fn while_frozen(
 
 /// Thaws cgroups that an earlier process may have left frozen.
 pub fn thaw(cgroups: &[String]) -> io::Result<()> {
-    let _turn = FREEZE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = FREEZE_LOCK.lock();
     Freezer::detect(Path::new(ROOT)).thaw(cgroups)
 }
 

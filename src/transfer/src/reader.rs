@@ -4,7 +4,9 @@
 
 use std::io::{self, BufReader, Read};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::entry::{Entry, put_number, take_number};
 use crate::protocol::{self, Frame, Request, Settled, Tag, unexpected};
@@ -65,15 +67,14 @@ impl Reader {
         let mut frame = Vec::new();
         protocol::send(&mut frame, tag, payload).map_err(remember)?;
         let turn = {
-            let mut output = connection.output.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut output = connection.output.lock();
             // If this fails, so does the read below, which reports the cause.
             drop(io::Write::write_all(&mut output.0, &frame));
             output.1 += 1;
             output.1 - 1
         };
-        let input = connection.input.lock().unwrap_or_else(PoisonError::into_inner);
-        let input = connection.received.wait_while(input, |input| input.1 != turn);
-        let mut input = input.unwrap_or_else(PoisonError::into_inner);
+        let mut input = connection.input.lock();
+        connection.received.wait_while(&mut input, |input| input.1 != turn);
         let timeout = if tag == Tag::Settle { protocol::LONG_TIMEOUT } else { protocol::TIMEOUT };
         let response = self.check().and_then(|()| input.0.get_ref().set_read_timeout(Some(timeout)));
         let response = response.and_then(|()| protocol::receive(&mut input.0)).and_then(parse).map_err(remember);

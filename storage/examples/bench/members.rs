@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use storage::{
     Answer, Bytes, Config, Durability, Member, MemberId, PeerIdentity, Store, StoreThread, Transport, TransportError,
 };
@@ -24,11 +25,11 @@ struct Net(Mutex<BTreeMap<MemberId, Store>>);
 
 impl Net {
     fn find(&self, id: MemberId) -> Option<Store> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.0.lock().get(&id).cloned()
     }
 
     fn stores(&self) -> Vec<Store> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 }
 
@@ -77,7 +78,7 @@ async fn start(net: &Arc<Net>, dir: &Path) -> Outcome<Vec<StoreThread>> {
         };
         let (store, thread) = open(config).await?;
         threads.push(thread);
-        net.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, store.clone());
+        net.0.lock().insert(id, store.clone());
         match &first {
             None => first = Some(store),
             Some(first) => {
@@ -103,7 +104,7 @@ pub(crate) async fn measure(dir: &Path, time: Duration, table: &mut Table) -> Ou
         }
     }
     let gone = leader.node_id();
-    net.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&gone);
+    net.0.lock().remove(&gone);
     drop(leader);
     let began = Instant::now();
     while put(&follower, "after".to_owned(), Durability::Synced).await.is_err() {

@@ -3,9 +3,9 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::{
     Answer, Bytes, ClusterId, MAX_RPC_BYTES, Member, MemberId, PeerIdentity, Store, Transport, TransportError,
 };
@@ -113,7 +113,7 @@ pub(crate) struct Peers {
 
 impl Peers {
     fn idle(&self, id: MemberId) -> Option<TcpStream> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&id)?.pop()
+        self.idle.lock().get_mut(&id)?.pop()
     }
 
     async fn carry(&self, id: MemberId, to: &Member, request: Bytes) -> Result<Bytes, TransportError> {
@@ -132,10 +132,10 @@ impl Peers {
         };
         let Ok(answer) = exchanged else {
             // The other pooled connections are probably dead too.
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+            self.idle.lock().remove(&id);
             return Err(TransportError::Lost);
         };
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).entry(id).or_default().push(stream);
+        self.idle.lock().entry(id).or_default().push(stream);
         Ok(answer.into())
     }
 }

@@ -13,11 +13,12 @@ use std::ffi::OsString;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use handles::{Handle, LockGuard};
 use inode::Inode;
+use parking_lot::{Mutex, MutexGuard};
 use storage::disk::{Disk, DiskFile, Mode};
 
 use crate::seeded::Seeded;
@@ -219,7 +220,7 @@ impl MemoryDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Injects `fault` into the next operation after `after` operations.

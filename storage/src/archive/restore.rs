@@ -69,8 +69,8 @@ pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError
         state.purged = meta.last;
     });
     voted.map_err(io)?;
-    for folder in ["log", "snapshots", ""] {
-        disk.sync_dir(&incoming.join(folder)).map_err(io)?;
+    for directory in ["log", "snapshots", ""] {
+        disk.sync_dir(&incoming.join(directory)).map_err(io)?;
     }
     let aside = vacating.replace(disk, cluster, me).map_err(io)?;
     Ok(Restored { manifest, cluster, revision: meta.revision, aside })

@@ -2,8 +2,6 @@
 //!
 //! Client URLs come from each member's configuration and may change at every start, so they are queried on demand.
 
-use std::sync::PoisonError;
-
 use openraft::ServerState;
 
 use super::Cluster;
@@ -13,11 +11,11 @@ use crate::rpc::{Request, Response};
 impl Cluster {
     /// Sets the client URLs that this member reports to its peers.
     pub(crate) fn advertise(&self, urls: Vec<String>) {
-        *self.advertised.lock().unwrap_or_else(PoisonError::into_inner) = urls;
+        *self.advertised.lock() = urls;
     }
 
     pub(crate) fn advertised(&self) -> Vec<String> {
-        self.advertised.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.advertised.lock().clone()
     }
 
     /// Queries a member's client URLs. Returns `None` on timeout.

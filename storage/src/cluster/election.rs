@@ -9,8 +9,8 @@
 //! cannot dial, so that leader is not elected again.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -79,7 +79,7 @@ impl Cluster {
         let mut leading = None;
         let mut lost = 0;
         let mut next_campaign = Instant::now();
-        let mut asked = None;
+        let mut requested = None;
         let mut settling = JoinSet::new();
         loop {
             self.state_changed.notify_waiters();
@@ -122,7 +122,7 @@ impl Cluster {
                     if Instant::now() < due {
                         Some(due)
                     } else {
-                        self.ask_whether_still_a_member();
+                        self.check_membership();
                         election_timeout = self.random_election_timeout();
                         Some(Instant::now() + election_timeout)
                     }
@@ -143,8 +143,8 @@ impl Cluster {
                     }
                 }
             };
-            let until = [until, next_probe, self.ask_if_leaving(&mut asked)].into_iter().flatten().min();
-            let pause = async {
+            let until = [until, next_probe, self.check_if_leaving(&mut requested)].into_iter().flatten().min();
+            let delay = async {
                 match until {
                     Some(until) => tokio::time::sleep_until(until).await,
                     None => std::future::pending().await,
@@ -155,7 +155,7 @@ impl Cluster {
                 changed = metrics.changed() => if changed.is_err() { return },
                 _ = excluded.changed() => {}
                 () = self.taking_over.notified() => self.take_over().await,
-                () = pause => {}
+                () = delay => {}
             }
         }
     }
@@ -261,7 +261,7 @@ impl Cluster {
 
     /// A removed member gets no more log entries, so it would never learn of its removal. Peers report the removal in
     /// response to a pre-vote, and the link records it.
-    fn ask_whether_still_a_member(&self) {
+    fn check_membership(&self) {
         let (last, limit) = (self.last_log_id(), self.timing.heartbeat * 2);
         for (id, member) in self.others() {
             let link = self.link.clone();
@@ -271,7 +271,7 @@ impl Cluster {
 
     /// A voter that is being removed receives only the joint configuration, so its pending requests would wait for
     /// entries that never arrive. It therefore checks soon whether it was removed. Returns the time of the next check.
-    fn ask_if_leaving(&self, asked: &mut Option<Instant>) -> Option<Instant> {
+    fn check_if_leaving(&self, requested: &mut Option<Instant>) -> Option<Instant> {
         let leaving = {
             let metrics = self.metrics();
             let metrics = metrics.borrow();
@@ -280,20 +280,20 @@ impl Cluster {
             let goes = configs.iter().any(has_me) && !configs.last().is_some_and(has_me);
             goes && metrics.state != ServerState::Leader && self.link.excluded.borrow().is_none()
         };
-        let pause = self.timing.heartbeat / 5;
+        let delay = self.timing.heartbeat / 5;
         if !leaving {
-            *asked = None;
+            *requested = None;
             return None;
         }
         let now = Instant::now();
-        let due = asked.map_or(now, |last| last + pause);
+        let due = requested.map_or(now, |last| last + delay);
         if due > now {
             return Some(due);
         }
-        if asked.replace(now).is_some() {
-            self.ask_whether_still_a_member();
+        if requested.replace(now).is_some() {
+            self.check_membership();
         }
-        Some(now + pause)
+        Some(now + delay)
     }
 
     fn others(&self) -> Vec<(MemberId, Member)> {
@@ -311,7 +311,7 @@ impl Cluster {
             metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect()
         };
         self.link.forget_others(&members);
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| members.contains(id));
+        self.processes.lock().retain(|id, _| members.contains(id));
     }
 
     async fn would_win(&self) -> bool {
@@ -329,14 +329,14 @@ impl Cluster {
         };
         let last = self.last_log_id();
         let limit = self.timing.heartbeat * 2;
-        let mut asked = JoinSet::new();
+        let mut requested = JoinSet::new();
         for (id, member) in peers {
             let link = self.link.clone();
-            asked.spawn(async move { (id, link.call(id, &member, &Request::PreVote { last }, limit).await) });
+            requested.spawn(async move { (id, link.call(id, &member, &Request::PreVote { last }, limit).await) });
         }
         let mut granted = BTreeSet::from([self.me()]);
-        while let Some(answer) = asked.join_next().await {
-            if let Ok((id, Ok(Response::PreVote(true)))) = answer {
+        while let Some(response) = requested.join_next().await {
+            if let Ok((id, Ok(Response::PreVote(true)))) = response {
                 granted.insert(id);
             }
             if won(&granted) {

@@ -250,8 +250,8 @@ impl Cluster {
                      unavailable until the server with the newest data returns"
                 );
             }
-            let pause = if warn_at.is_some() { self.timing.heartbeat / 20 } else { self.timing.heartbeat };
-            tokio::time::sleep(pause).await;
+            let delay = if warn_at.is_some() { self.timing.heartbeat / 20 } else { self.timing.heartbeat };
+            tokio::time::sleep(delay).await;
         }
     }
 

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::error::{ClientWriteError, RaftError};
@@ -176,7 +176,7 @@ impl Cluster {
             return Attempt::Failed(error);
         }
         let first = {
-            let mut gave_up = self.last_full_disk_transfer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut gave_up = self.last_full_disk_transfer.lock();
             let first = gave_up.is_none_or(|at| at.elapsed() > MIN_TRANSFER_INTERVAL);
             if first {
                 *gave_up = Some(Instant::now());

@@ -6,7 +6,6 @@
 //!
 //! The probe is [`Request::Describe`], which changes no state and which all releases serve.
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -30,10 +29,6 @@ pub(super) struct FollowedLeader {
 }
 
 impl Cluster {
-    fn followed(&self) -> MutexGuard<'_, Option<FollowedLeader>> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Time since the leader last responded to a request of this member, counted from when it became the leader.
     fn time_without_response(&self, leader: &FollowedLeader) -> Duration {
         self.link.time_since_response(leader.id).unwrap_or(Duration::MAX).min(leader.since.elapsed())
@@ -47,7 +42,7 @@ impl Cluster {
     /// Whether the leader sends heartbeats, but does not respond to this member's requests.
     pub(super) fn cannot_dial_leader(&self) -> bool {
         let LeaderLocation::Remote { id, term, .. } = self.lead() else { return false };
-        self.followed().as_ref().is_some_and(|leader| {
+        self.followed.lock().as_ref().is_some_and(|leader| {
             (leader.id, leader.term) == (id, term) && self.time_without_response(leader) >= self.unreachable_after()
         })
     }
@@ -55,11 +50,11 @@ impl Cluster {
     /// Probes a remote leader that has not responded for two heartbeat intervals. Returns when to call this again.
     pub(super) fn probe_leader(&self) -> Option<Instant> {
         let LeaderLocation::Remote { id, member, term } = self.lead() else {
-            *self.followed() = None;
+            *self.followed.lock() = None;
             return None;
         };
         let now = Instant::now();
-        let mut followed = self.followed();
+        let mut followed = self.followed.lock();
         followed.take_if(|leader| (leader.id, leader.term) != (id, term));
         let leader = followed.get_or_insert(FollowedLeader { id, term, since: now, next_probe: now, reported: false });
         let silence = self.time_without_response(leader);

@@ -21,9 +21,9 @@ pub(super) const QUEUE: usize = 4096;
 impl Cluster {
     /// Returns a log index that covers every write acknowledged before the call.
     pub(crate) async fn read_index(&self) -> Result<u64, StoreError> {
-        let (reply, answered) = oneshot::channel();
+        let (reply, responded) = oneshot::channel();
         self.reads.send(reply).await.map_err(|_| StoreError::Closed)?;
-        answered.await.map_err(|_| StoreError::Closed)?
+        responded.await.map_err(|_| StoreError::Closed)?
     }
 
     /// Waits until this member has applied everything acknowledged before the call.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::PoisonError;
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteResponse};
@@ -117,7 +116,7 @@ impl Cluster {
             (None, _) => return Ok(()),
             (Some(_), _) => {}
         }
-        let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut processes = self.processes.lock();
         let known = processes.entry(envelope.from).or_insert((envelope.session, envelope.process));
         if *known == (envelope.session, envelope.process) {
             return Ok(());
@@ -343,7 +342,7 @@ impl Cluster {
             return Response::NotLeader;
         }
         let first = {
-            let mut windows = self.forwarded.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut windows = self.forwarded.lock();
             windows.entry(envelope.from).or_default().admit(session, sequence)
         };
         if !first {
@@ -356,9 +355,9 @@ impl Cluster {
             waiting.push(self.requests.enqueue(command).await);
         }
         let mut outcomes = Vec::with_capacity(waiting.len());
-        for answer in waiting {
-            outcomes.push(match answer {
-                Ok(answer) => answer.await.unwrap_or(Err(StoreError::Unknown)),
+        for response in waiting {
+            outcomes.push(match response {
+                Ok(response) => response.await.unwrap_or(Err(StoreError::Unknown)),
                 Err(error) => Err(error),
             });
         }

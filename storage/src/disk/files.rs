@@ -8,11 +8,12 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
+use parking_lot::{RwLock, RwLockWriteGuard};
 
 use super::{Disk, DiskFile, Mode, SECTOR, write_zeros};
 
@@ -133,7 +134,7 @@ impl OpenFile {
 
     /// Writes unsynced pending sectors to the page cache, and clears them.
     fn release_pending(&self) -> io::Result<RwLockWriteGuard<'_, Option<PendingSectors>>> {
-        let mut held = self.pending.write().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.pending.write();
         if let Some(PendingSectors { sectors, offset, written }) = &mut *held
             && !*written.get_mut()
         {
@@ -145,7 +146,7 @@ impl OpenFile {
 
     /// Writes the pending sectors with direct I/O, which blocks.
     fn write_pending(&self) -> io::Result<()> {
-        let held = self.pending.read().unwrap_or_else(PoisonError::into_inner);
+        let held = self.pending.read();
         let Some(PendingSectors { sectors, offset, written }) = &*held else { return Ok(()) };
         if !written.load(Ordering::Acquire) {
             if !self.write_direct(sectors, *offset)? {
@@ -154,7 +155,7 @@ impl OpenFile {
             written.store(true, Ordering::Release);
         }
         drop(held);
-        let mut held = self.pending.write().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.pending.write();
         drop(held.take_if(|held| held.written.load(Ordering::Acquire)));
         Ok(())
     }
@@ -162,9 +163,9 @@ impl OpenFile {
     fn write_direct(&self, sectors: &[u8], offset: u64) -> io::Result<bool> {
         let Some(direct) = self.direct() else { return Ok(false) };
         // Direct I/O also needs a sector-aligned buffer.
-        let mut room = vec![0; sectors.len() + SECTOR];
-        let from = room.as_ptr().align_offset(SECTOR);
-        let Some(aligned) = room.get_mut(from..from.saturating_add(sectors.len())) else { return Ok(false) };
+        let mut buffer = vec![0; sectors.len() + SECTOR];
+        let from = buffer.as_ptr().align_offset(SECTOR);
+        let Some(aligned) = buffer.get_mut(from..from.saturating_add(sectors.len())) else { return Ok(false) };
         aligned.copy_from_slice(sectors);
         match direct.write_all_at(aligned, offset) {
             Err(error) if error.raw_os_error() == Some(Errno::EINVAL as i32) => {
@@ -182,7 +183,7 @@ impl DiskFile for OpenFile {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let held = self.pending.read().unwrap_or_else(PoisonError::into_inner);
+        let held = self.pending.read();
         FileExt::read_exact_at(&self.file, buffer, offset)?;
         if let Some(held) = &*held {
             held.overlay(buffer, offset);

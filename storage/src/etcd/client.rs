@@ -65,12 +65,12 @@ impl Client {
 
     /// Makes a unary call. `method` is like `KV/Range`.
     pub async fn call<A: Message + Default>(&self, method: &str, request: &impl Message) -> Result<A, CallError> {
-        let (mut asking, answers) = self.begin(method).await?;
-        asking.send(request, true)?;
-        let mut answers = answers.await?;
-        let answer = answers.next().await?.ok_or(CallError::Malformed("no message"))?;
-        answers.end().await?;
-        Ok(answer)
+        let (mut requests, responses) = self.begin(method).await?;
+        requests.send(request, true)?;
+        let mut responses = responses.await?;
+        let response = responses.next().await?.ok_or(CallError::Malformed("no message"))?;
+        responses.end().await?;
+        Ok(response)
     }
 
     /// Opens a bidirectional stream and sends its first message.
@@ -79,9 +79,9 @@ impl Client {
         method: &str,
         first: &impl Message,
     ) -> Result<(RequestStream, ResponseStream), CallError> {
-        let (mut asking, answers) = self.begin(method).await?;
-        asking.send(first, false)?;
-        Ok((asking, answers.await?))
+        let (mut requests, responses) = self.begin(method).await?;
+        requests.send(first, false)?;
+        Ok((requests, responses.await?))
     }
 
     async fn begin(
@@ -97,12 +97,12 @@ impl Client {
         let request = request.body(()).map_err(|_| CallError::Malformed("method"))?;
         let mut requests = self.requests.clone().ready().await?;
         let (response, stream) = requests.send_request(request, false)?;
-        let answers = async move {
+        let responses = async move {
             let (head, body) = response.await?.into_parts();
             check(&head.headers)?;
             Ok(ResponseStream { body, buffer: BytesMut::new() })
         };
-        Ok((RequestStream { stream }, answers))
+        Ok((RequestStream { stream }, responses))
     }
 }
 

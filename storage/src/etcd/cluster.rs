@@ -4,7 +4,6 @@
 //! There are no users; client certificates control access.
 
 use std::collections::HashMap;
-use std::sync::PoisonError;
 
 use tokio::task::JoinSet;
 
@@ -83,15 +82,15 @@ impl Endpoint {
 
     /// Queries the other members' client URLs concurrently. Uses the last known URLs for members that do not respond.
     async fn client_urls(&self, members: &[MemberStatus]) -> HashMap<MemberId, Vec<String>> {
-        let mut asked = JoinSet::new();
+        let mut requested = JoinSet::new();
         for id in members.iter().map(|member| member.id).filter(|id| *id != self.store().node_id()) {
             let store = self.store().clone();
-            asked.spawn(async move { (id, store.advertised_by(id).await) });
+            requested.spawn(async move { (id, store.advertised_by(id).await) });
         }
-        let answers = asked.join_all().await;
-        let mut known = self.inner.client_urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let responses = requested.join_all().await;
+        let mut known = self.inner.client_urls.lock();
         known.retain(|id, _| members.iter().any(|member| member.id == *id));
-        known.extend(answers.into_iter().filter_map(|(id, urls)| Some((id, urls?))));
+        known.extend(responses.into_iter().filter_map(|(id, urls)| Some((id, urls?))));
         known.clone()
     }
 

@@ -8,7 +8,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use http2::grpc::{FrameError, PREFIX, message_length, put_prefix};
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -22,8 +23,7 @@ pub const MAX_MESSAGE: usize = crate::request_validation::MAX_TXN_BYTES + (512 <
 const MAX_STREAMED: usize = 64 << 10;
 /// Encoding a response above this size takes about a millisecond.
 const LONG: usize = 1 << 20;
-/// The flag and the length before each message.
-pub(super) const PREFIX: usize = 5;
+
 /// The client has disconnected or cancelled the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Disconnected;
@@ -57,7 +57,7 @@ impl Inbound {
                 return decoded.map(Some);
             }
             if self.memory_permit.is_none()
-                && let Some(length) = announced(&self.buffer)
+                && let Ok(Some(length)) = message_length(&self.buffer, self.max)
             {
                 self.memory_permit = self.limits.incoming(length).await;
                 self.buffer.reserve(PREFIX + length - self.buffer.len());
@@ -87,20 +87,12 @@ impl Inbound {
 
 /// Decodes a unary request if `framed` is exactly one small message and `wanted` accepts it.
 pub(super) fn whole<M: Message + Default>(framed: &[u8], wanted: impl FnOnce(&M) -> bool) -> Option<Result<M, Status>> {
-    let Ok(Some((message, []))) = split(framed, SMALL) else { return None };
+    let length = message_length(framed, SMALL).ok()??;
+    let message = framed.get(PREFIX..).filter(|message| message.len() == length)?;
     match decode(message) {
         Ok(message) if !wanted(&message) => None,
         decoded => Some(decoded),
     }
-}
-
-type Cut<'a> = (&'a [u8], &'a [u8]);
-
-/// The length of the next message, if its prefix has arrived.
-fn announced(buffer: &BytesMut) -> Option<usize> {
-    let (prefix, _) = buffer.split_first_chunk::<PREFIX>()?;
-    let [_, length @ ..] = *prefix;
-    Some(u32::from_be_bytes(length) as usize)
 }
 
 fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
@@ -108,26 +100,14 @@ fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
         .map_err(|error| Status::new(Code::Internal, format!("grpc: error unmarshalling request: {error}")))
 }
 
-/// Splits off the first message, if it is complete.
-fn split(buffer: &[u8], max: usize) -> Result<Option<Cut<'_>>, Status> {
-    let Some((prefix, rest)) = buffer.split_first_chunk::<PREFIX>() else { return Ok(None) };
-    let [flag, length @ ..] = *prefix;
-    let length = u32::from_be_bytes(length) as usize;
-    if flag != 0 {
-        return Err(Status::unimplemented("grpc: compressed messages are not supported"));
-    }
-    if length > max {
-        let message = format!("grpc: received message larger than max ({length} vs. {max})");
-        return Err(Status::new(Code::ResourceExhausted, message));
-    }
-    Ok(rest.split_at_checked(length))
-}
-
 /// Removes the first message from `buffer`, if it is complete. Clients pass no real limit.
 pub(super) fn take(buffer: &mut BytesMut, max: usize) -> Result<Option<Bytes>, Status> {
-    let Some(length) = split(buffer, max)?.map(|(message, _)| message.len()) else { return Ok(None) };
-    let mut message = buffer.split_to(PREFIX + length);
-    Ok(Some(message.split_off(PREFIX).freeze()))
+    http2::grpc::take(buffer, max).map_err(|error| match error {
+        FrameError::Compressed => Status::unimplemented("grpc: compressed messages are not supported"),
+        FrameError::TooLong(length) => {
+            Status::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({length} vs. {max})"))
+        }
+    })
 }
 
 /// A message with its prefix.
@@ -150,8 +130,7 @@ pub(super) fn write(framed: &mut BytesMut, message: &impl Message) -> Result<(),
 
 /// Like [`write()`], for a message whose length is known and within the limit.
 pub(super) fn put(framed: &mut BytesMut, message: &impl Message, length: usize) {
-    framed.put_u8(0);
-    framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    put_prefix(framed, length);
     message.encode_raw(framed);
 }
 
@@ -238,6 +217,8 @@ pub(super) fn timeout(value: &[u8]) -> Result<Option<Duration>, Status> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::BufMut as _;
+
     use super::*;
 
     #[test]

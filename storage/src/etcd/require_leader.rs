@@ -41,7 +41,7 @@ pub(super) async fn track_leader(inner: Weak<Inner>, mut metrics: watch::Receive
     let mut lost: Option<Instant> = None;
     loop {
         metrics.borrow_and_update();
-        let pause = {
+        let delay = {
             let Some(inner) = inner.upgrade() else { return };
             let timing = inner.store.timing();
             lost = match inner.store.reachable_leader() {
@@ -53,8 +53,8 @@ pub(super) async fn track_leader(inner: Weak<Inner>, mut metrics: watch::Receive
             (lost.is_some() || inner.store.has_peers()).then_some(timing.heartbeat)
         };
         let changed = metrics.changed();
-        let ended = match pause {
-            Some(pause) => matches!(tokio::time::timeout(pause, changed).await, Ok(Err(_))),
+        let ended = match delay {
+            Some(delay) => matches!(tokio::time::timeout(delay, changed).await, Ok(Err(_))),
             None => changed.await.is_err(),
         };
         if ended {

@@ -146,12 +146,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
     /// Waits for input, a completed write or handler output, and sends pending output meanwhile. Returns false when the
     /// client has closed the connection.
     fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
-        let answered = self.answer_writes(cx);
+        let responded = self.answer_writes(cx);
         let full = self.streams.lock().is_full();
         if !full && let Poll::Ready(more) = self.read(cx)? {
             return Poll::Ready(Ok(more));
         }
-        if self.streams.lock().take_new_output(cx) || answered {
+        if self.streams.lock().take_new_output(cx) || responded {
             return Poll::Ready(Ok(true));
         }
         if let Poll::Ready(sent) = self.send(cx) {

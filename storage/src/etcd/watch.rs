@@ -431,8 +431,8 @@ impl Stream<'_> {
         match then {
             NextStep::Wait | NextStep::Further => {}
             NextStep::Progress(revision) => {
-                let asked = self.gathering.as_ref().is_some_and(|gathering| gathering.left.contains(&watch));
-                if asked {
+                let requested = self.gathering.as_ref().is_some_and(|gathering| gathering.left.contains(&watch));
+                if requested {
                     self.gathered(watch, revision).await?;
                 } else if notify {
                     self.send(revision, wire::WatchResponse { watch_id: watch, ..Default::default() }).await?;

@@ -1,9 +1,10 @@
 //! Log flushes. After one flush has failed, all later ones fail.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::disk::DiskFile;
@@ -21,7 +22,7 @@ pub(crate) struct SyncState {
 
 impl SyncState {
     pub(super) fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.turn.lock();
         self.usable()?;
         file.sync_data().inspect_err(|_| self.fail())
     }

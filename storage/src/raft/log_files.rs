@@ -10,10 +10,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::{Entry, EntryPayload, LogId, StorageIOError, Vote};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::flushing::FlushStats;
@@ -61,10 +62,6 @@ pub(crate) struct LogFiles {
     pub(super) single_node: SingleNodeFlush,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LogFiles {
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
@@ -99,11 +96,11 @@ impl LogFiles {
     }
 
     pub(crate) fn log(&self) -> MutexGuard<'_, Log> {
-        lock(&self.log)
+        self.log.lock()
     }
 
     pub(crate) fn hard_state(&self) -> MutexGuard<'_, HardStateFile> {
-        lock(&self.hard_state)
+        self.hard_state.lock()
     }
 
     pub(crate) fn vote(&self) -> Option<Vote<u64>> {
@@ -196,7 +193,7 @@ impl LogFiles {
 
     /// The entries up to `index` are applied and need not stay in memory.
     pub(crate) fn applied(&self, index: u64) {
-        let mut recent = lock(&self.recent);
+        let mut recent = self.recent.lock();
         while recent.front().is_some_and(|entry| entry.log_id.index <= index) {
             recent.pop_front();
         }
@@ -216,13 +213,13 @@ impl LogFiles {
 
     /// Runs `change` only while the directory is still locked; after release, another process may own it.
     pub(crate) fn while_held<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<Option<T>> {
-        let dir = lock(&self.dir);
+        let dir = self.dir.lock();
         dir.is_some().then(change).transpose()
     }
 
     /// Records a clean shutdown and unlocks the directory.
     pub(crate) fn release(&self) -> io::Result<()> {
-        let dir = lock(&self.dir).take();
+        let dir = self.dir.lock().take();
         self.usable()?;
         let flush: Option<Flush> = self.log().flush();
         if let Some(flush) = flush {
@@ -246,7 +243,7 @@ impl LogFiles {
         Range { start, end }: Range<u64>,
         bytes: usize,
     ) -> Result<Vec<Entry<Types>>, StorageError> {
-        let recent = lock(&self.recent);
+        let recent = self.recent.lock();
         let kept = recent.front().map_or(u64::MAX, |first| first.log_id.index);
         let slot = start.checked_sub(kept).and_then(|slot| usize::try_from(slot).ok());
         if let Some(slot) = slot.filter(|slot| *slot < recent.len()) {
@@ -276,7 +273,7 @@ impl LogFiles {
             // Entries that other members receive or rely on must be durable.
             synced |= is_synced(entry) || !self.alone() || self.peers.load(Ordering::Relaxed);
             let leader = entry.log_id.leader_id;
-            let buffer = std::mem::take(&mut *lock(&self.buffer));
+            let buffer = std::mem::take(&mut *self.buffer.lock());
             let write = |out: &mut Vec<u8>| encode_into(entry, out);
             let append = Append::new(entry.log_id.index, (leader.term, leader.node_id), buffer, write);
             appends.push(append.map_err(|error| StorageIOError::write_log_entry(entry.log_id, &error))?);
@@ -293,15 +290,15 @@ impl LogFiles {
             let mut buffer = last.into_buffer();
             buffer.clear();
             buffer.shrink_to(RETAINED_BUFFER_BYTES);
-            *lock(&self.buffer) = buffer;
+            *self.buffer.lock() = buffer;
         }
-        lock(&self.recent).extend(entries.iter().cloned());
+        self.recent.lock().extend(entries.iter().cloned());
         Ok(synced)
     }
 
     /// Forgets the entries from `index` on.
     pub(super) fn truncate(&self, index: u64) -> Result<(), LogError> {
-        lock(&self.recent).retain(|entry| entry.log_id.index < index);
+        self.recent.lock().retain(|entry| entry.log_id.index < index);
         self.log().truncate(index)
     }
 }

@@ -42,9 +42,9 @@ impl SentAppend {
     }
 }
 
-pub(crate) fn is_valid_vote_response(asked: &Vote<u64>, response: &VoteResponse<u64>, me: MemberId) -> bool {
+pub(crate) fn is_valid_vote_response(requested: &Vote<u64>, response: &VoteResponse<u64>, me: MemberId) -> bool {
     let own = response.vote.leader_id.node_id == me;
-    if response.vote_granted { response.vote == *asked } else { !own || response.vote <= *asked }
+    if response.vote_granted { response.vote == *requested } else { !own || response.vote <= *requested }
 }
 
 /// Whether a request matches its sender: a candidate requests votes only for itself, and only a leader replicates.

@@ -90,10 +90,10 @@ impl Peer {
     /// Backs off after a failure. The Raft core would either retry immediately, thousands of times per second, or use
     /// its own back-off, which is not deterministic in simulations.
     async fn back_off(&mut self) {
-        let pause =
+        let delay =
             INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failures.min(16))).min(self.network.max_backoff);
         self.failures = self.failures.saturating_add(1);
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 
     async fn failed<T, E: std::error::Error>(
@@ -139,10 +139,10 @@ impl Peer {
             None => reading(disk, move || measure(&*measured)).await?,
         };
         let offer = Request::Offer(Box::new(Offer { vote, meta, size, crc }));
-        let patience = self.network.rpc_timeout;
-        let mut answer = self.call_with_retry(&offer, patience).await?;
+        let timeout = self.network.rpc_timeout;
+        let mut response = self.call_with_retry(&offer, timeout).await?;
         loop {
-            let offset = match answer {
+            let offset = match response {
                 Response::Have { vote: theirs, .. } if theirs > vote => return Ok(SnapshotResponse::new(theirs)),
                 Response::Have { offset, .. } if offset < size => offset,
                 Response::Have { .. } => break,
@@ -154,7 +154,7 @@ impl Peer {
                 Some(empty) => empty.slice(usize::try_from(offset).unwrap_or(empty.len())..),
                 None => reading(disk, move || chunk(&*from, size, offset)).await?,
             };
-            answer = self.call_with_retry(&Request::Chunk { crc, offset, data }, patience).await?;
+            response = self.call_with_retry(&Request::Chunk { crc, offset, data }, timeout).await?;
         }
         match self.call_with_retry(&Request::Install { crc }, limit).await? {
             Response::Installed(vote) => Ok(SnapshotResponse::new(vote)),
@@ -238,10 +238,10 @@ impl RaftNetwork<Types> for Peer {
 
     /// A voter flushes its vote before it responds, which can be slow.
     async fn vote(&mut self, request: VoteRequest<u64>, _option: RPCOption) -> Result<VoteResponse<u64>, Failure> {
-        let (asked, limit) = (request.vote, self.network.rpc_timeout);
+        let (requested, limit) = (request.vote, self.network.rpc_timeout);
         match self.call(&Request::Vote(request), limit).await {
             Ok(Response::Vote(response))
-                if message_validation::is_valid_vote_response(&asked, &response, self.network.link.me) =>
+                if message_validation::is_valid_vote_response(&requested, &response, self.network.link.me) =>
             {
                 Ok(response)
             }

@@ -14,10 +14,11 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::{Entry, StorageIOError};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -67,10 +68,6 @@ impl State {
 }
 
 impl SingleNodeFlush {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Leaves the entries up to `index` for the Raft core to apply.
     pub(super) fn leave(&self, index: u64) {
         self.left.store(index, Ordering::Relaxed);
@@ -85,7 +82,7 @@ impl SingleNodeFlush {
     pub(crate) async fn done(&self) {
         loop {
             let news = self.progress.notified();
-            if self.state().is_idle() {
+            if self.state.lock().is_idle() {
                 return;
             }
             news.await;
@@ -96,7 +93,7 @@ impl SingleNodeFlush {
     /// them and returns the result.
     async fn turn(&self, entries: &[Entry<Types>]) -> Option<Result<(), StorageError>> {
         let written = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !state.flushing {
                 return None;
             }
@@ -108,7 +105,7 @@ impl SingleNodeFlush {
     }
 
     fn end(&self) {
-        self.state().flushing = false;
+        self.state.lock().flushing = false;
         self.progress.notify_waiters();
     }
 }
@@ -139,7 +136,7 @@ impl Drop for PanicGuard<'_> {
         }
         tracing::error!("panic while flushing or applying the Raft log; the store has stopped");
         self.files.fail();
-        let State { flushed, .. } = std::mem::take(&mut *self.files.single_node.state());
+        let State { flushed, .. } = std::mem::take(&mut *self.files.single_node.state.lock());
         for entries in std::iter::once(self.entries).chain(flushed.iter().map(|(all, _)| &all[..])) {
             proposals(entries).for_each(|proposal| proposal.fail(&StoreError::Failed));
         }
@@ -172,7 +169,7 @@ impl LogStore {
         let alone = self.gather(entries).await;
         let synced = self.write_open(entries)?;
         let in_place = {
-            let mut state = beside.state();
+            let mut state = beside.state.lock();
             let idle = state.is_idle();
             if !synced && idle {
                 drop(state);
@@ -192,13 +189,13 @@ impl LogStore {
     async fn gather(&self, entries: &[Entry<Types>]) -> usize {
         let (Some((known, until)), Some(lane)) = (self.expected(), lane(entries)) else { return 1 };
         let in_time = group_commit::wait_for_group(lane, known, until, self.files.is_quick()).await;
-        self.files.single_node.state().group_commit.record_wait(in_time)
+        self.files.single_node.state.lock().group_commit.record_wait(in_time)
     }
 
     /// How many requests the next entry should wait for, and until when.
     fn expected(&self) -> Option<(usize, Instant)> {
         let flush = self.files.flush_time();
-        self.files.single_node.state().group_commit.expected(flush)
+        self.files.single_node.state.lock().group_commit.expected(flush)
     }
 
     /// Closes open entries and writes them. Returns whether they need a flush.
@@ -217,7 +214,7 @@ impl LogStore {
             Some(flush) if in_place && self.files.is_small(&flush) => {
                 let _guard = self.guard(entries);
                 self.files.end_flush(&flush, flush.sync())?;
-                self.files.single_node.state().group_commit.flushed(known(entries), true);
+                self.files.single_node.state.lock().group_commit.flushed(known(entries), true);
                 self.machine.apply_directly(entries);
                 self.files.single_node.end();
             }
@@ -276,10 +273,10 @@ impl LogStore {
     /// next.
     fn flushed(&self, entries: Entries, synced: bool) -> Option<Entries> {
         let beside = &self.files.single_node;
-        beside.state().group_commit.flushed(known(&entries), false);
+        beside.state.lock().group_commit.flushed(known(&entries), false);
         let gather = self.expected().is_some();
         let (next, begin) = {
-            let mut state = beside.state();
+            let mut state = beside.state.lock();
             state.flushed.push_back((entries, synced));
             let next = state.next.take();
             state.flushing = next.is_some() && !gather;
@@ -306,7 +303,7 @@ impl LogStore {
         let beside = &self.files.single_node;
         loop {
             let (entries, synced) = {
-                let mut state = beside.state();
+                let mut state = beside.state.lock();
                 let Some(first) = state.flushed.pop_front() else {
                     state.applying = false;
                     break;
@@ -327,9 +324,10 @@ impl LogStore {
 /// Tests of the single-member write path with disks that fail, hang or panic.
 #[cfg(test)]
 mod tests {
+    use parking_lot::{Condvar, Mutex};
     use std::io;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-    use std::sync::{Arc, Condvar, Mutex};
     use std::time::Duration;
 
     use tokio::sync::{mpsc, oneshot};
@@ -455,18 +453,14 @@ mod tests {
         let (seen, news) = (state.clone(), "both are there");
         let flush = move || {
             let (state, changed) = &*seen;
-            let mut state = state.lock().unwrap();
+            let mut state = state.lock();
             let Some(reported) = state.as_mut() else { return Ok(()) };
             reported.inside += 1;
             if reported.inside == 1 {
                 // Let the next write start.
                 changed.notify_all();
-                let (guard, _) = changed
-                    .wait_timeout_while(state, Duration::from_millis(500), |state| {
-                        state.as_ref().is_some_and(|reported| !reported.told)
-                    })
-                    .unwrap();
-                state = guard;
+                let is_waiting = |state: &mut Option<Reported>| state.as_ref().is_some_and(|reported| !reported.told);
+                changed.wait_while_for(&mut state, is_waiting, Duration::from_millis(500));
             }
             let Some(reported) = state.as_mut() else { return Ok(()) };
             changed.notify_all();
@@ -475,7 +469,7 @@ mod tests {
         let coalesce_for = Duration::from_millis(20);
         let config = Config { disk: FaultyDisk::with_flush_hook(flush), coalesce_for, ..Config::new(dir.path(), 1) };
         let store = Store::open(config).await.unwrap();
-        *state.0.lock().unwrap() = Some(Reported::default());
+        *state.0.lock() = Some(Reported::default());
         store.txn(put("key", "coalesced", Durability::Coalesced)).await.unwrap();
         // This write's flush is requested while the other flush is running.
         let synced = timeout(TIMEOUT, store.txn(put("key", "synced", Durability::Synced))).await.unwrap();
@@ -512,11 +506,11 @@ mod tests {
         let (count, held) = (begun.clone(), allowed.clone());
         let flush = move || {
             let number = count.fetch_add(1, Ordering::SeqCst);
-            drop(held.1.wait_timeout_while(held.0.lock().unwrap(), TIMEOUT, |allowed| *allowed <= number).unwrap());
+            held.1.wait_while_for(&mut held.0.lock(), |allowed| *allowed <= number, TIMEOUT);
             Ok(())
         };
         let allow = |flushes| {
-            *allowed.0.lock().unwrap() = flushes;
+            *allowed.0.lock() = flushes;
             allowed.1.notify_all();
         };
         let store = Store::open(Config { disk: FaultyDisk::with_flush_hook(flush), ..Config::new(dir.path(), 1) })
@@ -597,14 +591,14 @@ mod tests {
         let seen = hangs.clone();
         let flush = move || {
             // Use a timeout, so that a failing test still ends.
-            drop(seen.1.wait_timeout_while(seen.0.lock().unwrap(), TIMEOUT / 2, |hangs| *hangs).unwrap());
+            seen.1.wait_while_for(&mut seen.0.lock(), |hangs| *hangs, TIMEOUT / 2);
             Ok(())
         };
         let timing = Timing { answer: Duration::from_millis(400), ..Timing::default() };
         let config = Config { disk: FaultyDisk::with_flush_hook(flush), timing, ..Config::new(dir.path(), 1) };
         let store = Store::open(config).await.unwrap();
         store.txn(put("key", "before", Durability::Synced)).await.unwrap();
-        *hangs.0.lock().unwrap() = true;
+        *hangs.0.lock() = true;
         let mut tasks = tokio::task::JoinSet::new();
         // More requests than the in-flight batches and the queue can hold.
         for number in 0..6000 {
@@ -619,7 +613,7 @@ mod tests {
         }
         assert!(matches!(store.txn(put("key", "late", Durability::Synced)).await, Err(StoreError::Unknown)));
         store.range(&RangeRequest::key("key")).unwrap();
-        *hangs.0.lock().unwrap() = false;
+        *hangs.0.lock() = false;
         hangs.1.notify_all();
         let again = async {
             while store.txn(put("key", "after", Durability::Synced)).await.is_err() {

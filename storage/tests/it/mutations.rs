@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use proof::disk::MemoryDisk;
 use proof::framing::{self, RECORD, RECORD_END, RECORD_HEADER, SEGMENT_HEADER};
 use proof::mutation::mutate;
@@ -154,8 +155,8 @@ struct Wire(Arc<Tap>, MemberId);
 impl Transport for Wire {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move {
-            self.0.seen.lock().unwrap().push((id, request.clone()));
-            let store = self.0.stores.lock().unwrap().get(&id).cloned().ok_or(TransportError::Unreachable)?;
+            self.0.seen.lock().push((id, request.clone()));
+            let store = self.0.stores.lock().get(&id).cloned().ok_or(TransportError::Unreachable)?;
             let peer = PeerIdentity { name: Some(format!("m{}", self.1)) };
             let answer = tokio::spawn(async move { store.handle(request, &peer).await });
             answer.await.map_err(|_| TransportError::Lost)
@@ -169,7 +170,7 @@ async fn start(tap: &Arc<Tap>, id: MemberId, join: Option<ClusterId>) -> Store {
     let transport: Arc<dyn Transport> = Arc::new(Wire(tap.clone(), id));
     let config = Config { member, join, transport: Some(transport), ..config(&disk) };
     let store = Store::open(Config { node_id: id, ..config }).await.unwrap();
-    tap.stores.lock().unwrap().insert(id, store.clone());
+    tap.stores.lock().insert(id, store.clone());
     store
 }
 
@@ -204,7 +205,7 @@ async fn mutated_peer_requests_stop_no_member() {
     for seed in proof::seeds::chosen(0..30) {
         let mut random = Seeded::new(seed);
         let tap = pair().await;
-        let corpus = tap.seen.lock().unwrap().clone();
+        let corpus = tap.seen.lock().clone();
         let kinds: std::collections::BTreeSet<u8> = corpus.iter().map(|(_, request)| request[56]).collect();
         assert!(kinds.len() >= 9, "{kinds:?}");
         for _ in 0..150 {
@@ -215,12 +216,12 @@ async fn mutated_peer_requests_stop_no_member() {
             let (_, other) = &corpus[random.index(corpus.len())];
             let request = framed(valid, &mutate(&mut random, &valid[56..], &other[56..]));
             read += u64::from(storage::is_request(&request));
-            let store = tap.stores.lock().unwrap()[to].clone();
+            let store = tap.stores.lock()[to].clone();
             let peer = PeerIdentity { name: Some(format!("m{}", 3 - to)) };
             let answered = timeout(Duration::from_secs(600), store.handle(request, &peer)).await;
             assert!(answered.expect("an answer").starts_with(b"rkr"));
         }
-        let stores: Vec<_> = tap.stores.lock().unwrap().values().cloned().collect();
+        let stores: Vec<_> = tap.stores.lock().values().cloned().collect();
         for store in stores {
             store.range(&RangeRequest::prefix("")).unwrap();
             // A forged message may depose the leader or exclude a member, but must not stop one.

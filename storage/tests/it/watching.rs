@@ -1,9 +1,10 @@
 //! Watches and leases through the public interface.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::{
     Compare, Config, Durability, EventKind, Follower, Op, RangeRequest, Store, StoreError, Txn, WatchError,
     WatchRequest, Watcher,
@@ -153,8 +154,8 @@ struct Reader {
 
 impl Follower for Reader {
     fn follow(&self) {
-        while let Some(Ok(batch)) = self.watcher.lock().unwrap().try_next() {
-            self.seen.lock().unwrap().push(batch.revision);
+        while let Some(Ok(batch)) = self.watcher.lock().try_next() {
+            self.seen.lock().push(batch.revision);
         }
     }
 }
@@ -177,7 +178,7 @@ async fn follower_sees_each_change_before_the_writer_gets_a_reply() {
     followers.into_iter().for_each(|follower| store.follow(follower));
     for revision in 1..=5 {
         assert_eq!(run(&store, vec![Op::put("k", "v")]).await, revision);
-        assert_eq!(reader.seen.lock().unwrap().last(), Some(&revision));
+        assert_eq!(reader.seen.lock().last(), Some(&revision));
     }
     store.shutdown().await;
 }

@@ -8,6 +8,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use parking_lot::{Mutex, MutexGuard};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
 use rustls_pki_types::PrivateKeyDer;
@@ -18,7 +19,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
@@ -142,7 +143,7 @@ impl Bucket {
     }
 
     fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.record.lock()
     }
 
     pub fn fail(&self, fault: Fault) {
@@ -192,7 +193,7 @@ async fn serve_connection(
 fn injected_fault(record: &Mutex<Record>, request: &Request<Incoming>) -> Option<How> {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
     let seen = Seen { method: request.method().clone(), host, uri: request.uri().to_string() };
-    let mut record = record.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut record = record.lock();
     let matching =
         |fault: &&mut Fault| fault.times > 0 && fault.method == seen.method && seen.uri.contains(fault.uri_holds);
     let how = record.faults.iter_mut().find(matching).map(|fault| {

@@ -22,6 +22,7 @@ const CRATES: &[(&str, &str)] = &[
     ("gpu", "gpu"),
     ("egress", "src/egress"),
     ("exposition", "src/exposition"),
+    ("http2", "src/http2"),
     ("dataplane", "src/dataplane"),
     ("durable", "src/durable"),
     ("expressions", "src/expressions"),

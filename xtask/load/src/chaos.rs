@@ -12,13 +12,13 @@ use std::fmt::Debug;
 use std::fs;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use proof::power_cut::{self, Violation};
 use proof::processes::{self, Program};
 use proof::simulation;
@@ -111,10 +111,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if failed.is_empty() {
         return Ok(());
     }
-    fs::create_dir_all(&args.out).with_context(|| format!("make {}", args.out.display()))?;
+    fs::create_dir_all(&args.out).with_context(|| format!("cannot create {}", args.out.display()))?;
     for violation in &failed {
         let path = args.out.join(format!("{name}-{}.txt", violation.seed));
-        fs::write(&path, violation.to_string()).with_context(|| format!("write {}", path.display()))?;
+        fs::write(&path, violation.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
         println!("seed {}: {}\n    trace: {}", violation.seed, violation.what, path.display());
     }
     let seeds: Vec<_> = failed.iter().map(|violation| violation.seed).collect();
@@ -132,13 +132,13 @@ const FAULT_DURATION: Duration = Duration::from_secs(30);
 
 /// Alternates between clusters of three and five processes, until the time is up or one fails.
 fn clusters(args: &Args) -> anyhow::Result<Vec<Violation>> {
-    let executable = std::env::current_exe().context("find this executable")?;
+    let executable = std::env::current_exe().context("cannot find this executable")?;
     let program = Program { executable, arguments: vec!["chaos-member".into()] };
     let began = Instant::now();
     let mut tried = processes::Tried::default();
     let mut seed = args.seed.unwrap_or(args.from);
     while began.elapsed() < Duration::from_secs(args.seconds) {
-        let root = tempfile::Builder::new().prefix("rk-proof-").tempdir().context("make a folder")?;
+        let root = tempfile::Builder::new().prefix("rk-proof-").tempdir().context("cannot create a directory")?;
         let left = Duration::from_secs(args.seconds).saturating_sub(began.elapsed()).min(FAULT_DURATION);
         let trouble = processes::Trouble { time: left, acknowledged: 0, watched: 0 };
         let members = if seed.is_multiple_of(2) { 3 } else { 5 };
@@ -176,7 +176,7 @@ fn run_seeds<T: Default + Debug + Send>(
     let next = AtomicU64::new(from);
     let began = Instant::now();
     let results = Mutex::new(Results { done: 0, tried: T::default(), failed: Vec::new(), last_progress: began });
-    let jobs = args.jobs.map_or_else(thread::available_parallelism, Ok).context("count the cores")?;
+    let jobs = args.jobs.map_or_else(thread::available_parallelism, Ok).context("cannot count the cores")?;
     thread::scope(|scope| {
         for _ in 0..jobs.get() {
             scope.spawn(|| {
@@ -186,7 +186,7 @@ fn run_seeds<T: Default + Debug + Send>(
                         return;
                     }
                     let outcome = run(seed);
-                    let Ok(mut results) = results.lock() else { return };
+                    let mut results = results.lock();
                     results.done += 1;
                     match outcome {
                         Ok(tried) => add(&mut results.tried, &tried),
@@ -205,8 +205,7 @@ fn run_seeds<T: Default + Debug + Send>(
             });
         }
     });
-    let Results { done, tried, mut failed, .. } =
-        results.into_inner().map_err(|_| anyhow::anyhow!("a run has panicked"))?;
+    let Results { done, tried, mut failed, .. } = results.into_inner();
     println!("{done} seeds: {tried:?}");
     failed.sort_by_key(|violation| violation.seed);
     Ok(failed)

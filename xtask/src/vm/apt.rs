@@ -94,7 +94,7 @@ Dir::Etc::PreferencesParts "-";
 pub(super) fn extract(package: &Path, root: &Path) -> anyhow::Result<()> {
     let mut reader = Command::new("dpkg-deb");
     let mut reader =
-        reader.arg("--fsys-tarfile").arg(package).stdout(Stdio::piped()).spawn().context("run dpkg-deb")?;
+        reader.arg("--fsys-tarfile").arg(package).stdout(Stdio::piped()).spawn().context("cannot run dpkg-deb")?;
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--keep-directory-symlink", "--no-same-owner", "--preserve-permissions"]);
     tar.args(["doc", "info", "locale", "man"].map(|name| format!("--exclude=./usr/share/{name}")));

@@ -47,7 +47,7 @@ impl Channel {
     pub(super) fn send(&mut self, command: &str, timeout: Duration) -> anyhow::Result<()> {
         ensure!(!command.contains('\n'), "a guest command must be one line: {command:?}");
         let request = format!("{} {command}\n", timeout.as_secs());
-        self.0.get_mut().write_all(request.as_bytes()).context("send a command to the guest")
+        self.0.get_mut().write_all(request.as_bytes()).context("cannot send a command to the guest")
     }
 
     pub(super) fn receive(&mut self, timeout: Duration) -> anyhow::Result<Response> {
@@ -61,7 +61,7 @@ impl Channel {
                 Ok(0) => bail!("the guest has stopped\n{output}"),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("no response within {timeout:?}"),
-                Err(error) => return Err(error).context("read from the guest"),
+                Err(error) => return Err(error).context("cannot read from the guest"),
             }
             let line = String::from_utf8_lossy(&line);
             match line.strip_prefix(STATUS_PREFIX).and_then(|status| status.trim_end().parse().ok()) {

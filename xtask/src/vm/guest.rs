@@ -44,7 +44,7 @@ impl Guest {
                 fs::remove_file(socket)?;
             }
         }
-        let listener = UnixListener::bind(self.machine.channel_socket()).context("listen for the guest")?;
+        let listener = UnixListener::bind(self.machine.channel_socket()).context("cannot listen for the guest")?;
         listener.set_nonblocking(true)?;
         let console = File::create(self.machine.console())?;
         let mut command = self.machine.command();

@@ -27,7 +27,7 @@ pub(super) fn cache_directory() -> anyhow::Result<PathBuf> {
     let configured = env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let base = configured.or_else(|| Some(env::home_dir()?.join(".cache"))).context("set XDG_CACHE_HOME or HOME")?;
     let directory = std::path::absolute(base.join("rk/guests"))?;
-    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
+    fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     Ok(directory)
 }
 
@@ -38,10 +38,10 @@ pub(super) fn cached(name: &str, build: impl FnOnce(&Path) -> anyhow::Result<()>
     if !entry.exists() {
         // Concurrent runs share apt's state.
         let lock = File::create(cache.join("lock"))?;
-        lock.lock().context("lock the guest cache")?;
+        lock.lock().context("cannot lock the guest cache")?;
         if !entry.exists() {
             let partial = tempfile::tempdir_in(&cache)?;
-            build(partial.path()).with_context(|| format!("build {}", entry.display()))?;
+            build(partial.path()).with_context(|| format!("cannot build {}", entry.display()))?;
             fs::rename(partial.keep(), &entry)?;
         }
     }
@@ -51,19 +51,19 @@ pub(super) fn cached(name: &str, build: impl FnOnce(&Path) -> anyhow::Result<()>
 /// Writes a file, and creates its directory.
 pub(super) fn write(path: &Path, mode: u32, content: impl AsRef<[u8]>) -> anyhow::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::write(path, content).with_context(|| format!("write {}", path.display()))?;
+    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(mode))?)
 }
 
 /// Creates a symbolic link and its directory.
 pub(super) fn symlink(path: &Path, target: &str) -> anyhow::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    std::os::unix::fs::symlink(target, path).with_context(|| format!("create the link {}", path.display()))
+    std::os::unix::fs::symlink(target, path).with_context(|| format!("cannot create the link {}", path.display()))
 }
 
 /// The paths in a directory, sorted.
 pub(super) fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(directory).with_context(|| format!("list {}", directory.display()))?;
+    let entries = fs::read_dir(directory).with_context(|| format!("cannot list {}", directory.display()))?;
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)

@@ -107,7 +107,7 @@ fn build(arch: Arch, profile: &Profile, directory: &Path) -> anyhow::Result<()> 
     let version = modules.first().and_then(|path| path.file_name()?.to_str()).context("no kernel was unpacked")?;
     host::run(Command::new(host::system_program("depmod")).arg("--basedir").arg(&root).arg(version))?;
     let kernel = if arch == Arch::Ppc64le { "vmlinux" } else { "vmlinuz" };
-    fs::rename(root.join(format!("boot/{kernel}-{version}")), image.kernel()).context("find the kernel")?;
+    fs::rename(root.join(format!("boot/{kernel}-{version}")), image.kernel()).context("cannot find the kernel")?;
     write_initramfs(&root, version, &work.path().join("initramfs"), &image.initramfs())?;
     host::make_ext4(&root, &image.disk())
 }

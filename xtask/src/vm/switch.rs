@@ -5,8 +5,10 @@ use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::qemu::Role;
 
@@ -37,7 +39,7 @@ impl Switch {
                 let Some((from, _)) = ports.iter().find(|(_, path)| sender.as_pathname() == Some(path)) else {
                     continue;
                 };
-                let blocked = blocked.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let blocked = blocked.lock().clone();
                 for (_, path) in ports.iter().filter(|(to, _)| receives(&buffer, *from, *to, &blocked)) {
                     // The guest may be switched off.
                     drop(socket.send_to(&buffer[..length], path));
@@ -49,7 +51,7 @@ impl Switch {
 
     /// Replaces the directions whose frames are dropped.
     pub(super) fn block(&self, directions: impl IntoIterator<Item = (Role, Role)>) {
-        *self.blocked.lock().unwrap_or_else(PoisonError::into_inner) = directions.into_iter().collect();
+        *self.blocked.lock() = directions.into_iter().collect();
     }
 }
 

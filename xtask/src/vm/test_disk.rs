@@ -39,7 +39,7 @@ pub(super) fn write(plan: &Plan, arch: Arch, args: &Args, disk: &Path) -> anyhow
         let mut git = Command::new("git");
         git.current_dir(cargo::workspace()).args(["show", &format!("{PREVIOUS_RELEASE}:install.sh")]);
         host::write(&tree.join("previous/install.sh"), 0o755, host::run(&mut git)?)?;
-        fs::copy(previous, tree.join("previous/rk")).with_context(|| format!("copy {}", previous.display()))?;
+        fs::copy(previous, tree.join("previous/rk")).with_context(|| format!("cannot copy {}", previous.display()))?;
     }
     host::make_ext4(tree, disk)
 }
@@ -48,7 +48,7 @@ fn copy_files(from: &Path, to: &Path, is_needed: impl Fn(&str) -> bool) -> anyho
     fs::create_dir_all(to)?;
     for path in host::list(from)? {
         if let Some(name) = path.file_name().filter(|name| path.is_file() && is_needed(&name.to_string_lossy())) {
-            fs::copy(&path, to.join(name)).with_context(|| format!("copy {}", path.display()))?;
+            fs::copy(&path, to.join(name)).with_context(|| format!("cannot copy {}", path.display()))?;
         }
     }
     Ok(())

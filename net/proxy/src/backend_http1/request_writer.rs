@@ -5,18 +5,17 @@
 
 use std::io::Write as _;
 use std::pin::Pin;
-use std::sync::Mutex;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http_body::{Body as _, Frame};
+use parking_lot::Mutex;
 
 use super::Http1Error;
 use super::socket::Socket;
 use crate::body::{Body, BoxError};
-use crate::connection_usage::lock;
 use crate::headers::content_length;
 
 /// Small frames are collected up to this size. A larger buffer is not kept for the next request.
@@ -85,7 +84,7 @@ impl RequestWriter {
             if self.output.is_empty() {
                 return Poll::Pending;
             }
-            if ready!(lock(socket).poll_write(cx, &self.output, &mut self.written)).is_err() {
+            if ready!(socket.lock().poll_write(cx, &self.output, &mut self.written)).is_err() {
                 self.body = None;
             }
             self.output.clear();

@@ -3,16 +3,15 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BufMut;
 use egress::http1::Stream;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
-
-use crate::connection_usage::lock;
 
 pub(super) struct Socket {
     /// `None` after it was closed.
@@ -32,7 +31,7 @@ impl Socket {
         let shared = Arc::clone(&this);
         tokio::spawn(async move {
             let watch = poll_fn(|cx| {
-                let mut socket = lock(&shared);
+                let mut socket = shared.lock();
                 socket.watcher.clone_from(cx.waker());
                 if socket.is_idle {
                     socket.check_idle(None);
@@ -40,7 +39,7 @@ impl Socket {
                 Poll::<()>::Pending
             });
             close.run_until_cancelled(watch).await;
-            lock(&shared).stream = None;
+            shared.lock().stream = None;
         });
         this
     }

@@ -42,8 +42,9 @@ impl<'o> ErrorPageRequest<'o> {
     pub(super) fn new(entry: &'o CompiledRoute, original: &RequestInfo<'_>) -> Option<Self> {
         let (pages, settings) =
             (entry.route.options.error_pages.as_ref()?, entry.route.options.traefik.error_pages.as_ref());
-        let told = pages.told.iter().filter_map(|(name, text)| Some((name.parse::<HeaderName>().ok()?, value(text))));
-        let mut head: HeaderMap = told.collect();
+        let response_headers =
+            pages.told.iter().filter_map(|(name, text)| Some((name.parse::<HeaderName>().ok()?, value(text))));
+        let mut head: HeaderMap = response_headers.collect();
         if settings.is_some() {
             // Traefik passes the client's headers, which sign-in pages need.
             head = original.headers.clone();

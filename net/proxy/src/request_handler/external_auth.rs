@@ -150,7 +150,7 @@ impl ProxyState {
             }
             Err(failure) => Err(failure),
         };
-        let mut answer = match auth_response {
+        let mut response = match auth_response {
             Ok((head, _)) if head.status.is_success() => {
                 in_flight.hold(headers::size(&head.headers));
                 return Ok(AuthGrant::new(auth, head.headers));
@@ -168,10 +168,10 @@ impl ProxyState {
             }
         };
         // Add CORS headers so that cross-origin pages can see the denial.
-        answer
+        response
             .headers_mut()
             .extend(options.cors.iter().flat_map(|cors| early_response::cors_headers(cors, original.headers)));
-        Err(Box::new(answer))
+        Err(Box::new(response))
     }
 
     async fn send_auth_request(
@@ -185,8 +185,8 @@ impl ProxyState {
         let (protocol, trust) = (question.protocol, backend.trust.as_ref());
         request.is_repeatable = request.head.method.is_idempotent();
         let attempt = AttemptContext { options, protocol, trust, upload: None };
-        let answer = self.send_to_backend(backend, None, &mut request, &attempt);
-        let (head, mut link) = timeout(RESPONSE_TIMEOUT, answer).await.map_err(|_| ProxyFailure::Timeout)??;
+        let reply = self.send_to_backend(backend, None, &mut request, &attempt);
+        let (head, mut link) = timeout(RESPONSE_TIMEOUT, reply).await.map_err(|_| ProxyFailure::Timeout)??;
         let read = timeout(BODY_TIMEOUT, Limited::new(&mut link, MAX_BODY_BYTES).collect()).await;
         let text = read.ok().and_then(Result::ok).map(|text| text.to_bytes());
         self.pool.checkin(link);
@@ -321,9 +321,9 @@ fn redirects_to_sign_in(auth: &ExternalAuthConfig, status: StatusCode) -> bool {
 fn relay_response(mut head: response::Parts, text: Bytes) -> Response<Body> {
     headers::strip(&mut head.headers);
     head.headers.remove(header::CONTENT_LENGTH);
-    let mut answer = Response::new(body::text(text));
-    (*answer.status_mut(), *answer.headers_mut()) = (head.status, head.headers);
-    answer
+    let mut reply = Response::new(body::text(text));
+    (*reply.status_mut(), *reply.headers_mut()) = (head.status, head.headers);
+    reply
 }
 
 fn denial(auth: &ExternalAuthConfig, original: &RequestInfo<'_>, head: &response::Parts) -> LocalResponse {

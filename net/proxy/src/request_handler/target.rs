@@ -73,12 +73,14 @@ impl RequestTarget {
         if path::normalize(path.split('?').next().unwrap_or_default()).is_none() {
             return Err(ProxyFailure::Malformed);
         }
-        let told = changed.iter().flat_map(|changed| changed.headers.iter());
-        let told: Vec<_> = told.map(|told| (HeaderName::from_static(told.0), value(&told.1))).collect();
-        for (name, _) in &told {
+        let response_headers = changed.iter().flat_map(|changed| changed.headers.iter());
+        let response_headers: Vec<_> = response_headers
+            .map(|response_headers| (HeaderName::from_static(response_headers.0), value(&response_headers.1)))
+            .collect();
+        for (name, _) in &response_headers {
             headers.remove(name);
         }
-        for (name, text) in told {
+        for (name, text) in response_headers {
             headers.try_append(name, text).ok();
         }
         PathAndQuery::try_from(self.with_query(&path)).map_err(|_| ProxyFailure::Malformed)

@@ -1,6 +1,6 @@
 //! Fuzz harnesses for the scanners that find request targets.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -9,6 +9,7 @@ use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
@@ -17,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::http1::FramingSlot;
 use super::{EncodingStream, TargetScanner, http1, http2};
 use crate::budget::Budget;
-use crate::connection_usage::{ConnectionUsage, lock};
+use crate::connection_usage::ConnectionUsage;
 
 /// A connection that delivers `input` through the scanner, in reads of at most `size` bytes.
 fn connection<T: TargetScanner>(input: Vec<u8>, size: usize, scanner: T) -> impl AsyncRead + AsyncWrite + Unpin {
@@ -37,14 +38,14 @@ async fn requests(stream: impl AsyncRead + AsyncWrite + Unpin, framing: &Framing
         let (requests, target) = (Arc::clone(&requests), request.uri().to_string());
         async move {
             let body = request.into_body().collect().await?.to_bytes();
-            lock(&requests).push((percent_decode_str(&target).collect::<Vec<u8>>(), body));
+            requests.lock().push((percent_decode_str(&target).collect::<Vec<u8>>(), body));
             Ok::<_, hyper::Error>(Response::new(Empty::<Bytes>::new()))
         }
     });
     let mut server = hyper::server::conn::http1::Builder::new();
     // Most inputs end with an invalid request.
     drop(server.half_close(true).serve_connection(TokioIo::new(stream), service).await);
-    std::mem::take(&mut *lock(&requests))
+    std::mem::take(&mut *requests.lock())
 }
 
 /// The scanner may make more requests valid, but must not change those that hyper accepts without it.

@@ -3,10 +3,11 @@
 //! The scanner does not interpret headers. It stops at the end of each request head, and hyper's parse of that head
 //! decides how long the body is. If the two ever disagree about where a head ends, the scanner changes nothing more.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{Step, TargetScanner, encode};
-use crate::connection_usage::lock;
 use crate::serve::MAX_HEADER_BYTES;
 
 #[derive(Clone, Copy)]
@@ -23,12 +24,12 @@ pub(crate) struct FramingSlot(Arc<Mutex<Option<Framing>>>);
 impl FramingSlot {
     /// Call for each request, before hyper reads again. `None` is a chunked body.
     pub(crate) fn set_body_length(&self, length: Option<u64>) {
-        *lock(&self.0) = Some(length.map_or(Framing::Chunked, Framing::Length));
+        *self.0.lock() = Some(length.map_or(Framing::Chunked, Framing::Length));
     }
 
     /// Call before a 101 response is sent.
     pub(crate) fn set_upgraded(&self) {
-        *lock(&self.0) = Some(Framing::Upgraded);
+        *self.0.lock() = Some(Framing::Upgraded);
     }
 }
 
@@ -169,7 +170,7 @@ impl Scanner {
 
 impl TargetScanner for Scanner {
     fn scan(&mut self, input: &[u8]) -> Step {
-        let framing = lock(&self.framing.0).take();
+        let framing = self.framing.0.lock().take();
         self.state = match (self.state, framing) {
             (State::AwaitingFraming, Some(Framing::Length(0))) => State::RequestLine(0),
             (State::AwaitingFraming, Some(Framing::Length(length))) => State::Body(length),
@@ -219,12 +220,12 @@ mod tests {
             let (requests, target) = (Arc::clone(&requests), request.uri().to_string());
             async move {
                 let body = request.into_body().collect().await?.to_bytes();
-                requests.lock().unwrap().push((target, body));
+                requests.lock().push((target, body));
                 Ok::<_, hyper::Error>(Response::new(Full::new(Bytes::new())))
             }
         });
         http1::Builder::new().half_close(true).serve_connection(TokioIo::new(stream), service).await.unwrap();
-        requests.lock().unwrap().clone()
+        requests.lock().clone()
     }
 
     #[tokio::test]

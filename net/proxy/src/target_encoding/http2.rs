@@ -13,8 +13,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use http::{Request, Uri};
+use http2::hpack::{Field, Name, write_literal};
 
-use super::hpack::{Literal, read_integer, write_literal};
 use super::{Step, TargetScanner, encode};
 
 const PREFACE_LENGTH: usize = 24;
@@ -99,38 +99,27 @@ impl Scanner {
     /// Also returns `None` for an invalid block, for which `h2` closes the connection.
     fn find_path(&mut self, block: &[u8]) -> Option<RejectedPath> {
         let (mut rest, mut found) = (block, None);
-        while let Some(&first) = rest.first() {
-            let (mask, is_inserted) = match first {
-                // An indexed field.
-                0x80.. => {
-                    if let Some(value) = self.entry(read_integer(&mut rest, 0x7f)?) {
-                        found = Some(RejectedPath { value: value.clone(), literal: None });
-                    }
+        while let Some(field) = Field::read(&mut rest).ok()? {
+            let (name, value, is_inserted) = match field {
+                Field::Literal { name, value, is_inserted } => (name, value, is_inserted),
+                Field::Indexed(index) => {
+                    found =
+                        self.entry(index).map(|value| RejectedPath { value: value.clone(), literal: None }).or(found);
                     continue;
                 }
-                0x40..=0x7f => (0x3f, true),
-                // A table size update.
-                0x20..=0x3f => {
-                    read_integer(&mut rest, 0x1f)?;
-                    continue;
-                }
-                0..=0x1f => (0x0f, false),
+                Field::TableSize(_) => continue,
             };
-            let is_path = match read_integer(&mut rest, mask)? {
-                0 => {
-                    let name = Literal::read(&mut rest)?;
-                    name.bytes.len() <= PATH.len() && *name.decode()? == *PATH
-                }
+            let is_path = match name {
+                Name::Literal(name) => name.is(PATH),
                 // The static table's entries for `:path`.
-                4 | 5 => true,
-                index => self.entry(index).is_some(),
+                Name::Indexed(4 | 5) => true,
+                Name::Indexed(index) => self.entry(index).is_some(),
             };
-            let start = block.len() - rest.len();
-            let value = Literal::read(&mut rest)?;
+            let start = block.len() - rest.len() - value.encoded_length;
             self.insertions += usize::from(is_inserted);
-            let value = if is_path { value.decode()? } else { continue };
+            let value = if is_path { value.decode().ok()? } else { continue };
             if encode(&value).is_some_and(|encoded| PathAndQuery::try_from(encoded.as_slice()).is_ok()) {
-                let value = Bytes::copy_from_slice(&value);
+                let value = Bytes::from(value);
                 if is_inserted {
                     self.record(value.clone());
                 }

@@ -4,7 +4,6 @@ use super::retry::response_error;
 use super::{Session, read_body, request};
 use crate::images::connect::TransportSecurity;
 use crate::images::{Auth, ImageError};
-use crate::shim_client::lock;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::header::AUTHORIZATION;
@@ -36,7 +35,7 @@ impl Session<'_> {
                 _ => return Err(unauthorized()),
             }
         };
-        *lock(&self.authorization) = Some(HeaderValue::from_str(&value).map_err(|_| unauthorized())?);
+        *self.authorization.lock() = Some(HeaderValue::from_str(&value).map_err(|_| unauthorized())?);
         Ok(())
     }
 
@@ -85,7 +84,7 @@ impl Session<'_> {
         };
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let query = format!("service={}&scope={}", encode(challenge.get("service")), encode(&scope));
-        let answer = match auth {
+        let response = match auth {
             Auth::IdentityToken(token) => {
                 let form = format!("grant_type=refresh_token&client_id=rk&refresh_token={}&{query}", encode(token));
                 let mut request = request(Method::POST, realm.path(), &HeaderMap::new())?;
@@ -106,15 +105,15 @@ impl Session<'_> {
                 self.client.send(&self.endpoint, &authority, security, request).await?
             }
         };
-        let status = answer.status();
+        let status = response.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(response_error(answer, &authority, realm.path()).await);
+            return Err(response_error(response, &authority, realm.path()).await);
         }
         if !status.is_success() {
             return Err(ImageError::Unauthorized(format!("{}/{}", self.endpoint.authority, self.repository)));
         }
         // Do not include serde's message, which could quote the token.
-        let token = serde_json::from_slice(&read_body(answer, MAX_TOKEN).await?);
+        let token = serde_json::from_slice(&read_body(response, MAX_TOKEN).await?);
         let token: Token = token.map_err(|_| malformed("the token service returned an invalid response"))?;
         token.token.or(token.access_token).ok_or_else(|| malformed("the token service returned no token"))
     }

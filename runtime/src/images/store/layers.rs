@@ -7,7 +7,6 @@ use crate::images::digest::chain_ids;
 use crate::images::mount::mounted;
 use crate::images::unpack::unpack;
 use crate::records;
-use crate::shim_client::lock;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -50,7 +49,7 @@ pub(crate) struct LayerLease {
 
 impl Drop for LayerLease {
     fn drop(&mut self) {
-        let mut state = lock(&self.store.state);
+        let mut state = self.store.state.lock();
         for dir in &self.dirs {
             if let Some(count) = state.leases.get_mut(dir) {
                 *count -= 1;
@@ -90,7 +89,7 @@ impl Store {
     }
 
     pub(in crate::images) fn lease(store: &Arc<Self>, layers: &[String]) -> LayerLease {
-        let mut state = lock(&store.state);
+        let mut state = store.state.lock();
         for layer in layers {
             *state.leases.entry(layer.clone()).or_default() += 1;
         }
@@ -148,7 +147,7 @@ impl Store {
     fn publish_layer(&self, new: &Path, chain_id: &str) -> io::Result<()> {
         let dir = self.snapshots_dir();
         let (target, damaged) = (dir.join(dir_name(chain_id)), self.temporary(&dir));
-        let writing = lock(&self.writing);
+        let writing = self.writing.lock();
         let published = match fs::rename(new, &target) {
             // A concurrent pull unpacked the same layer first.
             Err(_) if self.has_layer(chain_id) => Ok(()),
@@ -178,7 +177,7 @@ impl Store {
     /// Removes the layers that no image or lease needs. Returns the bytes freed.
     pub(in crate::images) fn collect_layers(&self) -> Result<u64, ImageError> {
         self.collect_blobs();
-        let writing = lock(&self.writing);
+        let writing = self.writing.lock();
         let (dir, needed) = (self.snapshots_dir(), self.needed()?);
         let (mut moved, mut outcome) = (Vec::new(), Ok(()));
         for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))?.flatten() {
@@ -229,7 +228,7 @@ impl Store {
     /// visible.
     fn needed(&self) -> Result<HashSet<String>, ImageError> {
         let mut needed: HashSet<String> = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             let of_images = state.images.values().flat_map(|image| layer_dirs(&image.diff_ids));
             of_images.chain(state.leases.keys().cloned()).collect()
         };
@@ -289,7 +288,7 @@ mod tests {
             fs::create_dir(layer(name)).unwrap();
         }
         let lease = |name: &str| Store::lease(&store, &[name.to_owned()]);
-        let writing = lock(&store.writing);
+        let writing = store.writing.lock();
         let _lease = lease("leased");
         assert!(store.list().is_empty() && store.get("none").is_none());
         // A layer that was moved just before it was leased.

@@ -61,6 +61,6 @@ async fn redirect_target_gets_an_anonymous_token_and_no_credentials() {
     let mirrors = [(registry.address.clone(), vec![format!("http://{}", registry.address)])].into();
     let runtime = fresh(&host, RegistriesConfig { mirrors, ..RegistriesConfig::default() }).await;
     runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap();
-    assert!(target.count("/token") > 0 && target.leaked_credentials.lock().unwrap().is_empty());
+    assert!(target.count("/token") > 0 && target.leaked_credentials.lock().is_empty());
     host.close().await;
 }

@@ -7,6 +7,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use runtime::images::{FileSource, Identity, ImageFile, MARKS, PEERS_PATH, PeerStream, Peers, RegistriesConfig};
 use runtime::{Auth, ImageConfig, ImageError, ImageRef, Images, Runtime, RuntimeConfig};
@@ -17,8 +18,8 @@ use rustls::server::WebPkiClientVerifier;
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -115,7 +116,7 @@ async fn proxy(registry: String) -> (String, Arc<Mutex<Vec<String>>>) {
                 }
                 let head = String::from_utf8(head).unwrap();
                 let known = head.contains("Proxy-Authorization: Basic bWU6c2VjcmV0\r\n");
-                told.lock().unwrap().push(head);
+                told.lock().push(head);
                 if !known {
                     client.write_all(b"HTTP/1.1 407 Who are you\r\n\r\n").await.unwrap();
                     return;
@@ -150,11 +151,11 @@ async fn uses_proxy_and_reports_its_refusal() {
     let runtime = fresh(&host, config("hush")).await;
     let error = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap_err().to_string();
     assert!(error.contains(&format!("proxy {proxy} responded with status 407")) && !error.contains("hush"), "{error}");
-    assert_eq!(heads.lock().unwrap().len(), 1, "a refusal is final");
+    assert_eq!(heads.lock().len(), 1, "a refusal is final");
     drop(runtime);
     let runtime = fresh(&host, config("secret")).await;
     runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap();
-    assert!(heads.lock().unwrap().iter().all(|head| head.starts_with("CONNECT registry.invalid:443 HTTP/1.1\r\n")));
+    assert!(heads.lock().iter().all(|head| head.starts_with("CONNECT registry.invalid:443 HTTP/1.1\r\n")));
     host.close().await;
 }
 
@@ -168,9 +169,9 @@ async fn unchanged_image_needs_only_head_request() {
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let images = runtime.images();
     let first = images.pull(&registry.name(), &me(), |_| ()).await.unwrap();
-    registry.requests.lock().unwrap().clear();
+    registry.requests.lock().clear();
     assert_eq!(images.pull(&registry.name(), &me(), |_| ()).await.unwrap(), first);
-    let asked = std::mem::take(&mut *registry.requests.lock().unwrap());
+    let asked = std::mem::take(&mut *registry.requests.lock());
     // Once without credentials, and once with them.
     assert_eq!(asked, ["HEAD /v2/team/app/manifests/1"; 2]);
     let error = images.pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap_err();

@@ -40,7 +40,7 @@ impl AdminClient {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
                 Ok(None)
             }
-            Err(error) => Err(error).with_context(|| format!("connect to {}", path.display())),
+            Err(error) => Err(error).with_context(|| format!("cannot connect to {}", path.display())),
         }
     }
 
@@ -90,26 +90,26 @@ impl AdminClient {
     pub(crate) async fn node(self) -> anyhow::Result<Upgraded> {
         let upgrade = Request::get(NODE).header(header::CONNECTION, "upgrade").header(header::UPGRADE, NODE_API);
         let mut sender = http1::open(self.stream).await?;
-        let answer = sender
+        let response = sender
             .send_request(upgrade.body(full_body(Bytes::new()))?)
             .await
-            .context("send the request to the running rk")?;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            bail!("{}", error_message(answer.into_body()).await?);
+            .context("cannot send the request to the running rk")?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            bail!("{}", error_message(response.into_body()).await?);
         }
-        hyper::upgrade::on(answer).await.context("upgrade the connection to the kubelet API")
+        hyper::upgrade::on(response).await.context("cannot upgrade the connection to the kubelet API")
     }
 
     /// Streams the kubelet API's response for `path` to `output`.
     pub(crate) async fn print_from_node(self, path: &str, mut output: impl AsyncWrite + Unpin) -> anyhow::Result<()> {
         let mut node = http1::open(TokioIo::new(self.node().await?)).await?;
         let request = Request::get(path).header(header::HOST, "node").body(full_body(Bytes::new()))?;
-        let mut answer = node.send_request(request).await.context("send the request to the kubelet API")?;
-        if !answer.status().is_success() {
-            bail!("{}", error_message(answer.into_body()).await?);
+        let mut response = node.send_request(request).await.context("cannot send the request to the kubelet API")?;
+        if !response.status().is_success() {
+            bail!("{}", error_message(response.into_body()).await?);
         }
-        while let Some(frame) = answer.body_mut().frame().await {
-            if let Ok(data) = frame.context("read the kubelet API's response")?.into_data() {
+        while let Some(frame) = response.body_mut().frame().await {
+            if let Ok(data) = frame.context("cannot read the kubelet API's response")?.into_data() {
                 output.write_all(&data).await?;
                 output.flush().await?;
             }
@@ -120,18 +120,18 @@ impl AdminClient {
     async fn call<T: DeserializeOwned>(self, request: Request<Body>) -> anyhow::Result<T> {
         let mut sender = http1::open(self.stream).await?;
         let (head, body) =
-            sender.send_request(request).await.context("send the request to the running rk")?.into_parts();
+            sender.send_request(request).await.context("cannot send the request to the running rk")?.into_parts();
         if !head.status.is_success() {
             bail!("{}", error_message(body).await?);
         }
-        let body = body.collect().await.context("read the response of the running rk")?.to_bytes();
-        serde_json::from_slice(&body).context("parse the response of the running rk")
+        let body = body.collect().await.context("cannot read the response of the running rk")?.to_bytes();
+        serde_json::from_slice(&body).context("cannot parse the response of the running rk")
     }
 }
 
 /// The message of an error response: plain text or a `Status`.
 async fn error_message(body: Incoming) -> anyhow::Result<String> {
-    let body = body.collect().await.context("read the error response")?.to_bytes();
+    let body = body.collect().await.context("cannot read the error response")?.to_bytes();
     let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let message = status["message"].as_str().map(str::to_owned);
     Ok(message.unwrap_or_else(|| String::from_utf8_lossy(&body).into_owned()))

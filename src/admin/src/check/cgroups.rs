@@ -127,8 +127,8 @@ impl CgroupCheck {
 
 /// The mounted v1 controllers, from their directory names. `cpu,cpuacct` has two.
 fn mounted(root: &Path) -> Vec<String> {
-    let folders = std::fs::read_dir(root).into_iter().flatten().flatten();
-    let names = folders.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let directories = std::fs::read_dir(root).into_iter().flatten().flatten();
+    let names = directories.map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.flat_map(|name| name.split(',').map(str::to_owned).collect::<Vec<_>>()).collect()
 }
 

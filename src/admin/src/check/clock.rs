@@ -24,8 +24,8 @@ fn seconds(time: SystemTime) -> i64 {
 /// The latest modification time in the data directory, or 0 if there is none.
 #[doc(hidden)]
 pub fn last_write_time(data_dir: &Path) -> i64 {
-    let folders = ["server/db", "agent"].into_iter().filter_map(|name| data_dir.join(name).read_dir().ok());
-    let times = folders.flatten().flatten().filter_map(|entry| entry.metadata().ok()?.modified().ok());
+    let directories = ["server/db", "agent"].into_iter().filter_map(|name| data_dir.join(name).read_dir().ok());
+    let times = directories.flatten().flatten().filter_map(|entry| entry.metadata().ok()?.modified().ok());
     times.map(seconds).max().unwrap_or(0)
 }
 

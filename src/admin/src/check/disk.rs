@@ -43,7 +43,7 @@ pub(super) struct DiskCheck {
 pub(super) fn existing_store_parent(data_dir: &Path) -> PathBuf {
     let store = crate::images::store_path(data_dir);
     let store = host::paths::real_path(&store).unwrap_or(store);
-    store.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/")).to_owned()
+    store.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("/")).to_owned()
 }
 
 impl DiskCheck {
@@ -79,27 +79,28 @@ impl DiskCheck {
     }
 
     pub(super) fn evaluate(&self) -> Vec<Finding> {
-        let (folder, kind) = (self.dir.display(), &self.mount.kind);
+        let (directory, kind) = (self.dir.display(), &self.mount.kind);
         if self.read_only {
             let fix = format!(
                 "`mount -o remount,rw {}`, or choose another directory with --data-dir",
                 self.mount.point.display()
             );
-            return vec![Finding::error(format!("{folder} is on a read-only file system"), fix)];
+            return vec![Finding::error(format!("{directory} is on a read-only file system"), fix)];
         }
         let mut findings = Vec::new();
         if let Some(reason) = &self.overlay_error {
-            let message = format!("{folder} is on {kind}, which does not support overlayfs for containers ({reason})");
+            let message =
+                format!("{directory} is on {kind}, which does not support overlayfs for containers ({reason})");
             findings.push(Finding::error(message, unsupported_fs_fix(kind)));
         }
         match kind.as_str() {
             "tmpfs" | "ramfs" => findings.push(Finding::warning(
-                format!("{folder} is in memory, so all cluster data is lost when this host reboots"),
+                format!("{directory} is in memory, so all cluster data is lost when this host reboots"),
                 "choose a directory on a disk with --data-dir",
             )),
             "nfs" | "nfs4" | "cifs" | "smb3" => findings.push(Finding::warning(
                 format!(
-                    "{folder} is on a network file system ({kind}), so the cluster stalls whenever that is \
+                    "{directory} is on a network file system ({kind}), so the cluster stalls whenever that is \
                      unreachable"
                 ),
                 "choose a directory on a local disk with --data-dir",
@@ -111,22 +112,22 @@ impl DiskCheck {
     }
 
     fn warnings(&self) -> impl Iterator<Item = Finding> {
-        let (folder, point) = (self.dir.display(), self.mount.point.display());
+        let (directory, point) = (self.dir.display(), self.mount.point.display());
         let programs = || {
             let fix = format!("`mount -o remount,exec {point}`, and remove noexec from /etc/fstab");
-            Finding::warning(format!("{folder} is mounted noexec: pods cannot run programs from their volumes"), fix)
+            Finding::warning(format!("{directory} is mounted noexec: pods cannot run programs from their volumes"), fix)
         };
         let kinds = || {
             let fix = "recreate the file system with `mkfs.xfs -n ftype=1` (this erases it), or choose another \
                  directory with --data-dir";
             Finding::warning(
-                format!("{folder} is on XFS without ftype=1, so overlayfs will not work correctly for containers"),
+                format!("{directory} is on XFS without ftype=1, so overlayfs will not work correctly for containers"),
                 fix,
             )
         };
         let full = || {
             let message = format!(
-                "{folder} has only {} MiB free; pods are evicted when less than 5% of the disk is free",
+                "{directory} has only {} MiB free; pods are evicted when less than 5% of the disk is free",
                 self.free >> 20
             );
             let fix =
@@ -134,15 +135,17 @@ impl DiskCheck {
             Finding::warning(message, fix)
         };
         let files = || {
-            let message = format!("the file system of {folder} is running out of inodes");
+            let message = format!("the file system of {directory} is running out of inodes");
             Finding::warning(
                 message,
                 "check with `df -i` and remove small files, or choose another disk with --data-dir",
             )
         };
         let slow = |took: Duration| {
-            let message =
-                format!("fsync in {folder} takes {} ms, and every write to the cluster waits for it", took.as_millis());
+            let message = format!(
+                "fsync in {directory} takes {} ms, and every write to the cluster waits for it",
+                took.as_millis()
+            );
             Finding::warning(message, "choose a directory on an SSD with --data-dir; SD cards and USB sticks are slow")
         };
         let nearly_full = self.size > 0 && (self.free < self.size / 10 || self.free < GIB);
@@ -178,15 +181,17 @@ fn mount_of(table: &str, path: &Path) -> Option<Mount> {
 }
 
 /// Whether directory entries have a `d_type`. True for an empty directory.
-fn supports_d_type(folder: &Path) -> bool {
-    let Ok(mut folder) = Dir::open(folder, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty()) else { return true };
-    let mut entries = folder.iter().flatten().filter(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."));
+fn supports_d_type(directory: &Path) -> bool {
+    let Ok(mut directory) = Dir::open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty()) else {
+        return true;
+    };
+    let mut entries = directory.iter().flatten().filter(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."));
     entries.next().is_none_or(|entry| entry.file_type().is_some())
 }
 
 /// The median latency of three small synced writes.
-fn flush(folder: &Path) -> io::Result<Duration> {
-    let path = folder.join(format!(".rk-check-{}", std::process::id()));
+fn flush(directory: &Path) -> io::Result<Duration> {
+    let path = directory.join(format!(".rk-check-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
     let mut write = || -> io::Result<Duration> {
         let start = Instant::now();

@@ -39,7 +39,8 @@ impl Apparmor {
             return Self::Absent;
         }
         // A non-root user's PATH may lack the sbin directories.
-        let has_parser = ["/usr/sbin", "/sbin"].iter().any(|folder| Path::new(folder).join("apparmor_parser").exists());
+        let has_parser =
+            ["/usr/sbin", "/sbin"].iter().any(|directory| Path::new(directory).join("apparmor_parser").exists());
         if has_parser { Self::Usable } else { Self::NoParser }
     }
 }

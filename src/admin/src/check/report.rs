@@ -11,16 +11,16 @@ pub(super) fn text(findings: &[Finding], columns: usize) -> String {
         let names: Vec<_> = fine.iter().map(|one| one.title()).collect();
         text.push_str(&format!("{}\n", kubectl::wrap_text(&format!("ok: {}", names.join(", ")), columns, 0)));
     }
-    let mut told: Vec<_> = findings.iter().filter(|one| !one.message.is_empty()).collect();
-    told.sort_by_key(|one| one.result);
-    for one in told {
+    let mut lines: Vec<_> = findings.iter().filter(|one| !one.message.is_empty()).collect();
+    lines.sort_by_key(|one| one.result);
+    for one in lines {
         let level = match one.result {
             Level::Ok => "note",
             Level::Warning => "warning",
             Level::Error => "error",
         };
-        let told = format!("{level}: {}: {}", one.title(), one.message);
-        text.push_str(&format!("\n{}\n", kubectl::wrap_text(&told, columns, 0)));
+        let lines = format!("{level}: {}: {}", one.title(), one.message);
+        text.push_str(&format!("\n{}\n", kubectl::wrap_text(&lines, columns, 0)));
         if !one.fix.is_empty() {
             text.push_str(&format!("  fix: {}\n", one.fix));
         }
@@ -40,7 +40,7 @@ struct Report<'a> {
 pub(super) fn json(findings: &[Finding]) -> anyhow::Result<String> {
     let result = findings.iter().map(|one| one.result).max().unwrap_or(Level::Ok);
     let report = Report { result, checks: findings };
-    serde_json::to_string_pretty(&report).map(|text| text + "\n").context("write the result")
+    serde_json::to_string_pretty(&report).map(|text| text + "\n").context("cannot write the result")
 }
 
 #[cfg(test)]

@@ -30,12 +30,12 @@ fn lines(value: &Value) -> String {
     let status = &value["status"];
     let fields = status.as_object().into_iter().flatten();
     let fields = fields.chain(status["metadata"].as_object().into_iter().flatten());
-    let told = fields.filter_map(|(name, value)| match value {
+    let lines = fields.filter_map(|(name, value)| match value {
         Value::String(text) if !text.is_empty() => Some(format!("{name}: {}\n", host::terminal::sanitize_line(text))),
         Value::Number(number) => Some(format!("{name}: {number}\n")),
         _ => None,
     });
-    told.collect()
+    lines.collect()
 }
 
 #[cfg(test)]

@@ -40,13 +40,13 @@ fn container_stats<'s>(summary: &'s Value, pod: &Pod, container: &Container) -> 
 /// Builds the JSON output. Numbers and times are formatted as in protobuf JSON.
 fn stats(found: &[(&Pod, &Container)], summary: &Value) -> Value {
     let of = |(pod, container): &(&Pod, &Container)| {
-        let figures = container_stats(summary, pod, container);
+        let metrics = container_stats(summary, pod, container);
         let number = |place: &str| {
-            let value = figures.and_then(|figures| figures.pointer(place)?.as_u64());
+            let value = metrics.and_then(|metrics| metrics.pointer(place)?.as_u64());
             value.map(|value| json!({"value": value.to_string()}))
         };
         let time = |place: &str| {
-            let time = figures.and_then(|figures| figures.pointer(place)?.as_str()?.parse::<Timestamp>().ok());
+            let time = metrics.and_then(|metrics| metrics.pointer(place)?.as_str()?.parse::<Timestamp>().ok());
             time.map_or_else(|| "0".to_owned(), |time| time.as_nanosecond().to_string())
         };
         json!({

@@ -32,12 +32,13 @@ pub(super) async fn print_pending_pods(kubeconfig: &Path) {
 async fn query(kubeconfig: &Path) -> anyhow::Result<String> {
     let client = client::https(kubeconfig::read(kubeconfig)?.into_https())?;
     let pods: Api<Pod> = Api::all(client.clone());
-    let pending = pods.list(&ListParams::default().fields("status.phase=Pending")).await.context("list the pods")?;
+    let pending =
+        pods.list(&ListParams::default().fields("status.phase=Pending")).await.context("cannot list the pods")?;
     if !pending.iter().any(is_waiting) {
         return Ok(String::new());
     }
-    let all = pods.list(&ListParams::default()).await.context("list the pods")?;
-    let nodes: Vec<Node> = Api::all(client).list(&ListParams::default()).await.context("list the nodes")?;
+    let all = pods.list(&ListParams::default()).await.context("cannot list the pods")?;
+    let nodes: Vec<Node> = Api::all(client).list(&ListParams::default()).await.context("cannot list the nodes")?;
     let nodes: Vec<Arc<Node>> = nodes.into_iter().map(Arc::new).collect();
     Ok(all.iter().filter(|pod| is_waiting(pod)).map(|pod| describe(pod, &nodes, &all)).collect())
 }
@@ -105,10 +106,10 @@ fn shortage(node: &Node, resource: &str, wanted: i64, pods: &[Pod]) -> Option<St
         return Some(format!("{} of {all} are unhealthy: run `rk gpu ls` on that node for details", all - healthy));
     }
     let here = pods.iter().filter(|pod| node_of(pod) == node.metadata.name.as_deref());
-    let living = here.filter(|pod| !is_terminal(pod));
+    let live = here.filter(|pod| !is_terminal(pod));
     let held =
         |pod: &Pod| self::gpu_requests(pod).into_iter().find(|(name, _)| name == resource).map(|(_, amount)| amount);
-    let holders: Vec<(String, i64)> = living.filter_map(|pod| Some((named(pod), held(pod)?))).collect();
+    let holders: Vec<(String, i64)> = live.filter_map(|pod| Some((named(pod), held(pod)?))).collect();
     let free = healthy - holders.iter().map(|(_, amount)| amount).sum::<i64>();
     let names =
         summarize_names(holders.into_iter().map(|(name, amount)| format!("{name} ({amount})"))).unwrap_or_default();

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Prints the result of each step, and fails if a step failed.
 pub async fn run(gpu_config: PathBuf, data_dir: &Path, state_dir: &Path, timeout: Duration) -> anyhow::Result<()> {
     let report = match AdminClient::connect(state_dir).await {
-        Ok(Some(rk)) => rk.test_gpu(timeout).await.context("run the test in the running rk")?,
+        Ok(Some(rk)) => rk.test_gpu(timeout).await.context("cannot run the test in the running rk")?,
         unavailable => {
             // A missing GPU or driver is the more useful message.
             let mut report = Report::default();

@@ -96,7 +96,8 @@ impl Source {
                 return Ok(vec![NodeGpuUsage { node: "here".to_owned(), error: None, gpus: rk.gpus().await? }]);
             }
         };
-        let nodes: Vec<Node> = Api::all(client.clone()).list(&ListParams::default()).await.context("list the nodes")?;
+        let nodes: Vec<Node> =
+            Api::all(client.clone()).list(&ListParams::default()).await.context("cannot list the nodes")?;
         let names = nodes.iter().filter(|node| has_gpus(node)).filter_map(|node| node.metadata.name.clone());
         Ok(join_all(names.map(|name| query_node(client, name))).await)
     }

@@ -18,13 +18,13 @@ fn node_and_file(event: &Value) -> Option<(&str, &str)> {
 }
 
 fn findings(events: &Value) -> Vec<Finding> {
-    let told = newest(events, node_and_file).into_iter().filter(|(_, event)| event["type"] == "Warning");
-    let told = told.map(|((node, file), event)| {
+    let warnings = newest(events, node_and_file).into_iter().filter(|(_, event)| event["type"] == "Warning");
+    let warnings = warnings.map(|((node, file), event)| {
         let why = file_of(message(event)).map_or("", |(_, why)| why);
         let what = format!("cannot apply a manifest on {node}: {file}, {why}");
         Finding::new(what, format!("on {node}: fix {file} (it is applied when saved), or remove it"))
     });
-    told.collect()
+    warnings.collect()
 }
 
 #[cfg(test)]

@@ -55,8 +55,8 @@ fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Find
     let place = PodName::new(pod);
     let old = |since: Option<Timestamp>| since.is_some_and(|since| now.duration_since(since) > GRACE_PERIOD);
     if let Some(deleted) = &pod.metadata.deletion_timestamp {
-        let told = format!("{} is stuck in Terminating", place.title);
-        return old(Some(deleted.0)).then(|| Finding::new(told, place.describe()));
+        let text = format!("{} is stuck in Terminating", place.title);
+        return old(Some(deleted.0)).then(|| Finding::new(text, place.describe()));
     }
     let phase = status.phase.as_deref().unwrap_or_default();
     if phase == "Succeeded" {
@@ -107,8 +107,8 @@ fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Find
     if ready || !old(since.or(born)) {
         return None;
     }
-    let told = if phase == "Running" { "is running but not ready" } else { "has not started" };
-    Some(Finding::new(format!("{} {told}", place.title), place.describe()))
+    let text = if phase == "Running" { "is running but not ready" } else { "has not started" };
+    Some(Finding::new(format!("{} {text}", place.title), place.describe()))
 }
 
 fn condition<'s>(status: &'s PodStatus, kind: &str) -> Option<&'s k8s_openapi::api::core::v1::PodCondition> {
@@ -136,8 +136,8 @@ fn stuck(container: &ContainerStatus, place: &PodName) -> Option<Finding> {
             // A container that never started has no log.
             if let Some(end) = ended.filter(|end| end.reason.as_deref() == Some("StartError")) {
                 let why = end.message.as_deref().unwrap_or_default();
-                let told = format!("{}: container {name} cannot start: {why}", place.title);
-                return Some(Finding::new(told, place.describe()));
+                let text = format!("{}: container {name} cannot start: {why}", place.title);
+                return Some(Finding::new(text, place.describe()));
             }
             let how = match ended {
                 Some(end) if end.reason.as_deref() == Some("OOMKilled") => {
@@ -146,12 +146,12 @@ fn stuck(container: &ContainerStatus, place: &PodName) -> Option<Finding> {
                 Some(end) => format!("exit code {}", end.exit_code),
                 None => "exit code unknown".to_owned(),
             };
-            let told = format!(
+            let text = format!(
                 "{}: container {name} is in CrashLoopBackOff ({how}, {})",
                 place.title,
                 count(container.restart_count, "restart")
             );
-            Some(Finding::new(told, place.logs(name, true)))
+            Some(Finding::new(text, place.logs(name, true)))
         }
         "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" => {
             Some(Finding::new(format!("{}: container {name} cannot start: {message}", place.title), place.describe()))

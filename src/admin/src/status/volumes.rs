@@ -34,7 +34,7 @@ pub(super) fn full(nodes: &[&Summary]) -> Vec<Finding> {
             }
         }
     }
-    let told = found.into_iter().map(|((namespace, name), (free, all))| {
+    let findings = found.into_iter().map(|((namespace, name), (free, all))| {
         let what = format!(
             "PersistentVolumeClaim {namespace}/{name} is almost full: {} of {} MiB are free",
             free >> 20,
@@ -44,7 +44,7 @@ pub(super) fn full(nodes: &[&Summary]) -> Vec<Finding> {
             format!("free some space in it; rk kubectl -n {namespace} describe pvc {name} shows which pods use it");
         Finding::new(what, next)
     });
-    told.collect()
+    findings.collect()
 }
 
 #[cfg(test)]

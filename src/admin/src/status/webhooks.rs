@@ -20,7 +20,7 @@ pub(super) async fn unavailable(api: &Requests) -> Fetched<Vec<Finding>> {
     for kind in KINDS {
         let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}");
         let list = api.get::<Value>(&path).await?;
-        let asked = fail_closed(kind, &list).into_iter().map(|webhook| async move {
+        let requested = fail_closed(kind, &list).into_iter().map(|webhook| async move {
             let Webhook { namespace, service, .. } = webhook;
             let place = format!("/api/v1/namespaces/{namespace}/services/{service}");
             // An ExternalName Service has no endpoints to check.
@@ -33,7 +33,7 @@ pub(super) async fn unavailable(api: &Requests) -> Fetched<Vec<Finding>> {
             let slices = api.get::<Value>(&path).await?;
             Ok((!has_ready_endpoint(&slices)).then(|| finding(&webhook)))
         });
-        found.extend(try_join_all(asked).await?.into_iter().flatten());
+        found.extend(try_join_all(requested).await?.into_iter().flatten());
     }
     Ok(found)
 }

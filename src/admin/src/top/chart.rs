@@ -95,9 +95,9 @@ impl ChartStyle {
         }
         let longest = rows.iter().map(|row| row.name.chars().count()).chain([title.len()]).max().unwrap_or_default();
         let name = longest.min((self.width / 3).max(12));
-        let room = self.width.saturating_sub(name);
-        kinds.truncate((room / (MIN_CHART_WIDTH + VALUE_WIDTH + PADDING)).max(1));
-        let chart = (room / kinds.len()).saturating_sub(VALUE_WIDTH + PADDING).clamp(1, MAX_CHART_WIDTH);
+        let remaining = self.width.saturating_sub(name);
+        kinds.truncate((remaining / (MIN_CHART_WIDTH + VALUE_WIDTH + PADDING)).max(1));
+        let chart = (remaining / kinds.len()).saturating_sub(VALUE_WIDTH + PADDING).clamp(1, MAX_CHART_WIDTH);
         let titles = kinds.iter().map(|(_, title)| format!("  {title:<width$}", width = chart + 1 + VALUE_WIDTH));
         let mut text = format!("{}\n", format!("{title:<name$}{}", titles.collect::<String>()).trim_end());
         let points = rows.iter().flat_map(|row| row.series.values()).map(Vec::len).max().unwrap_or_default();

@@ -5,11 +5,10 @@
 
 use std::net::IpAddr;
 
-use objects::status::Status;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Service;
+use objects::{status::Status, volumes::annotation};
 
-use super::AdmissionContext;
-use crate::support::encoded::meta_str;
+use super::{AdmissionContext, name_of};
 
 /// The Service that publishes the flag, and its annotation with the address. Nodes read the same names.
 const NAMESPACE: &str = "kube-system";
@@ -17,23 +16,22 @@ const MARKER: &str = "rk-coredns-disabled";
 const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
 
 /// Rejects a Service in another namespace that newly has the address.
-pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+pub(super) fn validate(review: &AdmissionContext<'_>, new: &Service, old: Option<&Service>) -> Result<(), Status> {
     if review.scope.namespace == NAMESPACE {
         return Ok(());
     }
     let Some(marker) = review.api.watch_cache.kind("services")?.get_in(NAMESPACE, MARKER) else { return Ok(()) };
-    let Some(address) = taken_address(&marker.decode()?, object, review.old) else { return Ok(()) };
+    let Some(address) = taken_address(&marker.typed()?, new, old) else { return Ok(()) };
     let why =
         format!("spec.clusterIPs: {address} is the cluster DNS address: only a Service in {NAMESPACE} can use it");
-    Err(review.forbid(meta_str(object, "name"), &why))
+    Err(review.forbid(name_of(&new.metadata), &why))
 }
 
 /// The marker's address, if `new` has it and `old` does not.
-fn taken_address(marker: &Value, new: &Value, old: Option<&Value>) -> Option<IpAddr> {
-    let address: IpAddr = marker["metadata"]["annotations"][ADDRESS_ANNOTATION].as_str()?.parse().ok()?;
-    let has_address = |service: &Value| {
-        let ips = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
-        ips.filter_map(Value::as_str).any(|ip| ip.parse() == Ok(address))
+fn taken_address(marker: &Service, new: &Service, old: Option<&Service>) -> Option<IpAddr> {
+    let address: IpAddr = annotation(&marker.metadata, ADDRESS_ANNOTATION)?.parse().ok()?;
+    let has_address = |service: &Service| {
+        service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten()).any(|ip| ip.parse() == Ok(address))
     };
     (has_address(new) && !old.is_some_and(has_address)).then_some(address)
 }
@@ -43,12 +41,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::admission::typed;
 
     #[test]
     fn only_a_new_use_of_the_address_is_rejected() {
-        let marker = json!({"metadata": {"annotations": {ADDRESS_ANNOTATION: "fd43::a"}}});
-        let single = json!({"spec": {"clusterIPs": ["10.43.0.9"]}});
-        let dual = json!({"spec": {"clusterIPs": ["10.43.0.9", "fd43:0::A"]}});
+        let marker = typed(&json!({"metadata": {"annotations": {ADDRESS_ANNOTATION: "fd43::a"}}})).unwrap();
+        let single = typed(&json!({"spec": {"clusterIPs": ["10.43.0.9"]}})).unwrap();
+        let dual = typed(&json!({"spec": {"clusterIPs": ["10.43.0.9", "fd43:0::A"]}})).unwrap();
         assert!(taken_address(&marker, &dual, None).is_some());
         assert!(taken_address(&marker, &dual, Some(&single)).is_some());
         assert_eq!(taken_address(&marker, &dual, Some(&dual)), None);

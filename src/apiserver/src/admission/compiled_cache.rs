@@ -1,9 +1,10 @@
 //! A cache of compiled admission configuration, such as policies and webhooks. Only an object that changed is compiled
 //! again, so the others keep their state, including open connections.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use objects::status::Status;
+use parking_lot::Mutex;
 use storage::Revision;
 
 use crate::{persistence::cache::CacheEntry, state::ServerState};
@@ -42,7 +43,7 @@ impl<T> CompiledCache<T> {
         compile: impl Fn(&CacheEntry) -> Vec<T>,
     ) -> Result<Arc<[Arc<T>]>, Status> {
         let cache = state.watch_cache.kind(self.prefix)?;
-        let mut known = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.state.lock();
         if known.revision != Some(cache.revision()) {
             let listing = cache.list("", |entry| !entry.undecryptable);
             known.update(listing.entries, compile);

@@ -2,32 +2,31 @@
 //! for PVs and PVCs, and the not-ready taint of new nodes.
 
 use k8s_openapi::api::{
-    core::v1::{Node, Taint},
-    networking::v1::IngressClass,
-    storage::v1::StorageClass,
+    core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Taint},
+    networking::v1::{Ingress, IngressClass},
+    storage::v1::{StorageClass, VolumeAttributesClass},
 };
-use objects::{status::Status, strategy::Draft};
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::{status::Status, strategy::Draft, volumes::annotation};
 
 use super::AdmissionContext;
-use crate::support::encoded::{child_mut, finalizers, metadata_mut};
 
 /// Applies the plugins for this kind.
 pub(super) fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     if review.is("", "persistentvolumeclaims") {
-        let object = draft.tree_mut()?;
-        protect(object, "kubernetes.io/pvc-protection");
-        default_storage_class(review, object)?;
+        let claim: &mut PersistentVolumeClaim = draft.edit()?;
+        protect(&mut claim.metadata, "kubernetes.io/pvc-protection");
+        default_storage_class(review, claim)?;
     } else if review.is("", "persistentvolumes") {
-        protect(draft.tree()?, "kubernetes.io/pv-protection");
+        protect(&mut draft.edit::<PersistentVolume>()?.metadata, "kubernetes.io/pv-protection");
     } else if review.is("storage.k8s.io", "volumeattributesclasses") {
-        protect(draft.tree()?, "kubernetes.io/vac-protection");
+        protect(&mut draft.edit::<VolumeAttributesClass>()?.metadata, "kubernetes.io/vac-protection");
     } else if review.is("networking.k8s.io", "ingresses") {
-        default_ingress_class(review, draft.tree_mut()?)?;
+        default_ingress_class(review, draft.edit()?)?;
     } else if review.is("", "namespaces") {
-        label_with_name(draft.tree()?);
+        label_with_name(&mut draft.edit::<Namespace>()?.metadata);
     } else if review.is("", "nodes") {
-        add_not_ready_taint(draft.typed_mut()?);
+        add_not_ready_taint(draft.edit()?);
     }
     Ok(())
 }
@@ -43,16 +42,10 @@ fn add_not_ready_taint(node: &mut Node) {
 }
 
 /// The StorageObjectInUseProtection plugin: adds the protection finalizer.
-fn protect(object: &mut Value, finalizer: &str) {
-    if finalizers(object).any(|own| own == finalizer) {
-        return;
-    }
-    let list = metadata_mut(object).entry("finalizers").or_insert_with(|| Value::Array(Vec::new()));
-    if !list.is_array() {
-        *list = Value::Array(Vec::new());
-    }
-    if let Some(list) = list.as_array_mut() {
-        list.push(finalizer.into());
+fn protect(metadata: &mut ObjectMeta, finalizer: &str) {
+    let finalizers = metadata.finalizers.get_or_insert_default();
+    if !finalizers.iter().any(|own| own == finalizer) {
+        finalizers.push(finalizer.to_owned());
     }
 }
 
@@ -62,23 +55,21 @@ fn newest<T>(classes: Vec<(Option<jiff::Timestamp>, String, T)>) -> Option<(Stri
     best.map(|(_, name, class)| (name, class))
 }
 
-fn default_storage_class(review: &AdmissionContext<'_>, object: &mut Value) -> Result<(), Status> {
-    let named = object.pointer("/spec/storageClassName").is_some_and(|name| !name.is_null());
-    let by_annotation = object.pointer("/metadata/annotations/volume.beta.kubernetes.io~1storage-class").is_some();
-    if named || by_annotation {
+fn default_storage_class(review: &AdmissionContext<'_>, claim: &mut PersistentVolumeClaim) -> Result<(), Status> {
+    let is_named = claim.spec.as_ref().is_some_and(|spec| spec.storage_class_name.is_some());
+    if is_named || annotation(&claim.metadata, "volume.beta.kubernetes.io/storage-class").is_some() {
         return Ok(());
     }
     let entries = review.api.watch_cache.kind("storage.k8s.io/storageclasses")?.list("", |_| true).entries;
     let classes: Vec<StorageClass> = entries.iter().filter_map(|entry| entry.typed().ok()).collect();
     let Some(name) = objects::volumes::default_class(&classes) else { return Ok(()) };
-    child_mut(object, "spec").insert("storageClassName".into(), name.into());
+    claim.spec.get_or_insert_default().storage_class_name = Some(name.into());
     Ok(())
 }
 
-fn default_ingress_class(review: &AdmissionContext<'_>, object: &mut Value) -> Result<(), Status> {
-    let named = object.pointer("/spec/ingressClassName").is_some_and(|name| !name.is_null());
-    let by_annotation = object.pointer("/metadata/annotations/kubernetes.io~1ingress.class").is_some();
-    if named || by_annotation {
+fn default_ingress_class(review: &AdmissionContext<'_>, ingress: &mut Ingress) -> Result<(), Status> {
+    let is_named = ingress.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_some());
+    if is_named || annotation(&ingress.metadata, "kubernetes.io/ingress.class").is_some() {
         return Ok(());
     }
     let entries = review.api.watch_cache.kind("networking.k8s.io/ingressclasses")?.list("", |_| true).entries;
@@ -95,21 +86,15 @@ fn default_ingress_class(review: &AdmissionContext<'_>, object: &mut Value) -> R
         })
         .collect();
     let Some((name, ())) = newest(defaults) else { return Ok(()) };
-    child_mut(object, "spec").insert("ingressClassName".into(), name.into());
+    ingress.spec.get_or_insert_default().ingress_class_name = Some(name);
     Ok(())
 }
 
 /// Adds the `kubernetes.io/metadata.name` label, so that every namespace can be selected by name.
-fn label_with_name(object: &mut Value) {
-    let name = crate::support::encoded::meta_str(object, "name").to_owned();
-    if name.is_empty() {
-        return;
+fn label_with_name(metadata: &mut ObjectMeta) {
+    if let Some(name) = metadata.name.clone().filter(|name| !name.is_empty()) {
+        metadata.labels.get_or_insert_default().insert("kubernetes.io/metadata.name".to_owned(), name);
     }
-    let labels = metadata_mut(object).entry("labels").or_insert_with(|| Value::Object(serde_json::Map::new()));
-    if !labels.is_object() {
-        *labels = Value::Object(serde_json::Map::new());
-    }
-    labels["kubernetes.io/metadata.name"] = name.into();
 }
 
 #[cfg(test)]

@@ -29,13 +29,13 @@ pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> R
         _ => return Ok(()),
     };
     let entries = object.pointer(list).and_then(Value::as_array).into_iter().flatten().enumerate();
-    let asking = |entry: &Value| entry["adminAccess"] == true || entry["exactly"]["adminAccess"] == true;
-    let asking: Vec<usize> = entries.filter(|(_, entry)| asking(entry)).map(|(n, _)| n).collect();
-    if asking.is_empty() || is_allowed(review).await? {
+    let needs_admin = |entry: &Value| entry["adminAccess"] == true || entry["exactly"]["adminAccess"] == true;
+    let needs_admin: Vec<usize> = entries.filter(|(_, entry)| needs_admin(entry)).map(|(n, _)| n).collect();
+    if needs_admin.is_empty() || is_allowed(review).await? {
         return Ok(());
     }
     let (mut errors, path) = (Errors::default(), Path::root(field));
-    for n in asking {
+    for n in needs_admin {
         errors.forbidden(&path.index(n).child("adminAccess"), LABEL_REQUIRED_MESSAGE);
     }
     Err(Status::invalid(review.scope.resource.qualified_kind(), meta_str(object, "name"), errors.as_slice()))

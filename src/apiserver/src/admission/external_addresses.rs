@@ -15,18 +15,17 @@ mod conflicts;
 use std::{collections::HashSet, net::IpAddr};
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Endpoints, Node};
+use k8s_openapi::api::core::v1::{Endpoints, Node, Service, ServicePort, ServiceSpec, ServiceStatus};
 use objects::status::{Status, quote};
 use serde::Deserialize;
 use serde_json::Value;
 use storage::RangeRequest;
 
 use self::conflicts::ExposedAddresses;
-use super::AdmissionContext;
+use super::{AdmissionContext, name_of};
 use crate::{
     access::authz::Attributes,
     state::{alloc::service_cidrs, store},
-    support::encoded::meta_str,
 };
 
 /// The store key of a JSON record whose `address` is the API server's virtual IP. It has no API kind.
@@ -48,53 +47,49 @@ enum AddressOwner {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ServiceSpecAndStatus {
-    spec: Value,
-    status: Value,
-}
-
-impl ServiceSpecAndStatus {
-    fn into_value(self) -> Value {
-        Value::from_iter([("spec", self.spec), ("status", self.status)])
-    }
+    spec: Option<ServiceSpec>,
+    status: Option<ServiceStatus>,
 }
 
 /// Validates a Service's new external IPs and load balancer addresses.
-pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
-    let fresh = |list: fn(&Value) -> Vec<&str>| {
-        let known: HashSet<&str> = review.old.map(list).into_iter().flatten().collect();
-        list(object)
-            .into_iter()
-            .filter(move |text| !known.contains(text))
-            .filter_map(|text| text.parse::<IpAddr>().ok())
+pub(super) async fn validate(
+    review: &AdmissionContext<'_>,
+    new: &Service,
+    old: Option<&Service>,
+) -> Result<(), Status> {
+    let fresh = |list: fn(&Service) -> Vec<&str>| {
+        let known: HashSet<&str> = old.map(list).into_iter().flatten().collect();
+        list(new).into_iter().filter(move |text| !known.contains(text)).filter_map(|text| text.parse::<IpAddr>().ok())
     };
     match review.scope.subresource {
         "" => {
             for ip in fresh(external_ips) {
-                validate_external_ip(review, object, ip).await?;
+                validate_external_ip(review, new, ip).await?;
             }
         }
-        "status" => fresh(load_balancer_ips).try_for_each(|ip| validate_load_balancer_ip(review, object, ip))?,
+        "status" => fresh(load_balancer_ips).try_for_each(|ip| validate_load_balancer_ip(review, new, ip))?,
         _ => return Ok(()),
     }
-    check_conflicts(review, object)
+    check_conflicts(review, new, old)
 }
 
 /// Rejects an address and port that a Service in another namespace already uses.
-fn check_conflicts(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+fn check_conflicts(review: &AdmissionContext<'_>, new: &Service, old: Option<&Service>) -> Result<(), Status> {
     let (now, before) =
-        (ExposedAddresses::from_service(object), review.old.map(ExposedAddresses::from_service).unwrap_or_default());
+        (ExposedAddresses::from_service(new), old.map(ExposedAddresses::from_service).unwrap_or_default());
     if !now.is_new(&before) {
         return Ok(());
     }
     let taken = |what: String| {
         let why = format!("{what} is already used by a Service in another namespace");
-        Err(review.forbid(meta_str(object, "name"), &why))
+        Err(review.forbid(name_of(&new.metadata), &why))
     };
     let mut on_node = None;
     for entry in
         review.api.watch_cache.kind("services")?.list("", |one| one.namespace() != review.scope.namespace).entries
     {
-        let other = entry.typed::<ServiceSpecAndStatus>()?.into_value();
+        let ServiceSpecAndStatus { spec, status } = entry.typed()?;
+        let other = Service { spec, status, ..Service::default() };
         let other = ExposedAddresses::from_service(&other);
         if let Some((ip, port)) = now.conflicting_address(&before, &other) {
             return taken(format!("port {port} of {ip}"));
@@ -120,18 +115,21 @@ fn is_on_node(review: &AdmissionContext<'_>, service: &ExposedAddresses<'_>) -> 
     Ok(false)
 }
 
-pub(super) fn external_ips(service: &Value) -> Vec<&str> {
-    let list = service.pointer("/spec/externalIPs").and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(Value::as_str).collect()
+pub(super) fn external_ips(service: &Service) -> Vec<&str> {
+    service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten()).map(String::as_str).collect()
 }
 
-pub(super) fn load_balancer_ips(service: &Value) -> Vec<&str> {
-    let list = service.pointer("/status/loadBalancer/ingress").and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(|ingress| ingress["ip"].as_str()).collect()
+pub(super) fn load_balancer_ips(service: &Service) -> Vec<&str> {
+    let list = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    list.into_iter().flatten().filter_map(|ingress| ingress.ip.as_deref()).collect()
 }
 
-async fn validate_external_ip(review: &AdmissionContext<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
-    let name = meta_str(object, "name");
+fn service_ports(service: &Service) -> impl Iterator<Item = &ServicePort> {
+    service.spec.iter().flat_map(|spec| spec.ports.iter().flatten())
+}
+
+async fn validate_external_ip(review: &AdmissionContext<'_>, new: &Service, ip: IpAddr) -> Result<(), Status> {
+    let name = name_of(&new.metadata);
     if let Some(owner) = owner(review, ip)? {
         let why = format!(
             "spec.externalIPs: {ip} is {} and cannot be used by a Service: use type NodePort or LoadBalancer, \
@@ -160,17 +158,15 @@ async fn validate_external_ip(review: &AdmissionContext<'_>, object: &Value, ip:
     Err(review.forbid(name, &why))
 }
 
-fn validate_load_balancer_ip(review: &AdmissionContext<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
-    let api = i64::from(review.api.config.advertise.port());
-    let mut ports = object.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
-    let takes_api = ports.any(|port| port["port"].as_i64() == Some(api));
+fn validate_load_balancer_ip(review: &AdmissionContext<'_>, new: &Service, ip: IpAddr) -> Result<(), Status> {
+    let takes_api = service_ports(new).any(|port| port.port == i32::from(review.api.config.advertise.port()));
     let owner = match owner(review, ip)? {
         None | Some(AddressOwner::Node(_)) => return Ok(()),
         Some(AddressOwner::ApiServer) if !takes_api => return Ok(()),
         Some(owner) => owner.text(),
     };
     let why = format!("status.loadBalancer.ingress: {ip} is {owner} and cannot be used by a load balancer");
-    Err(review.forbid(meta_str(object, "name"), &why))
+    Err(review.forbid(name_of(&new.metadata), &why))
 }
 
 impl AddressOwner {

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 const FIX: &str = "API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests";
 
@@ -15,8 +15,8 @@ pub(crate) enum DuplicateSource {
 }
 
 /// Removes duplicate owner references.
-pub(crate) fn remove_duplicates(object: &mut Value, found: DuplicateSource, warnings: &mut Vec<String>) {
-    let references = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
+pub(crate) fn remove_duplicates(metadata: &mut Map<String, Value>, found: DuplicateSource, warnings: &mut Vec<String>) {
+    let references = metadata.get_mut("ownerReferences").and_then(Value::as_array_mut);
     let Some(references) = references.filter(|references| references.len() > 1) else { return };
     let (mut seen, mut repeated) = (HashSet::new(), Vec::new());
     references.retain(|reference| {
@@ -45,13 +45,13 @@ mod tests {
     fn removes_duplicate_owner_references() {
         let owner = |uid: &str, name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": uid});
         let (a, b, other) = (owner("1", "a"), owner("2", "b"), owner("1", "other"));
-        let mut object = json!({"metadata": {"ownerReferences": [a, b, a, other, a]}});
+        let mut metadata = Map::from_iter([("ownerReferences".to_owned(), json!([a, b, a, other, a]))]);
         let mut warnings = Vec::new();
-        remove_duplicates(&mut object, DuplicateSource::Request, &mut warnings);
-        assert_eq!(object["metadata"]["ownerReferences"], json!([a, b, other]));
+        remove_duplicates(&mut metadata, DuplicateSource::Request, &mut warnings);
+        assert_eq!(metadata["ownerReferences"], json!([a, b, other]));
         assert!(warnings[0].starts_with(".metadata.ownerReferences contains duplicate entries; "), "{warnings:?}");
         assert!(warnings[0].ends_with("duplicate UID(s) observed: 1, 1"), "{warnings:?}");
-        remove_duplicates(&mut object, DuplicateSource::Mutation, &mut warnings);
+        remove_duplicates(&mut metadata, DuplicateSource::Mutation, &mut warnings);
         assert_eq!(warnings.len(), 1);
     }
 }

@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use objects::status::Status;
-use serde_json::{Value, json};
 
-use crate::{state::ServerState, support::encoded::metadata_mut};
+use crate::state::ServerState;
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
@@ -15,19 +14,4 @@ pub(crate) fn node_labels(state: &ServerState, node: &str) -> Result<BTreeMap<St
     let Some(entry) = state.watch_cache.kind("nodes")?.get(node) else { return Ok(BTreeMap::new()) };
     let known = LABELS.into_iter().filter_map(|name| entry.projection.labels.get_key_value(name));
     Ok(known.map(|(name, value)| (name.clone(), value.clone())).collect())
-}
-
-/// Copies the topology labels of `node` to a new pod. Existing pod labels are kept.
-pub(crate) fn label(state: &ServerState, pod: &mut Value, node: &str) -> Result<(), Status> {
-    let labels = node_labels(state, node)?;
-    if labels.is_empty() {
-        return Ok(());
-    }
-    let own = metadata_mut(pod).entry("labels").or_insert_with(|| json!({}));
-    if let Some(own) = own.as_object_mut() {
-        for (name, value) in labels {
-            own.entry(name).or_insert_with(|| value.into());
-        }
-    }
-    Ok(())
 }

@@ -10,10 +10,10 @@ use k8s_openapi::api::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use objects::{quantity::Quantity, status::Status, strategy::Draft};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{AdmissionContext, limit_ranger, pod_topology_labels, service_account};
-use crate::{access::config::TolerationSeconds, persistence::cache::CacheEntry, support::encoded::metadata_mut};
+use crate::{access::config::TolerationSeconds, persistence::cache::CacheEntry};
 
 type Amounts = BTreeMap<String, Wire>;
 
@@ -22,7 +22,7 @@ const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
 /// Mutates a new pod.
 pub(super) async fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
-    let pod: &mut Pod = draft.typed_mut()?;
+    let pod: &mut Pod = draft.edit()?;
     service_account::mutate(review, pod).await?;
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let is_controlled = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
@@ -32,11 +32,12 @@ pub(super) async fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> 
     add_default_tolerations(spec.tolerations.get_or_insert_default(), review.api.config.toleration_seconds);
     let node = spec.node_name.clone().filter(|node| !node.is_empty());
     if let Some(note) = limit_ranger::mutate(review, spec)? {
-        let annotations = metadata_mut(draft.tree()?).entry("annotations").or_insert_with(|| json!({}));
-        annotations["kubernetes.io/limit-ranger"] = note.into();
+        pod.metadata.annotations.get_or_insert_default().insert("kubernetes.io/limit-ranger".to_owned(), note);
     }
     if let Some(node) = node {
-        pod_topology_labels::label(review.api, draft.tree()?, &node)?;
+        for (name, value) in pod_topology_labels::node_labels(review.api, &node)? {
+            pod.metadata.labels.get_or_insert_default().entry(name).or_insert(value);
+        }
     }
     Ok(())
 }
@@ -187,6 +188,8 @@ fn toleration(key: &str, effect: &str, seconds: Option<i64>) -> Toleration {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

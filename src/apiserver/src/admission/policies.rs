@@ -15,6 +15,7 @@ mod validating;
 mod variables;
 
 use std::{
+    borrow::Cow,
     collections::HashMap,
     sync::Arc,
     time::{Duration, Instant},
@@ -84,10 +85,10 @@ pub(super) async fn mutate(
     if review.api.policies.mutating_bindings.all(review.api)?.is_empty() {
         return Ok(false);
     }
-    let changed =
-        Box::pin(mutate_request(&AdmissionRequest::from_context(review), draft.tree()?, reinvocation)).await?;
-    if changed {
-        draft.forget_type();
+    let mut object = Cow::Borrowed(draft.view()?);
+    let changed = Box::pin(mutate_request(&AdmissionRequest::from_context(review), &mut object, reinvocation)).await?;
+    if let Cow::Owned(object) = object {
+        *draft = object.into();
     }
     Ok(changed)
 }
@@ -111,12 +112,12 @@ fn is_subject_to_policies(request: &AdmissionRequest<'_>) -> bool {
 /// Like [`mutate`], for any request.
 pub(super) async fn mutate_request(
     request: &AdmissionRequest<'_>,
-    object: &mut Value,
+    object: &mut Cow<'_, Value>,
     reinvocation: &mut ReinvocationState,
 ) -> Result<bool, Status> {
     let Policies { mutating, mutating_bindings, .. } = &request.api.policies;
     let bindings = mutating_bindings.all(request.api)?;
-    if bindings.is_empty() || !is_subject_to_policies(request) || !reinvocation.begin(Some(&*object)) {
+    if bindings.is_empty() || !is_subject_to_policies(request) || !reinvocation.begin(Some(&**object)) {
         return Ok(false);
     }
     let (mut has_changed, bound, mut since) = (false, by_policy(&bindings), Instant::now());
@@ -125,7 +126,7 @@ pub(super) async fn mutate_request(
             has_changed |= mutate_with_policy(request, policy, binding, object, reinvocation, &mut since).await?;
         }
     }
-    reinvocation.end(Some(&*object));
+    reinvocation.end(Some(&**object));
     Ok(has_changed)
 }
 
@@ -142,19 +143,19 @@ async fn mutate_with_policy(
     request: &AdmissionRequest<'_>,
     policy: &CompiledPolicy,
     binding: &PolicyBinding,
-    object: &mut Value,
+    object: &mut Cow<'_, Value>,
     reinvocation: &mut ReinvocationState,
     since: &mut Instant,
 ) -> Result<bool, Status> {
     let refused = |why: String| {
         if policy.fails_open { Ok(false) } else { Err(mutating::denial(request, policy, binding, &why)) }
     };
-    let given = match matching_params(request, policy, binding, Some(&*object)).await {
+    let given = match matching_params(request, policy, binding, Some(&**object)).await {
         Ok(Some(given)) => given,
         Ok(None) => return Ok(false),
         Err(why) => return refused(why),
     };
-    let namespace = params::namespace(request, Some(&*object)).await?;
+    let namespace = params::namespace(request, Some(&**object)).await?;
     let mut has_changed = false;
     for param in given {
         yield_if_due(since).await;
@@ -162,7 +163,7 @@ async fn mutate_with_policy(
         if !reinvocation.is_due(&key) {
             continue;
         }
-        let Some(versioned) = request.versioned_for(&policy.criteria, Some(&*object)).await? else { continue };
+        let Some(versioned) = request.versioned_for(&policy.criteria, Some(&**object)).await? else { continue };
         let made = match param.read(request.api).await {
             Ok(params) => mutating::apply(request, policy, &versioned, (params.as_ref(), namespace.as_ref())),
             Err(why) => Err(why),
@@ -182,7 +183,9 @@ async fn mutate_with_policy(
         };
         let is_other = versioned.object.as_ref() != Some(&patched);
         if is_other {
-            apply_mutation(request, &versioned, patched, object).await.or_else(|why| refused(why).map(drop))?;
+            apply_mutation(request, &versioned, patched, object.to_mut())
+                .await
+                .or_else(|why| refused(why).map(drop))?;
         }
         has_changed |= is_other;
         reinvocation.record_invocation(key, is_other, policy.reinvoke_if_needed);

@@ -10,7 +10,7 @@ use objects::status::Status;
 use objects::volumes::{class_of, requested};
 use serde_json::Value;
 
-use super::{AdmissionContext, AdmissionOperation};
+use super::{AdmissionContext, AdmissionOperation, typed};
 use crate::support::encoded::meta_str;
 
 pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
@@ -23,7 +23,7 @@ pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<
     if size(object) == size(old) {
         return Ok(());
     }
-    let (new, old) = (read(object)?, read(old)?);
+    let (new, old): (PersistentVolumeClaim, PersistentVolumeClaim) = (typed(object)?, typed(old)?);
     if requested(&new) <= requested(&old) {
         return Ok(());
     }
@@ -40,8 +40,4 @@ pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<
             "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize",
         ),
     }
-}
-
-fn read(claim: &Value) -> Result<PersistentVolumeClaim, Status> {
-    objects::decode::decode_ref(claim).map_err(Status::internal)
 }

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use objects::{
     resources::{self, Amounts},
     status::Status,
 };
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use storage::{Compare, Op, RangeRequest, Revision};
@@ -55,7 +56,7 @@ impl QuotaLock {
 impl KeyedLocks {
     pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut names = self.names.lock();
             names.retain(|_, lock| Arc::strong_count(lock) > 1);
             names.entry(name.to_owned()).or_default().clone()
         };

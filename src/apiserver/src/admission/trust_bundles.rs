@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use objects::{
     field::{Errors, Path},
     status::{Qualified, Status},
@@ -10,26 +11,23 @@ use objects::{
 use serde_json::Value;
 use x509_parser::pem::Pem;
 
-use super::{AdmissionContext, certificates};
-use crate::support::encoded::meta_str;
+use super::{AdmissionContext, certificates, name_of, typed};
 
 /// Validates a write that changes a trust bundle's spec.
 pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
-    let unchanged = review.old.is_some_and(|old| old["spec"] == object["spec"]);
-    if !review.is(certificates::GROUP, "clustertrustbundles") || unchanged {
+    if !review.is(certificates::GROUP, "clustertrustbundles") {
         return Ok(());
     }
-    let (spec, name) = (&object["spec"], meta_str(object, "name"));
-    let signer = spec["signerName"].as_str().unwrap_or_default();
+    let ClusterTrustBundle { metadata, spec } = typed(object)?;
+    if review.old_as::<ClusterTrustBundle>()?.is_some_and(|old| old.spec == spec) {
+        return Ok(());
+    }
+    let (name, signer) = (name_of(&metadata), spec.signer_name.as_deref().unwrap_or_default());
     if !signer.is_empty() && !certificates::is_authorized_for_signer(review, "attest", signer).await {
         return Err(review.forbid(name, &format!("user not permitted to attest for signerName \"{signer}\"")));
     }
     let mut errors = Errors::default();
-    validate_trust_anchors(
-        &mut errors,
-        &Path::root("spec").child("trustBundle"),
-        spec["trustBundle"].as_str().unwrap_or_default(),
-    );
+    validate_trust_anchors(&mut errors, &Path::root("spec").child("trustBundle"), &spec.trust_bundle);
     if errors.is_empty() {
         return Ok(());
     }

@@ -79,8 +79,8 @@ pub(super) fn warn(review: &mut AdmissionContext<'_>, object: &Value) -> Result<
     for row in TABLE {
         let own = scope.resource.is(row.group, row.resource).then_some(object);
         let made = template.filter(|_| row.group.is_empty() && row.resource == "pods");
-        if let Some(asking) = own.or(made)
-            && (row.applies)(review, asking)?
+        if let Some(requested) = own.or(made)
+            && (row.applies)(review, requested)?
         {
             review.warnings.push(row.text.to_owned());
         }

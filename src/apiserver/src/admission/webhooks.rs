@@ -11,6 +11,8 @@ mod hook;
 mod review;
 mod subresources;
 
+use std::borrow::Cow;
+
 use futures::future::join_all;
 use objects::{
     patch::{json_patch, parse_json_patch},
@@ -67,13 +69,13 @@ pub(super) async fn mutate(
     }
     let request = AdmissionRequest::from_context(review);
     let mut warnings = Vec::new();
-    let changed = Box::pin(request.mutate(&hooks, Some(draft.tree()?), reinvocation, &mut warnings)).await;
+    let mut object = Cow::Borrowed(draft.view()?);
+    let changed = Box::pin(request.mutate(&hooks, Some(&mut object), reinvocation, &mut warnings)).await;
     review.warnings.append(&mut warnings);
-    if changed? {
-        draft.forget_type();
-        return Ok(true);
+    if let Cow::Owned(object) = object {
+        *draft = object.into();
     }
-    Ok(false)
+    changed
 }
 
 /// Calls the validating webhooks.
@@ -141,7 +143,7 @@ impl WebhookAnnotation<'_> {
 
 impl AdmissionRequest<'_> {
     /// Runs all mutating and validating policies and webhooks, for a request that is admitted in one step.
-    async fn admit(&self, mut object: Option<&mut Value>, warnings: &mut Vec<String>) -> Result<(), Status> {
+    async fn admit(&self, mut object: Option<&mut Cow<'_, Value>>, warnings: &mut Vec<String>) -> Result<(), Status> {
         let hooks = self.api.webhooks.mutating.hooks(self.api)?;
         let (mut policies, mut reinvocation) = (ReinvocationState::default(), ReinvocationState::default());
         for _ in 0..2 {
@@ -153,19 +155,20 @@ impl AdmissionRequest<'_> {
                 break;
             }
         }
-        policies::validate_request(self, object.as_deref(), warnings).await?;
+        policies::validate_request(self, object.as_deref().map(Cow::as_ref), warnings).await?;
         let hooks = self.api.webhooks.validating.hooks(self.api)?;
-        self.validate(&hooks, object.as_deref(), warnings).await
+        self.validate(&hooks, object.as_deref().map(Cow::as_ref), warnings).await
     }
 
     async fn mutate(
         &self,
         hooks: &Hooks,
-        mut object: Option<&mut Value>,
+        mut object: Option<&mut Cow<'_, Value>>,
         reinvocation: &mut ReinvocationState,
         warnings: &mut Vec<String>,
     ) -> Result<bool, Status> {
-        if hooks.is_empty() || !self.is_subject_to_webhooks() || !reinvocation.begin(object.as_deref()) {
+        if hooks.is_empty() || !self.is_subject_to_webhooks() || !reinvocation.begin(object.as_deref().map(Cow::as_ref))
+        {
             return Ok(false);
         }
         let mut changed = false;
@@ -174,15 +177,15 @@ impl AdmissionRequest<'_> {
             if !reinvocation.is_due(&key) {
                 continue;
             }
-            let Some(versioned) = self.match_webhook(hook, object.as_deref()).await? else { continue };
-            let answer = call_webhook(hook, self.encode_review(hook, &versioned), true).await;
-            let response = self.handle_result(hook, (reinvocation.number(), index), answer, warnings)?;
+            let Some(versioned) = self.match_webhook(hook, object.as_deref().map(Cow::as_ref)).await? else { continue };
+            let reply = call_webhook(hook, self.encode_review(hook, &versioned), true).await;
+            let response = self.handle_result(hook, (reinvocation.number(), index), reply, warnings)?;
             if let Some(patch) = &response.patch {
                 self.audit_patch(hook, (reinvocation.number(), index), patch);
             }
             let patched = match (response.patch, object.as_deref_mut()) {
                 (None, _) => false,
-                (Some(patch), Some(object)) => self.patch(hook, &versioned, &patch, object, warnings).await?,
+                (Some(patch), Some(object)) => self.patch(hook, &versioned, &patch, object.to_mut(), warnings).await?,
                 (Some(_), None) => {
                     let name = quote(&hook.name);
                     return Err(Status::internal(format!(
@@ -195,7 +198,7 @@ impl AdmissionRequest<'_> {
             let key = format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", reinvocation.number());
             self.annotate(key, || WebhookAnnotation { mutated: Some(patched), ..WebhookAnnotation::new(hook) }.text());
         }
-        reinvocation.end(object.as_deref());
+        reinvocation.end(object.as_deref().map(Cow::as_ref));
         Ok(changed)
     }
 
@@ -207,12 +210,12 @@ impl AdmissionRequest<'_> {
                 calls.push(call_webhook(hook, self.encode_review(hook, &versioned), false));
             }
         }
-        let answers = join_all(calls).await;
+        let responses = join_all(calls).await;
         let mut done = Ok(());
-        for (index, (hook, answer)) in called.into_iter().zip(answers).enumerate() {
-            let judged = self.handle_result(hook, (0, index), answer, warnings).map(drop);
+        for (index, (hook, response)) in called.into_iter().zip(responses).enumerate() {
+            let checked = self.handle_result(hook, (0, index), response, warnings).map(drop);
             // Return the first denial, and the warnings of all webhooks.
-            done = done.and(judged);
+            done = done.and(checked);
         }
         done
     }
@@ -232,11 +235,11 @@ impl AdmissionRequest<'_> {
         &self,
         hook: &AdmissionWebhook,
         (round, index): (u8, usize),
-        answer: Result<WebhookResponse, WebhookFailure>,
+        reply: Result<WebhookResponse, WebhookFailure>,
         warnings: &mut Vec<String>,
     ) -> Result<WebhookResponse, Status> {
         let name = &hook.name;
-        let mut response = match answer {
+        let mut response = match reply {
             Ok(response) => response,
             Err(WebhookFailure::Fatal(status)) => return Err(status),
             // The request has timed out, so do not call the remaining webhooks.

@@ -12,12 +12,10 @@ mod identity_headers;
 pub(crate) mod proxy;
 pub(crate) mod remote;
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::remote::ApiServiceBackend;
@@ -41,7 +39,7 @@ impl Aggregator {
     /// Sets the front-proxy client certificate.
     pub(crate) fn set_client_certificate(&self, certificate: String, key: String) {
         self.identity.store(Some(Arc::new(ClientIdentity { certificate, key })));
-        self.backends.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.backends.lock().clear();
     }
 }
 

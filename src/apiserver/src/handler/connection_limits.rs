@@ -11,12 +11,13 @@ use std::{
     hash::{BuildHasher, RandomState},
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use objects::status::Status;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::authn::{User, user::UNAUTHENTICATED};
@@ -74,7 +75,7 @@ impl ConnectionLimiter {
     /// Registers a new connection.
     pub(crate) fn register(self: &Arc<Self>, address: IpAddr) -> Arc<TrackedConnection> {
         let (address, close_signal) = (network(address), CancellationToken::new());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let gone = if state.unauthenticated >= (self.max_connections / UNAUTHENTICATED_DIVISOR).max(1) {
             state.pick_victim()
         } else {
@@ -97,10 +98,6 @@ impl ConnectionLimiter {
             is_authenticated: AtomicBool::new(false),
             user: Mutex::default(),
         })
-    }
-
-    fn state(&self) -> MutexGuard<'_, LimiterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -130,12 +127,12 @@ impl TrackedConnection {
             return Ok(());
         }
         let hash = self.limiter.hasher.hash_one(&user.name);
-        let mut own = self.user.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.user.lock();
         if own.is_some() {
             return Ok(());
         }
         let max_connections = self.limiter.max_connections;
-        let mut state = self.limiter.state();
+        let mut state = self.limiter.state.lock();
         let has = state.by_user.get(&hash).copied().unwrap_or(0);
         if has >= max_connections.saturating_sub(state.open).max(max_connections / MIN_USER_DIVISOR).max(1) {
             return Err(Status::too_many_requests(
@@ -159,8 +156,8 @@ impl TrackedConnection {
 
 impl Drop for TrackedConnection {
     fn drop(&mut self) {
-        let user = *self.user.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut state = self.limiter.state();
+        let user = *self.user.get_mut();
+        let mut state = self.limiter.state.lock();
         state.open -= 1;
         state.forget(self.address, self.id);
         if let Some(user) = user
@@ -198,7 +195,7 @@ mod tests {
         (0..9).for_each(|_| connections.push(all.register(flood)));
         assert!(!connections[0].close_signal.is_cancelled() && !connections[3].close_signal.is_cancelled());
         drop(connections);
-        let state = all.state();
+        let state = all.state.lock();
         assert!(
             state.by_address.is_empty() && state.by_user.is_empty() && state.open == 0 && state.unauthenticated == 0
         );

@@ -4,7 +4,7 @@ use std::{
     borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use objects::{
     kinds::Catalog,
     status::Status,
 };
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
@@ -68,7 +69,7 @@ impl DiscoveryCache {
         content_type: &'static str,
         render: impl FnOnce() -> Option<Result<Vec<u8>, serde_json::Error>>,
     ) -> Result<Document, Status> {
-        let mut rendered = self.rendered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rendered = self.rendered.lock();
         if !rendered.table.as_ref().is_some_and(|known| Arc::ptr_eq(known, table)) {
             *rendered = Rendered { table: Some(table.clone()), by_key: HashMap::new() };
         }

@@ -17,7 +17,7 @@ pub(crate) mod suggested;
 
 use std::{
     hash::{BuildHasher, RandomState},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -26,6 +26,7 @@ use futures::StreamExt;
 use http::{HeaderMap, HeaderName, Response};
 use k8s_openapi::{api::flowcontrol::v1::FlowSchema, serde::de::DeserializeOwned};
 use objects::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::registry::Registry;
 use storage::Revision;
 use tokio::sync::oneshot;
@@ -116,7 +117,7 @@ impl FlowControl {
     }
 
     fn levels(&self) -> MutexGuard<'_, Levels<SeatWaiter>> {
-        self.levels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.levels.lock()
     }
 
     fn caches(&self) -> Result<&Caches, Status> {

@@ -4,11 +4,7 @@
 //! thread, and concurrent requests share one build. The result is cached even if all requesters have gone. If the
 //! registry changes before a build starts, the build is skipped and its waiters get the current document.
 
-use std::{
-    collections::VecDeque,
-    io::Read,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, io::Read, sync::Arc};
 
 use bytes::{Buf, Bytes};
 use flate2::read::GzDecoder;
@@ -24,6 +20,7 @@ use objects::{
     openapi::{CustomSchema, Source, V2_PROTOBUF},
     status::Status,
 };
+use parking_lot::Mutex;
 use ring::digest::{self, SHA256};
 use tokio::sync::Semaphore;
 
@@ -96,10 +93,6 @@ impl Default for OpenApiCache {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl OpenApiCache {
     /// The document for the current registry snapshot.
     async fn get(&self, registry: &Registry, which: &DocumentId) -> Result<Document, Status> {
@@ -112,7 +105,7 @@ impl OpenApiCache {
 
     /// The cached document or its pending build.
     fn get_or_start(&self, registry: &Registry, which: &DocumentId) -> PendingDocument {
-        let mut local = lock(&self.local);
+        let mut local = self.local.lock();
         // Read under the lock, so that an older snapshot cannot replace a newer one.
         let table = registry.table();
         if !local.is_for(&table) {
@@ -133,7 +126,7 @@ impl OpenApiCache {
         let (permit, local) = (self.build_permit.clone(), self.local.clone());
         let pending = tokio::spawn(async move {
             let _permit = permit.acquire_owned().await.map_err(Status::internal)?;
-            if !lock(&local).is_for(&table) {
+            if !local.lock().is_for(&table) {
                 return Ok(None);
             }
             tokio::task::spawn_blocking(move || build(&table, &which).map(Some)).await.map_err(Status::internal)?
@@ -166,7 +159,7 @@ impl OpenApiCache {
             let mut text = Vec::new();
             GzDecoder::new(own.gzipped.reader()).read_to_end(&mut text).map_err(Status::internal)?;
             let document = Document::new(merge(&text, &others), None)?;
-            let mut merged = lock(&merged);
+            let mut merged = merged.lock();
             merged.retain(|known| known.which != which);
             merged.push(MergedDocument { which, sum, document: document.clone() });
             Ok(document)
@@ -177,7 +170,7 @@ impl OpenApiCache {
 
 /// The cached merged document for this input hash, if any.
 fn find_merged(merged: &Mutex<Vec<MergedDocument>>, which: &DocumentId, sum: &[u8]) -> Option<Document> {
-    let merged = lock(merged);
+    let merged = merged.lock();
     merged.iter().find(|known| known.which == *which && known.sum == sum).map(|known| known.document.clone())
 }
 

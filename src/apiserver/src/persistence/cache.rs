@@ -16,13 +16,10 @@ pub(crate) mod projection;
 mod recent_writes;
 mod sync;
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use objects::status::Status;
+use parking_lot::{RwLock, RwLockReadGuard};
 use storage::{RangeRequest, Revision, Store, StoreError};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -60,7 +57,8 @@ pub(crate) struct WatchCache {
     kinds: RwLock<Kinds>,
     revision: watch::Sender<Revision>,
     /// `None` while [`WatchCache::run`] is not running.
-    log: Mutex<Option<PendingLog>>,
+    /// The standard mutex, because poisoning shows that a panic has interrupted a change.
+    log: std::sync::Mutex<Option<PendingLog>>,
     /// Signals [`WatchCache::run`] that the log has unapplied changes.
     behind: Notify,
     /// The memory budget for cached protobuf encodings.
@@ -73,7 +71,7 @@ impl WatchCache {
     pub(crate) fn new(store: Store, encryption: Encryption, protobuf_budget: Arc<ProtobufBudget>) -> Arc<WatchCache> {
         let revision = watch::Sender::new(store.revision());
         let encryption = Arc::new(encryption);
-        let (kinds, log, behind) = (RwLock::default(), Mutex::default(), Notify::new());
+        let (kinds, log, behind) = (RwLock::default(), std::sync::Mutex::default(), Notify::new());
         let recent_writes = RecentWrites::new(protobuf_budget.limit() / RECENT_WRITES_DIVISOR);
         Arc::new(WatchCache { store, encryption, kinds, revision, log, behind, protobuf_budget, recent_writes })
     }
@@ -118,7 +116,7 @@ impl WatchCache {
         if let Some(cache) = self.kinds().get(prefix) {
             return Ok(cache.clone());
         }
-        let mut kinds = self.kinds.write().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.kinds.write();
         if let Some(cache) = kinds.get(prefix) {
             return Ok(cache.clone());
         }
@@ -130,12 +128,12 @@ impl WatchCache {
     }
 
     fn kinds(&self) -> RwLockReadGuard<'_, Kinds> {
-        self.kinds.read().unwrap_or_else(PoisonError::into_inner)
+        self.kinds.read()
     }
 
     /// Drops a kind's cache, because its CRD was deleted or changed. Its open watches end.
     pub(crate) fn remove_kind(&self, prefix: &str) {
-        let removed = self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(prefix);
+        let removed = self.kinds.write().remove(prefix);
         if let Some(cache) = removed {
             cache.close();
         }

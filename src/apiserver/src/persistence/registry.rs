@@ -5,7 +5,7 @@ pub(crate) mod resource_metrics;
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use arc_swap::{ArcSwap, Guard};
@@ -15,6 +15,7 @@ use objects::{
     schema::{self, Schema},
     status::Qualified,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::persistence::{
     cache::Projector,
@@ -192,7 +193,7 @@ impl Registry {
 
     /// Hold this lock while deriving a new snapshot from the current one.
     pub(crate) fn lock_for_update(&self) -> MutexGuard<'_, ()> {
-        self.update_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.update_lock.lock()
     }
 
     /// Replaces all custom resources.

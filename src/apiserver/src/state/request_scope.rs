@@ -3,13 +3,9 @@
 use std::sync::Arc;
 
 use objects::status::Status;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use crate::{
-    access::audit::request_context::AuditTrail,
-    persistence::registry::Resource,
-    support::{encoded::metadata_mut, keys},
-};
+use crate::{access::audit::request_context::AuditTrail, persistence::registry::Resource, support::keys};
 
 /// The resource, namespace, name and subresource that a request addresses.
 pub(crate) struct RequestScope<'p> {
@@ -33,8 +29,7 @@ impl RequestScope<'_> {
 
     /// Sets the object's namespace, or removes it for a cluster-scoped kind. Clients may omit it, but admission reads
     /// it from the object.
-    pub(crate) fn set_namespace(&self, object: &mut Value) {
-        let metadata = metadata_mut(object);
+    pub(crate) fn set_namespace(&self, metadata: &mut Map<String, Value>) {
         if !self.resource.kind.is_namespaced() {
             metadata.remove("namespace");
         } else if metadata.get("namespace").and_then(Value::as_str).is_none_or(str::is_empty) {

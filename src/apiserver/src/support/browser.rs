@@ -94,10 +94,10 @@ fn has_foreign_origin<B>(request: &Request<B>) -> bool {
 /// Sandboxes a response from a pod or Service. Otherwise its scripts would run in this origin, with all permissions of
 /// the user's certificate. Behind a proxy such as `kubectl proxy` the origin is the proxy's, so pages are left working
 /// there.
-pub(crate) fn add_sandbox_policy(request_headers: &HeaderMap, answer: &mut Response<Body>) {
+pub(crate) fn add_sandbox_policy(request_headers: &HeaderMap, response: &mut Response<Body>) {
     if !request_headers.contains_key(BEHIND_PROXY) {
         // Appended to the page's own policy; browsers enforce both.
-        answer.headers_mut().append(CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
+        response.headers_mut().append(CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
@@ -25,6 +25,7 @@ use futures::StreamExt;
 use http::Response;
 use http_body::{Frame, SizeHint};
 use objects::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use self::tree_size::{MAX_ESTIMATE, body_tree_size as tree_of, json_tree_size};
 use crate::support::body::{Body, BoxError, RequestBody, request_body};
@@ -88,7 +89,7 @@ impl MemoryBudget {
     }
 
     fn state(&self) -> MutexGuard<'_, BudgetState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 
 mod process;
 
-use std::sync::{Mutex, PoisonError, atomic::AtomicU64};
+use std::sync::atomic::AtomicU64;
 
 use objects::kinds::Text;
+use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text::encode},
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -195,12 +196,12 @@ impl Metrics {
 
     /// Adds metrics of other components of the process.
     pub(crate) fn extend<T>(&self, register: impl FnOnce(&mut Registry) -> T) -> T {
-        register(&mut self.registry.lock().unwrap_or_else(PoisonError::into_inner))
+        register(&mut self.registry.lock())
     }
 
     /// Renders the text format. `services` lists all APIService names, each with whether it is unavailable.
     pub(crate) fn render(&self, services: Vec<(String, bool)>) -> Result<String, std::fmt::Error> {
-        let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.lock();
         self.unavailable.clear();
         for (name, is_unavailable) in services {
             self.unavailable.get_or_create(&ServiceLabels { name }).set(is_unavailable.into());

@@ -1,11 +1,7 @@
 //! Fetches CPU and memory usage from the nodes' Summary API. Results are cached briefly, and concurrent requests share
 //! one fetch.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Response, header::HOST};
@@ -13,6 +9,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
 use jiff::Timestamp;
 use objects::pods::is_static_pod_uid;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::{sync::OnceCell, time::Instant};
 use tokio_util::task::TaskTracker;
@@ -116,15 +113,15 @@ impl NodeStatsClient {
 
     /// A node's usage, fetched or cached.
     pub(crate) async fn usage(&self, node: &str) -> Option<Arc<NodeUsage>> {
-        let answer = self.cache_entry(node, Instant::now());
+        let response = self.cache_entry(node, Instant::now());
         let fetching = || async {
             match tokio::time::timeout(FETCH_TIMEOUT, self.fetch(node)).await {
-                Ok(answered) => answered.map(|usage| Some(Arc::new(usage))),
+                Ok(responded) => responded.map(|usage| Some(Arc::new(usage))),
                 Err(_) => Ok(None),
             }
         };
         // An immediate failure is not cached, because the node may be joining.
-        match answer.get_or_try_init(fetching).await {
+        match response.get_or_try_init(fetching).await {
             Ok(usage) => usage.clone(),
             Err(error) => {
                 tracing::debug!(node, %error, "cannot fetch the node's stats summary");
@@ -134,18 +131,18 @@ impl NodeStatsClient {
     }
 
     fn cache_entry(&self, node: &str, now: Instant) -> Arc<OnceCell<Option<Arc<NodeUsage>>>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        cache.retain(|_, answer| now.saturating_duration_since(answer.since) < CACHE_TTL);
+        let mut cache = self.cache.lock();
+        cache.retain(|_, response| now.saturating_duration_since(response.since) < CACHE_TTL);
         let fresh = || CachedSummary { since: now, usage: Arc::default() };
         cache.entry(node.to_owned()).or_insert_with(fresh).usage.clone()
     }
 
     async fn fetch(&self, node: &str) -> Result<NodeUsage, BoxError> {
-        let answer = self.send(node, PATH).await?;
-        if !answer.status().is_success() {
-            return Err(format!("the node responded with {}", answer.status()).into());
+        let response = self.send(node, PATH).await?;
+        if !response.status().is_success() {
+            return Err(format!("the node responded with {}", response.status()).into());
         }
-        Ok(serde_json::from_slice(&Limited::new(answer.into_body(), MAX_SUMMARY_BYTES).collect().await?.to_bytes())?)
+        Ok(serde_json::from_slice(&Limited::new(response.into_body(), MAX_SUMMARY_BYTES).collect().await?.to_bytes())?)
     }
 
     /// Sends a GET to a node's kubelet API as the API server's own user.

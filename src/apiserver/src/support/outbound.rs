@@ -146,11 +146,11 @@ impl OutboundClient {
         let following = async {
             for _ in 0..=MAX_REDIRECTS {
                 let request = Request::get(&url).header(ACCEPT, "application/json").body(Full::default());
-                let answer = self.exchange(request.map_err(CallError::Request)?, limits.max_response_bytes).await?;
-                if !answer.status().is_redirection() {
-                    return success_body(answer);
+                let response = self.exchange(request.map_err(CallError::Request)?, limits.max_response_bytes).await?;
+                if !response.status().is_redirection() {
+                    return success_body(response);
                 }
-                url = redirect_target(&url, &answer).ok_or(CallError::BadRedirect)?;
+                url = redirect_target(&url, &response).ok_or(CallError::BadRedirect)?;
             }
             Err(CallError::BadRedirect)
         };
@@ -197,14 +197,14 @@ impl OutboundClient {
     }
 }
 
-fn success_body(answer: Response<Bytes>) -> Result<Bytes, CallError> {
-    let status = answer.status();
-    if status.is_success() { Ok(answer.into_body()) } else { Err(CallError::ErrorStatus(status)) }
+fn success_body(response: Response<Bytes>) -> Result<Bytes, CallError> {
+    let status = response.status();
+    if status.is_success() { Ok(response.into_body()) } else { Err(CallError::ErrorStatus(status)) }
 }
 
 /// The target of a redirect, which must be https.
-fn redirect_target(from: &Uri, answer: &Response<Bytes>) -> Option<Uri> {
-    let to = answer.headers().get(LOCATION)?.to_str().ok()?;
+fn redirect_target(from: &Uri, response: &Response<Bytes>) -> Option<Uri> {
+    let to = response.headers().get(LOCATION)?.to_str().ok()?;
     let to = if to.starts_with('/') && !to.starts_with("//") {
         format!("{}://{}{to}", from.scheme_str()?, from.authority()?)
     } else {
@@ -262,10 +262,8 @@ impl KubeconfigWebhook {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        io,
-        sync::{Arc, Mutex},
-    };
+    use parking_lot::Mutex;
+    use std::{io, sync::Arc};
 
     use futures::FutureExt as _;
 
@@ -278,7 +276,7 @@ mod tests {
         let seen = Arc::new(Mutex::new(None));
         let told = seen.clone();
         let opener: Opener = Arc::new(move || {
-            *told.lock().unwrap() = Some(Handle::current().id());
+            *told.lock() = Some(Handle::current().id());
             async { Err(io::Error::other("nobody is there")) }.boxed()
         });
         let name = ServerName::try_from("a.b.svc").unwrap();
@@ -287,7 +285,7 @@ mod tests {
         drop(made);
         let limits = CallLimits { timeout: Duration::from_secs(20), max_response_bytes: 1 };
         caller.block_on(outbound.get(&"https://a.b.svc/".parse().unwrap(), limits)).unwrap_err();
-        assert_eq!(*seen.lock().unwrap(), Some(own.handle().id()));
+        assert_eq!(*seen.lock(), Some(own.handle().id()));
     }
 
     #[test]

@@ -180,12 +180,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn call_times_out_if_the_webhook_never_responds() {
-        let lines = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let lines = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let kept = lines.clone();
         let opener: Opener = Arc::new(move || {
             let (near, far) = tokio::io::duplex(64 << 10);
             // The connection stays open without a response.
-            kept.lock().unwrap().push(far);
+            kept.lock().push(far);
             async move { Ok(Box::new(near) as Box<dyn NodeStream>) }.boxed()
         });
         let name = ServerName::try_from("a.b.svc").unwrap();
@@ -195,7 +195,7 @@ mod tests {
         let limits = CallLimits { timeout: Duration::from_secs(3), max_response_bytes: 1024 };
         let unanswered = callout.call(&1, limits, true).await.unwrap_err();
         assert_eq!(unanswered.why, "Post \"https://a.b.svc:443/?timeout=3s\": context deadline exceeded");
-        assert_eq!((begun.elapsed().as_secs(), unanswered.absent, lines.lock().unwrap().len()), (3, false, 1));
+        assert_eq!((begun.elapsed().as_secs(), unanswered.absent, lines.lock().len()), (3, false, 1));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use objects::{selector::Selector, status::Status, strategy::Part};
 use serde_json::Value;
 
-use super::retry_backoff::Backoff;
+use super::retry_backoff;
 use crate::{
     access::authn::{User, user::MASTERS},
     admission::Api,
@@ -23,16 +23,17 @@ pub(crate) async fn run(api: Arc<Api>) {
         Ok(cache) => cache.changes(),
         Err(error) => return tracing::error!(%error, "cannot watch cluster roles"),
     };
-    let mut backoff = Backoff::new();
+    let mut backoff = retry_backoff::backoff();
     loop {
         let outcome = sync(&api).await;
-        if let Err(error) = &outcome {
-            tracing::warn!(%error, "cannot update aggregated ClusterRoles; retrying");
+        match &outcome {
+            Ok(_) => backoff.reset(),
+            Err(error) => tracing::warn!(%error, "cannot update aggregated ClusterRoles; retrying"),
         }
-        let pause = backoff.after(&outcome);
+        let delay = outcome.is_err().then(|| backoff.next_delay());
         tokio::select! {
             () = api.stop.cancelled() => return,
-            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
     }

@@ -83,11 +83,11 @@ pub(crate) async fn maintain_lease(api: Arc<Api>) {
         }
         let listed = several && !full;
         let kept = async { if listed { renew_or_register(&api, &mut lease, address).await } else { Duration::MAX } };
-        let Some(pause) = api.stop.run_until_cancelled(kept).await else { break };
+        let Some(delay) = api.stop.run_until_cancelled(kept).await else { break };
         tokio::select! {
             () = api.stop.cancelled() => break,
             // A single server only waits for new members.
-            () = tokio::time::sleep(pause), if listed => {}
+            () = tokio::time::sleep(delay), if listed => {}
             () = store.wait_for_disk_full(!full) => {}
             changed = members.next() => if changed.is_none() { return },
             // Write the key again, under a new lease.

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use egress::backoff::Backoff;
 use futures::{StreamExt, TryStreamExt, stream};
 use objects::status::Status;
 use storage::{Compare, KeyValue, Op, RangeRequest, Txn, WatchError, WatchRequest, prefix_end};
@@ -30,7 +31,7 @@ pub(crate) async fn run(api: Arc<Api>) {
     if !api.watch_cache.encryption().has_managed_keys() {
         return;
     }
-    let mut pause = INITIAL_BACKOFF;
+    let mut backoff = Backoff::without_jitter(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut last_error = String::new();
     loop {
         // Start the watch before reading, so that no change is missed.
@@ -44,21 +45,15 @@ pub(crate) async fn run(api: Arc<Api>) {
                 last_error = text;
             }
         }
-        let again = async {
-            match done {
-                Ok(()) => std::future::pending().await,
-                Err(_) => tokio::time::sleep(pause).await,
-            }
-        };
         tokio::select! {
             () = api.stop.cancelled() => return,
             changed = record.next() => {
                 if matches!(changed, Err(WatchError::Closed)) {
                     return;
                 }
-                pause = INITIAL_BACKOFF;
+                backoff.reset();
             }
-            () = again => pause = (pause * 2).min(MAX_BACKOFF),
+            () = backoff.sleep(), if done.is_err() => {}
         }
     }
 }

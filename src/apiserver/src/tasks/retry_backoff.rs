@@ -3,30 +3,15 @@
 
 use std::{collections::HashSet, time::Duration};
 
+use egress::backoff::Backoff;
 use storage::Revision;
 use tokio::time::Instant;
 
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
-/// The next retry delay.
-pub(super) struct Backoff(Duration);
-
-impl Backoff {
-    pub(super) fn new() -> Backoff {
-        Backoff(INITIAL_DELAY)
-    }
-
-    /// How long to wait before the retry; `None` after a success.
-    pub(super) fn after<T, E>(&mut self, outcome: &Result<T, E>) -> Option<Duration> {
-        if outcome.is_ok() {
-            self.0 = INITIAL_DELAY;
-            return None;
-        }
-        let pause = self.0;
-        self.0 = (pause * 2).min(MAX_DELAY);
-        Some(pause)
-    }
+pub(super) fn backoff() -> Backoff {
+    Backoff::without_jitter(INITIAL_DELAY, MAX_DELAY)
 }
 
 /// The revisions of objects whose sync failed. They are skipped until the back-off ends, because any user may have
@@ -39,7 +24,7 @@ pub(super) struct FailedObjects {
 
 impl FailedObjects {
     pub(super) fn new() -> FailedObjects {
-        FailedObjects { revisions: HashSet::new(), backoff: Backoff::new(), retry_at: None }
+        FailedObjects { revisions: HashSet::new(), backoff: backoff(), retry_at: None }
     }
 
     /// Call before a pass over all objects.
@@ -60,9 +45,10 @@ impl FailedObjects {
 
     /// Call after a pass. Returns when to retry if nothing changes earlier.
     pub(super) fn end(&mut self, now: Instant) -> Option<Instant> {
-        if self.retry_at.is_none() {
-            let outcome = if self.revisions.is_empty() { Ok(()) } else { Err(()) };
-            self.retry_at = self.backoff.after(&outcome).map(|pause| now + pause);
+        if self.retry_at.is_none() && self.revisions.is_empty() {
+            self.backoff.reset();
+        } else if self.retry_at.is_none() {
+            self.retry_at = Some(now + self.backoff.next_delay());
         }
         self.retry_at
     }
@@ -91,11 +77,16 @@ mod tests {
 
     #[test]
     fn backoff_grows_on_failure_and_resets_on_success() {
-        let (mut patience, failed) = (Backoff::new(), Err::<(), ()>(()));
-        let seconds = |pause: Option<Duration>| pause.map(|pause| pause.as_secs());
-        assert_eq!([0; 3].map(|_| seconds(patience.after(&failed))), [Some(1), Some(2), Some(4)]);
-        assert_eq!((0..20).filter_map(|_| patience.after(&failed)).max(), Some(MAX_DELAY));
-        assert_eq!(patience.after(&Ok::<(), ()>(())), None);
-        assert_eq!(seconds(patience.after(&failed)), Some(1));
+        let (mut failed, now) = (FailedObjects::new(), Instant::now());
+        let mut pass = |fails: bool| {
+            failed.begin(now + MAX_DELAY);
+            if fails {
+                failed.add(7);
+            }
+            failed.end(now).map(|retry_at| (retry_at - now).as_secs())
+        };
+        assert_eq!([true; 3].map(&mut pass), [Some(1), Some(2), Some(4)]);
+        assert_eq!((0..20).filter_map(|_| pass(true)).max(), Some(MAX_DELAY.as_secs()));
+        assert_eq!([false, true].map(pass), [None, Some(1)]);
     }
 }

@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 use objects::{
-    apply::{Writer, apply, former_version, rename_applied, track, without_applied},
+    apply::{Writer, apply, former_version, rename_applied, without_applied},
     status::Status,
+    strategy::Draft,
 };
 use serde_json::Value;
 
@@ -33,11 +34,11 @@ fn writer<'w>(resource: &Resource, manager: &'w str, subresource: &'w str) -> Wr
 }
 
 /// Records the creator as the manager of all fields, before the server adds its own.
-pub(crate) fn record_create(resource: &Resource, object: &mut Value, manager: &str, subresource: &str) {
-    if is_applied(object, manager) {
-        return;
+pub(crate) fn record_create(resource: &Resource, draft: &mut Draft, manager: &str) -> Result<(), Status> {
+    if is_applied(draft.view()?, manager) {
+        return Ok(());
     }
-    track(None, object, &resource.schema, &writer(resource, manager, subresource));
+    draft.track(None, &resource.schema, &writer(resource, manager, ""))
 }
 
 /// Whether server-side apply created this object and has already recorded the manager.
@@ -47,8 +48,14 @@ fn is_applied(object: &Value, manager: &str) -> bool {
 }
 
 /// Records the manager of the changed fields, before the server adds its own.
-pub(crate) fn record_update(resource: &Resource, new: &mut Value, old: &Value, manager: &str, subresource: &str) {
-    track(Some(old), new, &resource.schema, &writer(resource, manager, subresource));
+pub(crate) fn record_update(
+    resource: &Resource,
+    draft: &mut Draft,
+    old: &Value,
+    manager: &str,
+    subresource: &str,
+) -> Result<(), Status> {
+    draft.track(Some(old), &resource.schema, &writer(resource, manager, subresource))
 }
 
 /// Preserves a reset of `managedFields`. An empty list would be lost in typed decoding, so it becomes one empty entry,

@@ -56,12 +56,12 @@ pub(crate) async fn kubelet(call: &mut RequestContext, scope: &RequestScope<'_>)
     let uri = if query.is_empty() { path } else { format!("{path}?{query}") };
     let method = if scope.subresource == "log" { Method::GET } else { call.method.clone() };
     let uri: Uri = uri.parse().map_err(Status::internal)?;
-    let wish = if scope.subresource == "log" { websocket::take(call)? } else { None };
+    let requested = if scope.subresource == "log" { websocket::take(call)? } else { None };
     let stream = dial(call, &node).await?;
-    let answer = ProxyRequest { method, uri, host: node, rewrite: None }.run(call, stream).await?;
-    Ok(match wish {
-        Some(wish) => wish.respond(call, answer),
-        None => answer,
+    let response = ProxyRequest { method, uri, host: node, rewrite: None }.run(call, stream).await?;
+    Ok(match requested {
+        Some(requested) => requested.respond(call, response),
+        None => response,
     })
 }
 
@@ -91,7 +91,7 @@ pub(crate) async fn proxy(call: &mut RequestContext, scope: &RequestScope<'_>) -
     let uri: Uri = format!("/{}{query}", rest.trim_start_matches('/')).parse().map_err(Status::internal)?;
     let method = call.method.clone();
     let base = base.to_owned();
-    let asked = call.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
+    let requested = call.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
     let (scheme, name, _) = target::split_name(scope.name);
     let tls = match scheme {
         "" | "http" => false,
@@ -103,7 +103,7 @@ pub(crate) async fn proxy(call: &mut RequestContext, scope: &RequestScope<'_>) -
     };
     if scope.resource.is("", "nodes") {
         let (host, stream) = (name.to_owned(), dial(call, name).await?);
-        let rewrite = Some(LinkPrefix { path: base, hosts: vec![host.clone(), asked] });
+        let rewrite = Some(LinkPrefix { path: base, hosts: vec![host.clone(), requested] });
         return ProxyRequest { method, uri, host, rewrite }.run(call, stream).await;
     }
     let (node, address) = if scope.resource.is("", "pods") {
@@ -122,10 +122,10 @@ pub(crate) async fn proxy(call: &mut RequestContext, scope: &RequestScope<'_>) -
         .await
         .map_err(|error| Status::unavailable(format!("error trying to reach service: dial tcp {address}: {error}")))?;
     let host = address.to_string();
-    let rewrite = Some(LinkPrefix { path: base, hosts: vec![host.clone(), asked] });
-    let mut answer = ProxyRequest { method, uri, host, rewrite }.run(call, stream).await?;
-    browser::add_sandbox_policy(call.headers(), &mut answer);
-    Ok(answer)
+    let rewrite = Some(LinkPrefix { path: base, hosts: vec![host.clone(), requested] });
+    let mut response = ProxyRequest { method, uri, host, rewrite }.run(call, stream).await?;
+    browser::add_sandbox_policy(call.headers(), &mut response);
+    Ok(response)
 }
 
 fn moved(to: &str) -> Result<Response<Body>, Status> {

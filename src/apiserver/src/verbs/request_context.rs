@@ -1,9 +1,10 @@
 //! The context of one authenticated request, as the verbs receive it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use http::{HeaderMap, Method, Uri, request::Parts};
 use objects::protobuf::JsonShape;
+use parking_lot::Mutex;
 
 use crate::{
     access::{audit::request_context::AuditTrail, authn::User},
@@ -37,12 +38,12 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// Takes the body; `None` if it was already taken.
     pub(crate) fn take_body(&self) -> Option<RequestBody> {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.body.lock().take()
     }
 
     /// Puts a body back for the next reader.
     pub(crate) fn put_body(&self, body: RequestBody) {
-        *self.body.lock().unwrap_or_else(PoisonError::into_inner) = Some(body);
+        *self.body.lock() = Some(body);
     }
 
     /// The requester, for admission.

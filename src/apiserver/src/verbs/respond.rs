@@ -10,6 +10,7 @@ use http::{
         ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, IF_NONE_MATCH, RETRY_AFTER, VARY, WARNING,
     },
 };
+use objects::yaml;
 use objects::{
     protobuf::{JsonShape, Transcoder},
     status::Status,
@@ -57,9 +58,9 @@ pub(crate) fn status(status: &Status) -> Response<Body> {
 pub(crate) fn error_response(call: &RequestContext, status: &Status) -> Response<Body> {
     let mut response = self::status(status);
     if matches!(negotiate::whole(call.headers(), &call.query), Ok(Encoding::Yaml))
-        && let Ok(text) = serde_yaml_ng::to_string(status)
+        && let Ok(value) = serde_json::to_value(status)
     {
-        *response.body_mut() = Body::from(text.into_bytes());
+        *response.body_mut() = Body::from(yaml::emit::write(&value).into_bytes());
         response.headers_mut().insert(CONTENT_TYPE, YAML);
     }
     with_warnings(response, &call.warnings)
@@ -253,7 +254,7 @@ pub(crate) fn encode(value: &Value, encoding: Encoding) -> Result<Vec<u8>, Statu
                 bytes
             })
             .map_err(Status::internal),
-        Encoding::Yaml => serde_yaml_ng::to_string(value).map(String::into_bytes).map_err(Status::internal),
+        Encoding::Yaml => Ok(yaml::emit::write(value).into_bytes()),
         Encoding::Protobuf => protobuf_envelope::to_protobuf(value),
     }
 }

@@ -42,10 +42,10 @@ pub(crate) async fn dispatch(
     let parsing = async { body::object_of(call, scope, &bytes) };
     let review = offload::run(threads.clone(), size, parsing).await?;
     // Not offloaded: a slow webhook would keep the thread from other requests.
-    let answered = Box::pin(evaluate_review(call, scope, review)).await?;
+    let responded = Box::pin(evaluate_review(call, scope, review)).await?;
     let encoding = negotiate::whole(call.headers(), &call.query)?;
     let writing = async {
-        let written = respond::encode_for(call, with_metadata(answered), encoding);
+        let written = respond::encode_for(call, with_metadata(responded), encoding);
         written.map(|written| respond::bytes(call, 201, encoding, written.into()))
     };
     offload::run(threads, size, writing).await

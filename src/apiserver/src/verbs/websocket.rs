@@ -116,12 +116,13 @@ fn accept(key: &[u8]) -> Option<HeaderValue> {
 
 impl WebSocketUpgrade {
     /// Accepts the upgrade and sends the response body as messages. An error response is returned unchanged.
-    pub(crate) fn respond(self, call: &RequestContext, answer: Response<Body>) -> Response<Body> {
-        if answer.status() != StatusCode::OK {
-            return answer;
+    pub(crate) fn respond(self, call: &RequestContext, response: Response<Body>) -> Response<Body> {
+        if response.status() != StatusCode::OK {
+            return response;
         }
         let WebSocketUpgrade { accept, protocol, form: mut framing, upgrade } = self;
-        if framing == Framing::Lines && answer.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json")
+        if framing == Framing::Lines
+            && response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json")
         {
             framing = Framing::LengthPrefixed;
         }
@@ -144,7 +145,7 @@ impl WebSocketUpgrade {
             let (mut input, mut output) = io::split(socket);
             let (ping_sender, pings) = mpsc::channel(MAX_PENDING_PINGS);
             tokio::select! {
-                sent = send(answer.into_body(), &mut output, framing, pings) => if let Err(error) = sent {
+                sent = send(response.into_body(), &mut output, framing, pings) => if let Err(error) = sent {
                     tracing::debug!(%error, "WebSocket stream ended");
                 },
                 ended = until_close(&mut input, &ping_sender) => if let Err(error) = ended {
@@ -161,12 +162,12 @@ impl WebSocketUpgrade {
 }
 
 async fn send(
-    answer: Body,
+    response: Body,
     output: &mut (impl AsyncWrite + Unpin),
     framing: Framing,
     mut pings: mpsc::Receiver<Bytes>,
 ) -> io::Result<()> {
-    let mut pieces = http_body_util::BodyDataStream::new(answer);
+    let mut pieces = http_body_util::BodyDataStream::new(response);
     loop {
         let messages = tokio::select! {
             Some(ping) = pings.recv() => encode([Outgoing::Pong(ping)]),

@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, HashSet},
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use apiserver::ApiServer;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use pki::Ca;
 use proof::disk::MemoryDisk;
 use storage::{Answer, Bytes, ClusterId, Member, MemberId, PeerIdentity, Store, Timing, Transport, TransportError};
@@ -34,11 +35,11 @@ struct Wire {
 
 impl Net {
     fn reach(&self, from: MemberId, to: MemberId) -> Option<Store> {
-        let cut = self.cut.lock().unwrap();
+        let cut = self.cut.lock();
         if cut.contains(&from) || cut.contains(&to) {
             return None;
         }
-        self.stores.lock().unwrap().get(&to).cloned()
+        self.stores.lock().get(&to).cloned()
     }
 }
 
@@ -140,7 +141,7 @@ impl Cluster {
             config.dir = "/data/store".into();
         }
         let store = Store::open(config).await.unwrap();
-        self.net.stores.lock().unwrap().insert(id, store);
+        self.net.stores.lock().insert(id, store);
     }
 
     /// Adds a new voting member, without an API server.
@@ -168,7 +169,7 @@ impl Cluster {
     }
 
     pub(crate) fn store(&self, id: MemberId) -> Store {
-        self.net.stores.lock().unwrap()[&id].clone()
+        self.net.stores.lock()[&id].clone()
     }
 
     pub(crate) fn server(&self, id: MemberId) -> &ApiServer {
@@ -189,17 +190,17 @@ impl Cluster {
 
     /// Partitions a server's store from the others.
     pub(crate) fn cut(&self, id: MemberId) {
-        self.net.cut.lock().unwrap().insert(id);
+        self.net.cut.lock().insert(id);
     }
 
     pub(crate) fn heal(&self) {
-        self.net.cut.lock().unwrap().clear();
+        self.net.cut.lock().clear();
     }
 
     /// Stops a server like `kill -9`, as far as that is possible within one process.
     pub(crate) fn kill(&mut self, id: MemberId) {
         self.cut(id);
-        drop(self.net.stores.lock().unwrap().remove(&id));
+        drop(self.net.stores.lock().remove(&id));
         drop(self.servers.remove(&id));
     }
 

@@ -1,11 +1,6 @@
 //! Mock external services: an identity provider and webhooks. They serve HTTPS on loopback.
 
-use std::{
-    convert::Infallible,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, Mutex},
-};
+use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as B64};
 use bytes::Bytes;
@@ -14,6 +9,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use pki::Leaf;
 use ring::{
     rand::SystemRandom,
@@ -82,7 +78,7 @@ impl MockService {
     }
 
     pub(crate) fn set_handler(&self, answer: impl Fn(&str, Value) -> (u16, String) + Send + Sync + 'static) {
-        *self.answer.lock().unwrap() = Arc::new(answer);
+        *self.answer.lock() = Arc::new(answer);
     }
 
     /// Exposes the mock as the Service `stranger`, with an endpoint that the test dialer maps to this host.
@@ -117,7 +113,7 @@ async fn reply(
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.unwrap().to_bytes();
-    let answer = answer.lock().unwrap().clone();
+    let answer = answer.lock().clone();
     let (code, text) = answer(&path, serde_json::from_slice(&body).unwrap_or_default());
     Ok(Response::builder().status(code).body(Full::new(Bytes::from(text))).unwrap())
 }

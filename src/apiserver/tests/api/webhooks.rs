@@ -1,9 +1,10 @@
 //! Mutating, validating and conversion webhooks, called over TLS at a URL or a Service.
 
-use std::sync::{Mutex, mpsc};
+use std::sync::mpsc;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::{
@@ -251,7 +252,7 @@ async fn pod_that_becomes_ready_during_eviction_uses_its_budget() {
     let gone = Mutex::new(gone);
     let mock = MockService::start(&server, 0, move |_, review| {
         ask.send(()).unwrap();
-        gone.lock().unwrap().recv().unwrap();
+        gone.lock().recv().unwrap();
         answer(&review, json!({"allowed": true}))
     })
     .await;
@@ -358,7 +359,7 @@ async fn quota_lock_is_not_held_during_conversion() {
     let gone = Mutex::new(gone);
     mock.set_handler(move |_, review| {
         ask.send(()).unwrap();
-        gone.lock().unwrap().recv().unwrap();
+        gone.lock().recv().unwrap();
         convert_cars(&review)
     });
     let author = server.admin();

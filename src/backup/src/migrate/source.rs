@@ -56,11 +56,11 @@ pub(super) fn encryption(from: &Path, given: Option<&Path>) -> anyhow::Result<En
     let usual = from.join("server/cred/encryption-config.json");
     let path = given.unwrap_or(&usual);
     match std::fs::read_to_string(path) {
-        Ok(text) => EncryptionConfiguration::parse(&text).with_context(|| format!("read {}", path.display())),
+        Ok(text) => EncryptionConfiguration::parse(&text).with_context(|| format!("cannot read {}", path.display())),
         Err(error) if given.is_none() && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(EncryptionConfiguration::default())
         }
-        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
     }
 }
 

@@ -62,9 +62,9 @@ impl Database {
         let mut log = std::fs::canonicalize(path)?.into_os_string();
         log.push("-wal");
         let log = match File::open(&log) {
-            Ok(file) => Some(Log::read(file, page_size).context("read the write-ahead log")?),
+            Ok(file) => Some(Log::read(file, page_size).context("cannot read the write-ahead log")?),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error).context("open the write-ahead log"),
+            Err(error) => return Err(error).context("cannot open the write-ahead log"),
         };
         Ok(Self { file, page_size, usable, log })
     }

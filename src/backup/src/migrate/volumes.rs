@@ -42,8 +42,8 @@ impl VolumeMove {
             return Ok(());
         }
         // Volumes are world-writable for pods, so the parent directory keeps other host users out.
-        if let Some(folder) = self.to.parent().filter(|folder| !folder.exists()) {
-            host::startup_requirements::create_private_dir(folder)?;
+        if let Some(directory) = self.to.parent().filter(|directory| !directory.exists()) {
+            host::startup_requirements::create_private_dir(directory)?;
         }
         durable::rename(&self.from, &self.to).map_err(|error| match error.kind() {
             ErrorKind::CrossesDevices => {
@@ -52,7 +52,7 @@ impl VolumeMove {
                      this command again"
                 )
             }
-            _ => anyhow::Error::new(error).context(format!("move {from} to {to}")),
+            _ => anyhow::Error::new(error).context(format!("cannot move {from} to {to}")),
         })
     }
 

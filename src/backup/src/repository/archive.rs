@@ -7,6 +7,7 @@ use super::read;
 use super::session::{Indexed, Session};
 use anyhow::{Context, anyhow, ensure};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile, SnapshotId};
 use rustic_core::{BackupOptions, FileType, ReadSource, ReadSourceEntry, RusticResult};
 use std::ffi::OsString;
@@ -14,7 +15,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use transfer::{Entry, Kind, Time};
 
@@ -57,7 +58,7 @@ pub(super) struct Archiver {
 
 impl Archiver {
     pub(super) fn new(session: Session) -> anyhow::Result<Self> {
-        let memory_limit = nix::sys::sysinfo::sysinfo().context("read the memory size")?.ram_total() / 4;
+        let memory_limit = nix::sys::sysinfo::sysinfo().context("cannot read the memory size")?.ram_total() / 4;
         let index = Some(Arc::new(session.load_index()?));
         Ok(Self { session: Arc::new(session), index, deadline: None, memory_limit, added_bytes: 0 })
     }
@@ -191,7 +192,7 @@ impl ReadSource for Source {
     }
 
     fn entries(&self) -> SourceEntries {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let entries = self.0.lock().take();
         entries.unwrap_or_else(|| Box::new(std::iter::empty()))
     }
 }

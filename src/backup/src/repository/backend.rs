@@ -8,10 +8,11 @@ use super::lock::Lock;
 use super::store::{self, Store};
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustic_core::repofile::KeyFile;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// Short reads from S3 fetch a block of this size, because the blobs of one directory are close together.
 const BLOCK_BYTES: u64 = 1 << 20;
@@ -39,10 +40,6 @@ pub(super) struct Backend {
     tried_keys: Mutex<BTreeMap<Id, u64>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Backend {
     pub(super) fn new(store: Store, location: String) -> Self {
         let (held, failure, cache, tried_keys) = Default::default();
@@ -52,7 +49,7 @@ impl Backend {
     /// Writes the held file of this type, and drops the other held files of the type. Returns the file's ID. If there
     /// are several, the newest is written.
     pub(super) fn commit(&self, tpe: FileType) -> anyhow::Result<Id> {
-        let newest = locked(&self.held).extract_if(.., |(held, ..)| *held == tpe).last();
+        let newest = self.held.lock().extract_if(.., |(held, ..)| *held == tpe).last();
         let (_, id, content) = newest.context("internal error: there is no file to commit")?;
         self.lock.get().map_or(Ok(()), Lock::verify)?;
         self.store.write(&store::file_name(tpe.dirname(), &id), content)?;
@@ -61,17 +58,17 @@ impl Backend {
 
     /// Drops all held files.
     pub(super) fn discard(&self) {
-        locked(&self.held).clear();
+        self.held.lock().clear();
     }
 
     /// Whether a write has failed since the last [`Backend::take_failure`].
     pub(super) fn has_failed(&self) -> bool {
-        locked(&self.failure).is_some()
+        self.failure.lock().is_some()
     }
 
     /// Returns the first write error. Until then, all further writes and removals fail.
     pub(super) fn take_failure(&self) -> Option<anyhow::Error> {
-        locked(&self.failure).take()
+        self.failure.lock().take()
     }
 
     /// Changes the repository, unless an earlier change failed or the lock is lost.
@@ -84,7 +81,7 @@ impl Backend {
         let is_locked = lock.and_then(|lock| if tpe == FileType::Pack { lock.check() } else { lock.verify() });
         is_locked.and_then(|()| change()).map_err(|error| {
             let converted = to_rustic(&error);
-            locked(&self.failure).get_or_insert(error);
+            self.failure.lock().get_or_insert(error);
             converted
         })
     }
@@ -93,7 +90,7 @@ impl Backend {
     fn fetch(&self, tpe: FileType, id: &Id, block: Option<u64>) -> anyhow::Result<Bytes> {
         let is_cached = matches!(*self.store, Store::S3(..)) && tpe != FileType::Config;
         if is_cached {
-            let mut cache = locked(&self.cache);
+            let mut cache = self.cache.lock();
             let position = cache.iter().position(|entry| (&entry.0, entry.1) == (id, block));
             if let Some(entry) = position.and_then(|position| cache.remove(position)) {
                 let content = entry.2.clone();
@@ -103,7 +100,7 @@ impl Backend {
         }
         let content = self.read(tpe, id, block.map(|block| block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES))?;
         if is_cached {
-            let (mut cache, mut size) = (locked(&self.cache), 0);
+            let (mut cache, mut size) = (self.cache.lock(), 0);
             cache.push_front((*id, block, content.clone()));
             cache.retain(|entry| {
                 size += entry.2.len();
@@ -119,7 +116,7 @@ impl Backend {
     }
 
     fn read_whole(&self, tpe: FileType, id: &Id) -> anyhow::Result<Bytes> {
-        if let Some((.., content)) = locked(&self.held).iter().find(|held| (held.0, &held.1) == (tpe, id)) {
+        if let Some((.., content)) = self.held.lock().iter().find(|held| (held.0, &held.1) == (tpe, id)) {
             return Ok(content.clone());
         }
         let content = self.fetch(tpe, id, None)?;
@@ -127,7 +124,7 @@ impl Backend {
         ensure!(tpe == FileType::Config || store::id_of(&content) == *id, damaged());
         if tpe == FileType::Key {
             let work = scrypt_work(&content).with_context(damaged)?;
-            let mut tried = locked(&self.tried_keys);
+            let mut tried = self.tried_keys.lock();
             tried.insert(*id, work);
             ensure!(
                 tried.values().sum::<u64>() <= MAX_SCRYPT_WORK,
@@ -199,7 +196,7 @@ impl WriteBackend for Backend {
         let content: Vec<u8> = content.into_vec().concat();
         let content = Bytes::from(content);
         if matches!(tpe, FileType::Snapshot | FileType::Key | FileType::Config) {
-            locked(&self.held).push((tpe, *id, content));
+            self.held.lock().push((tpe, *id, content));
             return Ok(());
         }
         self.change(tpe, &|| self.store.write(&store::file_name(tpe.dirname(), id), content.clone()))

@@ -31,7 +31,9 @@ impl ServerInputs {
     pub(super) fn load(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = data_dir.join(INPUTS_FILE);
         let text = pki::files::read_if_present(&path)?;
-        text.map(|text| serde_json::from_str(&text)).transpose().with_context(|| format!("read {}", path.display()))
+        text.map(|text| serde_json::from_str(&text))
+            .transpose()
+            .with_context(|| format!("cannot read {}", path.display()))
     }
 
     /// Writes the file if it has changed. Blocking.
@@ -40,7 +42,7 @@ impl ServerInputs {
             return Ok(());
         }
         let path = data_dir.join(INPUTS_FILE);
-        durable::replace(&path, &serde_json::to_vec(self)?).with_context(|| format!("write {}", path.display()))
+        durable::replace(&path, &serde_json::to_vec(self)?).with_context(|| format!("cannot write {}", path.display()))
     }
 }
 

@@ -140,7 +140,7 @@ impl Staging {
     fn create(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join(STAGING_DIR);
         host::startup_requirements::create_private_dir(&path)?;
-        let directory = File::open(&path).with_context(|| format!("open {}", path.display()))?;
+        let directory = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
         let lock = Flock::lock(directory, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
             nix::errno::Errno::EWOULDBLOCK => anyhow!("another backup is running on this server: wait until it ends"),
             errno => anyhow!("cannot lock {}: {errno}", path.display()),
@@ -155,7 +155,7 @@ impl Staging {
         let path = staged(&self.path, manifest::ROOT);
         match fs::remove_dir_all(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("remove {}", path.display())),
+            removed => removed.with_context(|| format!("cannot remove {}", path.display())),
         }
     }
 }
@@ -268,7 +268,8 @@ impl Run {
             Box::pin(save_api::save_in(&self.kubeconfig, &directory)),
             Box::pin(export::run(self.cluster.client(), &self.staging))
         );
-        fs::rename(saved?, staged(&self.staging, manifest::DATASTORE)).context("rename the datastore snapshot")?;
+        fs::rename(saved?, staged(&self.staging, manifest::DATASTORE))
+            .context("cannot rename the datastore snapshot")?;
         ensure!(read_token(&self.data_dir)? == self.token, "the server token was rotated during the backup: try again");
         pki::files::write_private(&staged(&self.staging, manifest::TOKEN), self.token.as_bytes())?;
         // The volumes come last, so that none gets its directory unnoticed before the datastore snapshot.

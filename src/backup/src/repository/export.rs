@@ -55,7 +55,7 @@ pub(super) fn staged(staging: &Path, path: &str) -> PathBuf {
 /// Writes [`manifest::NAMESPACES`] and [`manifest::PERSISTENT_VOLUMES`] under `staging`.
 pub(super) async fn run(client: &Client, staging: &Path) -> anyhow::Result<Exported> {
     let (directory, volumes) = (staged(staging, manifest::NAMESPACES), staged(staging, manifest::PERSISTENT_VOLUMES));
-    std::fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
+    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let file_of = |namespace: &str| directory.join(format!("{namespace}.jsonl"));
     let mut exported = Exported::default();
     append(&volumes, b"")?;
@@ -94,7 +94,7 @@ pub(super) async fn run(client: &Client, staging: &Path) -> anyhow::Result<Expor
 
 fn append(path: &Path, line: &[u8]) -> anyhow::Result<()> {
     let file = File::options().create(true).append(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(line)).with_context(|| format!("write {}", path.display()))
+    file.and_then(|mut file| file.write_all(line)).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The namespaced resources that can be listed and created, each in its preferred version. Events are left out.
@@ -205,7 +205,7 @@ mod tests {
     #[tokio::test]
     async fn large_objects_are_listed_in_smaller_pages() {
         const COUNT: usize = 15;
-        let last_page = std::sync::Arc::new(std::sync::Mutex::new(BTreeMap::new()));
+        let last_page = std::sync::Arc::new(parking_lot::Mutex::new(BTreeMap::new()));
         let pages = last_page.clone();
         let server = tower::service_fn(move |request: http::Request<kube::client::Body>| {
             let query = || url::form_urlencoded::parse(request.uri().query().unwrap().as_bytes());
@@ -216,7 +216,7 @@ mod tests {
             let (items, next) =
                 (items.collect::<Vec<_>>().join(","), if end < COUNT { end.to_string() } else { String::new() });
             let page = format!(r#"{{"metadata":{{"continue":"{next}"}},"items":[{items}]}}"#);
-            pages.lock().unwrap().insert(start, page.len() as u64);
+            pages.lock().insert(start, page.len() as u64);
             std::future::ready(Ok::<_, std::io::Error>(http::Response::new(kube::client::Body::from(
                 page.into_bytes(),
             ))))
@@ -228,7 +228,7 @@ mod tests {
         };
         list(&Client::new(server, "default"), &Resource::core("ConfigMap", "configmaps"), &mut each).await.unwrap();
         assert_eq!(names, Vec::from_iter(0..COUNT));
-        assert!(last_page.lock().unwrap().values().all(|bytes| *bytes <= PAGE_BYTES));
+        assert!(last_page.lock().values().all(|bytes| *bytes <= PAGE_BYTES));
     }
 
     #[test]

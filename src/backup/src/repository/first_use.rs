@@ -28,7 +28,7 @@ pub(super) async fn remember(client: &Client, data_dir: &Path, location: &str) -
     };
     let marker = data_dir.join(MARKER_FILE);
     if is_main && !fs::read_to_string(&marker).is_ok_and(|last| last == location) {
-        durable::replace(&marker, location.as_bytes()).with_context(|| format!("write {}", marker.display()))?;
+        durable::replace(&marker, location.as_bytes()).with_context(|| format!("cannot write {}", marker.display()))?;
     }
     Ok(())
 }

@@ -6,15 +6,17 @@
 use super::store::{self, LOCKS, Store};
 use aes::cipher::{BlockEncrypt, KeyInit};
 use anyhow::{Context, bail, ensure};
+use client::backoff::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use nix::errno::Errno;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
 use serde::{Deserialize, Serialize};
 use std::io::Read;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// restic's age of a stale lock.
@@ -75,15 +77,15 @@ impl Lock {
     ) -> anyhow::Result<Self> {
         let hostname = nix::unistd::gethostname()?.to_string_lossy().into_owned();
         let holder = Arc::new(Holder { store, key, exclusive, hostname, file: Mutex::new(None) });
-        let (start, mut delay, mut is_reported) = (Instant::now(), Duration::from_millis(500), false);
+        let (start, mut is_reported) = (Instant::now(), false);
+        let mut backoff = Backoff::without_jitter(Duration::from_millis(500), MAX_RETRY_DELAY);
         while let Some(conflict) = holder.try_acquire()? {
             let left = timeout.saturating_sub(start.elapsed());
             ensure!(!left.is_zero(), "{conflict}. Try again later, or wait longer with --retry-lock");
             if !std::mem::replace(&mut is_reported, true) {
                 eprintln!("Waiting: {}.", host::terminal::sanitize_line(&conflict));
             }
-            std::thread::sleep(with_jitter(delay).min(left));
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
+            std::thread::sleep(with_jitter(backoff.next_delay()).min(left));
         }
         let ((stop, stopped), (finish, finished)) = (mpsc::channel(), mpsc::channel());
         let refreshing = holder.clone();
@@ -103,7 +105,7 @@ impl Lock {
 
     /// Fails if the lock was released or is too old.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        check_age(self.holder.file().as_ref()).map(drop)
+        check_age(self.holder.file.lock().as_ref()).map(drop)
     }
 
     /// Like [`Lock::check`], and also fails if another process has removed the lock.
@@ -113,7 +115,7 @@ impl Lock {
 
     /// Removes the lock. Unlike the other methods, this one may be called from async code.
     pub(super) fn release(&self) {
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = self.thread.lock();
         if let Some((stop, finished)) = thread.take() {
             drop(stop);
             if finished.recv_timeout(RELEASE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
@@ -135,10 +137,6 @@ fn check_age(file: Option<&(String, Instant)>) -> anyhow::Result<&str> {
 }
 
 impl Holder {
-    fn file(&self) -> MutexGuard<'_, Option<(String, Instant)>> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the description of a conflicting lock, or `None` if this process now holds the lock.
     fn try_acquire(&self) -> anyhow::Result<Option<String>> {
         // Check first, so that a waiting process does not disturb others.
@@ -160,18 +158,18 @@ impl Holder {
         let content = encrypt(&self.key, &serde_json::to_vec(&lock)?)?;
         let name = store::file_name(LOCKS, &store::id_of(&content));
         self.store.write(&name, content.into())?;
-        let previous = self.file().replace((name, now));
+        let previous = self.file.lock().replace((name, now));
         previous.map_or(Ok(()), |(name, _)| self.store.remove(&name))
     }
 
     fn remove(&self) -> anyhow::Result<()> {
-        let file = self.file().take();
+        let file = self.file.lock().take();
         file.map_or(Ok(()), |(name, _)| self.store.remove(&name))
     }
 
     fn verify(&self) -> anyhow::Result<()> {
         // Holding the mutex keeps a refresh from removing the file during the read.
-        let file = self.file();
+        let file = self.file.lock();
         let exists = self.store.read(check_age(file.as_ref())?, None)?.is_some();
         ensure!(exists, "another process removed the repository lock: check the clocks of the repository's users");
         Ok(())
@@ -179,7 +177,7 @@ impl Holder {
 
     /// Describes a conflicting lock, and removes stale locks.
     fn conflict(&self) -> anyhow::Result<Option<String>> {
-        let own = self.file().as_ref().map(|(name, _)| name.clone());
+        let own = self.file.lock().as_ref().map(|(name, _)| name.clone());
         'list: for _ in 0..10 {
             // Some restic backends create an empty file first.
             for (id, _) in self.store.list(LOCKS)?.into_iter().filter(|(_, size)| *size > 0) {

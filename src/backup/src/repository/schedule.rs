@@ -169,7 +169,7 @@ async fn withdraw(client: &Client, server: &str) {
 
 impl Job {
     async fn run(&self, client: &Client, server: &str, stop: &CancellationToken) {
-        let pause = match self.schedule {
+        let delay = match self.schedule {
             Schedule::Every(interval) => interval.unsigned_abs().min(PAUSE),
             Schedule::At(_) => PAUSE,
         };
@@ -179,15 +179,15 @@ impl Job {
                 return;
             };
             let wait = match wait {
-                Ok(wait) if std::mem::take(&mut is_starting) => wait.max(pause),
+                Ok(wait) if std::mem::take(&mut is_starting) => wait.max(delay),
                 Ok(wait) if wait.is_zero() => {
                     Box::pin(self.compete(client, server, stop)).await;
-                    pause
+                    delay
                 }
                 Ok(wait) => wait,
                 Err(error) => {
                     tracing::debug!(error = format!("{error:#}"), "cannot read the backup status; retrying");
-                    pause
+                    delay
                 }
             };
             if stop.run_until_cancelled(tokio::time::sleep(wait.min(MAX_SLEEP))).await.is_none() {
@@ -321,7 +321,7 @@ impl Job {
             bail!("the server is stopping");
         };
         drop(running);
-        let exit = exit.context("wait for `rk backup`")?;
+        let exit = exit.context("cannot wait for `rk backup`")?;
         ensure!(exit.success(), error.unwrap_or_else(|| format!("`rk backup` ended with {exit}")));
         Ok(())
     }

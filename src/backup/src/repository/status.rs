@@ -184,7 +184,7 @@ pub(super) async fn update(client: &Client, change: &(dyn Fn(&mut Status) + Sync
     };
     let updated = tokio::time::timeout(API_TIMEOUT, Box::pin(client::retry_on_conflict(attempt))).await;
     let updated = updated.context("the API server did not respond in time")?;
-    updated.with_context(|| format!("update the ConfigMap {}/{}", keys::NAMESPACE, keys::NAME))
+    updated.with_context(|| format!("cannot update the ConfigMap {}/{}", keys::NAMESPACE, keys::NAME))
 }
 
 fn shortened(message: &str) -> String {

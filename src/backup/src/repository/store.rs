@@ -115,13 +115,14 @@ impl Store {
     /// Creates the directories of a new repository.
     pub(super) fn create(&self) -> anyhow::Result<()> {
         let Self::Directory(root) = self else { return Ok(()) };
-        for entry in entries(root).with_context(|| format!("read {}", root.display()))? {
+        for entry in entries(root).with_context(|| format!("cannot read {}", root.display()))? {
             let name = entry.file_name();
             let is_expected = DIRECTORIES.iter().chain(&[CONFIG, "lost+found"]).any(|known| name == *known);
             ensure!(is_expected, "{} is neither empty nor a repository: use a new subdirectory", root.display());
         }
         for path in DIRECTORIES.map(|name| root.join(name)) {
-            durable::create_dir_all_with_mode(&path, 0o700).with_context(|| format!("create {}", path.display()))?;
+            durable::create_dir_all_with_mode(&path, 0o700)
+                .with_context(|| format!("cannot create {}", path.display()))?;
         }
         Ok(())
     }
@@ -138,7 +139,7 @@ impl Store {
             Self::Directory(root) => {
                 let path = root.join(directory);
                 list_directory(&path, directory == DATA, &mut add)
-                    .with_context(|| format!("read {}", path.display()))?;
+                    .with_context(|| format!("cannot read {}", path.display()))?;
             }
         }
         Ok(files)
@@ -150,7 +151,7 @@ impl Store {
             Self::S3(bucket, runtime) => runtime.block_on(bucket.read_key(name, range, MAX_READ_BYTES)),
             Self::Directory(root) => {
                 let path = root.join(name);
-                read_file(&path, range).with_context(|| format!("read {}", path.display()))
+                read_file(&path, range).with_context(|| format!("cannot read {}", path.display()))
             }
         }
     }
@@ -164,7 +165,7 @@ impl Store {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                 bail!(Full(root.clone()))
             }
-            written => written.with_context(|| format!("write {}", root.join(name).display())),
+            written => written.with_context(|| format!("cannot write {}", root.join(name).display())),
         }
     }
 
@@ -174,7 +175,7 @@ impl Store {
             Self::S3(bucket, runtime) => runtime.block_on(bucket.remove_key(name)),
             Self::Directory(root) => {
                 let path = root.join(name);
-                durable::remove_file(&path).with_context(|| format!("delete {}", path.display()))
+                durable::remove_file(&path).with_context(|| format!("cannot delete {}", path.display()))
             }
         }
     }
@@ -182,7 +183,7 @@ impl Store {
     /// Deletes the unfinished files of killed processes. Needs the exclusive lock.
     pub(super) fn remove_temporary_files(&self) -> anyhow::Result<()> {
         let Self::Directory(root) = self else { return Ok(()) };
-        for entry in entries(&root.join(TEMPORARY)).context("list the repository's temporary files")? {
+        for entry in entries(&root.join(TEMPORARY)).context("cannot list the repository's temporary files")? {
             // Another process may be writing its lock.
             let is_left = |name: &&str| {
                 name.split_once('-').is_some_and(|(directory, id)| directory != LOCKS && id.parse::<Id>().is_ok())

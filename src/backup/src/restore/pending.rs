@@ -69,7 +69,9 @@ impl Plan {
     pub(super) fn load(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         for path in [MARKER, APPLYING].map(|name| data_dir.join(name)) {
             if let Some(text) = files::read_if_present(&path)? {
-                return serde_json::from_str(&text).map(Some).with_context(|| format!("read {}", path.display()));
+                return serde_json::from_str(&text)
+                    .map(Some)
+                    .with_context(|| format!("cannot read {}", path.display()));
             }
         }
         Ok(None)
@@ -127,7 +129,7 @@ impl PendingRestore {
             return Ok(None);
         }
         let lock = File::open(data_dir).and_then(|dir| dir.lock().map(|()| dir));
-        let lock = lock.with_context(|| format!("lock {}", data_dir.display()))?;
+        let lock = lock.with_context(|| format!("cannot lock {}", data_dir.display()))?;
         let Some(plan) = Plan::load(data_dir)? else { return Ok(None) };
         ensure!(
             !storage::archive::in_use(&local_state::store_dir(data_dir))?,
@@ -162,20 +164,22 @@ impl PendingRestore {
         let (stage, server) = (data_dir.join(STAGE), data_dir.join("server"));
         let token = files::read(&stage.join(TOKEN))?;
         if data_dir.join(MARKER).exists() {
-            durable::rename(&data_dir.join(MARKER), &data_dir.join(APPLYING)).context("rename the marker file")?;
+            durable::rename(&data_dir.join(MARKER), &data_dir.join(APPLYING))
+                .context("cannot rename the marker file")?;
         }
         for volume in &plan.volumes {
-            volume.install(plan.started).with_context(|| format!("replace {}", volume.path.display()))?;
+            volume.install(plan.started).with_context(|| format!("cannot replace {}", volume.path.display()))?;
         }
         if !plan.same_cluster {
-            move_identity_aside(&server, plan.started).context("move the keys of the previous cluster aside")?;
+            move_identity_aside(&server, plan.started).context("cannot move the keys of the previous cluster aside")?;
             files::write_private(&data_dir.join(INHERITED_NAME), plan.node.as_bytes())?;
         }
         machine_name::save(data_dir, &plan.node)?;
         // The staged files have it again if this restore disables the schedules too.
-        durable::remove_file(&server.join(SCHEDULES_DISABLED)).context("enable the schedules")?;
+        durable::remove_file(&server.join(SCHEDULES_DISABLED)).context("cannot enable the schedules")?;
         for (from, to) in [(NEW_SERVER_FILES, server), (NEW_AGENT_FILES, data_dir.join("agent"))] {
-            copy_missing(&stage.join(from), &to).with_context(|| format!("restore the files in {}", to.display()))?;
+            copy_missing(&stage.join(from), &to)
+                .with_context(|| format!("cannot restore the files in {}", to.display()))?;
         }
         // The configuration directory is read-only on some systems.
         if let Err(error) = copy_missing(&stage.join(NEW_CONFIG), &plan.config_dir) {
@@ -183,7 +187,7 @@ impl PendingRestore {
             tracing::error!(%error, copies = %copies.display(), "cannot restore the configuration files; copy them by hand");
         }
         snapshot::restore::apply(data_dir, &plan.node, &stage.join(DATASTORE), &token)?;
-        durable::remove_file(&data_dir.join(APPLYING)).context("delete the marker file")
+        durable::remove_file(&data_dir.join(APPLYING)).context("cannot delete the marker file")
     }
 }
 

@@ -249,7 +249,7 @@ impl Restore {
 
     /// Checks that no PersistentVolume overlaps a static volume, and that its node accepts it.
     async fn check_static(&self, volume: &Volume, node: &Node, exists: bool) -> anyhow::Result<()> {
-        let objects = self.volumes().list(&ListParams::default()).await.context("list the PersistentVolumes")?;
+        let objects = self.volumes().list(&ListParams::default()).await.context("cannot list the PersistentVolumes")?;
         check_unused(volume, objects_on(&objects, node))?;
         // Without a PVC, the session involves no pods. It ends before it reads a file.
         let opened = Box::pin(self.cluster.reader(&Volume { claim: None, ..volume.clone() })).await;
@@ -306,7 +306,7 @@ impl Restore {
         }
         Box::pin(self.take_offline(&volumes, &reason)).await?;
         for (saved, volume) in with_data.iter().zip(&mut volumes) {
-            Box::pin(self.write(saved, volume)).await.with_context(|| format!("restore volume {saved}"))?;
+            Box::pin(self.write(saved, volume)).await.with_context(|| format!("cannot restore volume {saved}"))?;
             report(&format!("restored volume {saved} on node {}", volume.node));
         }
         for volume in &volumes {

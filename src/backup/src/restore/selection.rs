@@ -315,7 +315,7 @@ fn saved_claims(
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             volume: serde_json::from_value(saved_objects::restorable_volume((*volume).clone()))
-                .with_context(|| format!("read PersistentVolume {volume_name}"))?,
+                .with_context(|| format!("cannot read PersistentVolume {volume_name}"))?,
             data: data(volume_name),
         });
     }

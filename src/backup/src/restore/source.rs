@@ -174,7 +174,7 @@ impl Source {
             io::copy(&mut self.repository.reader(node), &mut file)?;
             file.sync_all()
         };
-        copy().with_context(|| format!("restore {}", target.display()))
+        copy().with_context(|| format!("cannot restore {}", target.display()))
     }
 
     /// Writes the regular files below the directory `path`, if the backup has it, below `target`. Returns their
@@ -189,9 +189,10 @@ impl Source {
             if node.is_file() {
                 let file = target.join(&relative);
                 durable::create_dir_all_with_mode(file.parent().unwrap_or(target), 0o700)
-                    .with_context(|| format!("create the directory of {}", file.display()))?;
+                    .with_context(|| format!("cannot create the directory of {}", file.display()))?;
                 self.save(&node, &file)?;
-                durable::sync_parent(&file).with_context(|| format!("sync the directory of {}", file.display()))?;
+                durable::sync_parent(&file)
+                    .with_context(|| format!("cannot sync the directory of {}", file.display()))?;
                 saved.push(relative);
             }
         }
@@ -206,7 +207,7 @@ impl Source {
         select: &dyn Fn(&Value) -> bool,
     ) -> anyhow::Result<()> {
         let mut lines = BufReader::new(self.repository.reader(&self.file(path)?));
-        objects.read(&mut lines, select).with_context(|| format!("read {path} of backup {}", self.short_id))
+        objects.read(&mut lines, select).with_context(|| format!("cannot read {path} of backup {}", self.short_id))
     }
 
     /// The files of a volume, with their relative paths.

@@ -50,7 +50,7 @@ impl StorageDirs {
 /// Checks that a directory can be renamed from `storage_dir` to `path`, without following a symbolic link or crossing a
 /// mount point below `storage_dir`.
 pub(super) fn check_reachable(storage_dir: &Path, path: &Path) -> anyhow::Result<()> {
-    let disk = fs::metadata(storage_dir).with_context(|| format!("read {}", storage_dir.display()))?.dev();
+    let disk = fs::metadata(storage_dir).with_context(|| format!("cannot read {}", storage_dir.display()))?.dev();
     for ancestor in path.ancestors().take_while(|ancestor| *ancestor != storage_dir) {
         let Ok(metadata) = fs::symlink_metadata(ancestor) else { continue };
         ensure!(

@@ -109,11 +109,11 @@ fn stage_and_commit(
 
 fn lock(data_dir: &Path) -> anyhow::Result<File> {
     let dir = durable::create_dir_all(data_dir).and_then(|()| File::open(data_dir));
-    let dir = dir.with_context(|| format!("open {}", data_dir.display()))?;
+    let dir = dir.with_context(|| format!("cannot open {}", data_dir.display()))?;
     match dir.try_lock() {
         Ok(()) => Ok(dir),
         Err(TryLockError::WouldBlock) => bail!("another restore is running in {}: wait for it", data_dir.display()),
-        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {}", data_dir.display())),
+        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("cannot lock {}", data_dir.display())),
     }
 }
 
@@ -121,7 +121,7 @@ fn remove_staged(data_dir: &Path, storage: &StorageDirs) -> anyhow::Result<()> {
     for dir in storage.0.iter().map(|dir| dir.join(STAGING)).chain([data_dir.join(STAGE)]) {
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            removed => removed.with_context(|| format!("remove {}", dir.display()))?,
+            removed => removed.with_context(|| format!("cannot remove {}", dir.display()))?,
         }
     }
     Ok(())
@@ -183,7 +183,7 @@ fn stage(
         source.save_files(manifest::POD_MANIFESTS, &stage.join(NEW_AGENT_FILES).join("pod-manifests"))?;
     }
     configuration::stage(source, &stage, data_dir, &plan.config_dir, !same_cluster)?;
-    durable::sync(&stage).with_context(|| format!("sync {}", stage.display()))?;
+    durable::sync(&stage).with_context(|| format!("cannot sync {}", stage.display()))?;
     Ok(plan)
 }
 
@@ -240,7 +240,7 @@ fn space_notes(source: &Source, volumes: &[StagedVolume]) -> Vec<String> {
 
 fn stage_volume(source: &Source, volume: &Volume, staged: &StagedVolume) -> anyhow::Result<()> {
     let dir = staged.storage_dir.join(STAGING);
-    durable::create_dir_all_with_mode(&dir, 0o700).with_context(|| format!("create {}", dir.display()))?;
+    durable::create_dir_all_with_mode(&dir, 0o700).with_context(|| format!("cannot create {}", dir.display()))?;
     storage_dirs::check_reachable(&staged.storage_dir, &staged.path)?;
     let copy = source.copy(&volume.name).context("the backup has no data for this volume")?;
     source.write_volume(copy, transfer::Writer::local(&staged.staged(), &volume.name, volume.capacity)?)?;

@@ -170,7 +170,7 @@ pub(super) fn prune(dir: &Path, base: &str, node: &str, keep: usize) -> anyhow::
     let mut removed = Vec::new();
     for entry in beyond_retention(&entries, base, node, keep) {
         let path = dir.join(&entry.name);
-        fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         removed.push(entry.name.clone());
     }
     Ok(removed)

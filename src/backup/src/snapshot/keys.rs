@@ -50,7 +50,7 @@ fn join_token(data_dir: &Path) -> anyhow::Result<JoinToken> {
     // Versions without a server token have only the node token.
     for path in [server_token_path(data_dir), node_token_path(data_dir)] {
         if let Some(text) = files::read_if_present(&path)? {
-            return text.parse().with_context(|| format!("read {}", path.display()));
+            return text.parse().with_context(|| format!("cannot read {}", path.display()));
         }
     }
     bail!("there is no join token in {}", server(data_dir).display())
@@ -60,7 +60,8 @@ fn join_token(data_dir: &Path) -> anyhow::Result<JoinToken> {
 pub(super) fn ca_hash(data_dir: &Path) -> anyhow::Result<Option<String>> {
     let path = server(data_dir).join(CA);
     let Some(pem) = files::read_if_present(&path)? else { return Ok(None) };
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).with_context(|| format!("read {}", path.display()))?;
+    let der =
+        CertificateDer::from_pem_slice(pem.as_bytes()).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(Some(token::ca_hash(&der)))
 }
 

@@ -147,7 +147,7 @@ fn download_path(dir: &Path) -> anyhow::Result<PathBuf> {
     host::startup_requirements::create_private_dir(dir)?;
     let target = dir.join(format!(".download-{}.tmp", std::process::id()));
     if target.exists() {
-        std::fs::remove_file(&target).with_context(|| format!("remove {}", target.display()))?;
+        std::fs::remove_file(&target).with_context(|| format!("cannot remove {}", target.display()))?;
     }
     Ok(target)
 }
@@ -217,7 +217,8 @@ fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> any
     let config = Config { member, ..Config::new(local_state::store_dir(data_dir), 0) };
     let restored = archive::restore(&config, file)?;
     // This server may have been removed from the old cluster, but it is the first member of the restored one.
-    durable::remove_file(&local_state::removed_path(data_dir)).context("delete the marker file server/removed")?;
+    durable::remove_file(&local_state::removed_path(data_dir))
+        .context("cannot delete the marker file server/removed")?;
     Ok(RestoreReport { restored, about, node: node.to_owned(), keys: written })
 }
 

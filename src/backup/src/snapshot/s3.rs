@@ -57,13 +57,16 @@ impl S3Bucket {
     pub(super) async fn upload(&self, path: &Path) -> anyhow::Result<()> {
         let name = path.file_name().and_then(|name| name.to_str()).context("the file has no name")?;
         let key = self.key(name)?;
-        let size = tokio::fs::metadata(path).await.with_context(|| format!("stat {}", path.display()))?.len();
+        let size = tokio::fs::metadata(path)
+            .await
+            .with_context(|| format!("cannot read the metadata of {}", path.display()))?
+            .len();
         // Upload large files in parts, which can be retried separately.
         let sent = match size <= self.settings.part_size {
             true => self.put(&key, path, size).await,
             false => self.put_parts(&key, path, size).await,
         };
-        sent.with_context(|| format!("upload to {}", self.display_url(&key)))?;
+        sent.with_context(|| format!("cannot upload to {}", self.display_url(&key)))?;
         tracing::info!(place = self.display_url(&key), size, "snapshot uploaded");
         Ok(())
     }
@@ -101,8 +104,8 @@ impl S3Bucket {
         for (number, from) in (1u16..).zip((0..size).step_by(usize::try_from(part)?)) {
             let content = Content::file(path, from..size.min(from + part)).await?;
             let sign = || sign_upload(bucket.upload_part(Some(credentials), key, number, id), &content);
-            let answer = self.exchange.send(Method::PUT, sign, &content).await?;
-            let tag = answer.headers().get(http::header::ETAG).and_then(|tag| tag.to_str().ok());
+            let response = self.exchange.send(Method::PUT, sign, &content).await?;
+            let tag = response.headers().get(http::header::ETAG).and_then(|tag| tag.to_str().ok());
             tags.push(tag.context("S3 returned no ETag for an uploaded part")?.to_owned());
         }
         let tags = || tags.iter().map(String::as_str);
@@ -119,8 +122,8 @@ impl S3Bucket {
         let sign = || bucket.get_object(Some(credentials), key).sign(SIGNED_URL_TTL);
         let file = File::options().write(true).create_new(true).mode(0o600).open(target).await?;
         let fetched = self.exchange.fetch(sign, &file).await;
-        fetched.with_context(|| format!("download {}", self.display_url(key)))?;
-        file.sync_all().await.context("write the download")
+        fetched.with_context(|| format!("cannot download {}", self.display_url(key)))?;
+        file.sync_all().await.context("cannot write the download")
     }
 
     /// Downloads a snapshot by name from `--s3-folder`.
@@ -136,7 +139,7 @@ impl S3Bucket {
             let page = self
                 .page(more.as_deref())
                 .await
-                .with_context(|| format!("list {}", self.display_url(&self.settings.folder)))?;
+                .with_context(|| format!("cannot list {}", self.display_url(&self.settings.folder)))?;
             for object in page.contents {
                 let Some(name) = object.key.strip_prefix(&self.settings.folder) else { continue };
                 if name.is_empty() || name.contains('/') {
@@ -188,7 +191,7 @@ impl S3Bucket {
         Ok(match head.await {
             Ok(head) => SnapshotState::from_result(archive::describe_bytes(Path::new(&self.display_url(key)), &head)),
             Err(error) if error.is::<S3ErrorResponse>() => SnapshotState::Bad { error: format!("{error:#}") },
-            Err(error) => return Err(error.context(format!("read {}", self.display_url(key)))),
+            Err(error) => return Err(error.context(format!("cannot read {}", self.display_url(key)))),
         })
     }
 
@@ -213,7 +216,7 @@ impl S3Bucket {
             Err(error) if error.downcast_ref().is_some_and(|error: &S3ErrorResponse| error.code() == "NoSuchKey") => {
                 Ok(())
             }
-            deleted => deleted.map(drop).with_context(|| format!("delete {}", self.display_url(&key))),
+            deleted => deleted.map(drop).with_context(|| format!("cannot delete {}", self.display_url(&key))),
         }
     }
 }

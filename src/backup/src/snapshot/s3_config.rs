@@ -33,7 +33,7 @@ impl S3Source {
             Self::Flags(settings) => Ok((**settings).clone()),
             Self::Secret(name) => Box::pin(read(client, name, None))
                 .await
-                .with_context(|| format!("read the S3 settings from Secret {NAMESPACE}/{name}")),
+                .with_context(|| format!("cannot read the S3 settings from Secret {NAMESPACE}/{name}")),
         }
     }
 }
@@ -65,7 +65,7 @@ pub(crate) async fn for_bucket(
                 read(&client, &name, Some(bucket.to_owned())).await
             };
             Box::pin(from_secret).await.with_context(|| {
-                format!("read the S3 settings from Secret {NAMESPACE}/{name} (without a cluster, set RK_S3_ACCESS_KEY)")
+                format!("cannot read the S3 settings from Secret {NAMESPACE}/{name} (without a cluster, set RK_S3_ACCESS_KEY)")
             })?
         }
     };
@@ -76,13 +76,13 @@ pub(crate) async fn for_bucket(
 async fn read(client: &Client, name: &str, bucket: Option<String>) -> anyhow::Result<S3Settings> {
     let secret = Api::<Secret>::namespaced(client.clone(), NAMESPACE).get(name).await?;
     let mut settings = S3Settings::resolve_for(args(&secret)?, bucket)?;
-    let mut authorities: Vec<_> = text(&secret, "s3-endpoint-ca").map(String::into_bytes).into_iter().collect();
+    let mut cas: Vec<_> = text(&secret, "s3-endpoint-ca").map(String::into_bytes).into_iter().collect();
     if let Some(name) = text(&secret, "s3-endpoint-ca-name") {
         let map = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(&name).await;
-        let map = map.with_context(|| format!("read ConfigMap {name}, named in etcd-s3-endpoint-ca-name"))?;
-        authorities.extend(map.data.into_iter().flatten().map(|(_, pem)| pem.into_bytes()));
+        let map = map.with_context(|| format!("cannot read ConfigMap {name}, named in etcd-s3-endpoint-ca-name"))?;
+        cas.extend(map.data.into_iter().flatten().map(|(_, pem)| pem.into_bytes()));
     }
-    settings.ca_pem = (!authorities.is_empty()).then(|| authorities.join(&b'\n'));
+    settings.ca_pem = (!cas.is_empty()).then(|| cas.join(&b'\n'));
     Ok(settings)
 }
 

@@ -73,9 +73,9 @@ pub(super) async fn request_snapshot(
     let https = HttpsClient::new(&server, tls::trusting(&ca_pem, Some(identity))?).with_timeout(SAVE_TIMEOUT);
     let body = serde_json::to_vec(&SaveRequest { base: base.to_owned(), dir })?;
     let request = Request::post(PATH).header(header::CONTENT_TYPE, "application/json").body(Bytes::from(body))?;
-    let answer =
-        https.send(request).await.with_context(|| format!("request a snapshot from the server at {server}"))?;
-    let saved: SavedSnapshot = serde_json::from_slice(&answer).context("cannot parse the server's response")?;
+    let response =
+        https.send(request).await.with_context(|| format!("cannot request a snapshot from the server at {server}"))?;
+    let saved: SavedSnapshot = serde_json::from_slice(&response).context("cannot parse the server's response")?;
     ensure!(
         saved.path.exists(),
         "the server at {server} saved the snapshot {} on another machine: check the kubeconfig {}",

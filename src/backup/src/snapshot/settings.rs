@@ -156,7 +156,7 @@ impl S3Settings {
             "--s3-folder must not contain empty, \".\" or \"..\" path segments"
         );
         let authority =
-            s3_endpoint_ca.map(|path| std::fs::read(&path).with_context(|| format!("read {}", path.display())));
+            s3_endpoint_ca.map(|path| std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())));
         let timeout = objects::duration::parse(&s3_timeout).ok().and_then(|timeout| Duration::try_from(timeout).ok());
         let timeout = timeout.filter(|timeout| !timeout.is_zero());
         Ok(Self {

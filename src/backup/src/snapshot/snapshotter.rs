@@ -104,7 +104,8 @@ impl SnapshotTarget {
         if !dir.is_dir() {
             startup_requirements::create_private_dir(dir)?;
         }
-        catalog::remove_partial_files(dir).with_context(|| format!("remove partial snapshots in {}", dir.display()))?;
+        catalog::remove_partial_files(dir)
+            .with_context(|| format!("cannot remove partial snapshots in {}", dir.display()))?;
         let now = Timestamp::now().as_second();
         let path = |created| dir.join(catalog::name(&about.base, &about.node, created));
         let created = (now..).find(|created| !path(*created).exists()).unwrap_or(now);
@@ -118,7 +119,7 @@ impl SnapshotTarget {
 
     pub(super) fn saved(self, manifest: &Manifest) -> anyhow::Result<SavedSnapshot> {
         let Self { path, .. } = self;
-        let size = path.metadata().with_context(|| format!("stat {}", path.display()))?.len();
+        let size = path.metadata().with_context(|| format!("cannot read the metadata of {}", path.display()))?.len();
         Ok(SavedSnapshot { path, revision: manifest.revision, keys: manifest.keys, size })
     }
 }

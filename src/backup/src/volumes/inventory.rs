@@ -118,14 +118,15 @@ fn is_in_use(object: &PersistentVolume) -> bool {
 impl Cluster {
     /// All PersistentVolumes that are not being deleted.
     pub(crate) async fn inventory(&self) -> anyhow::Result<Vec<Listed>> {
-        let objects = self.volumes().list(&ListParams::default()).await.context("list the PersistentVolumes")?;
+        let objects = self.volumes().list(&ListParams::default()).await.context("cannot list the PersistentVolumes")?;
         let nodes = self.nodes_for(&objects).await?;
         Ok(objects.iter().filter(|object| is_in_use(object)).map(|object| Listed::new(object, &nodes)).collect())
     }
 
     /// `None` if the PersistentVolume does not exist, or is being deleted.
     pub(crate) async fn look_up(&self, name: &str) -> anyhow::Result<Option<Listed>> {
-        let object = self.volumes().get_opt(name).await.with_context(|| format!("get PersistentVolume {name}"))?;
+        let object =
+            self.volumes().get_opt(name).await.with_context(|| format!("cannot get PersistentVolume {name}"))?;
         let Some(object) = object.filter(is_in_use) else { return Ok(None) };
         Ok(Some(Listed::new(&object, &self.nodes_for(std::slice::from_ref(&object)).await?)))
     }
@@ -135,7 +136,7 @@ impl Cluster {
         if objects.iter().all(|object| Volume::from_object(object).is_some()) {
             return Ok(Vec::new());
         }
-        Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("list the nodes")
+        Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("cannot list the nodes")
     }
 }
 

@@ -62,8 +62,10 @@ impl Cluster {
         if let Some(volume) = Volume::from_object(object) {
             return Ok(volume);
         }
-        let nodes =
-            Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("list the nodes")?;
+        let nodes = Api::<Node>::all(self.client.clone())
+            .list(&ListParams::default())
+            .await
+            .context("cannot list the nodes")?;
         match Listed::new(object, &nodes) {
             Listed { volume, support: Support::Unsupported(why) } => bail!("cannot write volume {volume}: {why}"),
             Listed { volume, support: Support::SeveralNodes } => {
@@ -80,13 +82,14 @@ impl Cluster {
         change: &(dyn Fn(&PersistentVolume, &Volume) -> anyhow::Result<Value> + Sync),
     ) -> anyhow::Result<Volume> {
         for _ in 0..MAX_ATTEMPTS {
-            let object = self.volumes().get(name).await.with_context(|| format!("get PersistentVolume {name}"))?;
+            let object =
+                self.volumes().get(name).await.with_context(|| format!("cannot get PersistentVolume {name}"))?;
             let volume = self.writable(&object).await?;
             let mut patch = change(&object, &volume)?;
             patch["metadata"]["resourceVersion"] = json!(object.metadata.resource_version);
             match self.volumes().patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await {
                 Err(error) if client::retry::is_conflict(&error) => {}
-                Err(error) => return Err(error).with_context(|| format!("update PersistentVolume {name}")),
+                Err(error) => return Err(error).with_context(|| format!("cannot update PersistentVolume {name}")),
                 Ok(object) => return self.writable(&object).await.context("an admission webhook changed the volume"),
             }
         }
@@ -94,7 +97,7 @@ impl Cluster {
     }
 
     pub(super) async fn node(&self, name: &str) -> anyhow::Result<Option<Node>> {
-        Api::<Node>::all(self.client.clone()).get_opt(name).await.with_context(|| format!("get node {name}"))
+        Api::<Node>::all(self.client.clone()).get_opt(name).await.with_context(|| format!("cannot get node {name}"))
     }
 
     pub(super) async fn ready_node(&self, name: &str) -> anyhow::Result<Node> {
@@ -108,7 +111,7 @@ impl Cluster {
         let Some((namespace, claim)) = &volume.claim else { return Ok(Vec::new()) };
         let api = Api::<Pod>::namespaced(self.client.clone(), namespace);
         let mut pods =
-            api.list(&ListParams::default()).await.with_context(|| format!("list the pods in {namespace}"))?;
+            api.list(&ListParams::default()).await.with_context(|| format!("cannot list the pods in {namespace}"))?;
         pods.retain(|pod| !is_terminal(pod) && uses_claim(pod, claim));
         Ok(pods)
     }
@@ -146,7 +149,7 @@ impl Cluster {
         let params = DeleteParams { preconditions, grace_period_seconds: grace, ..DeleteParams::default() };
         match Api::<Pod>::namespaced(self.client.clone(), namespace).delete(name, &params).await {
             Err(error) if client::retry::is_not_found(&error) || client::retry::is_conflict(&error) => Ok(()),
-            deleted => deleted.with_context(|| format!("delete pod {namespace}/{name}")),
+            deleted => deleted.with_context(|| format!("cannot delete pod {namespace}/{name}")),
         }
     }
 

@@ -105,8 +105,8 @@ impl Link {
     pub(super) async fn is_ready(&self) -> bool {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static("/readyz");
-        let answer = tokio::time::timeout(READYZ_TIMEOUT, self.exchange(request)).await;
-        matches!(answer, Ok(Ok(response)) if !is_server_failure(response.status()))
+        let reply = tokio::time::timeout(READYZ_TIMEOUT, self.exchange(request)).await;
+        matches!(reply, Ok(Ok(response)) if !is_server_failure(response.status()))
     }
 }
 

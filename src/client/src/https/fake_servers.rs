@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kube::client::Body;
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -135,7 +136,7 @@ impl Server {
 
     async fn answer(&self, request: Request<Incoming>) -> Reply {
         let line = format!("{} {}", request.method(), request.uri().path_and_query().unwrap());
-        self.requests.lock().unwrap().push(line);
+        self.requests.lock().push(line);
         let health = *self.health.borrow();
         match health {
             Health::NoQuorum => return status(503),
@@ -176,7 +177,7 @@ impl Server {
 
     /// Returns the number of requests so far whose method, path and query contain `part`.
     pub(super) fn count_requests(&self, part: &str) -> usize {
-        self.requests.lock().unwrap().iter().filter(|line| line.contains(part)).count()
+        self.requests.lock().iter().filter(|line| line.contains(part)).count()
     }
 }
 

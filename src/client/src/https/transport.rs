@@ -7,7 +7,7 @@
 //! - Only one task connects at a time. Failed passes over the list back off, and clients that lose the same server
 //!   reconnect with jitter.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use futures::stream::FuturesUnordered;
 use http::{HeaderValue, Request, Response, header};
 use hyper::body::Incoming;
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::BoxError;
 
@@ -151,16 +152,12 @@ impl Transport {
 impl Shared {
     fn set_current(&self, link: Link) -> Arc<Link> {
         let link = Arc::new(link);
-        *self.current() = Some(Current { link: link.clone(), proven: false, probed: None });
+        *self.current.lock() = Some(Current { link: link.clone(), proven: false, probed: None });
         link
     }
 
-    fn current(&self) -> MutexGuard<'_, Option<Current>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn open_link(&self) -> Option<Arc<Link>> {
-        self.current().as_ref().map(|current| current.link.clone()).filter(|link| link.is_open())
+        self.current.lock().as_ref().map(|current| current.link.clone()).filter(|link| link.is_open())
     }
 
     /// Returns the current connection, or opens a new one.
@@ -173,7 +170,7 @@ impl Shared {
             return Ok(link);
         }
         // This is a separate statement so that the lock is released before the code below.
-        let lost = self.current().take();
+        let lost = self.current.lock().take();
         if let Some(lost) = lost {
             self.servers.mark_failed(&lost.link.server);
             pace.lost(lost.proven);
@@ -231,10 +228,10 @@ impl Shared {
         link: &Arc<Link>,
         request: &RetryableRequest,
     ) -> Result<Response<Incoming>, (hyper::Error, bool)> {
-        let mut answer = std::pin::pin!(link.exchange(request.request()));
+        let mut response = std::pin::pin!(link.exchange(request.request()));
         loop {
             tokio::select! {
-                outcome = &mut answer => return outcome.map_err(|mut error| {
+                outcome = &mut response => return outcome.map_err(|mut error| {
                     let unsent = error.take_message().is_some();
                     let error = error.into_error();
                     let refused = unsent || was_refused(&error);
@@ -247,7 +244,7 @@ impl Shared {
     }
 
     fn proven(&self, link: &Arc<Link>) {
-        let mut current = self.current();
+        let mut current = self.current.lock();
         if let Some(current) = current.as_mut().filter(|current| Arc::ptr_eq(&current.link, link) && !current.proven) {
             current.proven = true;
             self.servers.mark_healthy(&link.server);
@@ -285,7 +282,7 @@ impl Shared {
     /// Whether a probe is due. If so, records it as sent.
     fn may_probe(&self, link: &Arc<Link>) -> bool {
         let now = Instant::now();
-        let mut current = self.current();
+        let mut current = self.current.lock();
         let Some(current) = current.as_mut().filter(|current| Arc::ptr_eq(&current.link, link)) else { return false };
         let due = current.probed.is_none_or(|at| now.duration_since(at) >= PROBE_PAUSE);
         if due {
@@ -309,12 +306,12 @@ impl Shared {
 impl ReconnectBackoff {
     /// Records a lost connection. One that never served a request counts as a failed attempt.
     fn lost(&mut self, proven: bool) {
-        let pause = if proven {
+        let delay = if proven {
             self.backoff.reset();
             scatter(RECONNECT_JITTER)
         } else {
             self.backoff.next_delay()
         };
-        self.not_before = Some(Instant::now() + pause);
+        self.not_before = Some(Instant::now() + delay);
     }
 }

@@ -80,10 +80,10 @@ impl OfflineCache {
         &self.keeper
     }
 
-    /// Records a response. The next request will not be sent for `pause`.
-    fn record_response(&self, pause: Duration) {
+    /// Records a response. The next request will not be sent for `delay`.
+    fn record_response(&self, delay: Duration) {
         self.servers.send_if_modified(|servers| {
-            servers.last_response = servers.last_response.max(Instant::now() + pause);
+            servers.last_response = servers.last_response.max(Instant::now() + delay);
             std::mem::take(&mut servers.silent)
         });
     }
@@ -148,9 +148,9 @@ impl CachedCollection {
         }
     }
 
-    /// Records a response. The next request will not be sent for `pause`.
-    pub(super) fn record_response(&self, pause: Duration) {
-        self.kept.record_response(pause);
+    /// Records a response. The next request will not be sent for `delay`.
+    pub(super) fn record_response(&self, delay: Duration) {
+        self.kept.record_response(delay);
     }
 
     pub(super) async fn wait_until_offline(&self) {
@@ -170,8 +170,8 @@ impl CachedCollection {
 
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
     use std::collections::BTreeMap;
-    use std::sync::Mutex;
 
     use futures::FutureExt;
     use k8s_openapi::api::core::v1::ConfigMap;
@@ -187,32 +187,32 @@ mod tests {
 
     impl ObjectCacheBackend for Memory {
         fn recall(&self, collection: &str) -> Option<Vec<Vec<u8>>> {
-            self.0.lock().unwrap().get(collection).map(|objects| objects.values().cloned().collect())
+            self.0.lock().get(collection).map(|objects| objects.values().cloned().collect())
         }
 
         fn recall_one(&self, collection: &str, key: &ObjectKey) -> Option<Vec<u8>> {
-            self.0.lock().unwrap().get(collection)?.get(key).cloned()
+            self.0.lock().get(collection)?.get(key).cloned()
         }
 
         fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-            let mut all = self.0.lock().unwrap();
+            let mut all = self.0.lock();
             all.entry(collection.to_owned()).or_default().insert(key.clone(), object.to_vec());
         }
 
         fn forget(&self, collection: &str, key: &ObjectKey) {
-            self.0.lock().unwrap().entry(collection.to_owned()).or_default().remove(key);
+            self.0.lock().entry(collection.to_owned()).or_default().remove(key);
         }
 
         fn complete(&self, collection: &str, keys: &BTreeSet<ObjectKey>) {
-            self.0.lock().unwrap().entry(collection.to_owned()).or_default().retain(|key, _| keys.contains(key));
+            self.0.lock().entry(collection.to_owned()).or_default().retain(|key, _| keys.contains(key));
         }
 
         fn retain(&self, collections: &BTreeSet<String>) {
-            self.0.lock().unwrap().retain(|name, _| collections.contains(name));
+            self.0.lock().retain(|name, _| collections.contains(name));
         }
 
         fn wipe(&self) {
-            self.0.lock().unwrap().clear();
+            self.0.lock().clear();
         }
     }
 

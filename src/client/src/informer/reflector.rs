@@ -100,11 +100,11 @@ impl Reflector {
                 if !(is_first && matches!(error, ReflectError::EndedAtOnce)) {
                     self.log_failure(error, &mut failing, &mut backoff);
                 }
-                let pause = backoff.next_delay();
+                let delay = backoff.next_delay();
                 if let Some(kept) = self.cache.as_ref().filter(|_| error.is_server_response()) {
-                    kept.record_response(pause);
+                    kept.record_response(delay);
                 }
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
             } else {
                 self.log_recovery(&mut failing);
                 backoff.reset();

@@ -9,11 +9,12 @@ use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::Stream;
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 
 use super::Observed;
 use super::object::{Object, Shared, typed};
@@ -83,13 +84,9 @@ impl Queue {
         Self { state: Mutex::new(state), waker: AtomicWaker::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a change without waking the subscriber. The key is shared by all queues that the change goes to.
     pub(super) fn push(&self, key: &Arc<ObjectKey>, old: Option<Shared>, new: Option<Shared>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State { order, pending, .. } = &mut *state;
         match pending.entry(key.clone()) {
             Entry::Occupied(entry) => {
@@ -111,13 +108,13 @@ impl Queue {
     }
 
     pub(super) fn close(&self) {
-        self.lock().closed = true;
+        self.state.lock().closed = true;
         self.waker.wake();
     }
 
     fn poll_change(&self, cx: &Context<'_>) -> Poll<Option<Change<dyn Object>>> {
         self.waker.register(cx.waker());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match state.pop() {
             Some(change) => Poll::Ready(Some(change)),
             None if state.closed => Poll::Ready(None),
@@ -170,7 +167,7 @@ impl<K: Observed> Subscription<K> {
 
     /// The next change if one is pending.
     pub fn try_next(&mut self) -> Option<Change<K>> {
-        self.queue.lock().pop()?.typed()
+        self.queue.state.lock().pop()?.typed()
     }
 
     fn poll_change(&self, cx: &Context<'_>) -> Poll<Option<Change<K>>> {
@@ -254,7 +251,7 @@ mod tests {
         let (queue, mut subscription) = subscription();
         (0..5000).for_each(|number| queue.push(&Arc::new(ObjectKey::new("ns", number.to_string())), None, object("1")));
         assert_eq!(std::iter::from_fn(|| subscription.try_next()).count(), 5000);
-        let state = queue.lock();
+        let state = queue.state.lock();
         assert!(state.order.capacity().max(state.pending.capacity()) <= RETAINED_CAPACITY);
     }
 

@@ -2,9 +2,10 @@
 //! [`StoreGroup`], and not at all if the same batch contains a newer version.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
+use parking_lot::Mutex;
 
 use super::Observed;
 use super::compact::compact;
@@ -16,15 +17,9 @@ use crate::api::{Page, decode, log_undecodable};
 use crate::key::ObjectKey;
 
 /// Stores of one type that watch the same cluster and share their decoded objects.
+/// A writer holds the lock until its objects are stored, so that the next writer finds them.
 #[derive(Clone, Default)]
 pub(crate) struct StoreGroup(Arc<Mutex<Vec<Weak<Store>>>>);
-
-impl StoreGroup {
-    /// A writer holds the lock until its objects are stored, so that the next writer finds them.
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Store>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Decodes objects of one kind into the store.
 pub(super) struct StoreWriter {
@@ -59,7 +54,7 @@ fn find_version(stores: &[Arc<Store>], key: &ObjectKey, uid: Option<&str>, versi
 
 impl StoreWriter {
     pub(super) fn new<K: Observed>(store: Arc<Store>, group: StoreGroup, metadata_only: bool) -> Self {
-        let mut members = group.lock();
+        let mut members = group.0.lock();
         members.retain(|member| member.strong_count() > 0);
         members.push(Arc::downgrade(&store));
         drop(members);
@@ -81,7 +76,7 @@ impl StoreWriter {
     /// Applies a batch of watch events in one step, so that no reader sees a revision without all earlier changes. If
     /// an object cannot be decoded, its stored version is left unchanged.
     pub(super) fn apply(&self, events: &[Event<'_>]) {
-        let members = self.group.lock();
+        let members = self.group.0.lock();
         let peers = self.peers(&members);
         // The UID of the version that a later event stores. The last version before a deletion is always decoded,
         // because subscribers receive it as the deleted object.
@@ -127,7 +122,7 @@ impl StoreWriter {
 
     /// Replaces the store's contents with a complete list.
     pub(super) fn replace(&self, mut pages: Pages, revision: u64) {
-        let members = self.group.lock();
+        let members = self.group.0.lock();
         let peers = self.peers(&members);
         for object in &mut pages.objects {
             let meta = object.head();

@@ -2,21 +2,18 @@
 //! nodes could otherwise attach the same volume.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// By volume: the node, and the revision at which the informer will show the attachment.
 #[derive(Default)]
 pub(super) struct InFlightAttachments(Mutex<HashMap<String, (String, u64)>>);
 
 impl InFlightAttachments {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, (String, u64)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the volume may be attached to the node now. `look` returns the informer's revision and whether another
     /// node has the volume.
     pub(super) fn begin(&self, volume: &str, node: &str, look: impl FnOnce() -> (u64, bool)) -> bool {
-        let mut in_flight = self.lock();
+        let mut in_flight = self.0.lock();
         let (observed, is_elsewhere) = look();
         in_flight.retain(|_, (_, shown)| *shown > observed);
         let is_free = !is_elsewhere && in_flight.get(volume).is_none_or(|(other, _)| other == node);
@@ -28,7 +25,7 @@ impl InFlightAttachments {
 
     /// Records the revision of the created attachment, or `None` if creation failed.
     pub(super) fn end(&self, volume: &str, written: Option<u64>) {
-        let mut in_flight = self.lock();
+        let mut in_flight = self.0.lock();
         if written.is_none() {
             in_flight.remove(volume);
         }

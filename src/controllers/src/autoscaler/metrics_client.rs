@@ -193,13 +193,13 @@ impl MetricsClient<'_> {
         if let Ok(uri) = target.parse() {
             *request.uri_mut() = uri;
         }
-        let answer = self.client.request_text(request).await?;
-        items(&answer).map_err(kube::Error::SerdeError)
+        let response = self.client.request_text(request).await?;
+        items(&response).map_err(kube::Error::SerdeError)
     }
 }
 
-fn items<T: DeserializeOwned>(answer: &str) -> serde_json::Result<Vec<T>> {
-    let list: List<T> = serde_json::from_str(answer)?;
+fn items<T: DeserializeOwned>(response: &str) -> serde_json::Result<Vec<T>> {
+    let list: List<T> = serde_json::from_str(response)?;
     Ok(list.items.unwrap_or_default())
 }
 

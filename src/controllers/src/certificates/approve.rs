@@ -76,8 +76,8 @@ impl Controller {
             ..SubjectAccessReview::default()
         };
         let api = self.context.cluster_api::<SubjectAccessReview>();
-        let answered = api.create(&PostParams::default(), &review).await?;
-        Ok(answered.status.is_some_and(|status| status.allowed))
+        let responded = api.create(&PostParams::default(), &review).await?;
+        Ok(responded.status.is_some_and(|status| status.allowed))
     }
 }
 

@@ -2,11 +2,11 @@
 //! every edit would start a Job. The state is in memory, so after a restart missed runs are caught up.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use client::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::CronJob;
+use parking_lot::Mutex;
 
 #[derive(Default)]
 pub(super) struct ScheduleChanges(Mutex<HashMap<ObjectKey, ObservedSchedule>>);
@@ -22,7 +22,7 @@ impl ScheduleChanges {
     /// Returns when the schedule last changed, if the change was observed.
     pub(super) fn observe(&self, key: &ObjectKey, cron: &CronJob, now: Timestamp) -> Option<Timestamp> {
         let schedule = (cron.spec.schedule.clone(), cron.spec.time_zone.clone());
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let before = all.remove(key).filter(|known| known.uid == cron.metadata.uid);
         let edited = before.and_then(|known| if known.schedule == schedule { known.edited } else { Some(now) });
         all.insert(key.clone(), ObservedSchedule { uid: cron.metadata.uid.clone(), schedule, edited });
@@ -30,7 +30,7 @@ impl ScheduleChanges {
     }
 
     pub(super) fn forget(&self, key: &ObjectKey) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+        self.0.lock().remove(key);
     }
 }
 

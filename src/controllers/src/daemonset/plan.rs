@@ -217,14 +217,15 @@ fn roll(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, loca
             (true, Some(old)) => at_once.push((local.node, old.clone())),
         }
     }
-    let room = |bound: i32, used: i32| usize::try_from(bound - used).unwrap_or(0);
+    let remaining = |bound: i32, used: i32| usize::try_from(bound - used).unwrap_or(0);
     if update.surge > 0 {
-        let nodes = at_once.into_iter().chain(candidates.into_iter().take(room(update.surge, surging)));
+        let nodes = at_once.into_iter().chain(candidates.into_iter().take(remaining(update.surge, surging)));
         plan.create.extend(nodes.map(|(node, _)| node.to_owned()));
         // With surge, delete pods that get no replacement only when all other nodes are available.
         plan.delete.extend(leaving.into_iter().filter(|_| unavailable == 0));
     } else {
-        let replaced = at_once.into_iter().chain(candidates.into_iter().take(room(update.unavailable, unavailable)));
+        let replaced =
+            at_once.into_iter().chain(candidates.into_iter().take(remaining(update.unavailable, unavailable)));
         plan.delete.extend(replaced.map(|(_, pod)| pod));
     }
     plan.delete.sort_by(|a, b| a.metadata.uid.cmp(&b.metadata.uid));

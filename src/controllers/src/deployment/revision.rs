@@ -87,8 +87,8 @@ pub(super) fn set_sizes(deployment: &Deployment, set: &mut ReplicaSet) {
 
 /// Truncates a long Deployment name, never the hash.
 fn set_name(deployment: &str, hash: &str) -> String {
-    let room = MAX_NAME_LENGTH.saturating_sub(hash.len() + 1);
-    format!("{}-{hash}", deployment.get(..room).unwrap_or(deployment))
+    let remaining = MAX_NAME_LENGTH.saturating_sub(hash.len() + 1);
+    format!("{}-{hash}", deployment.get(..remaining).unwrap_or(deployment))
 }
 
 /// A replica set for the deployment's present template, still without replicas.

@@ -48,8 +48,8 @@ pub(super) fn new_size(deployment: &Deployment, sets: &ReplicaSets) -> i32 {
     if accessors::is_recreate(deployment) {
         return wanted;
     }
-    let room = i64::from(wanted) + i64::from(accessors::max_surge(deployment)) - total_replicas(sets.all());
-    if room <= 0 { current } else { count((i64::from(current) + room).min(i64::from(wanted))) }
+    let remaining = i64::from(wanted) + i64::from(accessors::max_surge(deployment)) - total_replicas(sets.all());
+    if remaining <= 0 { current } else { count((i64::from(current) + remaining).min(i64::from(wanted))) }
 }
 
 /// Moves a rolling update one step: up if it can, else down. Whether any size changed.

@@ -2,7 +2,7 @@
 //! The wording is upstream's, because administrators wait for the condition before removing a device.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::retry::optional;
@@ -13,6 +13,7 @@ use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, ResourceClaim
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use objects::devices::{consumers, is_tainted_by};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{allocated_devices, pods_of, toleration_period};
@@ -41,24 +42,20 @@ impl EvictionCounts {
         Self { counts: Arc::default(), queue }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, usize>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts one eviction for every rule that taints the claim.
     pub(super) fn add(&self, rules: &[Arc<DeviceTaintRule>], claim: &ResourceClaim) {
         for rule in rules.iter().filter(|rule| rule.spec.taint.effect == EVICTS && evicts(rule, claim)) {
-            *self.lock().entry(rule.metadata.uid.clone().unwrap_or_default()).or_default() += 1;
+            *self.counts.lock().entry(rule.metadata.uid.clone().unwrap_or_default()).or_default() += 1;
             self.queue.add(ObjectKey::of(&**rule));
         }
     }
 
     fn count(&self, rule: &DeviceTaintRule) -> usize {
-        self.lock().get(rule.metadata.uid.as_deref().unwrap_or_default()).copied().unwrap_or(0)
+        self.counts.lock().get(rule.metadata.uid.as_deref().unwrap_or_default()).copied().unwrap_or(0)
     }
 
     fn forget(&self, rule: &DeviceTaintRule) {
-        self.lock().remove(rule.metadata.uid.as_deref().unwrap_or_default());
+        self.counts.lock().remove(rule.metadata.uid.as_deref().unwrap_or_default());
     }
 }
 

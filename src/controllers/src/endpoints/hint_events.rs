@@ -2,9 +2,9 @@
 //! clears.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, PoisonError};
 
 use client::ObjectKey;
+use parking_lot::Mutex;
 
 #[derive(Default)]
 pub(super) struct HintEvents(Mutex<HashMap<ObjectKey, BTreeSet<String>>>);
@@ -12,7 +12,7 @@ pub(super) struct HintEvents(Mutex<HashMap<ObjectKey, BTreeSet<String>>>);
 impl HintEvents {
     /// Returns the reasons in `now` that have not been reported for the Service yet.
     pub(super) fn unreported(&self, service: &ObjectKey, now: &[String]) -> Vec<String> {
-        let mut reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.0.lock();
         let before = reported.remove(service).unwrap_or_default();
         if !now.is_empty() {
             reported.insert(service.clone(), now.iter().map(|one| reason(one)).collect());

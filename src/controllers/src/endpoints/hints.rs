@@ -3,12 +3,13 @@
 //! follow the hints if a matching endpoint exists. No I/O.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{EndpointHints, ForNode, ForZone};
 use objects::nodes::is_ready;
 use objects::quantity::Quantity;
+use parking_lot::Mutex;
 
 use super::backend::Backend;
 
@@ -65,8 +66,8 @@ pub(super) fn zone_and_cpu(node: &Node) -> Option<Option<(&str, i64)>> {
 /// The CPU of each zone. Empty if any node lacks a zone or CPU.
 pub(super) fn capacity(nodes: &[Arc<Node>]) -> BTreeMap<String, i64> {
     let mut zones: BTreeMap<String, i64> = BTreeMap::new();
-    for room in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
-        let Some((zone, cpu)) = room else { return BTreeMap::new() };
+    for zone_cpu in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
+        let Some((zone, cpu)) = zone_cpu else { return BTreeMap::new() };
         // Nodes report this value, so it may be arbitrarily large.
         let all = zones.entry(zone.to_owned()).or_default();
         *all = all.saturating_add(cpu);
@@ -80,7 +81,7 @@ pub(super) struct CapacityCache(Arc<Mutex<Option<BTreeMap<String, i64>>>>);
 
 impl CapacityCache {
     pub(super) fn get(&self, nodes: impl FnOnce() -> Vec<Arc<Node>>) -> BTreeMap<String, i64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| capacity(&nodes())).clone()
+        self.0.lock().get_or_insert_with(|| capacity(&nodes())).clone()
     }
 
     /// Call it before enqueuing the Services that the change affects.
@@ -91,7 +92,7 @@ impl CapacityCache {
             conditions.find(|one| one.type_ == "Ready").and_then(|one| one.last_transition_time.clone())
         };
         if old.is_none_or(|old| zone_and_cpu(old) != zone_and_cpu(node) || transition(old) != transition(node)) {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.0.lock() = None;
         }
     }
 }

@@ -79,14 +79,14 @@ pub(super) fn truncate(subsets: &mut [EndpointSubset]) -> bool {
     if ready + unready <= CAPACITY {
         return false;
     }
-    let (room, all) = if ready > CAPACITY { (CAPACITY, ready) } else { (CAPACITY - ready, unready) };
-    let mut left = room;
+    let (remaining, all) = if ready > CAPACITY { (CAPACITY, ready) } else { (CAPACITY - ready, unready) };
+    let mut left = remaining;
     for subset in subsets {
         if ready > CAPACITY {
             subset.not_ready_addresses = None;
         }
         let list = if ready > CAPACITY { &mut subset.addresses } else { &mut subset.not_ready_addresses };
-        let share = (count(list) * room).div_ceil(all).min(left);
+        let share = (count(list) * remaining).div_ceil(all).min(left);
         if let Some(list) = list {
             list.truncate(share);
             left -= list.len();

@@ -1,7 +1,7 @@
 //! The ownership graph, built on informers of every deletable resource.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::ObjectKey;
@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::core::DynamicObject;
 use kube::core::metadata::PartialObjectMeta;
 use kube::discovery::ApiResource;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -78,7 +79,7 @@ fn resolve_kind<'k>(kinds: &'k Kinds, reference: &OwnerReference) -> Option<&'k 
 
 impl OwnershipGraph {
     fn read(&self) -> RwLockReadGuard<'_, Kinds> {
-        self.kinds.read().unwrap_or_else(PoisonError::into_inner)
+        self.kinds.read()
     }
 
     pub(super) fn kinds(&self) -> Vec<WatchedResource> {
@@ -91,41 +92,37 @@ impl OwnershipGraph {
 
     pub(super) fn insert(&self, watched: WatchedResource) {
         let key = kind_key(&watched.resource);
-        self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(key, watched);
+        self.kinds.write().insert(key, watched);
     }
 
     pub(super) fn remove(&self, key: &str) {
-        let removed = self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(key);
+        let removed = self.kinds.write().remove(key);
         if let Some(watched) = removed {
             watched.stop.cancel();
         }
-        let gone: Vec<String> = self.gone().iter().cloned().collect();
+        let gone: Vec<String> = self.gone.lock().iter().cloned().collect();
         gone.iter().for_each(|uid| self.forget_deleted(uid));
-    }
-
-    fn gone(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.gone.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a deletion and returns the object's dependents.
     pub(super) fn record_deleted(&self, uid: &str) -> Vec<GraphNode> {
         // Insert before the lookup, so that a concurrently deleted dependent removes the entry.
-        self.gone().insert(uid.to_owned());
+        self.gone.lock().insert(uid.to_owned());
         let dependents = self.dependents(uid);
         if dependents.is_empty() {
-            self.gone().remove(uid);
+            self.gone.lock().remove(uid);
         }
         dependents
     }
 
     pub(super) fn was_deleted(&self, uid: &str) -> bool {
-        self.gone().contains(uid)
+        self.gone.lock().contains(uid)
     }
 
     /// Forgets a deleted object that is no longer referenced.
     pub(super) fn forget_deleted(&self, uid: &str) {
         if self.was_deleted(uid) && !self.read().values().any(|watched| watched.cache.has_dependents(uid)) {
-            self.gone().remove(uid);
+            self.gone.lock().remove(uid);
         }
     }
 

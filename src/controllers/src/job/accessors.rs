@@ -115,8 +115,8 @@ pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount
 /// The pod name prefix. A long Job name is truncated, never the index.
 fn with_index(name: &str, index: i32) -> String {
     let index = format!("-{index}");
-    let room = pod_control::MAX_PREFIX_LENGTH.saturating_sub(index.len());
-    let name = name.char_indices().nth(room).map_or(name, |(end, _)| &name[..end]);
+    let remaining = pod_control::MAX_PREFIX_LENGTH.saturating_sub(index.len());
+    let name = name.char_indices().nth(remaining).map_or(name, |(end, _)| &name[..end]);
     format!("{name}{index}")
 }
 

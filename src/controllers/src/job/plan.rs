@@ -405,9 +405,9 @@ fn manage(
     let leaving = |pod: &&Arc<Pod>| pods::is_terminating(pod) && !pods::is_terminal(pod);
     let leaving: Vec<_> =
         state.pods.iter().filter(|_| accessors::replaces_failed_only(state.job)).filter(leaving).collect();
-    let (missing, room) = (wanted.saturating_sub(keep.len() + leaving.len()), pods::creation_budget(active));
-    plan.throttled = missing > 0 && room == 0;
-    let missing = missing.min(room);
+    let (missing, remaining) = (wanted.saturating_sub(keep.len() + leaving.len()), pods::creation_budget(active));
+    plan.throttled = missing > 0 && remaining == 0;
+    let missing = missing.min(remaining);
     if missing == 0 {
         return;
     }

@@ -121,10 +121,10 @@ fn is_populated(claim: &PersistentVolumeClaim) -> bool {
 impl Reconcile for ClaimProvisioner {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(claim) = self.claims.get_key(&key).filter(|claim| is_waiting(claim)) else { return Ok(Next::Done) };
-        let (class, is_asked) = (self.class_of(&claim), names_provisioner(&claim));
-        let Some(class) = class.filter(|class| is_asked || provisions_early(&claim, class)) else {
+        let (class, is_requested) = (self.class_of(&claim), names_provisioner(&claim));
+        let Some(class) = class.filter(|class| is_requested || provisions_early(&claim, class)) else {
             let missing = || ReconcileError::Blocked("the PVC's StorageClass does not exist".to_owned());
-            return if is_asked { Err(missing()) } else { Ok(Next::Done) };
+            return if is_requested { Err(missing()) } else { Ok(Next::Done) };
         };
         if self.has_own(&claim) {
             return Ok(Next::Done);
@@ -181,7 +181,7 @@ impl ClaimProvisioner {
         let config = self.config.get(CONFIG.0, CONFIG.1);
         let text = config.as_ref().and_then(|config| config.data.as_ref()?.get("config.json"));
         let places = LocalPathConfig::parse(text.map_or("", String::as_str))?;
-        let promised = |folder: &str| self.allocated_bytes(chosen, folder);
+        let promised = |directory: &str| self.allocated_bytes(chosen, directory);
         let (node, default) = (node.as_deref(), self.default_dir.as_str());
         let managing_node = if node.is_none() { self.managing_node() } else { None };
         let holder = origin.as_ref().map(|origin| origin.node.clone());
@@ -211,11 +211,11 @@ impl ClaimProvisioner {
     }
 
     /// The total capacity of the volumes below a directory on a node.
-    fn allocated_bytes(&self, node: Option<&str>, folder: &str) -> i64 {
+    fn allocated_bytes(&self, node: Option<&str>, directory: &str) -> i64 {
         let volumes = self.volumes.list();
         let there = volumes.iter().filter(|volume| {
             non_empty_value(&volume.metadata, NODE) == node
-                && path(volume).is_some_and(|path| std::path::Path::new(path).starts_with(folder))
+                && path(volume).is_some_and(|path| std::path::Path::new(path).starts_with(directory))
         });
         let sizes = there.filter_map(|volume| capacity(volume)?.parse::<Quantity>().ok());
         sizes.fold(0, |sum: i64, size| sum.saturating_add(size.value()))

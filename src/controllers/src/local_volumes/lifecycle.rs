@@ -238,11 +238,13 @@ impl LifecycleController {
     ) -> Result<(), ReconcileError> {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         let bytes = Quantity::of(size).value();
-        let in_own_folder = path(volume).is_some_and(|path| {
-            let folder = self.context.config.local_storage.as_deref();
-            folder.is_some_and(|folder| std::path::Path::new(path).starts_with(folder))
+        let in_own_directory = path(volume).is_some_and(|path| {
+            let directory = self.context.config.local_storage.as_deref();
+            directory.is_some_and(|directory| std::path::Path::new(path).starts_with(directory))
         });
-        if let Some(disk) = node.filter(|_| in_own_folder).and_then(disk_of).filter(|disk| *disk > 0 && bytes > *disk) {
+        if let Some(disk) =
+            node.filter(|_| in_own_directory).and_then(disk_of).filter(|disk| *disk > 0 && bytes > *disk)
+        {
             let text = format!("resize volume {name}: {bytes} bytes requested, but the node's disk has only {disk}");
             self.events.event(claim, EventType::Warning, "VolumeResizeFailed", text.clone());
             return Err(ReconcileError::Blocked(text));

@@ -109,8 +109,8 @@ impl LocalPathConfig {
                 let node = query
                     .node
                     .ok_or("no node was selected: the StorageClass must use volumeBindingMode WaitForFirstConsumer")?;
-                let folder = if map.is_empty() { default.to_owned() } else { on_node(map, node, query)? };
-                Ok(VolumeLocation { dir: absolute(&folder)?, shared: false })
+                let directory = if map.is_empty() { default.to_owned() } else { on_node(map, node, query)? };
+                Ok(VolumeLocation { dir: absolute(&directory)?, shared: false })
             }
         }
     }

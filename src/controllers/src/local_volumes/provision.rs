@@ -301,8 +301,8 @@ pub(super) mod tests {
         let mut claim = claim("1Gi");
         claim.metadata.name = Some("n".repeat(253));
         let volume = make(&claim, &class(), None).unwrap();
-        let folder = objects::local_volumes::path(&volume).unwrap().strip_prefix("/v/").unwrap();
-        assert!(folder.starts_with("pvc-u1_shop_nnn") && folder.len() == MAX_DIR_NAME_BYTES);
+        let directory = objects::local_volumes::path(&volume).unwrap().strip_prefix("/v/").unwrap();
+        assert!(directory.starts_with("pvc-u1_shop_nnn") && directory.len() == MAX_DIR_NAME_BYTES);
     }
 
     #[test]

@@ -26,10 +26,10 @@ pub(super) fn assign_node(
         // No node removes the data of a deleted node.
         let Some(node) = non_empty_value(&other.metadata, NODE).filter(|node| is_there(node)) else { continue };
         if is_pending_removal(other, &volume) {
-            let (folder, other) =
+            let (directory, other) =
                 (path(&volume).unwrap_or_default(), other.metadata.name.as_deref().unwrap_or_default());
             let text =
-                format!("{folder} holds the data of the deleted volume {other} until node {node} has removed it");
+                format!("{directory} holds the data of the deleted volume {other} until node {node} has removed it");
             return Err(ProvisionError::AnyNode(text));
         }
         keeper = Some(node.to_owned());

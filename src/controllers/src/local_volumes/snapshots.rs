@@ -6,7 +6,7 @@
 //! writes.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
@@ -23,6 +23,7 @@ use objects::snapshots::{
     VolumeSnapshotContent,
 };
 use objects::volumes::{are_bound, volume_of};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::context::{Context, synced};
@@ -140,14 +141,10 @@ impl RestoringClaims {
 struct OrphanedContents(Arc<Mutex<HashSet<ObjectKey>>>);
 
 impl OrphanedContents {
-    fn lock(&self) -> MutexGuard<'_, HashSet<ObjectKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Pre-provisioned contents are left to their creator.
     fn record(&self, snapshot: &VolumeSnapshot) {
         if snapshot.spec.source.volume_snapshot_content_name.is_none() {
-            self.lock().insert(key_of_content(snapshot));
+            self.0.lock().insert(key_of_content(snapshot));
         }
     }
 }
@@ -257,9 +254,9 @@ impl SnapshotController {
                     None => self.volume(snapshot).is_some(),
                 };
                 if is_ours && !is_external_active(&self.external) {
-                    let told = format!("Failed to create snapshot content with error {text}");
-                    let told = ("SnapshotContentCreationFailed", told);
-                    fail(&self.context, &self.events, snapshot, told, true).await?;
+                    let message = format!("Failed to create snapshot content with error {text}");
+                    let message = ("SnapshotContentCreationFailed", message);
+                    fail(&self.context, &self.events, snapshot, message, true).await?;
                 }
                 return Err(ReconcileError::Blocked(text));
             }
@@ -435,14 +432,14 @@ fn metadata_patch(content: &VolumeSnapshotContent, node_exists: bool, is_used: b
         return (!is_held && others.len() < all.len()).then(|| json!({"finalizers": others}));
     }
     // A pre-provisioned content: its handle names the node and directory.
-    let (node, folder) = content.spec.source.snapshot_handle.as_deref()?.split_once(':')?;
+    let (node, directory) = content.spec.source.snapshot_handle.as_deref()?.split_once(':')?;
     if has_finalizer(meta, FINALIZER) {
         return None;
     }
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
     finalizers.retain(|finalizer| finalizer != HOLDS_CONTENT);
     finalizers.extend([HOLDS_CONTENT, FINALIZER].map(str::to_owned));
-    Some(json!({"finalizers": finalizers, "labels": {NODE: node}, "annotations": {DIRECTORY: folder}}))
+    Some(json!({"finalizers": finalizers, "labels": {NODE: node}, "annotations": {DIRECTORY: directory}}))
 }
 
 impl ContentController {
@@ -458,7 +455,7 @@ impl ContentController {
 
     /// Deletes a VolumeSnapshotContent whose VolumeSnapshot was already deleted.
     async fn delete_if_orphaned(&self, key: &ObjectKey) -> Result<(), ReconcileError> {
-        if !self.orphaned.lock().contains(key) {
+        if !self.orphaned.0.lock().contains(key) {
             return Ok(());
         }
         // The informer may miss a content that was just created.
@@ -470,7 +467,7 @@ impl ContentController {
         if let Some(content) = content.filter(is_left) {
             delete(&self.context, &content).await?;
         }
-        self.orphaned.lock().remove(key);
+        self.orphaned.0.lock().remove(key);
         Ok(())
     }
 }

@@ -1,15 +1,15 @@
 //! Taint-based eviction: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::fast_failover::DefaultTolerations;
-use super::lock;
 use super::plan::{EvictionDecision, PendingEviction, decide};
 use super::taints::{NO_EXECUTE, taints_of};
 use crate::context::{Context, synced};
@@ -39,7 +39,7 @@ pub(super) fn start(context: &Context) {
         let pod = change.object();
         if matches!(change, Change::Deleted(_)) {
             let key = ObjectKey::of(&**pod);
-            return if lock(&pending).contains_key(&key) { vec![key] } else { Vec::new() };
+            return if pending.lock().contains_key(&key) { vec![key] } else { Vec::new() };
         }
         let node = pods::node_name(pod).and_then(|node| at.get("", node));
         let concerned = node.is_some_and(|node| !evicting(&node).is_empty());
@@ -71,7 +71,7 @@ impl Controller {
         let node = pods::node_name(pod).and_then(|node| self.nodes.get("", node));
         let taints = node.as_deref().map(evicting).unwrap_or_default();
         let updated = self.defaults.as_ref().and_then(|defaults| defaults.apply(pod));
-        let mut evictions = lock(&self.pending_evictions);
+        let mut evictions = self.pending_evictions.lock();
         let mut pending = evictions.remove(key);
         let pending_uid = pending.as_ref().map(|s| s.uid.clone());
         let fate = decide(updated.as_ref().unwrap_or(pod), &taints, &mut pending, Instant::now());
@@ -100,7 +100,7 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key).filter(|pod| !pods::is_terminating(pod)) else {
-            lock(&self.pending_evictions).remove(&key);
+            self.pending_evictions.lock().remove(&key);
             return Ok(Next::Done);
         };
         match self.decide(&key, &pod) {

@@ -82,7 +82,7 @@ macro_rules! replicated {
             ) -> Result<Option<u64>, ReconcileError> {
                 let old = self.status.clone().unwrap_or_default();
                 let mut conditions = old.conditions.clone().unwrap_or_default();
-                let told = conditions::is_true(&conditions, "ReplicaFailure");
+                let has_failed = conditions::is_true(&conditions, "ReplicaFailure");
                 if let Some(message) = refused {
                     let is_surplus = counts.replicas > self.replicas();
                     let failure = $condition {
@@ -94,7 +94,7 @@ macro_rules! replicated {
                     };
                     // Keep the first error: each message names a different pod, and every status update triggers
                     // another sync.
-                    if !told {
+                    if !has_failed {
                         conditions::set(&mut conditions, failure, now);
                     }
                 } else {

@@ -25,8 +25,8 @@ pub(super) fn plan(replicas: i32, owned: &[Arc<Pod>], related: impl FnOnce() -> 
     let mut active: Vec<Arc<Pod>> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     let wanted = usize::try_from(replicas).unwrap_or(0);
     if active.len() <= wanted {
-        let (missing, room) = (wanted - active.len(), pods::creation_budget(&active));
-        return Plan { create: missing.min(room), throttled: missing > 0 && room == 0, delete: Vec::new() };
+        let (missing, remaining) = (wanted - active.len(), pods::creation_budget(&active));
+        return Plan { create: missing.min(remaining), throttled: missing > 0 && remaining == 0, delete: Vec::new() };
     }
     let surplus = (active.len() - wanted).min(BURST);
     if surplus < active.len() {

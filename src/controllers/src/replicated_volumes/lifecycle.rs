@@ -1,7 +1,7 @@
 //! Reconciles each replicated PV. Every write has the PV's version as its precondition, like the writes of the nodes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
@@ -13,6 +13,7 @@ use objects::replicated_volumes::{
     self as shared, DEGRADED, FINALIZER, NODE_LABELS, Replica, ReplicaState, Replication,
 };
 use objects::volumes::{annotation, are_bound, capacity, class_of_volume, requested, volume_of};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -154,7 +155,7 @@ impl Lifecycle {
 
     /// How much longer a deleted Node of the volume may register again.
     fn grace_left(&self, key: &ObjectKey, record: Option<&Replication>) -> Option<Duration> {
-        let mut since = self.orphaned_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.orphaned_since.lock();
         if record.is_none_or(|record| record.nodes().iter().all(|node| self.nodes.get("", node).is_some())) {
             since.remove(key);
             return None;

@@ -2,7 +2,7 @@
 //! resource.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use client::informer::Observed;
@@ -15,6 +15,7 @@ use kube::core::metadata::PartialObjectMeta;
 use objects::crd_summary::Definition;
 use objects::quota::{self, Source};
 use objects::resources::{Amounts, add};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -45,10 +46,6 @@ struct Kinds {
 }
 
 type Shared = Arc<Mutex<Kinds>>;
-
-fn lock(kinds: &Shared) -> MutexGuard<'_, Kinds> {
-    kinds.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Counts objects of any kind.
 pub(super) struct ObjectCounter {
@@ -121,13 +118,13 @@ impl ObjectCounter {
     }
 
     fn watched(&self, source: &Source) -> Option<Informer<Meta>> {
-        lock(&self.kinds).watched.get(source).map(|watched| watched.informer.clone())
+        self.kinds.lock().watched.get(source).map(|watched| watched.informer.clone())
     }
 
     /// The resources that the API server serves, from discovery.
     async fn served(&self) -> Result<Arc<Discovered>, ReconcileError> {
         let changes = {
-            let kinds = lock(&self.kinds);
+            let kinds = self.kinds.lock();
             if let Some((until, served)) = &kinds.served
                 && Instant::now() < *until
             {
@@ -136,7 +133,7 @@ impl ObjectCounter {
             kinds.changes
         };
         let found = Arc::new(discovery::discover(&self.context.client).await?);
-        let mut kinds = lock(&self.kinds);
+        let mut kinds = self.kinds.lock();
         if kinds.changes == changes {
             kinds.served = Some((Instant::now() + DISCOVERY_TTL, found.clone()));
         }
@@ -159,7 +156,7 @@ impl ObjectCounter {
         let Some(kind) = kind.filter(|kind| kind.namespaced && kind.supports("list") && kind.supports("watch")) else {
             return Ok(None);
         };
-        let mut kinds = lock(&self.kinds);
+        let mut kinds = self.kinds.lock();
         if let Some(watched) = kinds.watched.get(source) {
             return Ok(Some(watched.informer.clone()));
         }
@@ -182,13 +179,13 @@ fn source_of(definition: &Definition) -> Source {
 
 /// Invalidates the discovery cache.
 fn invalidate_discovery(kinds: &Shared) {
-    let mut kinds = lock(kinds);
+    let mut kinds = kinds.lock();
     kinds.changes += 1;
     kinds.served = None;
 }
 
 fn forget(kinds: &Shared, definition: &Definition) {
-    let removed = lock(kinds).watched.remove(&source_of(definition));
+    let removed = kinds.lock().watched.remove(&source_of(definition));
     if let Some(watched) = removed {
         watched.stop.cancel();
     }

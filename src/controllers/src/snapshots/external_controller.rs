@@ -5,7 +5,6 @@
 //! The queue key is the ServiceAccount.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use client::{Change, Index, Informer, ObjectKey};
@@ -13,6 +12,7 @@ use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessRevie
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::PostParams;
 use objects::snapshots::GROUP;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::context::{Context, synced};
@@ -104,12 +104,12 @@ impl ExternalDetector {
         };
         let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
         let api = self.context.cluster_api::<SubjectAccessReview>();
-        let answered = api.create(&PostParams::default(), &review).await?;
-        Ok(answered.status.is_some_and(|status| status.allowed))
+        let responded = api.create(&PostParams::default(), &review).await?;
+        Ok(responded.status.is_some_and(|status| status.allowed))
     }
 
     fn set_active(&self, account: ObjectKey, works: bool) {
-        let mut at_work = self.active_accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut at_work = self.active_accounts.lock();
         if works {
             at_work.insert(account);
         } else {

@@ -43,12 +43,12 @@ pub(super) fn start(context: &Context) {
 
 /// The VolumeAttributesClasses that a PVC requests, has, or is being changed to.
 fn named_by_claim(claim: &PersistentVolumeClaim) -> Vec<String> {
-    let asked = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_ref());
+    let requested = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_ref());
     let status = claim.status.as_ref();
     let has = status.and_then(|status| status.current_volume_attributes_class_name.as_ref());
     let target = status.and_then(|status| status.modify_volume_status.as_ref());
     let target = target.and_then(|target| target.target_volume_attributes_class_name.as_ref());
-    [asked, has, target].into_iter().flatten().filter(|name| !name.is_empty()).cloned().collect()
+    [requested, has, target].into_iter().flatten().filter(|name| !name.is_empty()).cloned().collect()
 }
 
 fn named_by_volume(volume: &PersistentVolume) -> Vec<String> {

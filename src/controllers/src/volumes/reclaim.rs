@@ -137,8 +137,8 @@ impl PhaseController {
         if known.is_some() || matches!(phase(volume), "Released" | "Failed") {
             return Ok(known);
         }
-        let asked = self.context.api::<PersistentVolumeClaim>(&key.namespace).get_opt(&key.name).await?;
-        Ok(asked.filter(|claim| is_it(claim)).map(Arc::new))
+        let requested = self.context.api::<PersistentVolumeClaim>(&key.namespace).get_opt(&key.name).await?;
+        Ok(requested.filter(|claim| is_it(claim)).map(Arc::new))
     }
 
     async fn set_phase(&self, volume: &PersistentVolume, phase: &str, why: Option<&str>) -> Result<(), ReconcileError> {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use proxy::{Proxy, ProxyListener, Table};
 use rustls::RootCertStore;
 
@@ -16,7 +16,7 @@ use crate::{ListenerMode, Socket, SocketId};
 static SYSTEM_ROOTS: Mutex<Option<SystemRoots>> = Mutex::new(None);
 
 fn system_roots() -> RootCertStore {
-    SYSTEM_ROOTS.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default().into()
+    SYSTEM_ROOTS.lock().clone().unwrap_or_default().into()
 }
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ impl ProxyService {
                 none.insert(proxy.with_system_roots(system_roots).with_memory_budget(proxy_budget()))
             }
         };
-        *SYSTEM_ROOTS.lock().unwrap_or_else(PoisonError::into_inner) = Some(roots);
+        *SYSTEM_ROOTS.lock() = Some(roots);
         proxy.set(table);
         let mode_of = |id| match id {
             SocketId::Tcp(address) => ports.get(&address.port()).copied().unwrap_or_default(),

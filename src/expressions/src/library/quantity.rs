@@ -7,6 +7,7 @@ use super::{Function, Opaque, int, row, text};
 use crate::budget::Budget;
 use crate::cost::CostRule;
 use crate::error::Error;
+use crate::syntax::{QuantityParts, Suffix};
 use crate::value::Value;
 
 pub(super) const TABLE: &[Function] = &[
@@ -80,25 +81,19 @@ impl std::str::FromStr for Quantity {
         let unread = || {
             Error::new("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")
         };
-        let bare = text.strip_prefix(['-', '+']).unwrap_or(text);
-        let end = bare.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(bare.len());
-        let (number, suffix) = bare.split_at(end);
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.len() + fraction.len() == 0 || fraction.contains('.') {
-            return Err(unread());
-        }
-        let after = suffix.trim_start_matches(|letter| "eEinumkKMGTP".contains(letter));
-        if !after.strip_prefix(['-', '+']).unwrap_or(after).bytes().all(|letter| letter.is_ascii_digit()) {
-            return Err(unread());
-        }
-        let (factor, power) = suffix_of(suffix).ok_or_else(|| Error::new("unable to parse quantity's suffix"))?;
+        let parts = QuantityParts::split(text).filter(QuantityParts::has_digits).ok_or_else(unread)?;
+        let (factor, power) = match parts.suffix() {
+            Some(Suffix::Binary(power)) => (1 << power, 0),
+            Some(Suffix::Decimal(power) | Suffix::Exponent(power @ -999..1000)) => (1, power),
+            _ => return Err(Error::new("unable to parse quantity's suffix")),
+        };
+        let QuantityParts { negative, whole, fraction, .. } = parts;
         let is_integral = is_integral(whole, fraction, factor, power);
         let fraction = fraction.trim_end_matches('0');
         let places = i32::try_from(fraction.len()).map_err(|_| unread())?;
         let digits = format!("{whole}{fraction}").parse::<i128>().ok().and_then(|digits| digits.checked_mul(factor));
-        let quantity = digits.and_then(|digits| {
-            Self::new(if text.starts_with('-') { -digits } else { digits }, power.checked_sub(places)?)
-        });
+        let quantity =
+            digits.and_then(|digits| Self::new(if negative { -digits } else { digits }, power.checked_sub(places)?));
         quantity
             .map(|quantity| Self { is_integral, ..quantity })
             .ok_or_else(|| Error::new("quantity has too many digits"))
@@ -113,21 +108,6 @@ fn is_integral(whole: &str, fraction: &str, factor: i128, power: i32) -> bool {
     }
     fraction.is_empty()
         && u32::try_from(digits).is_ok_and(|digits| digits <= 14_u32.saturating_sub(factor.ilog2() * 3 / 10))
-}
-
-/// A suffix's multiplier, as a factor and a power of ten.
-fn suffix_of(suffix: &str) -> Option<(i128, i32)> {
-    const DECIMAL: [(&str, i32); 10] =
-        [("", 0), ("n", -9), ("u", -6), ("m", -3), ("k", 3), ("M", 6), ("G", 9), ("T", 12), ("P", 15), ("E", 18)];
-    const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-    if let Some((_, power)) = DECIMAL.iter().find(|(name, _)| *name == suffix) {
-        return Some((1, *power));
-    }
-    if let Some(place) = BINARY.iter().position(|name| *name == suffix) {
-        return Some((1 << (10 * (place + 1)), 0));
-    }
-    let power: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
-    (power.abs() < 1000).then_some((1, power))
 }
 
 impl Quantity {

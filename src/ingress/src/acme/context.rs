@@ -16,9 +16,9 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Client;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const ACCOUNT: &str = "rk-acme-account";
@@ -54,11 +54,7 @@ impl OrderContext {
     }
 
     pub(super) fn unsaved(&self) -> MutexGuard<'_, HashMap<(String, String), IssuedCertificate>> {
-        self.unsaved.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn answers(&self) -> MutexGuard<'_, HashMap<String, BTreeMap<String, String>>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unsaved.lock()
     }
 
     /// Writes a certificate to the Secret. Runs `order` only if no earlier attempt left a certificate for these hosts.
@@ -84,7 +80,7 @@ impl OrderContext {
         if stored.is_err() {
             self.unsaved().insert(secret, issued);
         }
-        stored.with_context(|| format!("write Secret {}", wanted.secret))
+        stored.with_context(|| format!("cannot write Secret {}", wanted.secret))
     }
 
     /// Returns a new certificate chain and its key.
@@ -96,14 +92,14 @@ impl OrderContext {
         ensure!(!wanted.hosts.is_empty(), "spec.tls of the Ingress lists no hosts");
         let is_wild = wanted.hosts.iter().any(|host| host.starts_with("*."));
         ensure!(!is_wild, "wildcard hosts need a dns-01 challenge, which is not supported; list each host by name");
-        let key = self.account_key().await.context("load the ACME account key")?;
+        let key = self.account_key().await.context("cannot load the ACME account key")?;
         let external_account = self.external_account(&authority.directory).await?;
         let (dialer, registration) = (dialer()?, Registration { email: authority.email.clone(), external_account });
         let mut account = Account::open(dialer, &authority.directory, key, registration, POLL_INTERVAL).await?;
         let namespace = wanted.namespace.as_str();
         let publish = move |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
             Box::pin(async move {
-                self.answers().insert(namespace.to_owned(), answers.into_iter().collect());
+                self.answers.lock().insert(namespace.to_owned(), answers.into_iter().collect());
                 self.publish().await?;
                 tokio::time::sleep(PROPAGATION_DELAY).await;
                 Ok(())
@@ -118,8 +114,8 @@ impl OrderContext {
         let obtained =
             tokio::time::timeout(ORDER_TIMEOUT, account.obtain(&wanted.hosts, replaces.as_ref(), &ways, &publish))
                 .await;
-        let told = self.answers().remove(namespace).is_some();
-        if told && let Err(error) = self.publish().await {
+        let was_present = self.answers.lock().remove(namespace).is_some();
+        if was_present && let Err(error) = self.publish().await {
             tracing::warn!(
                 error = format!("{error:#}"),
                 "cannot remove the ACME challenge responses from the ConfigMap"
@@ -131,7 +127,7 @@ impl OrderContext {
     /// The external account of the IngressClass that configures this directory.
     async fn external_account(&self, directory: &str) -> anyhow::Result<Option<ExternalAccount>> {
         let api: Api<IngressClass> = Api::all(self.client.clone());
-        let all = api.list(&ListParams::default()).await.context("list the IngressClasses")?;
+        let all = api.list(&ListParams::default()).await.context("cannot list the IngressClasses")?;
         let name = all.iter().filter(|class| classes::is_own(class)).find_map(|class| {
             let annotations = class.metadata.annotations.as_ref()?;
             annotations.get(DIRECTORY).filter(|url| *url == directory).and(annotations.get(EXTERNAL_ACCOUNT)).cloned()
@@ -173,7 +169,7 @@ impl OrderContext {
         loop {
             let kept = maps.get_opt(CHALLENGES).await?;
             let data = Some(
-                self.answers().values().flatten().map(|(token, answer)| (token.clone(), answer.clone())).collect(),
+                self.answers.lock().values().flatten().map(|(token, answer)| (token.clone(), answer.clone())).collect(),
             );
             let written = match kept {
                 Some(kept) => maps.replace(CHALLENGES, &PostParams::default(), &ConfigMap { data, ..kept }).await,

@@ -67,11 +67,11 @@ pub(crate) struct AccountKey(Key, PrivatePkcs8KeyDer<'static>);
 impl AccountKey {
     /// Returns a new key in its stored form.
     pub(crate) fn generate() -> anyhow::Result<Vec<u8>> {
-        Ok(Key::generate_pkcs8().context("generate the ACME account key")?.1.secret_pkcs8_der().to_vec())
+        Ok(Key::generate_pkcs8().context("cannot generate the ACME account key")?.1.secret_pkcs8_der().to_vec())
     }
 
     pub(crate) fn read(stored: &[u8]) -> anyhow::Result<Self> {
-        let key = Key::from_pkcs8_der(stored.into()).context("parse the ACME account key")?;
+        let key = Key::from_pkcs8_der(stored.into()).context("cannot parse the ACME account key")?;
         Ok(Self(key, stored.to_vec().into()))
     }
 }
@@ -187,7 +187,7 @@ impl Account {
         if answers.is_empty() {
             return Ok(());
         }
-        publish(answers).await.context("publish the challenge responses to the nodes")?;
+        publish(answers).await.context("cannot publish the challenge responses to the nodes")?;
         let mut authorizations = order.authorizations();
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status != AuthorizationStatus::Valid
@@ -245,13 +245,14 @@ mod tests {
     use hyper::server::conn::http1 as server;
     use hyper::service::service_fn;
     use hyper_util::rt::TokioIo;
+    use parking_lot::Mutex;
     use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
     use rustls::pki_types::ServerName;
     use serde_json::{Value, json};
     use std::collections::{BTreeMap, BTreeSet};
     use std::convert::Infallible;
     use std::net::SocketAddr;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsConnector;
 
@@ -350,12 +351,12 @@ mod tests {
                     (400, "", json!({"type": "urn:ietf:params:acme:error:invalidContact"}))
                 }
                 "/account" | "/accounts/1" => {
-                    *self.registered.lock().unwrap() = (self.account.clone().unwrap(), payload["contact"].clone());
+                    *self.registered.lock() = (self.account.clone().unwrap(), payload["contact"].clone());
                     (if path == "/account" { 201 } else { 200 }, "/accounts/1", json!({"status": "valid"}))
                 }
                 "/order" => {
                     self.asked = None;
-                    let (mut orders, mut order) = (self.orders.lock().unwrap(), order("pending"));
+                    let (mut orders, mut order) = (self.orders.lock(), order("pending"));
                     order["replaces"] = payload["replaces"].clone();
                     let is_replaced = order["replaces"].is_string() && orders.contains(&order["replaces"]);
                     orders.push(order["replaces"].clone());
@@ -365,7 +366,7 @@ mod tests {
                     }
                 }
                 "/authorization" => {
-                    let told = self.host.lock().unwrap().get("t0ken").cloned().unwrap_or_default();
+                    let told = self.host.lock().get("t0ken").cloned().unwrap_or_default();
                     let met = match self.asked {
                         None => None,
                         Some("http-01") => Some(told.starts_with("t0ken.")),
@@ -440,13 +441,12 @@ mod tests {
                     async move {
                         let path = request.uri().path().to_owned();
                         let body = request.into_body().collect().await.unwrap().to_bytes();
-                        let proxy_address =
-                            authority.lock().unwrap().proxy_address.filter(|_| path == "/challenge/tls-alpn-01");
+                        let proxy_address = authority.lock().proxy_address.filter(|_| path == "/challenge/tls-alpn-01");
                         if let Some(proxy_address) = proxy_address {
                             let shown = look(proxy_address).await;
-                            authority.lock().unwrap().shown = shown;
+                            authority.lock().shown = shown;
                         }
-                        let mut authority = authority.lock().unwrap();
+                        let mut authority = authority.lock();
                         let (status, location, body) = authority.answer(&path, &body);
                         let response =
                             http::Response::builder().status(status).header("replay-nonce", authority.nonce());
@@ -472,7 +472,7 @@ mod tests {
         let host = Arc::clone(&server.host);
         let mut account = account(&start(server).await).await;
         let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            host.lock().unwrap().extend(answers);
+            host.lock().extend(answers);
             Box::pin(async { Ok(()) })
         };
         let (hosts, replaces) = (["shop.example".to_owned()], replaces.and_then(certificate_id));
@@ -491,7 +491,7 @@ mod tests {
         issue(FakeAcmeServer { failures, orders: Arc::clone(&orders), ..FakeAcmeServer::default() }, None, 1)
             .await
             .unwrap();
-        assert_eq!(orders.lock().unwrap().len(), 1);
+        assert_eq!(orders.lock().len(), 1);
         let server = FakeAcmeServer { failures: vec![("/orders/1", 503); 6], ..FakeAcmeServer::default() };
         assert!(issue(server, None, 1).await.unwrap_err().to_string().contains("503"));
     }
@@ -539,7 +539,7 @@ mod tests {
             let orders: Arc<Mutex<Vec<Value>>> = Arc::default();
             let server = FakeAcmeServer { has_renewal_info, orders: Arc::clone(&orders), ..FakeAcmeServer::default() };
             issue(server, Some(&chain), 2).await.unwrap();
-            assert_eq!(Value::Array(orders.lock().unwrap().clone()), wanted);
+            assert_eq!(Value::Array(orders.lock().clone()), wanted);
         }
     }
 
@@ -567,7 +567,7 @@ mod tests {
         let host: Arc<Mutex<BTreeMap<String, String>>> = Arc::default();
         let base = start(FakeAcmeServer { host: host.clone(), ..FakeAcmeServer::default() }).await;
         let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            host.lock().unwrap().extend(answers);
+            host.lock().extend(answers);
             Box::pin(async { Ok(()) })
         };
         let (chain, key) =
@@ -599,7 +599,7 @@ mod tests {
             let (by_tls, by_http): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, answer)| answer.contains(' '));
             assert_ne!(by_tls.is_empty(), by_http.is_empty());
             // Port 80 is unreachable.
-            host.lock().unwrap().extend(by_tls.clone());
+            host.lock().extend(by_tls.clone());
             let proofs = by_tls.into_iter().map(crate::acme::challenge_entry).collect();
             proxy.set_table(proxy::internal::Table { proofs, ..proxy::internal::Table::default() });
             Box::pin(async { Ok(()) })
@@ -625,7 +625,7 @@ mod tests {
         let (dialer, key) =
             (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored.as_ref()).unwrap());
         Account::open(dialer, &directory, key, registration(), Duration::ZERO).await.unwrap();
-        assert_eq!(*registered.lock().unwrap(), (public, json!(["mailto:a@shop.example"])));
+        assert_eq!(*registered.lock(), (public, json!(["mailto:a@shop.example"])));
     }
 
     #[tokio::test]
@@ -634,7 +634,7 @@ mod tests {
         let authority =
             FakeAcmeServer { requires_contact: true, registered: Arc::clone(&registered), ..FakeAcmeServer::default() };
         account(&start(authority).await).await;
-        assert_eq!(registered.lock().unwrap().1, json!(["mailto:a@shop.example"]));
+        assert_eq!(registered.lock().1, json!(["mailto:a@shop.example"]));
     }
 
     async fn open(directory: &str, stored_key: &[u8]) -> anyhow::Result<Account> {
@@ -651,10 +651,7 @@ mod tests {
         let authority =
             FakeAcmeServer { requires_contact: true, registered: Arc::clone(&registered), ..FakeAcmeServer::default() };
         open(&(start(authority).await + "/directory"), &stored).await.unwrap();
-        assert_eq!(
-            *registered.lock().unwrap(),
-            (pair.public_key().as_ref().to_vec(), json!(["mailto:a@shop.example"]))
-        );
+        assert_eq!(*registered.lock(), (pair.public_key().as_ref().to_vec(), json!(["mailto:a@shop.example"])));
     }
 
     #[tokio::test]

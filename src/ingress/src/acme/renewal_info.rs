@@ -115,7 +115,7 @@ async fn find_service(dialer: anyhow::Result<Dialer>, directory: &str) -> anyhow
     let dialer = dialer?;
     let response = get(&dialer, directory).await?;
     ensure!(response.status().is_success(), "the ACME server responded with {}", response.status());
-    let directory: Directory = serde_json::from_slice(response.body()).context("parse the ACME directory")?;
+    let directory: Directory = serde_json::from_slice(response.body()).context("cannot parse the ACME directory")?;
     Ok(directory.renewal_info.map(|url| (dialer, url)))
 }
 

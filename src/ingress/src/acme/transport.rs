@@ -2,7 +2,7 @@
 //! limit, and retries after 429 and 5xx.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -16,6 +16,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient, Problem};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use url::{Position, Url};
 
@@ -87,7 +88,7 @@ impl Transport {
 
     /// Waits for as long as the latest successful response requested, but at most [`MAX_WAIT`].
     pub(super) async fn wait_to_poll(&self) {
-        let next_poll = *self.0.next_poll.lock().unwrap_or_else(PoisonError::into_inner);
+        let next_poll = *self.0.next_poll.lock();
         tokio::time::sleep_until(next_poll).await;
     }
 }
@@ -138,7 +139,7 @@ impl HttpClient for Transport {
             let (status, retry_after) = (response.status(), retry_after(response.headers(), Timestamp::now()));
             if status.is_success() {
                 let next_poll = Instant::now() + retry_after.unwrap_or_default().min(MAX_WAIT);
-                *state.next_poll.lock().unwrap_or_else(PoisonError::into_inner) = next_poll;
+                *state.next_poll.lock() = next_poll;
                 // The library accepts only 200 from `newNonce`, where RFC 8555 merely recommends it.
                 *response.status_mut() = StatusCode::OK;
                 // The library panics on a number of seconds that overflows the clock.

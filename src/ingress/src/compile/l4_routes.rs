@@ -51,26 +51,38 @@ impl Compiler<'_> {
         let around = self.inputs;
         let own: Vec<&IngressClass> =
             around.classes.iter().map(|class| &**class).filter(|class| classes::is_own(class)).collect();
-        let (mut doors, mut ports) = (ListenPorts::new(), EntryPoints::new());
+        let (mut listen_ports, mut ports) = (ListenPorts::new(), EntryPoints::new());
         for class in own {
             ports.extend(entry_points(class));
             for (key, kind) in [(TCP, L4Protocol::Tcp), (UDP, L4Protocol::Udp)] {
                 let Some(map) = referenced_config_map(around, class, key, &mut self.output.problems) else { continue };
                 for (port, target) in map.data.iter().flatten() {
-                    if let Err(flaw) = self.add_listed(port, target, kind, &mut doors) {
+                    if let Err(flaw) = self.add_listed(port, target, kind, &mut listen_ports) {
                         self.output.problems.insert(class_problem(class, format!("{key}, {port}: {target:?}: {flaw}")));
                     }
                 }
             }
         }
         for route in &around.traefik.tcp_routes {
-            self.add_stream(("IngressRouteTCP", L4Protocol::Tcp), &route.metadata, &route.spec, &ports, &mut doors);
+            self.add_stream(
+                ("IngressRouteTCP", L4Protocol::Tcp),
+                &route.metadata,
+                &route.spec,
+                &ports,
+                &mut listen_ports,
+            );
         }
         for route in &around.traefik.udp_routes {
-            self.add_stream(("IngressRouteUDP", L4Protocol::Udp), &route.metadata, &route.spec, &ports, &mut doors);
+            self.add_stream(
+                ("IngressRouteUDP", L4Protocol::Udp),
+                &route.metadata,
+                &route.spec,
+                &ports,
+                &mut listen_ports,
+            );
         }
-        if !doors.is_empty() {
-            self.output.entries.insert("doors/streams".to_owned(), TableEntry::Doors(doors));
+        if !listen_ports.is_empty() {
+            self.output.entries.insert("listen_ports/streams".to_owned(), TableEntry::Doors(listen_ports));
         }
     }
 
@@ -80,7 +92,7 @@ impl Compiler<'_> {
         port: &str,
         target: &str,
         kind: L4Protocol,
-        doors: &mut ListenPorts,
+        listen_ports: &mut ListenPorts,
     ) -> Result<(), String> {
         let number = stream_port(port).ok_or("the port is invalid, or is reserved for HTTP (80, 443)")?;
         let (namespace, rest) = target.split_once('/').ok_or("expected NAMESPACE/NAME:PORT")?;
@@ -110,7 +122,7 @@ impl Compiler<'_> {
         // This key sorts before those of routes.
         self.output.entries.insert(format!("route//{kind:?}/{number}"), TableEntry::Tunnels(vec![tunnel]));
         if kind == L4Protocol::Tcp {
-            doors.insert(number, false);
+            listen_ports.insert(number, false);
         }
         Ok(())
     }
@@ -121,7 +133,7 @@ impl Compiler<'_> {
         meta: &ObjectMeta,
         spec: &IngressRouteSpec,
         ports: &EntryPoints,
-        doors: &mut ListenPorts,
+        listen_ports: &mut ListenPorts,
     ) {
         let age = format!("{}/{kind}", age(meta));
         let subject = SourceObject {
@@ -141,7 +153,7 @@ impl Compiler<'_> {
             Err(message) => return self.report(&subject, "NotServed", message),
         };
         for tunnel in tunnels.iter().filter(|tunnel| tunnel.bare != Some(L4Protocol::Udp)) {
-            doors.extend(tunnel.port.map(|port| (port, tunnel.bare.is_none())));
+            listen_ports.extend(tunnel.port.map(|port| (port, tunnel.bare.is_none())));
         }
         if tunnels.iter().any(|tunnel| tunnel.ends_tls) {
             let hosts = tunnels.iter().filter_map(|tunnel| tunnel.host.clone()).collect();
@@ -291,6 +303,6 @@ mod tests {
             (None, Some("db.example"), None, false),
         ];
         assert_eq!(found, wanted);
-        assert_eq!(made.entries.get("doors/streams"), Some(&TableEntry::Doors([(5432, false)].into())));
+        assert_eq!(made.entries.get("listen_ports/streams"), Some(&TableEntry::Doors([(5432, false)].into())));
     }
 }

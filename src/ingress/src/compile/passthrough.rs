@@ -111,8 +111,8 @@ impl Compiler<'_> {
         let is_guarded = |route: &&Route| route.options.restricts_access() || !route.conditions.from.is_empty();
         let guarded = routes.flatten().filter(is_guarded);
         let mut guarded: BTreeSet<_> = guarded.map(|route| place(&route.host, &home(route))).collect();
-        let asked = self.client_auth.iter().filter(|(_, clients)| self.requests_client_certificate(clients));
-        guarded.extend(asked.map(|((namespace, host), _)| place(host, namespace)));
+        let requested = self.client_auth.iter().filter(|(_, clients)| self.requests_client_certificate(clients));
+        guarded.extend(requested.map(|((namespace, host), _)| place(host, namespace)));
         let CompileOutput { entries, problems, .. } = &mut self.output;
         for (key, problem) in std::mem::take(&mut self.passthrough_owners) {
             let Some(TableEntry::Tunnels(tunnels)) = entries.get_mut(&key) else { continue };

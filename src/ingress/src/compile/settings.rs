@@ -120,8 +120,8 @@ pub(super) fn adjust_global_auth(parsed: &mut ParsedAnnotations, ingress: &Ingre
     if !is_more && paths.all(|path| path.path.as_ref().is_some_and(|path| path.starts_with(ACME_CHALLENGE_PATH))) {
         parsed.external_auth = None;
     }
-    if let Some(asked) = &mut parsed.external_auth {
-        asked.is_global = true;
+    if let Some(requested) = &mut parsed.external_auth {
+        requested.is_global = true;
     }
 }
 

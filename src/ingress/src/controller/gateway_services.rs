@@ -71,9 +71,9 @@ fn log_failure((namespace, name): &(String, String), error: &kube::Error) {
 /// The Service for a Gateway, with its name. `None` without a pool, or if the Gateway requests only addresses outside
 /// it.
 fn service(gateway: &Gateway, pool: &AddressPool) -> Option<((String, String), Value)> {
-    let asked = requested_addresses(gateway);
-    let given: Vec<String> = asked.iter().filter(|ip| pool.contains(**ip)).map(IpAddr::to_string).collect();
-    if pool.is_empty() || (given.is_empty() && !asked.is_empty()) {
+    let requested = requested_addresses(gateway);
+    let given: Vec<String> = requested.iter().filter(|ip| pool.contains(**ip)).map(IpAddr::to_string).collect();
+    if pool.is_empty() || (given.is_empty() && !requested.is_empty()) {
         return None;
     }
     let (meta, name) = (&gateway.metadata, gateway_service_name(gateway)?);

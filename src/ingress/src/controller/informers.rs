@@ -203,10 +203,10 @@ impl Sources {
         self.patterns = around.budgets.into_patterns();
         self.used_services.set(used.take());
         compiled.entries.extend(pieces);
-        let answers = self.challenges.get(acme::NAMESPACE, CHALLENGES).and_then(|map| map.data.clone());
-        if let Some(answers) = answers.filter(|answers| !answers.is_empty()) {
-            let answers = answers.into_iter().map(acme::challenge_entry).collect();
-            compiled.entries.insert("answers".to_owned(), TableEntry::Answers(answers));
+        let responses = self.challenges.get(acme::NAMESPACE, CHALLENGES).and_then(|map| map.data.clone());
+        if let Some(responses) = responses.filter(|responses| !responses.is_empty()) {
+            let responses = responses.into_iter().map(acme::challenge_entry).collect();
+            compiled.entries.insert("answers".to_owned(), TableEntry::Answers(responses));
         }
         let excluded_nodes = self.excluded_nodes.list().iter().filter_map(|node| node.metadata.name.clone()).collect();
         let (own, gateway_services) = (gateways.own().into_iter().cloned().collect(), self.gateway_services());

@@ -82,18 +82,18 @@ impl Gateways {
 
 /// Placeholder routes that claim the hosts of HTTPS listeners for the proxy, even without attached routes. On a port
 /// shared with TLSRoutes, connections for other hosts are closed. No request matches the path of these routes.
-pub(super) fn listener_placeholders(doors: &[ResolvedListener<'_>], inputs: &CompileInputs<'_>) -> TableEntries {
-    let route = |door: &ResolvedListener<'_>| {
-        let (namespace, name) = names(&door.gateway.metadata);
+pub(super) fn listener_placeholders(listeners: &[ResolvedListener<'_>], inputs: &CompileInputs<'_>) -> TableEntries {
+    let route = |resolved: &ResolvedListener<'_>| {
+        let (namespace, name) = names(&resolved.gateway.metadata);
         let conditions = Conditions {
-            port: dedicated_port(door.listener.port),
-            addresses: door.binding.addresses.clone(),
+            port: dedicated_port(resolved.listener.port),
+            addresses: resolved.binding.addresses.clone(),
             secure: Some(true),
             gateway: Some(namespace.clone()),
-            clients: door.clients.clone(),
+            clients: resolved.clients.clone(),
             ..Conditions::default()
         };
-        let host = door.listener.hostname.as_deref().filter(|host| !host.is_empty());
+        let host = resolved.listener.hostname.as_deref().filter(|host| !host.is_empty());
         let route = Route {
             owner: format!("{namespace}/{name}"),
             host: host.map(|host| proxy_host(&host.to_ascii_lowercase())),
@@ -107,7 +107,7 @@ pub(super) fn listener_placeholders(doors: &[ResolvedListener<'_>], inputs: &Com
         };
         inputs.budgets.try_reserve(&namespace, &route, 0).then_some(route)
     };
-    let open = doors.iter().filter(|door| door.refused.is_none() && door.listener.protocol == "HTTPS");
+    let open = listeners.iter().filter(|resolved| resolved.refused.is_none() && resolved.listener.protocol == "HTTPS");
     let routes: Vec<Route> = open.filter_map(route).collect();
     if routes.is_empty() {
         TableEntries::new()
@@ -117,15 +117,15 @@ pub(super) fn listener_placeholders(doors: &[ResolvedListener<'_>], inputs: &Com
 }
 
 /// The table entry that redirects traffic for Gateway addresses to the proxy.
-pub(super) fn redirected_addresses(doors: &[ResolvedListener<'_>]) -> TableEntries {
+pub(super) fn redirected_addresses(listeners: &[ResolvedListener<'_>]) -> TableEntries {
     let mut addresses = Addresses::new();
-    for door in doors.iter().filter(|door| door.refused.is_none()) {
-        let seat = door.binding;
+    for resolved in listeners.iter().filter(|resolved| resolved.refused.is_none()) {
+        let seat = resolved.binding;
         for ip in seat.addresses.iter().flatten().filter(|ip| seat.own.contains(ip)) {
             let ports = addresses.entry(*ip).or_default();
             // UDP ports are derived from the tunnels.
-            if door.listener.protocol != "UDP" {
-                ports.extend(u16::try_from(door.listener.port));
+            if resolved.listener.protocol != "UDP" {
+                ports.extend(u16::try_from(resolved.listener.port));
             }
         }
     }

@@ -228,7 +228,7 @@ impl Gateways {
         &self,
         route_view: &RouteView<'_>,
         parent: &Reference,
-        doors: &[(usize, &ResolvedListener<'_>)],
+        listeners: &[(usize, &ResolvedListener<'_>)],
         taken: &Hosts,
         places: &mut AttachmentPoints,
         attachments: &mut Attachments,
@@ -236,26 +236,26 @@ impl Gateways {
         if taken.is_over_limit(route_view.meta.namespace.as_deref().unwrap_or_default()) {
             return Some(TOO_LARGE);
         }
-        let is_named = |door: &ResolvedListener<'_>| {
-            parent.section_name.as_ref().is_none_or(|name| *name == door.listener.name)
-                && parent.port.is_none_or(|port| port == door.listener.port)
-                && door.refused.is_none()
+        let is_named = |resolved: &ResolvedListener<'_>| {
+            parent.section_name.as_ref().is_none_or(|name| *name == resolved.listener.name)
+                && parent.port.is_none_or(|port| port == resolved.listener.port)
+                && resolved.refused.is_none()
         };
         let mut refusal = Some("NoMatchingParent");
         // A listener for other hosts must not hide why the matching one refuses the route.
         let unless_taken = |reason| move |earlier| if earlier == HOST_TAKEN { earlier } else { reason };
-        for (at, door) in doors.iter().filter(|(_, door)| is_named(door)) {
-            if !self.allows_route(door, route_view) {
+        for (at, resolved) in listeners.iter().filter(|(_, resolved)| is_named(resolved)) {
+            if !self.allows_route(resolved, route_view) {
                 refusal = refusal.map(unless_taken("NotAllowedByListeners"));
                 continue;
             }
-            let hosts = shared_hosts(door.listener.hostname.as_deref(), route_view.hosts);
+            let hosts = shared_hosts(resolved.listener.hostname.as_deref(), route_view.hosts);
             if hosts.is_empty() {
                 refusal = refusal.map(unless_taken("NoMatchingListenerHostname"));
                 continue;
             }
             let [gateway, home] =
-                [&door.gateway.metadata, route_view.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
+                [&resolved.gateway.metadata, route_view.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
             if hosts.iter().flatten().any(|host| !taken.may_route(host, home, gateway)) {
                 refusal = refusal.map(|_| HOST_TAKEN);
                 continue;
@@ -265,20 +265,20 @@ impl Gateways {
                 refusal = refusal.map(|_| HOSTNAME_CONFLICT);
                 continue;
             }
-            let port = dedicated_port(door.listener.port);
-            let nearer = more_specific_hosts(door, doors);
+            let port = dedicated_port(resolved.listener.port);
+            let nearer = more_specific_hosts(resolved, listeners);
             places.extend(hosts.iter().map(|(_, host)| {
                 let except: Vec<String> =
                     nearer.iter().filter(|other| overlaps(host.as_deref(), other)).cloned().collect();
                 AttachmentPoint {
                     port,
-                    addresses: door.binding.addresses.clone(),
-                    terminates_tls: door.terminates_tls,
+                    addresses: resolved.binding.addresses.clone(),
+                    terminates_tls: resolved.terminates_tls,
                     host: host.clone(),
                     except,
                     gateway: gateway.to_owned(),
-                    clients: door.clients.clone(),
-                    identity: door.binding.identity.as_ref().map(|(name, _)| name.clone()),
+                    clients: resolved.clients.clone(),
+                    identity: resolved.binding.identity.as_ref().map(|(name, _)| name.clone()),
                 }
             }));
             attachments.kinds.extend(hosts.into_iter().map(|host| (host, route_view.kind())));
@@ -288,9 +288,9 @@ impl Gateways {
         refusal
     }
 
-    fn allows_route(&self, door: &ResolvedListener<'_>, route_view: &RouteView<'_>) -> bool {
-        self.allows_route_namespace(route_view, door.listener, door.gateway.metadata.namespace.as_deref())
-            && door.kinds.contains(&route_view.kind())
+    fn allows_route(&self, resolved: &ResolvedListener<'_>, route_view: &RouteView<'_>) -> bool {
+        self.allows_route_namespace(route_view, resolved.listener, resolved.gateway.metadata.namespace.as_deref())
+            && resolved.kinds.contains(&route_view.kind())
     }
 
     fn allows_route_namespace(&self, route: &RouteView<'_>, listener: &Listener, gateway: Option<&str>) -> bool {
@@ -329,12 +329,14 @@ impl Gateways {
 
 /// The more specific hosts of the Gateway's other listeners on the same port. Requests for them go only to those
 /// listeners.
-fn more_specific_hosts(door: &ResolvedListener<'_>, doors: &[(usize, &ResolvedListener<'_>)]) -> Vec<String> {
-    let host = |door: &ResolvedListener<'_>| door.listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase();
-    let own = host(door);
-    let beside = doors.iter().map(|(_, other)| *other).filter(|other| {
-        other.listener.port == door.listener.port
-            && other.terminates_tls == door.terminates_tls
+fn more_specific_hosts(resolved: &ResolvedListener<'_>, listeners: &[(usize, &ResolvedListener<'_>)]) -> Vec<String> {
+    let host = |resolved: &ResolvedListener<'_>| {
+        resolved.listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase()
+    };
+    let own = host(resolved);
+    let beside = listeners.iter().map(|(_, other)| *other).filter(|other| {
+        other.listener.port == resolved.listener.port
+            && other.terminates_tls == resolved.terminates_tls
             && other.refused.is_none()
     });
     let is_nearer = |other: &String| !other.is_empty() && *other != own && (own.is_empty() || covers(&own, other));

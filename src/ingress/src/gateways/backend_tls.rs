@@ -130,9 +130,9 @@ impl Gateways {
             if gateways.is_empty() && all.len() == known.len() {
                 return None;
             }
-            let room = MAX_ANCESTORS.saturating_sub(all.len());
+            let remaining = MAX_ANCESTORS.saturating_sub(all.len());
             let conditions = self.policy_conditions(policies, at, policy, inputs);
-            all.extend(gateways.into_iter().take(room).map(|(namespace, name)| {
+            all.extend(gateways.into_iter().take(remaining).map(|(namespace, name)| {
                 let gateway = json!({"group": GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
                 json!({"ancestorRef": gateway, "controllerName": CONTROLLER, "conditions": conditions})
             }));

@@ -1,8 +1,6 @@
 //! What the host name in an external authentication URL stood for when a namespace first used it. Any tenant can claim
 //! a name that becomes free, so the name must keep that meaning for as long as the namespace uses it.
 
-use std::sync::PoisonError;
-
 use super::records::HostUse;
 use super::{Hosts, Usage};
 
@@ -34,12 +32,12 @@ impl Hosts {
 
     /// Adds the provider to the next records. Providers that a compilation does not add are removed from the records.
     pub(crate) fn record_auth_provider(&self, namespace: &str, host: &str, provider: &str) {
-        let mut providers = self.auth_providers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut providers = self.auth_providers.lock();
         providers.entry((namespace.to_owned(), host.to_owned())).or_insert_with(|| provider.to_owned());
     }
 
     pub(super) fn auth_provider_uses(&self) -> Vec<HostUse> {
-        let providers = self.auth_providers.lock().unwrap_or_else(PoisonError::into_inner);
+        let providers = self.auth_providers.lock();
         let uses = providers.iter().map(|((namespace, host), provider)| HostUse {
             namespace: namespace.clone(),
             name: format!("{PREFIX}{host}={provider}"),

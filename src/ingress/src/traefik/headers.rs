@@ -92,7 +92,7 @@ pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
     };
     let secure =
         if settings.sts_seconds > 0 { format!("max-age={}{lasting}", settings.sts_seconds) } else { String::new() };
-    let told = [
+    let response_headers = [
         ("Strict-Transport-Security", secure),
         ("X-Frame-Options", either(settings.custom_frame_options_value, settings.frame_deny, "DENY")),
         ("X-Content-Type-Options", either(String::new(), settings.content_type_nosniff, "nosniff")),
@@ -102,8 +102,8 @@ pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
         ("Referrer-Policy", settings.referrer_policy),
         ("Permissions-Policy", settings.permissions_policy),
     ];
-    let told = told.into_iter().filter(|(_, value)| !value.is_empty());
-    options.response_headers.set.extend(told.map(|(name, value)| (name.to_owned(), value)));
+    let response_headers = response_headers.into_iter().filter(|(_, value)| !value.is_empty());
+    options.response_headers.set.extend(response_headers.map(|(name, value)| (name.to_owned(), value)));
     for (name, value) in settings.custom_response_headers {
         if value.is_empty() {
             options.response_headers.remove.push(name);

@@ -41,10 +41,10 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     for manifest in manifests {
         let outcome = match apply_one(session, &manifest, dry).await {
             Ok((target, done, object)) => {
-                let told =
+                let message =
                     if form.is_line() { form.print_result(&target, &dry.with_suffix(done), &object) } else { Ok(()) };
                 applied.push((target, object));
-                told
+                message
             }
             // Each validation error is printed on its own line.
             Err(error) if error.has_code(422) => Err(error),
@@ -182,8 +182,8 @@ async fn server_side(
         ("fieldValidation", manifests::validation(&session.args)),
         ("dryRun", dry.query()),
     ];
-    let answer = session.api.json(ApiRequest::patch(with_query(&session.path(target), &query), APPLY, object)).await;
-    answer.map_err(|error| match error.has_code(409) {
+    let response = session.api.json(ApiRequest::patch(with_query(&session.path(target), &query), APPLY, object)).await;
+    response.map_err(|error| match error.has_code(409) {
         true => error.context("Apply failed; use --force-conflicts to take ownership of the conflicting fields"),
         false => error,
     })

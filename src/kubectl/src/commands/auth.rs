@@ -75,11 +75,11 @@ pub(crate) async fn can_i(session: &Session) -> Result<()> {
         eprintln!("Warning: verb '{verb}' is not a known verb\n");
     }
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": spec});
-    let answer =
+    let response =
         session.api.json(ApiRequest::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review)).await?;
-    let allowed = answer["status"]["allowed"] == true;
+    let allowed = response["status"]["allowed"] == true;
     if !args.on("quiet") {
-        let why = ["reason", "evaluationError"].map(|field| answer["status"][field].as_str().unwrap_or_default());
+        let why = ["reason", "evaluationError"].map(|field| response["status"][field].as_str().unwrap_or_default());
         let why: String = why.iter().filter(|why| !why.is_empty()).map(|why| format!(" - {why}")).collect();
         print_line(if allowed { "yes".to_owned() } else { format!("no{why}") })?;
     }
@@ -98,9 +98,9 @@ async fn list(session: &Session) -> Result<()> {
     }
     let spec = json!({"namespace": session.api.namespace});
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": spec});
-    let answer =
+    let response =
         session.api.json(ApiRequest::post("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &review)).await?;
-    let status = &answer["status"];
+    let status = &response["status"];
     if status["incomplete"] == true {
         let why = status["evaluationError"].as_str().unwrap_or_default();
         eprintln!("Warning: the list may be incomplete: {why}");
@@ -121,13 +121,13 @@ fn table(status: &Value) -> Result<Vec<Vec<String>>> {
 
 pub(crate) async fn whoami(session: &Session) -> Result<()> {
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let answer =
+    let response =
         session.api.json(ApiRequest::post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &review)).await?;
     let form = OutputFormat::from_args(&session.args)?;
     if !form.is_table() {
-        return print_text(&form.write(&answer)?);
+        return print_text(&form.write(&response)?);
     }
-    print_text(&aligned(&attributes(&answer["status"]["userInfo"])))
+    print_text(&aligned(&attributes(&response["status"]["userInfo"])))
 }
 
 fn attributes(user: &Value) -> Vec<Vec<String>> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use objects::yaml;
 use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
@@ -16,7 +17,6 @@ use crate::configuration::kubeconfig::{Config, LISTS};
 use crate::error::{Result, aggregate, local_error};
 use crate::printers::output::{OutputFormat, print_line, print_text};
 use crate::printers::table::aligned;
-use crate::printers::yaml;
 
 const SECRETS: [&str; 7] = [
     "certificate-authority-data",
@@ -47,7 +47,7 @@ pub(crate) fn view(args: &Args) -> Result<()> {
         redact(&mut shown);
     }
     let form = OutputFormat::from_args(args)?;
-    print_text(&if form.is_table() { yaml::write(&shown) } else { form.write(&shown)? })
+    print_text(&if form.is_table() { yaml::emit::write(&shown) } else { form.write(&shown)? })
 }
 
 fn keep(config: &mut Value, list: &str, name: &Value) {
@@ -233,7 +233,7 @@ fn change(file: &Path, change: impl FnOnce(&mut Value)) -> Result<()> {
         }
     }
     change(&mut value);
-    save(file, &yaml::write(&value))
+    save(file, &yaml::emit::write(&value))
 }
 
 /// Writes the file atomically. An existing file keeps its owner and mode where permitted. A new file is readable only

@@ -67,9 +67,9 @@ impl<'s> Container<'s> {
         if stream(self.session, &path, streams).await.is_err() {
             return Ok(false);
         }
-        let mut answer = String::new();
-        tokio::io::AsyncReadExt::read_to_string(&mut here, &mut answer).await?;
-        Ok(answer.trim() == "yes")
+        let mut response = String::new();
+        tokio::io::AsyncReadExt::read_to_string(&mut here, &mut response).await?;
+        Ok(response.trim() == "yes")
     }
 }
 

@@ -198,14 +198,14 @@ pub(crate) async fn run(session: &Session, kind: &str) -> Result<()> {
         ))
     })?;
     if kind == "token" {
-        let answer = rbac::token(session, name).await?;
+        let response = rbac::token(session, name).await?;
         let form = OutputFormat::from_args(args)?;
         return if form.is_table() {
             // Omit the newline when writing to a file or pipe.
             let end = if std::io::stdout().is_terminal() { "\n" } else { "" };
-            print_text(&format!("{}{end}", answer["status"]["token"].as_str().unwrap_or_default()))
+            print_text(&format!("{}{end}", response["status"]["token"].as_str().unwrap_or_default()))
         } else {
-            print_text(&form.write(&answer)?)
+            print_text(&form.write(&response)?)
         };
     }
     let mut object = match kind {

@@ -109,9 +109,9 @@ fn is_confirmed(targets: &[Target]) -> Result<bool> {
     print_text(&format!(
         "You are about to delete the following {count} resource(s):\n{names}Do you want to continue? (y/N): "
     ))?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(answer.trim().eq_ignore_ascii_case("y"))
+    let mut response = String::new();
+    std::io::stdin().read_line(&mut response)?;
+    Ok(response.trim().eq_ignore_ascii_case("y"))
 }
 
 /// Builds the DeleteOptions from the flags.
@@ -144,12 +144,12 @@ pub(crate) fn options(args: &Args) -> Result<Value> {
 
 /// Deletes an object and returns its UID.
 async fn delete_one(session: &Session, target: &Target, options: &Value, dry: DryRun) -> Result<String> {
-    let answer = if dry == DryRun::Client {
+    let response = if dry == DryRun::Client {
         session.api.json(ApiRequest::get(target.path())).await?
     } else {
         session.api.json(ApiRequest::delete(with_query(&target.path(), &[("dryRun", dry.query())]), options)).await?
     };
-    let uid = if answer["kind"] == "Status" { &answer["details"]["uid"] } else { &answer["metadata"]["uid"] };
+    let uid = if response["kind"] == "Status" { &response["details"]["uid"] } else { &response["metadata"]["uid"] };
     Ok(uid.as_str().unwrap_or_default().to_owned())
 }
 

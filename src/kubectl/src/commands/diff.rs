@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use objects::yaml;
 use serde_json::Value;
 
 use crate::cli::dry_run::DryRun;
@@ -11,7 +12,6 @@ use crate::cli::flags::Args;
 use crate::commands::apply::{self, prune};
 use crate::error::{Error, Result, local_error};
 use crate::printers::output::without_managed_fields;
-use crate::printers::yaml;
 use crate::resource::session::{Session, Target};
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
@@ -40,9 +40,9 @@ async fn differs(session: &Session) -> Result<bool> {
                 mask(before.as_mut(), &mut after);
             }
             if let Some(before) = before {
-                std::fs::write(live.path().join(file_name(&target)), yaml::write(&before))?;
+                std::fs::write(live.path().join(file_name(&target)), yaml::emit::write(&before))?;
             }
-            std::fs::write(merged.path().join(file_name(&target)), yaml::write(&after))?;
+            std::fs::write(merged.path().join(file_name(&target)), yaml::emit::write(&after))?;
         }
         known.push((target, after));
     }
@@ -54,7 +54,7 @@ async fn differs(session: &Session) -> Result<bool> {
             if hides(args, &target) {
                 mask(None, &mut object);
             }
-            std::fs::write(live.path().join(file_name(&target)), yaml::write(&object))?;
+            std::fs::write(live.path().join(file_name(&target)), yaml::emit::write(&object))?;
         }
     }
     compare(live.path(), merged.path())

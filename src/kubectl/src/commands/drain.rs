@@ -194,12 +194,12 @@ async fn evict(session: &Session, pod: &Target) -> Result<()> {
     });
     let path = with_query(&format!("{}/eviction", pod.path()), &[("dryRun", dry.query())]);
     loop {
-        let asked = if session.args.on("disable-eviction") {
+        let requested = if session.args.on("disable-eviction") {
             session.api.json(ApiRequest::delete(pod.path(), &options)).await
         } else {
             session.api.json(ApiRequest::post(path.as_str(), &body)).await
         };
-        match asked {
+        match requested {
             Ok(_) => break,
             Err(error) if error.has_code(404) => return Ok(()),
             Err(error) if error.has_code(429) => {

@@ -228,9 +228,9 @@ async fn table(session: &Session, path: &str, list: bool) -> Result<(Value, Vec<
 }
 
 /// Converts objects to a table of names and ages, because aggregated API servers may not support tables.
-fn as_table(answer: Value) -> Value {
-    if answer["kind"] == "Table" {
-        return answer;
+fn as_table(response: Value) -> Value {
+    if response["kind"] == "Table" {
+        return response;
     }
     let row = |object: &Value| {
         let meta = &object["metadata"];
@@ -240,8 +240,8 @@ fn as_table(answer: Value) -> Value {
     };
     json!({
         "columnDefinitions": [{"name": "Name"}, {"name": "Age"}],
-        "rows": items(&answer).iter().map(row).collect::<Vec<_>>(),
-        "metadata": {"continue": answer["metadata"]["continue"], "resourceVersion": answer["metadata"]["resourceVersion"]},
+        "rows": items(&response).iter().map(row).collect::<Vec<_>>(),
+        "metadata": {"continue": response["metadata"]["continue"], "resourceVersion": response["metadata"]["resourceVersion"]},
     })
 }
 
@@ -249,11 +249,11 @@ async fn objects(session: &Session, choices: &[Selection], form: &OutputFormat) 
     let (mut found, mut failures) = (Vec::new(), Failures::default());
     for choice in choices {
         let (resource, path) = resource_and_path(session, choice);
-        let answer = match choice {
+        let response = match choice {
             Selection::One(_) => session.api.json(ApiRequest::get(path)).await.map(|object| vec![object]),
             Selection::All(_) => session.list(&path, JSON).await,
         };
-        match answer {
+        match response {
             Ok(objects) => {
                 found.extend(objects.into_iter().map(|object| (resource.clone(), with_type_meta(object, &resource))))
             }
@@ -277,7 +277,7 @@ async fn objects(session: &Session, choices: &[Selection], form: &OutputFormat) 
         found = found.into_iter().map(without_managed_fields).collect();
     }
     let single = matches!(choices, [Selection::One(_)]);
-    let answer = match found.pop() {
+    let response = match found.pop() {
         None if single => return failures.end(),
         Some(only) if single => only,
         last => {
@@ -285,13 +285,13 @@ async fn objects(session: &Session, choices: &[Selection], form: &OutputFormat) 
             json!({"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": ""}, "items": found})
         }
     };
-    print_text(&render(form, &answer)?)?;
+    print_text(&render(form, &response)?)?;
     failures.end()
 }
 
 /// Like upstream, also prints template errors to standard output, because some scripts read only that.
-fn render(form: &OutputFormat, answer: &Value) -> Result<String> {
-    form.write(answer).inspect_err(|error| {
+fn render(form: &OutputFormat, response: &Value) -> Result<String> {
+    form.write(response).inspect_err(|error| {
         if matches!(form, OutputFormat::GoTemplate(_)) {
             print_line(error.message()).unwrap_or_default();
         }
@@ -354,11 +354,11 @@ impl<'s> WatchPrinter<'s> {
         Self { form, resource, table_options: look, header: None, columns: Columns::default(), events }
     }
 
-    fn show(&mut self, kind: &str, answer: &Value) -> Result<()> {
+    fn show(&mut self, kind: &str, response: &Value) -> Result<()> {
         if self.form.is_table() {
-            return self.rows(kind, answer);
+            return self.rows(kind, response);
         }
-        for object in items(answer) {
+        for object in items(response) {
             let object = with_type_meta(without_managed_fields(object.clone()), self.resource);
             match self.form {
                 OutputFormat::Name => {
@@ -372,7 +372,7 @@ impl<'s> WatchPrinter<'s> {
         Ok(())
     }
 
-    fn rows(&mut self, kind: &str, answer: &Value) -> Result<()> {
+    fn rows(&mut self, kind: &str, response: &Value) -> Result<()> {
         let event = |word: &str, mut row: Vec<String>| {
             if self.events {
                 row.insert(0, word.to_owned());
@@ -380,16 +380,16 @@ impl<'s> WatchPrinter<'s> {
             row
         };
         let made;
-        let answer = if answer["kind"] == "Table" {
-            answer
+        let response = if response["kind"] == "Table" {
+            response
         } else {
-            made = as_table(answer.clone());
+            made = as_table(response.clone());
             &made
         };
         let mut rows = Vec::new();
-        let rows_of_answer = answer["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let rows_of_answer = response["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
         if self.header.is_none() && !rows_of_answer.is_empty() {
-            let header = Header::from_table(answer, self.table_options.wide).unwrap_or_default();
+            let header = Header::from_table(response, self.table_options.wide).unwrap_or_default();
             if !self.table_options.no_headers {
                 rows.push(event("EVENT", header.line(&self.table_options)));
             }

@@ -47,9 +47,9 @@ async fn run(
     let mut request = request.map_err(|error| local_error(error.to_string()))?;
     websocket::add_upgrade_headers(request.headers_mut(), PROTOCOL)?;
     let mut sender = open(node).await?;
-    let answer = sender.send_request(request).await.map_err(connection_error)?;
-    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        let why = answer.into_body().collect().await.map_err(connection_error)?.to_bytes();
+    let response = sender.send_request(request).await.map_err(connection_error)?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let why = response.into_body().collect().await.map_err(connection_error)?.to_bytes();
         return Err(local_error(String::from_utf8_lossy(&why).trim()));
     }
     let streams = Streams {
@@ -58,7 +58,7 @@ async fn run(
         errors: tokio::io::stderr(),
         terminal: tty.then(DetachKeys::default),
     };
-    stream_over(TokioIo::new(hyper::upgrade::on(answer).await.map_err(connection_error)?), streams).await
+    stream_over(TokioIo::new(hyper::upgrade::on(response).await.map_err(connection_error)?), streams).await
 }
 
 #[cfg(test)]

@@ -201,7 +201,7 @@ async fn update_metadata(session: &Session, field: &str, word: &str, [done, undo
             for name in missing(&marks, field, known) {
                 print_line(format!("{word} \"{name}\" not found."))?;
             }
-            let told = match (change.is_empty(), removed) {
+            let message = match (change.is_empty(), removed) {
                 (true, _) => idle,
                 (false, true) => undone,
                 (false, false) => done,
@@ -222,7 +222,7 @@ async fn update_metadata(session: &Session, field: &str, word: &str, [done, undo
                 )
                 .await?
             };
-            form.print_result(&target, &dry.with_suffix(told), &after)?;
+            form.print_result(&target, &dry.with_suffix(message), &after)?;
             Ok::<_, Error>(())
         };
         session.defer_error(done.await)?;

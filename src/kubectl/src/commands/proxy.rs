@@ -195,8 +195,8 @@ impl Proxy<'_> {
         from: Option<IpAddr>,
         mut request: Request<Incoming>,
     ) -> Response<Reply> {
-        if let Some(answer) = self.file(&request) {
-            return answer;
+        if let Some(reply) = self.file(&request) {
+            return reply;
         }
         let Some(place) = self.upstream_path(&request) else {
             return text_response(StatusCode::NOT_FOUND, "404 page not found");

@@ -192,8 +192,8 @@ fn table(session: &Session, used: Vec<(ContainerKey, Usage)>) -> Result<()> {
     }
     let mut names = if everywhere { vec!["NAMESPACE"] } else { Vec::new() };
     names.extend(if each { &["POD", "NAME"][..] } else { &["NAME"] });
-    let figures = if session.args.on("show-swap") { 3 } else { 2 };
-    names.extend(&["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"][..figures]);
+    let metrics = if session.args.on("show-swap") { 3 } else { 2 };
+    names.extend(&["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"][..metrics]);
     let mut rows = header(session, &names);
     let all = sums.values().fold(Usage::default(), |all, used| all + *used);
     let mut pods: BTreeMap<(String, String), Usage> = BTreeMap::new();
@@ -207,13 +207,13 @@ fn table(session: &Session, used: Vec<(ContainerKey, Usage)>) -> Result<()> {
         let mut row = if everywhere { vec![namespace] } else { Vec::new() };
         row.push(pod);
         row.extend(each.then_some(container));
-        row.extend(shown(used).into_iter().take(figures));
+        row.extend(shown(used).into_iter().take(metrics));
         rows.push(row);
     }
     if session.args.on("sum") {
-        let blanks = || vec![String::new(); names.len() - figures];
-        rows.push([blanks(), vec!["________".to_owned(); figures]].concat());
-        rows.push([blanks(), shown(all)[..figures].to_vec()].concat());
+        let blanks = || vec![String::new(); names.len() - metrics];
+        rows.push([blanks(), vec!["________".to_owned(); metrics]].concat());
+        rows.push([blanks(), shown(all)[..metrics].to_vec()].concat());
     }
     print_text(&aligned(&rows))
 }

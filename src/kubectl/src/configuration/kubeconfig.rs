@@ -215,9 +215,9 @@ impl RestConfig {
         if !output.status.success() {
             return Err(local_error(format!("getting credentials: exec: {program} failed: {}", output.status)));
         }
-        let answer: Value = serde_json::from_slice(&output.stdout)
+        let response: Value = serde_json::from_slice(&output.stdout)
             .map_err(|_| local_error(format!("getting credentials: {program} did not print a valid ExecCredential")))?;
-        let text = |field: &str| answer["status"][field].as_str().map(str::to_owned);
+        let text = |field: &str| response["status"][field].as_str().map(str::to_owned);
         self.authorization = text("token").map(|token| format!("Bearer {token}"));
         let pem = |field| text(field).map(String::into_bytes);
         self.identity = pem("clientCertificateData").zip(pem("clientKeyData")).or(self.identity.take());
@@ -303,7 +303,7 @@ pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
         let why = format!("no kind \"Config\" is registered for version \"{version}\"");
         return Err(local_error(format!("error loading config file \"{}\": {why}", file.display())));
     }
-    let folder = file.parent().unwrap_or(Path::new(""));
+    let directory = file.parent().unwrap_or(Path::new(""));
     for (list, part, keys) in [
         ("clusters", "cluster", &["certificate-authority"][..]),
         ("users", "user", &["client-certificate", "client-key", "tokenFile"]),
@@ -312,7 +312,7 @@ pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
             let Some(part) = entry.get_mut(part).and_then(Value::as_object_mut) else { continue };
             for key in keys {
                 if let Some(path) = part.get(*key).and_then(Value::as_str) {
-                    let path = folder.join(path).display().to_string();
+                    let path = directory.join(path).display().to_string();
                     part.insert((*key).to_owned(), path.into());
                 }
             }

@@ -53,15 +53,15 @@ async fn renewed(known: &Value) -> Result<Value> {
     let discovery: Value = serde_json::from_slice(&call(&discovery, authority.as_deref(), None).await?)?;
     let endpoint = discovery["token_endpoint"].as_str();
     let endpoint = endpoint.ok_or_else(|| local_error("oidc: discovery object doesn't contain a token_endpoint"))?;
-    let answer = call(endpoint, authority.as_deref(), Some(&refresh_request(&discovery, known))).await;
-    let answer: Value = serde_json::from_slice(&answer.map_err(|error| error.context("failed to refresh token"))?)?;
-    let Some(token) = answer["id_token"].as_str() else {
+    let response = call(endpoint, authority.as_deref(), Some(&refresh_request(&discovery, known))).await;
+    let response: Value = serde_json::from_slice(&response.map_err(|error| error.context("failed to refresh token"))?)?;
+    let Some(token) = response["id_token"].as_str() else {
         return Err(local_error(
             "token response did not contain an id_token: log in again and request the openid scope",
         ));
     };
     let mut renewed = json!({"id-token": token});
-    if let Some(next) = answer["refresh_token"].as_str().filter(|next| !next.is_empty()) {
+    if let Some(next) = response["refresh_token"].as_str().filter(|next| !next.is_empty()) {
         renewed["refresh-token"] = next.into();
     }
     Ok(renewed)

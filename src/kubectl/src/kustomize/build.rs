@@ -153,16 +153,16 @@ impl Build {
         if !work.folder.has_dir(path) && is_remote(path) {
             return Err(remote_error(path));
         }
-        let folder = work.folder.enter(path).map_err(|error| error.context(&work.shown))?;
-        let (text, name) = folder.kustomization()?;
-        let file = Kustomization::read(&text, &folder.shown(name))?;
+        let directory = work.folder.enter(path).map_err(|error| error.context(&work.shown))?;
+        let (text, name) = directory.kustomization()?;
+        let file = Kustomization::read(&text, &directory.shown(name))?;
         match (is_component, file.is_component()) {
-            (true, false) => Err(local_error(format!("{}: expected kind 'Component'", folder.shown(name)))),
+            (true, false) => Err(local_error(format!("{}: expected kind 'Component'", directory.shown(name)))),
             (false, true) => Err(local_error(format!(
                 "{}: expected kind != 'Component': list it under components instead",
-                folder.shown(name)
+                directory.shown(name)
             ))),
-            _ => self.run(&folder, &file, name, &joined(place, path), accumulator),
+            _ => self.run(&directory, &file, name, &joined(place, path), accumulator),
         }
     }
 

@@ -19,7 +19,7 @@ pub(super) fn make(
     kind: &str,
     generator: &Generator,
     general: &GeneratorOptions,
-    folder: &KustomizationDir<'_>,
+    directory: &KustomizationDir<'_>,
 ) -> Result<Resource> {
     let name = &generator.name;
     if name.is_empty() {
@@ -32,7 +32,7 @@ pub(super) fn make(
         object["type"] = of_type.unwrap_or("Opaque").into();
         object["data"] = json!({});
     }
-    for (key, value) in pairs(generator, folder).map_err(|error| error.context(&format!("{kind} {name}")))? {
+    for (key, value) in pairs(generator, directory).map_err(|error| error.context(&format!("{kind} {name}")))? {
         if object["data"].get(&key).or_else(|| object["binaryData"].get(&key)).is_some() {
             return Err(local_error(format!("{kind} {name} illegally repeats the key `{key}`")));
         }
@@ -71,10 +71,10 @@ pub(super) fn make(
     Ok(resource)
 }
 
-fn pairs(generator: &Generator, folder: &KustomizationDir<'_>) -> Result<Pairs> {
+fn pairs(generator: &Generator, directory: &KustomizationDir<'_>) -> Result<Pairs> {
     let mut found = Pairs::new();
     for path in &generator.envs {
-        found.append(&mut lines(&folder.load(path)?).map_err(|error| error.context(path))?);
+        found.append(&mut lines(&directory.load(path)?).map_err(|error| error.context(path))?);
     }
     for literal in &generator.literals {
         let wrong = || local_error(format!("invalid literal source {literal}, expected key=value"));
@@ -95,7 +95,7 @@ fn pairs(generator: &Generator, folder: &KustomizationDir<'_>) -> Result<Pairs> 
             }
             Some(named) => named,
         };
-        found.push((key.to_owned(), folder.load(path)?));
+        found.push((key.to_owned(), directory.load(path)?));
     }
     Ok(found)
 }

@@ -82,14 +82,14 @@ impl<'f> KustomizationDir<'f> {
             return Err(local_error(format!("{path}: must build at directory: not a valid directory")));
         }
         let (mut visited, mut levels) = (Some(self), 0);
-        while let Some(folder) = visited {
-            if folder.path.starts_with(&found) {
-                let (found, folder) = (found.display(), folder.path.display());
+        while let Some(directory) = visited {
+            if directory.path.starts_with(&found) {
+                let (found, directory) = (found.display(), directory.path.display());
                 return Err(local_error(format!(
-                    "cycle detected: candidate root '{found}' contains visited root '{folder}'"
+                    "cycle detected: candidate root '{found}' contains visited root '{directory}'"
                 )));
             }
-            (visited, levels) = (folder.parent, levels + 1);
+            (visited, levels) = (directory.parent, levels + 1);
         }
         self.limits.kustomizations.set(self.limits.kustomizations.get() + 1);
         if levels > MAX_DEPTH || self.limits.kustomizations.get() > MAX_KUSTOMIZATIONS {
@@ -142,10 +142,10 @@ impl<'f> KustomizationDir<'f> {
                 self.path.display()
             )));
         }
-        let room = MAX_READ_BYTES.saturating_sub(self.limits.bytes.get());
+        let remaining = MAX_READ_BYTES.saturating_sub(self.limits.bytes.get());
         let mut bytes = Vec::new();
-        File::open(&found).map_err(wrong)?.take(room as u64 + 1).read_to_end(&mut bytes).map_err(wrong)?;
-        if bytes.len() > room {
+        File::open(&found).map_err(wrong)?.take(remaining as u64 + 1).read_to_end(&mut bytes).map_err(wrong)?;
+        if bytes.len() > remaining {
             return Err(local_error(format!(
                 "{}: the total size of all files exceeds {MAX_READ_BYTES} bytes",
                 named.display()

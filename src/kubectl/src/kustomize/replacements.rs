@@ -18,17 +18,17 @@ const NAME: &str = "metadata.name";
 pub(super) fn apply(
     resources: &mut [Resource],
     replacement: &Replacement,
-    folder: &KustomizationDir<'_>,
+    directory: &KustomizationDir<'_>,
 ) -> Result<()> {
     if replacement.path.is_empty() {
-        return apply_one(resources, replacement, folder);
+        return apply_one(resources, replacement, directory);
     }
     if replacement.source.is_some() || !replacement.targets.is_empty() {
         return Err(local_error("cannot specify both path and inline replacement"));
     }
-    let file = folder.shown(&replacement.path);
-    for replacement in read(&folder.load(&replacement.path)?, &file)? {
-        apply_one(resources, &replacement, folder).map_err(|error| error.context(&file))?;
+    let file = directory.shown(&replacement.path);
+    for replacement in read(&directory.load(&replacement.path)?, &file)? {
+        apply_one(resources, &replacement, directory).map_err(|error| error.context(&file))?;
     }
     Ok(())
 }
@@ -44,7 +44,7 @@ fn read(file: &[u8], name: &str) -> Result<Vec<Replacement>> {
     yaml::configuration(&text).map_err(wrong)
 }
 
-fn apply_one(resources: &mut [Resource], replacement: &Replacement, folder: &KustomizationDir<'_>) -> Result<()> {
+fn apply_one(resources: &mut [Resource], replacement: &Replacement, directory: &KustomizationDir<'_>) -> Result<()> {
     if replacement.targets.is_empty() {
         return Err(local_error("replacements must specify a source and at least one target"));
     }
@@ -54,7 +54,7 @@ fn apply_one(resources: &mut [Resource], replacement: &Replacement, folder: &Kus
         (None, None) => return Err(local_error("replacements must specify a source and at least one target")),
         (Some(_), Some(_)) => return Err(local_error("value and resource selectors are mutually exclusive")),
     };
-    replacement.targets.iter().try_for_each(|target| fill(resources, target, &value, folder))
+    replacement.targets.iter().try_for_each(|target| fill(resources, target, &value, directory))
 }
 
 fn source_value(resources: &[Resource], source: &Source) -> Result<Value> {
@@ -93,7 +93,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn fill(resources: &mut [Resource], target: &Target, value: &Value, folder: &KustomizationDir<'_>) -> Result<()> {
+fn fill(resources: &mut [Resource], target: &Target, value: &Value, directory: &KustomizationDir<'_>) -> Result<()> {
     let select = target.select.as_ref().ok_or_else(|| local_error("target must specify resources to select"))?;
     let select = Pattern::new(select)?;
     let reject = target.reject.iter().map(Pattern::new).collect::<Result<Vec<_>>>()?;
@@ -115,7 +115,7 @@ fn fill(resources: &mut [Resource], target: &Target, value: &Value, folder: &Kus
             let (fresh, steps) = (target.options.create.then_some(&null), paths::steps(path));
             let fill = |field: &mut Value, options: &FieldOptions| {
                 put(field, value, options)?;
-                folder.copied(size(field))
+                directory.copied(size(field))
             };
             let mut whole = |field: &mut Value| fill(field, &FieldOptions::default());
             if embedded_json::change(&mut resource.object, &steps, fresh, &mut whole) {

@@ -3,13 +3,14 @@
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use objects::yaml;
 use serde_json::{Value, json};
 
+use super::kyaml;
 use crate::cli::flags::Args;
 use crate::error::{Error, Result, local_error};
 use crate::printers::gotemplate;
 use crate::printers::table::aligned;
-use crate::printers::yaml;
 use crate::resource::session::Target;
 use objects::jsonpath::{self, Template};
 
@@ -116,8 +117,8 @@ impl OutputFormat {
         };
         match self {
             Self::Json => Ok(format!("{}\n", json_text(value)?)),
-            Self::Yaml => Ok(yaml::write(value)),
-            Self::Kyaml => Ok(yaml::kyaml::write(value)),
+            Self::Yaml => Ok(yaml::emit::write(value)),
+            Self::Kyaml => Ok(kyaml::write(value)),
             Self::JsonPath(text, template) => template.render(value).map_err(|error| failed(text, error)),
             Self::GoTemplate(template) => {
                 template.render(value).map_err(|error| local_error(format!("error executing template: {error}")))

@@ -1,7 +1,6 @@
 //! The state of a running command: its arguments, its API client, and the resolution of arguments to objects.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
@@ -87,7 +86,7 @@ impl Session {
     pub(crate) fn defer_error(&self, done: Result<()>) -> Result<()> {
         match done {
             Err(error @ (Error::Local(_) | Error::Server { .. })) => {
-                self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner).push(error);
+                self.deferred_errors.lock().push(error);
                 Ok(())
             }
             other => other,
@@ -96,13 +95,13 @@ impl Session {
 
     /// Fails if any error was deferred. For operations that apply to all objects or none.
     pub(crate) fn require_no_errors<T>(&self, found: T) -> Result<T> {
-        let is_whole = self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_whole = self.deferred_errors.lock().is_empty();
         if is_whole { Ok(found) } else { Err(Error::Exit(1)) }
     }
 
     /// The command's final result, including deferred errors.
     pub(crate) fn finish(&self, outcome: Result<()>) -> Result<()> {
-        let mut failures = std::mem::take(&mut *self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut failures = std::mem::take(&mut *self.deferred_errors.lock());
         let status = match outcome {
             Err(Error::Exit(status)) => Some(status),
             Err(error) => {
@@ -300,14 +299,14 @@ impl Session {
         let size = self.args.text("chunk-size").map_or(DEFAULT_CHUNK_SIZE, |size| if size == "0" { "" } else { size });
         loop {
             let page = with_query(path, &[("limit", size), ("continue", &next)]);
-            let mut answer = self.api.json(ApiRequest::get(page).accept(accept)).await?;
-            if let Value::Array(mut more) = answer["items"].take() {
+            let mut response = self.api.json(ApiRequest::get(page).accept(accept)).await?;
+            if let Value::Array(mut more) = response["items"].take() {
                 items.append(&mut more);
             }
-            match answer["metadata"]["continue"].as_str() {
+            match response["metadata"]["continue"].as_str() {
                 Some(more) if !more.is_empty() => more.clone_into(&mut next),
                 _ => {
-                    let version = answer["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+                    let version = response["metadata"]["resourceVersion"].as_str().unwrap_or_default();
                     return Ok((items, version.to_owned()));
                 }
             }

@@ -5,7 +5,6 @@ mod address;
 mod stream;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
@@ -204,7 +204,7 @@ impl ApiClient {
 
     /// Returns the idle connection, or opens a new one.
     async fn sender(&self) -> Result<Sender> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let idle = self.idle.lock().take();
         if let Some(mut idle) = idle
             && idle.ready().await.is_ok()
         {
@@ -248,28 +248,28 @@ impl ApiClient {
     }
 
     fn keep(&self, sender: Sender) {
-        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *self.idle.lock() = Some(sender);
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Sender)> {
         let trace = RequestTrace::begin(&self.server, &request);
-        let answered = self.send_with_timeout(request).await;
-        trace.end(answered.as_ref().ok().map(|(response, _)| response));
-        let (response, sender) = answered?;
+        let responded = self.send_with_timeout(request).await;
+        trace.end(responded.as_ref().ok().map(|(response, _)| response));
+        let (response, sender) = responded?;
         warn(response.headers());
         Ok((response, sender))
     }
 
     async fn send_with_timeout(&self, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Sender)> {
         let mut sender = self.sender().await?;
-        let answer = sender.send_request(request);
+        let reply = sender.send_request(request);
         let response = match self.timeout {
             Some(timeout) => {
                 let late =
                     |_| local_error(format!("the server did not respond within {timeout:?} (--request-timeout)"));
-                tokio::time::timeout(timeout, answer).await.map_err(late)?
+                tokio::time::timeout(timeout, reply).await.map_err(late)?
             }
-            None => answer.await,
+            None => reply.await,
         };
         Ok((response.map_err(connection_error)?, sender))
     }

@@ -103,7 +103,7 @@ fn resolved(from: &Uri, to: &str) -> String {
     match to.strip_prefix("//") {
         Some(other) => format!("{}://{other}", from.scheme_str().unwrap_or("https")),
         None if to.starts_with('/') => format!("{server}{to}"),
-        None => format!("{server}{}/{to}", from.path().rsplit_once('/').map_or("", |(folder, _)| folder)),
+        None => format!("{server}{}/{to}", from.path().rsplit_once('/').map_or("", |(directory, _)| directory)),
     }
 }
 

@@ -305,13 +305,14 @@ async fn certify(
     if let Some(authorization) = authorization {
         http = http.header(header::AUTHORIZATION, authorization);
     }
-    let answer = https.send(http.body(Bytes::from(serde_json::to_vec(&request)?))?).await?;
-    let answer: JoinResponse = serde_json::from_slice(&answer).context("cannot parse the server's join response")?;
-    let client = KeyCert { key_pem: client_key, cert_pem: answer.client_cert };
-    let serving = KeyCert { key_pem: serving_key, cert_pem: answer.serving_cert };
-    let membership = Membership { ca_pem: answer.ca.unwrap_or(ca_pem), client, network: answer.network };
+    let response = https.send(http.body(Bytes::from(serde_json::to_vec(&request)?))?).await?;
+    let response: JoinResponse =
+        serde_json::from_slice(&response).context("cannot parse the server's join response")?;
+    let client = KeyCert { key_pem: client_key, cert_pem: response.client_cert };
+    let serving = KeyCert { key_pem: serving_key, cert_pem: response.serving_cert };
+    let membership = Membership { ca_pem: response.ca.unwrap_or(ca_pem), client, network: response.network };
     files.store(&membership, &serving)?;
-    Ok((membership, answer.servers))
+    Ok((membership, response.servers))
 }
 
 /// Fetches the CA certificate and accepts it only if it matches the token's hash.
@@ -388,13 +389,17 @@ impl AgentPki {
     /// The last step of `store`, so the presence of `client.crt` means that the other files are complete.
     fn activate_next_certificate(&self) -> anyhow::Result<()> {
         let path = self.path("client.crt");
-        durable::rename(&self.path(NEXT_CLIENT_CERT), &path).with_context(|| format!("write {}", path.display()))
+        durable::rename(&self.path(NEXT_CLIENT_CERT), &path).with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Whether the token belongs to the cluster of the stored CA bundle (PEM).
     fn is_of_cluster(&self, token: &JoinToken, ca_pem: &str) -> anyhow::Result<bool> {
         for der in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-            if previous_cas::is_for_this_cluster(token, &der.context("parse the stored CA certificate")?, &self.dir)? {
+            if previous_cas::is_for_this_cluster(
+                token,
+                &der.context("cannot parse the stored CA certificate")?,
+                &self.dir,
+            )? {
                 return Ok(true);
             }
         }
@@ -425,7 +430,7 @@ impl AgentPki {
                 Path::new(&self.dir).parent().unwrap_or(&self.dir).display()
             );
         }
-        let certificate = CertificateDer::from_pem_slice(cert_pem.as_bytes()).context("read client.crt")?;
+        let certificate = CertificateDer::from_pem_slice(cert_pem.as_bytes()).context("cannot read client.crt")?;
         if Identity::of_certificate(&certificate) != Some(Identity::node(node)) {
             return Ok(None);
         }
@@ -434,7 +439,7 @@ impl AgentPki {
         if certified_key(&client).is_ok_and(|pair| pair.keys_match().is_err()) {
             return Ok(None);
         }
-        let network = serde_json::from_str(&network).context("read network.json")?;
+        let network = serde_json::from_str(&network).context("cannot read network.json")?;
         Ok(Some(Membership { ca_pem, client, network }))
     }
 }

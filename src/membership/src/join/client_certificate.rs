@@ -2,13 +2,14 @@
 //! one.
 
 use anyhow::Context;
+use parking_lot::RwLock;
 use pki::KeyCert;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 #[derive(Debug)]
 pub struct RotatingClientCert {
@@ -21,14 +22,14 @@ impl RotatingClientCert {
     }
 
     pub fn set(&self, pair: &KeyCert) -> anyhow::Result<()> {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(certified_key(pair)?);
+        *self.current.write() = Arc::new(certified_key(pair)?);
         Ok(())
     }
 }
 
 impl ResolvesClientCert for RotatingClientCert {
     fn resolve(&self, _authorities: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.current.read().clone())
     }
 
     fn has_certs(&self) -> bool {

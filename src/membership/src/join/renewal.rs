@@ -59,7 +59,7 @@ pub async fn run_renewal(
             }
             (membership, is_behind) = (renewed, false);
         }
-        let pause =
+        let delay =
             if is_behind { NETWORK_RETRY_DELAY } else { check_interval(&membership.client.cert_pem, Timestamp::now()) };
         let has_changed = || has_node() != had_node || RenewalTriggers::from_nodes(&nodes, &name) != triggers;
         tokio::select! {
@@ -69,7 +69,7 @@ pub async fn run_renewal(
                     return ExitAction::Restart;
                 }
             }
-            () = tokio::time::sleep(pause), if !is_lost => {}
+            () = tokio::time::sleep(delay), if !is_lost => {}
             Ok(()) = clock_jumps.changed(), if !is_lost => {}
             () = until(&mut changes, has_changed), if !is_lost => {}
             () = wait_for_rejoin(&config, &servers, &membership, informers.offline_cache()) => return ExitAction::Restart,

@@ -75,7 +75,7 @@ impl VipRecord {
 fn read(store: &Store) -> anyhow::Result<(Revision, VipRecord)> {
     let found = store.range(&RangeRequest::key(KEY)).map_err(StoreError::from)?.kvs.pop();
     let Some(found) = found else { return Ok((0, VipRecord::default())) };
-    let stored = serde_json::from_slice(&found.value).context("parse the cluster's --api-vip setting")?;
+    let stored = serde_json::from_slice(&found.value).context("cannot parse the cluster's --api-vip setting")?;
     Ok((found.mod_revision, stored))
 }
 

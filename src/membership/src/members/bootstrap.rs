@@ -102,13 +102,14 @@ fn check_same_cluster(config: &ServerOptions, token: Option<&JoinToken>) -> anyh
     let Some(token) = token else { return Ok(()) };
     let path = tls_dir(config).join("ca.crt");
     let Some(pem) = files::read_if_present(&path)? else { return Ok(()) };
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).with_context(|| format!("read {}", path.display()))?;
-    let folder = config.data_dir.join("server");
+    let der =
+        CertificateDer::from_pem_slice(pem.as_bytes()).with_context(|| format!("cannot read {}", path.display()))?;
+    let directory = config.data_dir.join("server");
     ensure!(
         previous_cas::is_for_this_cluster(token, &der, &tls_dir(config))?,
         "{0} holds the data of another cluster than the one in --token: move {0} away to join that cluster, or \
          remove --server and --token to keep the current one",
-        folder.display()
+        directory.display()
     );
     tracing::info!("this server is already a member of the cluster; --server and --token are no longer needed");
     Ok(())
@@ -143,9 +144,9 @@ async fn by_certificate(
     local: &mut impl LocalServer,
     kept: LocalClusterState,
 ) -> anyhow::Result<ClusterId> {
-    let folder = tls_dir(config);
+    let directory = tls_dir(config);
     let pair =
-        KeyCert { cert_pem: files::read(&folder.join("ca.crt"))?, key_pem: files::read(&folder.join("ca.key"))? };
+        KeyCert { cert_pem: files::read(&directory.join("ca.crt"))?, key_pem: files::read(&directory.join("ca.key"))? };
     let ca = Ca::from_pem(&pair)?;
     let credentials = PeerCredentials::issue(&ca, &config.name)?;
     let mut servers: Vec<String> = kept.servers.iter().map(|address| format!("https://{address}")).collect();
@@ -171,13 +172,13 @@ async fn request_join(
     if let Some(authorization) = authorization {
         http = http.header(header::AUTHORIZATION, authorization);
     }
-    let answer = https.send(http.body(Bytes::from(serde_json::to_vec(&request)?))?).await?;
-    parse_response(&answer)
+    let response = https.send(http.body(Bytes::from(serde_json::to_vec(&request)?))?).await?;
+    parse_response(&response)
 }
 
 /// Parses the join response. Errors never quote it, because it holds secrets.
-fn parse_response(answer: &[u8]) -> anyhow::Result<ServerJoinResponse> {
-    serde_json::from_slice(answer).map_err(|error| {
+fn parse_response(response: &[u8]) -> anyhow::Result<ServerJoinResponse> {
+    serde_json::from_slice(response).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         anyhow::anyhow!(
             "the server's join response is malformed (line {line}, column {column}): check that both servers \
@@ -199,7 +200,7 @@ where
     loop {
         for server in servers {
             match ask(server.clone()).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) if !warned => {
                     tracing::warn!(%server, error = format!("{error:#}"), "cannot reach the server to join; retrying");
@@ -231,12 +232,12 @@ fn store_bootstrap_data(
     local.adopt(&response.settings, false)?;
     let own = local.own_address();
     let servers = response.servers.into_iter().filter(|address| *address != own).collect();
-    let folder = tls_dir(config);
+    let directory = tls_dir(config);
     startup_requirements::create_private_dir(&config.data_dir.join("server"))?;
     // Write the certificates first. If this is interrupted, an older key still matches one of them.
-    files::write_private(&folder.join("ca.crt"), pair.cert_pem.as_bytes())?;
-    files::write_private(&folder.join("ca.key"), pair.key_pem.as_bytes())?;
-    files::write_private(&folder.join("service-account.key"), response.service_account_key.as_bytes())?;
+    files::write_private(&directory.join("ca.crt"), pair.cert_pem.as_bytes())?;
+    files::write_private(&directory.join("ca.key"), pair.key_pem.as_bytes())?;
+    files::write_private(&directory.join("service-account.key"), response.service_account_key.as_bytes())?;
     tokens.store(&config.data_dir)?;
     LocalClusterState { settings: response.settings, servers, generation: cluster.generation }
         .store(&config.data_dir)?;

@@ -13,12 +13,13 @@ use crate::join::previous_cas;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use pki::{Ca, KeyCert, files};
 use runtime::block_in_place;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use storage::{Compare, Op, RangeRequest, Revision, Store, StoreError, Txn, WatchError, WatchRequest};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -127,7 +128,7 @@ impl ClusterCa {
 
     /// Adopts the CA from the datastore. Returns whether it changed.
     pub fn adopt(&self) -> Result<bool, ClusterCaError> {
-        let _turn = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.adopt_lock.lock();
         let Some(stored) = self.read()?.1 else { return Ok(false) };
         let pair = self.open(&stored)?;
         // Validate before writing. Write the certificates first, because the bundle covers both the old and the new

@@ -5,9 +5,10 @@ use crate::https::HttpsClient;
 use crate::join::client::verified_tls;
 use crate::join::client_certificate::RotatingClientCert;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use pki::{Ca, Identity, KeyCert, Leaf};
 use rustls::ClientConfig;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 pub struct PeerCredentials {
     source: Source,
@@ -50,7 +51,7 @@ impl PeerCredentials {
     }
 
     fn refresh_at(&self, now: Timestamp) -> anyhow::Result<()> {
-        let mut certificate = self.certificate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut certificate = self.certificate.lock();
         if let Source::OwnCa { ca, leaf } = &self.source
             && ca.is_due(&certificate, now)
         {
@@ -95,6 +96,6 @@ mod tests {
         let later = now + SignedDuration::from_hours(24 * 300);
         credentials.refresh_at(later).unwrap();
         assert_ne!(first, shown());
-        assert!(!pki::leaf::due_for_renewal(&credentials.certificate.lock().unwrap(), later));
+        assert!(!pki::leaf::due_for_renewal(&credentials.certificate.lock(), later));
     }
 }

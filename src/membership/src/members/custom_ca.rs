@@ -35,7 +35,7 @@ pub fn import(tls: &Path) -> anyhow::Result<()> {
             .context("server-ca.crt exists without server-ca.key: add the key, or remove the certificate")?;
         let clients = read("client-ca.crt")?.unwrap_or_default();
         let pair = build_ca(&certificates, &clients, &key)
-            .with_context(|| format!("import the custom CA {}", tls.join("server-ca.crt").display()))?;
+            .with_context(|| format!("cannot import the custom CA {}", tls.join("server-ca.crt").display()))?;
         // The key is written first. A key without a certificate means an interrupted start.
         files::write_private(&tls.join("ca.key"), pair.key_pem.as_bytes())?;
         files::write_private(&tls.join("ca.crt"), pair.cert_pem.as_bytes())?;
@@ -45,7 +45,7 @@ pub fn import(tls: &Path) -> anyhow::Result<()> {
     if !own.exists()
         && let Some(key) = read("service.key")?
     {
-        files::write_private(&own, pkcs8(&key).context("import service.key")?.as_bytes())?;
+        files::write_private(&own, pkcs8(&key).context("cannot import service.key")?.as_bytes())?;
     }
     Ok(())
 }
@@ -55,7 +55,7 @@ fn build_ca(servers: &str, clients: &str, key: &str) -> anyhow::Result<KeyCert> 
     let mut trusted: Vec<CertificateDer<'static>> = Vec::new();
     for text in [servers, clients] {
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
-            let certificate = certificate.context("read a certificate")?;
+            let certificate = certificate.context("cannot read a certificate")?;
             if !trusted.contains(&certificate) {
                 trusted.push(certificate);
             }
@@ -81,8 +81,8 @@ fn build_ca(servers: &str, clients: &str, key: &str) -> anyhow::Result<KeyCert> 
 
 /// Converts the first key in `pem` to PKCS#8. OpenSSL also writes PKCS#1 and SEC 1.
 fn pkcs8(pem: &str) -> anyhow::Result<String> {
-    let key =
-        PrivateKeyDer::from_pem_slice(pem.as_bytes()).context("read the key: it must be in PEM, without a password")?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .context("cannot read the key: it must be in PEM, without a password")?;
     let der = match &key {
         PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der().to_vec(),
         PrivateKeyDer::Pkcs1(key) => wrapped(RSA, key.secret_pkcs1_der()),

@@ -30,7 +30,7 @@ struct DualStackRecord {
 fn read(store: &Store) -> anyhow::Result<(Revision, Option<DualStackRecord>)> {
     let found = store.range(&RangeRequest::key(KEY)).map_err(StoreError::from)?.kvs.pop();
     let Some(found) = found else { return Ok((0, None)) };
-    let stored = serde_json::from_slice(&found.value).context("parse the cluster's dual-stack settings")?;
+    let stored = serde_json::from_slice(&found.value).context("cannot parse the cluster's dual-stack settings")?;
     Ok((found.mod_revision, Some(stored)))
 }
 
@@ -103,13 +103,13 @@ pub async fn wait_until_enabled(store: &Store, own: Option<SecondaryCidrs>) -> S
         let mut left = None;
         if let Ok((_, Some(stored))) = read(store) {
             let waited = since.get_or_insert_with(Instant::now).elapsed();
-            let patience = RESTART_TURN_TIMEOUT * servers_ahead(store.node_id(), &members(store), &stored.servers);
-            if waited >= patience {
+            let timeout = RESTART_TURN_TIMEOUT * servers_ahead(store.node_id(), &members(store), &stored.servers);
+            if waited >= timeout {
                 let SecondaryCidrs { cluster_cidr, service_cidr } = stored.second;
                 tracing::info!(%cluster_cidr, %service_cidr, "the cluster is now dual-stack; restarting this server");
                 return stored.second;
             }
-            left = Some(patience.saturating_sub(waited));
+            left = Some(timeout.saturating_sub(waited));
         }
         tokio::select! {
             changed = changes.next() => if let Err(WatchError::Closed) = changed {

@@ -21,11 +21,12 @@ use apiserver::{BoxError, ConfiguredKey, DataKey, EncryptionConfiguration, KEYS_
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use pki::Ca;
 use serde::{Deserialize, Serialize};
 use state::{EncryptionKey, EncryptionState};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use storage::{Compare, Op, Revision, WatchError, WatchRequest};
 use tokio_util::sync::CancellationToken;
 
@@ -114,7 +115,7 @@ impl ClusterKeys {
     /// Saves the record's keys to the key file and returns all saved keys. This precedes each use of a changed record, so
     /// it also records whether a downgrade needs a version that can decrypt.
     fn save_keys(&self, state: Option<&EncryptionState>) -> anyhow::Result<Vec<EncryptionKey>> {
-        let _turn = self.inner.file_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.inner.file_lock.lock();
         // `state` may be older than the record.
         let needed = self.are_needed().unwrap_or(true);
         if let Err(error) = data_formats::record(&self.inner.data_dir, data_formats::SECRETS_ENCRYPTION, needed) {
@@ -134,14 +135,14 @@ impl ClusterKeys {
                 tracing::warn!(%error, "cannot read the encryption keys in the datastore; replacing them with this server's key file");
                 (record.revision()?, None)
             }
-            read => read.context("read the encryption keys")?,
+            read => read.context("cannot read the encryption keys")?,
         };
         let kept = key_file::load(&self.inner.data_dir)?;
         if before == 0 && kept.is_empty() && data_formats::is_trial() {
             return Ok(());
         }
         let state = EncryptionState::at_start(found.as_ref(), &kept, || new_key().ok())
-            .context("generate an encryption key")?;
+            .context("cannot generate an encryption key")?;
         if found.as_ref() != Some(&state) {
             self.save_keys(Some(&state))?;
             ensure!(record.write(before, &state).await?, "another server created the encryption keys concurrently");
@@ -239,8 +240,8 @@ impl ClusterKeys {
         if !begun {
             self.check_can_enable().await?;
             let kept = self.save_keys(None)?;
-            let state =
-                EncryptionState::at_start(None, &kept, || new_key().ok()).context("generate an encryption key")?;
+            let state = EncryptionState::at_start(None, &kept, || new_key().ok())
+                .context("cannot generate an encryption key")?;
             // If another server wrote first, its keys are used.
             self.inner.record.write(0, &state).await?;
         }

@@ -323,8 +323,8 @@ impl MembershipApi {
 
     async fn list_from_leader(&self, leader: &MemberStatus) -> Option<MemberList> {
         let path = format!("{MEMBERS_PATH}?here");
-        let asked = peer_requests::get_from(&self.credentials, leader, &path);
-        match tokio::time::timeout(std::time::Duration::from_secs(2), asked).await {
+        let requested = peer_requests::get_from(&self.credentials, leader, &path);
+        match tokio::time::timeout(std::time::Duration::from_secs(2), requested).await {
             Ok(Ok(list)) => Some(list),
             Ok(Err(error)) => {
                 tracing::debug!(

@@ -42,7 +42,7 @@ impl LocalClusterState {
     pub fn load(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = Self::path(data_dir);
         let Some(text) = files::read_if_present(&path)? else { return Ok(None) };
-        serde_json::from_str(&text).map(Some).with_context(|| format!("read {}", path.display()))
+        serde_json::from_str(&text).map(Some).with_context(|| format!("cannot read {}", path.display()))
     }
 
     /// Writes the file only if its content changed.

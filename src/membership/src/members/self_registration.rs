@@ -171,9 +171,9 @@ impl Registrar<'_> {
                 tokio::time::timeout(ATTEMPT_TIMEOUT, both).await.context("the server did not respond in time")?;
             told.and(learnt)
         };
-        let mut asking: FuturesUnordered<_> = self.servers().into_iter().map(ask).collect();
+        let mut requests: FuturesUnordered<_> = self.servers().into_iter().map(ask).collect();
         let mut refusal = None;
-        while let Some(outcome) = asking.next().await {
+        while let Some(outcome) = requests.next().await {
             match outcome {
                 Ok(()) => return Ok(Ok(())),
                 Err(error) if is_final(&error) => refusal = Some(error),
@@ -189,8 +189,8 @@ impl Registrar<'_> {
     /// Learns the other members' addresses from a server.
     async fn learn_addresses(&self, server: &str) -> anyhow::Result<()> {
         let https = HttpsClient::new(server, self.credentials.client_tls()?);
-        let answer = https.send(Request::get(format!("{MEMBERS_PATH}?here")).body(Bytes::new())?).await?;
-        let list: MemberList = serde_json::from_slice(&answer)?;
+        let response = https.send(Request::get(format!("{MEMBERS_PATH}?here")).body(Bytes::new())?).await?;
+        let list: MemberList = serde_json::from_slice(&response)?;
         let members = self.store.members();
         for known in members.iter().filter(|known| known.id != self.store.node_id()) {
             if let Some(addresses) = new_addresses(&list.members, known) {

@@ -69,8 +69,8 @@ pub struct TokenFlags {
 impl TokenFlags {
     /// With `--server`, `--token` is only a join credential and does not set the tokens.
     pub fn from_config(config: &ServerOptions, ca_der: &[u8]) -> anyhow::Result<Self> {
-        let folder = config.data_dir.join("server/tls");
-        let present = |text: &String| with_current_ca(text, ca_der, &folder);
+        let directory = config.data_dir.join("server/tls");
+        let present = |text: &String| with_current_ca(text, ca_der, &directory);
         let token = config.token.as_ref().filter(|_| config.servers.is_empty()).map(present).transpose()?;
         let for_agents = config.agent_token.as_ref().map(present).transpose()?;
         Self::read(token.as_deref(), for_agents.as_deref(), ca_der)
@@ -95,10 +95,10 @@ impl TokenFlags {
 }
 
 /// Updates a token of a previous CA to the current CA's hash. Other text is returned unchanged.
-fn with_current_ca(text: &str, ca_der: &[u8], folder: &Path) -> anyhow::Result<String> {
+fn with_current_ca(text: &str, ca_der: &[u8], directory: &Path) -> anyhow::Result<String> {
     let token: Option<JoinToken> = text.parse().ok();
     Ok(match token {
-        Some(token) if previous_cas::is_for_this_cluster(&token, ca_der, folder)? => {
+        Some(token) if previous_cas::is_for_this_cluster(&token, ca_der, directory)? => {
             JoinToken::new(ca_der, token.user(), token.secret()).to_string()
         }
         _ => text.to_owned(),
@@ -107,7 +107,7 @@ fn with_current_ca(text: &str, ca_der: &[u8], folder: &Path) -> anyhow::Result<S
 
 fn read(path: &Path) -> anyhow::Result<Option<JoinToken>> {
     let Some(text) = files::read_if_present(path)? else { return Ok(None) };
-    text.parse().map(Some).with_context(|| format!("read {}", path.display()))
+    text.parse().map(Some).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Parses a full join token of this cluster, or a bare secret.

@@ -2,10 +2,12 @@
 //! responds, so a dead peer costs a few packets per second and callers fail fast in between.
 
 use bytes::Bytes;
+use client::backoff::Backoff;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2::SendRequest;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use storage::{MAX_RPC_BYTES, TransportError};
 use tokio::sync::watch;
@@ -24,13 +26,19 @@ pub(super) struct PeerConnection {
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Default)]
 struct State {
     open: Option<Sender>,
     /// Closed when the current connection attempt finishes.
     attempt: Option<watch::Receiver<()>>,
-    failures: u32,
+    backoff: Backoff,
     not_before: Option<Instant>,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        let backoff = Backoff::without_jitter(INITIAL_BACKOFF, MAX_BACKOFF);
+        Self { open: None, attempt: None, backoff, not_before: None }
+    }
 }
 
 impl State {
@@ -42,12 +50,8 @@ impl State {
 impl PeerConnection {
     /// Whether the connection is open or being opened.
     pub(super) fn is_used(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.usable().is_some() || state.attempt.is_some()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the open connection, or waits up to `limit` for `connect`. The attempt continues after the caller gives
@@ -58,7 +62,7 @@ impl PeerConnection {
         C: Future<Output = anyhow::Result<Sender>> + Send + 'static,
     {
         let mut attempt = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if let Some(sender) = state.usable() {
                 return Some(sender);
             }
@@ -72,8 +76,7 @@ impl PeerConnection {
                     }
                     // Count the failure in advance, so that a peer that accepts connections but never responds also
                     // backs off.
-                    state.not_before = Some(now + backoff_delay(state.failures));
-                    state.failures = state.failures.saturating_add(1);
+                    state.not_before = Some(now + state.backoff.next_delay());
                     let (done, attempt) = watch::channel(());
                     state.attempt = Some(attempt.clone());
                     tokio::spawn(self.clone().run(connect(), done));
@@ -83,18 +86,18 @@ impl PeerConnection {
         };
         // The channel only ever closes, so an error signals completion.
         tokio::time::timeout(limit, attempt.changed()).await.ok()?.err();
-        self.state().usable()
+        self.state.lock().usable()
     }
 
     async fn run(self, connecting: impl Future<Output = anyhow::Result<Sender>>, done: watch::Sender<()>) {
         let outcome = connecting.await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.attempt = None;
         match outcome {
             Ok(sender) => state.open = Some(sender),
             Err(error) => {
                 state.open = None;
-                tracing::debug!(error = format!("{error:#}"), failures = state.failures, "cannot connect to a peer");
+                tracing::debug!(error = format!("{error:#}"), "cannot connect to a peer");
             }
         }
         drop(state);
@@ -103,14 +106,10 @@ impl PeerConnection {
 
     /// Resets the back-off after the peer responded.
     fn reset_backoff(&self) {
-        let mut state = self.state();
-        state.failures = 0;
+        let mut state = self.state.lock();
+        state.backoff.reset();
         state.not_before = None;
     }
-}
-
-fn backoff_delay(failures: u32) -> Duration {
-    (INITIAL_BACKOFF * 2_u32.saturating_pow(failures.min(8))).min(MAX_BACKOFF)
 }
 
 /// Sends a request and reads the response. `Unreachable` means that the request was not sent or was rejected before it
@@ -143,9 +142,8 @@ mod tests {
 
     #[test]
     fn backoff_grows_to_one_second() {
-        let pauses: Vec<_> = (0..6).map(|failures| backoff_delay(failures).as_millis()).collect();
-        assert_eq!(pauses, [100, 200, 400, 800, 1000, 1000]);
-        assert_eq!(backoff_delay(u32::MAX), MAX_BACKOFF);
+        let mut backoff = State::default().backoff;
+        assert_eq!([0; 6].map(|_| backoff.next_delay().as_millis()), [100, 200, 400, 800, 1000, 1000]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -183,7 +181,7 @@ mod tests {
         let before = Instant::now();
         assert!(lane.sender(slow, Duration::from_millis(300)).await.is_none());
         assert_eq!(before.elapsed(), Duration::from_millis(300));
-        assert!(lane.state().attempt.is_some());
+        assert!(lane.state.lock().attempt.is_some());
         assert!(lane.sender(slow, Duration::from_secs(5)).await.is_none());
         assert_eq!(before.elapsed(), Duration::from_secs(1), "it waited for the same attempt");
     }

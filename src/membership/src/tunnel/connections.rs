@@ -66,8 +66,8 @@ pub async fn maintain(
         let wanted = servers.borrow_and_update().clone();
         for server in wanted.into_iter().filter(|server| own.as_ref() != Some(server)) {
             tunnels.entry(server.clone()).or_insert_with(|| {
-                let pause = if first { Duration::ZERO } else { scatter(CONNECT_JITTER) };
-                tokio::spawn(keeper.clone().run(server, pause))
+                let delay = if first { Duration::ZERO } else { scatter(CONNECT_JITTER) };
+                tokio::spawn(keeper.clone().run(server, delay))
             });
         }
         first = false;
@@ -92,10 +92,10 @@ struct TunnelTask {
 
 impl TunnelTask {
     /// Keeps a tunnel open while the server is listed. The task outlives the listing, because the server may return.
-    async fn run(mut self, server: String, pause: Duration) {
+    async fn run(mut self, server: String, delay: Duration) {
         let stop = self.stop.clone();
         stop.run_until_cancelled(async {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
             let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
             while self.wait_until_listed(&server).await {
                 let opened = Instant::now();
@@ -123,7 +123,7 @@ impl TunnelTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
     use tokio::sync::watch::Sender;
 
     /// Tracks the open tunnels and the attempts. Tunnels to `refuses` always fail.
@@ -145,7 +145,7 @@ mod tests {
             Arc::new(move |server| {
                 let this = this.clone();
                 Box::pin(async move {
-                    *this.opened.lock().unwrap().entry(server.clone()).or_default() += 1;
+                    *this.opened.lock().entry(server.clone()).or_default() += 1;
                     anyhow::ensure!(server != refuses, "refused");
                     let mut ended = this.ended.subscribe();
                     let before = ended.borrow().get(&server).copied();
@@ -158,7 +158,7 @@ mod tests {
         }
 
         fn opened(&self, server: &str) -> usize {
-            self.opened.lock().unwrap().get(server).copied().unwrap_or_default()
+            self.opened.lock().get(server).copied().unwrap_or_default()
         }
 
         async fn are(&self, expected: &[&str]) {

@@ -84,12 +84,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for GuardedStream<T> {
             return written.map(Ok);
         }
         this.shared.blocked.store(true, Ordering::Relaxed);
-        let room = this.shared.allowance.load(Ordering::Relaxed);
-        let taken = room.min(data.len());
+        let remaining = this.shared.allowance.load(Ordering::Relaxed);
+        let taken = remaining.min(data.len());
         if taken == 0 {
             return Poll::Pending;
         }
-        this.shared.allowance.store(room - taken, Ordering::Relaxed);
+        this.shared.allowance.store(remaining - taken, Ordering::Relaxed);
         this.overflow.extend(&data[..taken]);
         Poll::Ready(Ok(taken))
     }

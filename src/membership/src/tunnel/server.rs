@@ -6,11 +6,12 @@ use super::stream_limits::{StreamLimiter, StreamPermit};
 use super::yamux_config;
 use apiserver::User;
 use futures::channel::oneshot;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
@@ -49,18 +50,14 @@ pub struct Tunnels {
 }
 
 impl Tunnels {
-    fn nodes(&self) -> MutexGuard<'_, HashMap<String, Tunnel>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Nodes with a tunnel.
     pub fn connected(&self) -> Vec<String> {
-        self.nodes().keys().cloned().collect()
+        self.nodes.lock().keys().cloned().collect()
     }
 
     /// Opens a stream to `node` for `user`.
     pub async fn open(&self, node: &str, user: &User) -> Result<TunnelStream, TunnelError> {
-        let tunnel = self.nodes().get(node).cloned().ok_or_else(|| TunnelError::NotConnected(node.to_owned()))?;
+        let tunnel = self.nodes.lock().get(node).cloned().ok_or_else(|| TunnelError::NotConnected(node.to_owned()))?;
         let place = tunnel.limiter.try_acquire(user).ok_or_else(|| TunnelError::Busy(node.to_owned()))?;
         let (reply, stream) = oneshot::channel();
         let lost = || TunnelError::Lost(node.to_owned());
@@ -77,7 +74,7 @@ impl Tunnels {
         let replaced = CancellationToken::new();
         let tunnel = Tunnel { requests: sender.clone(), limiter: Arc::default(), replaced: replaced.clone() };
         // Close the previous tunnel, so that its pending requests fail instead of hanging.
-        if let Some(former) = self.nodes().insert(node.clone(), tunnel) {
+        if let Some(former) = self.nodes.lock().insert(node.clone(), tunnel) {
             former.replaced.cancel();
         }
         tracing::info!(%node, "node connected its tunnel to this server");
@@ -92,7 +89,7 @@ impl Tunnels {
 
     /// Removes the tunnel unless it was replaced.
     fn forget(&self, node: &str, tunnel: &mpsc::Sender<Reply>) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         if nodes.get(node).is_some_and(|current| current.requests.same_channel(tunnel)) {
             nodes.remove(node);
         }
@@ -109,20 +106,20 @@ async fn drive<T>(
 where
     T: futures::AsyncRead + futures::AsyncWrite + Unpin,
 {
-    let mut asked: Option<Reply> = None;
+    let mut requested: Option<Reply> = None;
     poll_fn(|context| {
         loop {
-            if asked.is_none()
+            if requested.is_none()
                 && let Poll::Ready(next) = requests.poll_recv(context)
             {
-                asked = next;
+                requested = next;
             }
-            if asked.is_none() {
+            if requested.is_none() {
                 break;
             }
             let Poll::Ready(opened) = connection.poll_new_outbound(context) else { break };
             // If the requester is gone, dropping the stream closes it.
-            if asked.take().is_some_and(|reply| reply.send(opened).is_err()) {
+            if requested.take().is_some_and(|reply| reply.send(opened).is_err()) {
                 tracing::trace!("the stream's requester is gone");
             }
         }

@@ -5,8 +5,9 @@
 
 use super::MAX_STREAMS;
 use apiserver::User;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 const ADMINISTRATORS: &str = "system:masters";
 const RESERVED_FOR_ADMINS: usize = 64;
@@ -25,7 +26,7 @@ struct StreamCounts {
 impl StreamLimiter {
     /// Returns a permit unless this user is at the limit.
     pub(super) fn try_acquire(self: &Arc<Self>, user: &User) -> Option<StreamPermit> {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         let own = taken.by_user.get(&user.name).copied().unwrap_or(0) + 1;
         let left = MAX_STREAMS.checked_sub(taken.all + 1)?;
         if !user.in_group(ADMINISTRATORS) && own > left.saturating_sub(RESERVED_FOR_ADMINS) * 3 {
@@ -35,10 +36,6 @@ impl StreamLimiter {
         taken.by_user.insert(user.name.clone(), own);
         drop(taken);
         Some(StreamPermit { limiter: self.clone(), user: user.name.clone() })
-    }
-
-    fn taken(&self) -> MutexGuard<'_, StreamCounts> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -51,7 +48,7 @@ pub(super) struct StreamPermit {
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let mut taken = self.limiter.taken();
+        let mut taken = self.limiter.taken.lock();
         taken.all -= 1;
         if let Some(own) = taken.by_user.get_mut(&self.user) {
             *own -= 1;
@@ -80,7 +77,7 @@ mod tests {
         assert!(administrators.len() >= RESERVED_FOR_ADMINS);
         assert_eq!(jane.len() + joe.len() + others.len() + administrators.len(), MAX_STREAMS);
         drop((jane, joe, others, administrators));
-        assert_eq!(room.taken().all, 0);
-        assert!(room.taken().by_user.is_empty());
+        assert_eq!(room.taken.lock().all, 0);
+        assert!(room.taken.lock().by_user.is_empty());
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn local_credentials(data_dir: &Path) -> anyhow::Result<Option<LocalC
     let path = Enrollment::path(data_dir);
     let Some(text) = files::read_if_present(&path)? else { return Ok(None) };
     let Enrollment { key, issued, .. } =
-        serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("cannot read {}", path.display()))?;
     let servers = files::read_if_present(&servers_path(data_dir))?.unwrap_or_default();
     Ok(Some(LocalCredentials {
         ca_pem: issued.ca_cert,
@@ -81,7 +81,7 @@ impl Enrollment {
     pub async fn load_or_join(options: &ServerOptions, address: SocketAddr) -> anyhow::Result<Self> {
         let (path, name) = (Self::path(&options.data_dir), &options.name);
         if let Some(text) = files::read_if_present(&path)? {
-            let saved: Self = serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))?;
+            let saved: Self = serde_json::from_str(&text).with_context(|| format!("cannot read {}", path.display()))?;
             ensure!(
                 saved.name == *name,
                 "this witness is a member under the name {:?} and cannot be renamed: remove --node-name",
@@ -158,7 +158,7 @@ fn parse_token(options: &ServerOptions) -> anyhow::Result<Option<JoinToken>> {
 fn member_id(data_dir: &Path) -> anyhow::Result<MemberId> {
     let path = dir(data_dir).join("id");
     if let Some(text) = files::read_if_present(&path)? {
-        return MemberId::from_str_radix(text.trim(), 16).with_context(|| format!("read {}", path.display()));
+        return MemberId::from_str_radix(text.trim(), 16).with_context(|| format!("cannot read {}", path.display()));
     }
     let id = MemberId::from_be_bytes(random()?).max(1);
     startup_requirements::create_private_dir(&dir(data_dir))?;

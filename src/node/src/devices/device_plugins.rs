@@ -9,13 +9,15 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use client::backoff::Backoff;
 use client::format_error;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use prost::Message;
 use runtime::spec::{Device, DeviceOverrides, Mount, MountKind, Propagation};
 use tokio::time::{Instant, sleep, timeout};
@@ -98,7 +100,7 @@ fn methods(devices: Arc<DeviceManager>, dir: PathBuf) -> Methods {
             tracing::info!(resource = %request.resource_name, "registered device plugin");
             let resource = request.resource_name.clone();
             let task = AbortOnDropHandle::new(tokio::spawn(run_plugin(devices.clone(), request, socket)));
-            plugins.lock().unwrap_or_else(PoisonError::into_inner).insert(resource, task);
+            plugins.lock().insert(resource, task);
             server::encode_response(&EmptyMessage {})
         };
         std::future::ready(register()).boxed()
@@ -208,13 +210,13 @@ async fn list_and_watch(
 }
 
 async fn connect(socket: &Path, registered: DevicePluginOptions) -> Result<DevicePlugin, CallError> {
-    let (deadline, mut backoff) = (Instant::now() + CONNECT_TIMEOUT, Duration::from_millis(20));
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let mut backoff = Backoff::without_jitter(Duration::from_millis(20), Duration::from_secs(1));
     let connection = loop {
         match Connection::open(socket).await {
-            Err(_) if Instant::now() < deadline => sleep(backoff).await,
+            Err(_) if Instant::now() < deadline => backoff.sleep().await,
             connected => break connected?,
         }
-        backoff = (backoff * 2).min(Duration::from_secs(1));
     };
     let plugin = DevicePlugin { connection, options: registered };
     match plugin.call(SHORT_CALL_TIMEOUT, "GetDevicePluginOptions", &EmptyMessage {}).await {

@@ -17,7 +17,7 @@ pub(crate) mod unprepare_retry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::retry::optional;
 use client::{Api, format_error};
@@ -25,6 +25,7 @@ use gpu::Gpus;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use objects::devices::{Reference, check_owner, may_use};
+use parking_lot::Mutex;
 use runtime::ContainerSpec;
 use tokio::sync::Notify;
 
@@ -105,13 +106,9 @@ impl DraManager {
         claims
     }
 
-    fn lock(&self) -> MutexGuard<'_, DraCheckpoint> {
-        self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the checkpoint and writes it before anything relies on the change.
     fn change<T>(&self, act: impl FnOnce(&mut DraCheckpoint) -> T) -> Result<T, ClaimError> {
-        let mut checkpoint = self.lock();
+        let mut checkpoint = self.checkpoint.lock();
         let result = act(&mut checkpoint);
         let written = super::write_json(&self.file, &*checkpoint);
         written.map_err(|source| ClaimError::Checkpoint { path: self.file.clone(), source })?;
@@ -119,7 +116,7 @@ impl DraManager {
     }
 
     fn claim_lock(&self, key: &ClaimKey) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.claim_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.claim_locks.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks.entry(key.clone()).or_default().clone()
     }
@@ -164,13 +161,13 @@ impl DraManager {
         let lock = self.claim_lock(&key);
         let _guard = lock.lock().await;
         let (ready, known) = {
-            let checkpoint = self.lock();
+            let checkpoint = self.checkpoint.lock();
             (checkpoint.is_ready(&key), checkpoint.has(&key, uid))
         };
         if ready && known {
             return Ok(());
         }
-        let former = self.lock().previously_prepared(&key, uid);
+        let former = self.checkpoint.lock().previously_prepared(&key, uid);
         if let Some((claim, drivers, devices)) = former {
             return self.prepare_after_reboot(&key, &claim, drivers, devices).await;
         }
@@ -206,7 +203,7 @@ impl DraManager {
     }
 
     fn older_claim(&self, key: &ClaimKey) -> ClaimError {
-        ClaimError::Older { name: key.1.clone(), uid: self.lock().uid(key).unwrap_or_default().to_owned() }
+        ClaimError::Older { name: key.1.clone(), uid: self.checkpoint.lock().uid(key).unwrap_or_default().to_owned() }
     }
 
     /// Unprepares unused claims that still hold the requested devices because their driver was down or failed. The
@@ -216,7 +213,7 @@ impl DraManager {
             let mut names = requested.iter().map(|one| (&one.driver, &one.pool, &one.device));
             names.any(|names| names == (&prepared.driver, &prepared.pool, &prepared.device))
         };
-        let idle = self.lock().unused_with(is_wanted);
+        let idle = self.checkpoint.lock().unused_with(is_wanted);
         for key in idle {
             self.unprepare(&key).await?;
         }
@@ -260,7 +257,7 @@ impl DraManager {
 
     /// Unprepares the claims that only this terminated pod used. Failures are retried later.
     pub(crate) async fn release(&self, pod: &str) {
-        if !self.lock().uses(pod) {
+        if !self.checkpoint.lock().uses(pod) {
             return;
         }
         self.retain(|uid| uid != pod);
@@ -269,7 +266,7 @@ impl DraManager {
 
     /// Forgets the pods for which `stays` is false. [`unprepare_retry`] unprepares the claims that only they used.
     pub(crate) fn retain(&self, stays: impl Fn(&str) -> bool) {
-        if !self.lock().would_remove_pods(&stays) {
+        if !self.checkpoint.lock().would_remove_pods(&stays) {
             return;
         }
         if let Err(error) = self.change(|checkpoint| checkpoint.retain(stays)) {
@@ -281,7 +278,7 @@ impl DraManager {
     /// Unprepares all claims that no pod uses. Returns false if any of them failed.
     pub(super) async fn unprepare_unused(&self) -> bool {
         let mut all = true;
-        let idle = self.lock().unused();
+        let idle = self.checkpoint.lock().unused();
         for key in idle {
             if let Err(error) = self.unprepare(&key).await {
                 tracing::debug!(namespace = key.0, claim = key.1, error = %format_error(&error), "cannot unprepare ResourceClaim; retrying");
@@ -294,7 +291,7 @@ impl DraManager {
     async fn unprepare(&self, key: &ClaimKey) -> Result<(), ClaimError> {
         let lock = self.claim_lock(key);
         let _guard = lock.lock().await;
-        let idle = self.lock().pending_unprepare(key);
+        let idle = self.checkpoint.lock().pending_unprepare(key);
         let Some((uid, drivers)) = idle else { return Ok(()) };
         for name in &drivers {
             let undone = match self.driver(name)? {
@@ -313,7 +310,7 @@ impl DraManager {
     /// devices that other claims hold.
     pub(super) async fn recover_checkpoint(&self, pods: &[Arc<Pod>]) -> Result<(), ClaimError> {
         let mut lost = self.devices.claimed();
-        lost.retain(|uid| !self.lock().contains_uid(uid));
+        lost.retain(|uid| !self.checkpoint.lock().contains_uid(uid));
         if lost.is_empty() {
             return Ok(());
         }
@@ -338,14 +335,14 @@ impl DraManager {
             }
         }
         // A claim is checkpointed before it gets any device.
-        self.devices.release_claims(|uid| lost.contains(uid) && !self.lock().contains_uid(uid));
+        self.devices.release_claims(|uid| lost.contains(uid) && !self.checkpoint.lock().contains_uid(uid));
         result
     }
 
     /// The container's devices, each with its claim.
     pub(super) fn container_devices(&self, pod: &Pod, container: &str) -> Vec<(ClaimKey, ClaimDevice)> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        let checkpoint = self.lock();
+        let checkpoint = self.checkpoint.lock();
         let mut prepared: Vec<(ClaimKey, ClaimDevice)> = Vec::new();
         for (claim, request) in pod_claims::container_claims(pod, container) {
             let key = (namespace.clone(), claim);
@@ -380,7 +377,7 @@ impl DraManager {
 
     /// The pod and container of every user of the GPU through a claim.
     pub(crate) fn owners(&self, unit: &str, pods: &[Arc<Pod>]) -> Vec<(String, String)> {
-        let users = self.lock().users_of(unit);
+        let users = self.checkpoint.lock().users_of(unit);
         let mut owners = Vec::new();
         for pod in pods.iter().filter(|pod| pod.metadata.uid.as_ref().is_some_and(|uid| users.contains(uid))) {
             for (_, container) in crate::spec::containers(pod) {
@@ -403,9 +400,10 @@ fn allocation_results(claim: &ResourceClaim) -> Vec<DeviceRequestAllocationResul
 /// Tests of DRA against a fake driver that implements the gRPC API on a Unix socket.
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
     use std::path::PathBuf;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::sync::{Arc, Mutex};
 
     use bytes::Bytes;
     use client::testing::FakeApi;
@@ -463,7 +461,7 @@ mod tests {
             let (calls, fails) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
             let (log, broken) = (calls.clone(), fails.clone());
             let methods: Methods = Arc::new(move |method, message| {
-                log.lock().unwrap().push(method.rsplit('/').next().unwrap().to_owned());
+                log.lock().push(method.rsplit('/').next().unwrap().to_owned());
                 std::future::ready(handle_call(&method, message, broken.load(Ordering::Relaxed))).boxed()
             });
             let listener = server::listen(&dir.path().join("driver.sock")).unwrap();
@@ -515,7 +513,7 @@ mod tests {
         }
 
         fn calls(&self) -> Vec<String> {
-            std::mem::take(&mut *self.calls.lock().unwrap())
+            std::mem::take(&mut *self.calls.lock())
         }
     }
 

@@ -11,17 +11,17 @@ const MAX_REPORTED_DEVICES: usize = 64;
 impl DeviceManager {
     /// The pods that have devices.
     pub(crate) fn holders(&self) -> Vec<String> {
-        self.lock().allocations.holders().cloned().collect()
+        self.state.lock().allocations.holders().cloned().collect()
     }
 
     pub(super) fn unit_health(&self, id: &str) -> Option<&'static str> {
-        let is_healthy = self.lock().allocations.units().find(|(_, unit)| unit.id == id)?.1.healthy;
+        let is_healthy = self.state.lock().allocations.units().find(|(_, unit)| unit.id == id)?.1.healthy;
         Some(if is_healthy { "Healthy" } else { "Unhealthy" })
     }
 
     /// Adds device health to a pod status. A device whose provider reports nothing keeps its previous health.
     pub(crate) fn add_health_to_status(&self, uid: &str, status: &mut PodStatus, previous: &PodStatus) {
-        add_health_to_status(&self.lock().allocations, uid, status, previous);
+        add_health_to_status(&self.state.lock().allocations, uid, status, previous);
     }
 }
 

@@ -67,7 +67,7 @@ fn handle_call(devices: &DeviceManager, pods: &[Arc<Pod>], method: &str, message
             })
         }
         "v1.PodResourcesLister/GetAllocatableResources" => {
-            let state = devices.lock();
+            let state = devices.state.lock();
             let healthy = state.allocations.units().filter(|(_, unit)| unit.healthy);
             let devices = healthy
                 .map(|(resource, unit)| to_container_devices(resource, vec![unit.id.clone()], &[unit]))
@@ -92,7 +92,7 @@ fn handle_call(devices: &DeviceManager, pods: &[Arc<Pod>], method: &str, message
 /// The devices of the pod's regular and sidecar containers.
 fn resources(devices: &DeviceManager, pod: &Pod) -> PodResources {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let state = devices.lock();
+    let state = devices.state.lock();
     let grant = |(resource, grant): (String, Allocation)| {
         let units: Vec<&DeviceUnit> =
             grant.units.iter().filter_map(|id| state.allocations.unit(&resource, id)).collect();

@@ -102,14 +102,15 @@ async fn run(context: Arc<EvictionContext>) {
             collect_images(&context, u64::MAX).await;
             sample = sample_now(&context);
         }
-        let told = NodeHealth {
+        let health_now = NodeHealth {
             memory_pressure: last_seen.observe(0, memory, now, eviction.settle),
             disk_pressure: last_seen.observe(1, disk, now, eviction.settle),
             pid_pressure: last_seen.observe(2, sample.pids_available_percent < 5, now, eviction.settle),
             ..NodeHealth::default()
         };
         context.health.send_if_modified(|health| {
-            let next = NodeHealth { network_ready: health.network_ready, shutting_down: health.shutting_down, ..told };
+            let next =
+                NodeHealth { network_ready: health.network_ready, shutting_down: health.shutting_down, ..health_now };
             let changed = *health != next;
             *health = next;
             changed

@@ -8,7 +8,8 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
+use http2::hpack::{Field, Literal, Name, write_literal};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 
@@ -22,8 +23,6 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
-/// The header name as a literal, for clients that do not use the static table.
-const AUTHORITY_LITERAL: &[u8] = b"\x0a:authority";
 
 /// A client connection whose `:authority` headers are rewritten.
 #[derive(Debug)]
@@ -118,94 +117,29 @@ fn rewritten(frame: &[u8]) -> Option<Vec<u8>> {
     }
     let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let start = FRAME_HEADER_BYTES + before;
-    let (at, end) = authority(frame.get(start..)?)?;
-    let (at, end) = (start + at, start + end);
-    let length = text_length(&frame[at..end])?;
-    let mut new = frame[..at].to_vec();
-    // A length up to 126 fits in one byte, and socket paths are shorter.
-    new.push(u8::try_from(length).ok().filter(|length| *length < 0x7f)?);
-    new.resize(new.len() + length, b'x');
-    new.extend_from_slice(&frame[end..]);
+    let (value, rest) = authority(frame.get(start..)?)?;
+    let mut new = frame[..frame.len() - rest.len() - value.encoded_length].to_vec();
+    // Socket paths are shorter, and a longer value could make the frame too large.
+    let length = Some(value.decode().ok()?.len()).filter(|length| *length < 0x7f)?;
+    write_literal(&mut new, &vec![b'x'; length]);
+    new.extend_from_slice(rest);
     let payload = u32::try_from(new.len() - FRAME_HEADER_BYTES).ok()?;
     new[..3].copy_from_slice(&payload.to_be_bytes()[1..]);
     Some(new)
 }
 
-/// The byte range of the `:authority` value in a header block.
-fn authority(block: &[u8]) -> Option<(usize, usize)> {
-    let mut rest = block;
-    while let Some(first) = rest.first() {
-        let (prefix, is_literal) = match first {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
+/// The `:authority` value of a header block, and the bytes after it.
+fn authority(mut block: &[u8]) -> Option<(Literal<'_>, &[u8])> {
+    loop {
+        let Field::Literal { name, value, .. } = Field::read(&mut block).ok()?? else { continue };
+        let is_authority = match name {
+            Name::Indexed(index) => index == AUTHORITY_INDEX,
+            Name::Literal(name) => name.is(b":authority"),
         };
-        let name = integer(&mut rest, prefix)?;
-        if !is_literal {
-            continue;
-        }
-        let spelt = name == 0 && rest.starts_with(AUTHORITY_LITERAL);
-        if name == 0 {
-            skip_string(&mut rest)?;
-        }
-        let at = block.len() - rest.len();
-        skip_string(&mut rest)?;
-        if name == AUTHORITY_INDEX || spelt {
-            return Some((at, block.len() - rest.len()));
+        if is_authority {
+            return Some((value, block));
         }
     }
-    None
-}
-
-/// Decodes an HPACK integer with `prefix` bits in its first byte.
-fn integer(bytes: &mut &[u8], prefix: u32) -> Option<usize> {
-    let mut next = || bytes.has_remaining().then(|| usize::from(bytes.get_u8()));
-    let max_prefix = (1 << prefix) - 1;
-    let mut value = next()? & max_prefix;
-    if value == max_prefix {
-        for shift in [0, 7, 14] {
-            let byte = next()?;
-            value += (byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        return None;
-    }
-    Some(value)
-}
-
-fn skip_string(bytes: &mut &[u8]) -> Option<()> {
-    let length = integer(bytes, 7)?;
-    *bytes = bytes.get(length..)?;
-    Some(())
-}
-
-/// The decoded length of an HPACK string.
-fn text_length(mut string: &[u8]) -> Option<usize> {
-    let packed = string.first()? & 0x80 != 0;
-    let length = integer(&mut string, 7)?;
-    Some(if packed { symbols(string) } else { length })
-}
-
-/// Counts the symbols in a Huffman-coded string. HPACK's code is canonical, so the number of codes of each length is
-/// enough to separate them.
-fn symbols(packed: &[u8]) -> usize {
-    const CODES: [u32; 31] =
-        [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 4];
-    let (mut found, mut code, mut first, mut length) = (0, 0_u32, 0_u32, 0);
-    for bit in packed.iter().flat_map(|byte| (0..8).rev().map(move |place| u32::from(byte >> place & 1))) {
-        (code, first, length) = (code << 1 | bit, first << 1, length + 1);
-        let codes = CODES.get(length).copied().unwrap_or(u32::MAX);
-        if code.wrapping_sub(first) < codes {
-            (code, first, length) = (0, 0, 0);
-            found += 1;
-        } else {
-            first += codes;
-        }
-    }
-    found
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};
+use http2::grpc;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -15,8 +16,7 @@ use prost::Message;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::frames::{self, FrameError};
-use super::{Code, Status};
+use super::{Code, MAX_MESSAGE_BYTES, Status};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
@@ -87,7 +87,7 @@ impl Connection {
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .header("user-agent", concat!("rk/", env!("CARGO_PKG_VERSION")))
-            .body(Full::new(frames::frame(&request.encode_to_vec())))?;
+            .body(Full::new(grpc::frame(&request.encode_to_vec())))?;
         let response = self.sender.clone().send_request(request).await?;
         if response.status() != http::StatusCode::OK {
             let text = format!("unexpected HTTP status code received from server: {}", response.status());
@@ -110,7 +110,8 @@ impl<A: Message + Default> ResponseStream<A> {
     /// The next response, or `None` if the stream ended successfully.
     pub(crate) async fn next(&mut self) -> Result<Option<A>, CallError> {
         loop {
-            let message = frames::take(&mut self.received).map_err(|e: FrameError| CallError::Frame(e.into()))?;
+            let message =
+                grpc::take(&mut self.received, MAX_MESSAGE_BYTES).map_err(|error| CallError::Frame(error.into()))?;
             if let Some(message) = message {
                 return A::decode(message).map(Some).map_err(|error| CallError::Frame(error.into()));
             }

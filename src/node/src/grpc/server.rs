@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use ::http2::grpc;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -23,7 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::authority::AuthorityRewritingStream;
-use super::{Code, MAX_MESSAGE_BYTES, Status, frames};
+use super::{Code, MAX_MESSAGE_BYTES, Status};
 
 /// The maximum number of concurrent connections. Further clients wait.
 const MAX_CONNECTIONS: usize = 128;
@@ -115,7 +116,7 @@ async fn connection(stream: UnixStream, methods: Methods, streams: Streams) {
 async fn respond(request: Request<Incoming>, methods: &Methods, streams: &Streams) -> Response<Body> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let result = match Limited::new(request.into_body(), MAX_MESSAGE_BYTES).collect().await {
-        Ok(body) => match frames::take(&mut BytesMut::from(&*body.to_bytes())) {
+        Ok(body) => match grpc::take(&mut BytesMut::from(&*body.to_bytes()), MAX_MESSAGE_BYTES) {
             Ok(Some(message)) => match streams(&method) {
                 Some(responses) => Ok(responses),
                 None => methods(method, message).await.map(|response| futures::stream::iter([Ok(response)]).boxed()),
@@ -139,7 +140,7 @@ fn response_body(responses: Responses) -> Body {
     let frames = futures::stream::unfold(Some(responses), |responses| async move {
         let mut responses = responses?;
         let trailers = match responses.next().await {
-            Some(Ok(message)) => return Some((Ok(Frame::data(frames::frame(&message))), Some(responses))),
+            Some(Ok(message)) => return Some((Ok(Frame::data(grpc::frame(&message))), Some(responses))),
             Some(Err(status)) => status_trailers(&status.code, &status.message),
             None => status_trailers(&Code::OK, ""),
         };

@@ -6,10 +6,11 @@
 
 pub use crate::compat::in_http_cpu_rates::*;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::backend::Host;
@@ -68,7 +69,7 @@ impl CpuMeter {
 
     /// Returns the baseline for `now`, and retains `now` for later requests.
     fn baseline_for(&self, now: &Arc<CpuSample>) -> Option<Arc<CpuSample>> {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         let age = |snapshot: &CpuSample| now.at.saturating_duration_since(snapshot.at);
         samples.retain(|snapshot| age(snapshot) <= MAX_WINDOW);
         let good = samples.iter().rev().find(|snapshot| age(snapshot) >= PREFERRED_WINDOW);

@@ -24,10 +24,8 @@ pub(super) fn text(status: StatusCode, text: impl Display) -> Response<Body> {
 /// A text response that is sent as it is read.
 pub(super) fn stream(parts: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Response<Body> {
     // A body must be `Sync`. The mutex is never contended.
-    let mut parts = std::sync::Mutex::new(Box::pin(parts.map_ok(Frame::data)));
-    let frames = futures::stream::poll_fn(move |context| {
-        parts.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).as_mut().poll_next(context)
-    });
+    let mut parts = parking_lot::Mutex::new(Box::pin(parts.map_ok(Frame::data)));
+    let frames = futures::stream::poll_fn(move |context| parts.get_mut().as_mut().poll_next(context));
     text(StatusCode::OK, "").map(|_| StreamBody::new(frames).boxed())
 }
 

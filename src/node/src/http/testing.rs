@@ -1,7 +1,7 @@
 //! A fake node for tests. It has no containers: its processes are tasks.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -10,6 +10,7 @@ use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use runtime::spec::{AttachSpec, TtySize};
 use runtime::{ContainerId, ExecSpec, PodStats, PodStatus, RuntimeError};
 use serde_json::json;
@@ -172,7 +173,7 @@ impl Host for FakeNode {
     }
 
     async fn attach(&self, _: &ContainerId, spec: AttachSpec) -> Result<Process, RuntimeError> {
-        *self.attached.lock().unwrap() = Some(spec);
+        *self.attached.lock() = Some(spec);
         run(&["cat".to_owned()], false)
     }
 

@@ -21,11 +21,12 @@ mod series;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::restart_on_panic::run_with_restart;
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use runtime::block_in_place;
 use tokio::time::MissedTickBehavior;
 
@@ -68,7 +69,7 @@ impl UsageHistory {
     }
 
     fn recorder(&self) -> MutexGuard<'_, Recorder> {
-        self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorder.lock()
     }
 
     pub(crate) async fn query(&self, query: &HistoryQuery) -> io::Result<NodeHistory> {

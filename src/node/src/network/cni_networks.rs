@@ -242,18 +242,18 @@ async fn add_secondary_interfaces(
         wires.push(resolve_attachment(context, pod, selection).await?);
     }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let mut told =
+    let mut is_logged =
         vec![status_entry(&first, first.network.clone(), selections.iter().all(|one| one.default_route.is_empty()))];
     for (selection, wire) in selections.iter().zip(wires) {
         let made = Box::pin(cni.connect(uid, netns, wire)).await?;
         if !selection.default_route.is_empty() {
             cni.lead_out(netns, &selection.interface, &selection.default_route, &cluster_destinations(context)).await?;
         }
-        told.push(status_entry(&made, name_of(selection), !selection.default_route.is_empty()));
+        is_logged.push(status_entry(&made, name_of(selection), !selection.default_route.is_empty()));
     }
     cni.complete(uid)?;
     if !selections.is_empty() {
-        publish_network_status(context, pod, &Value::from(told));
+        publish_network_status(context, pod, &Value::from(is_logged));
     }
     Ok(())
 }

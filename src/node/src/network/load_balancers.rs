@@ -97,7 +97,7 @@ async fn run(context: &LoadBalancerContext) {
         let proxy_ports = proxy.borrow_and_update().shared_ports.clone();
         let recheck = (!previous_proxy_ports.is_subset(&proxy_ports)).then_some(PROXY_CLOSE_DELAY);
         let next_check = publish_ports_in_use(context, &services, &proxy_ports).await;
-        let pause = [next_check, retry, recheck].into_iter().flatten().min();
+        let delay = [next_check, retry, recheck].into_iter().flatten().min();
         previous_proxy_ports = proxy_ports;
         let is_relevant = |change: &Change<NodeObject>| {
             node_changes::affects_network(change, own) || node_changes::affects_readiness(change)
@@ -108,7 +108,7 @@ async fn run(context: &LoadBalancerContext) {
             changed = lease_freshness.changed() => changed.is_ok(),
             changed = dead_peers.changed() => changed.is_ok(),
             changed = proxy.changed() => changed.is_ok(),
-            () = sleep(pause) => true,
+            () = sleep(delay) => true,
             () = tokio::time::sleep_until(hold_until), if is_holding => true,
         };
         if !is_alive {
@@ -178,16 +178,16 @@ async fn publish_ports_in_use(
     let names: Vec<String> =
         taken.iter().map(|(protocol, port)| format!("{port}/{}", protocol_name(*protocol))).collect();
     let text = Some(names.join(" ")).filter(|text| !text.is_empty());
-    let pause = (!wanted.is_empty()).then_some(PORT_CHECK_INTERVAL);
+    let delay = (!wanted.is_empty()).then_some(PORT_CHECK_INTERVAL);
     if node.metadata.annotations.as_ref().and_then(|all| all.get(TAKEN_PORTS_ANNOTATION)) == text.as_ref() {
-        return pause;
+        return delay;
     }
     let patch = json!({"metadata": {"annotations": {TAKEN_PORTS_ANNOTATION: text}}});
     let nodes: Api<NodeObject> = Api::all(context.client.clone());
     let (parameters, patch) = (PatchParams::default(), Patch::Merge(&patch));
     // The election result changes when no server is reachable, so this request must not block the loop.
     match tokio::time::timeout(REQUEST_TIMEOUT, nodes.patch(&context.config.name, &parameters, &patch)).await {
-        Ok(Ok(_)) => pause,
+        Ok(Ok(_)) => delay,
         Err(_) => Some(RETRY_DELAY),
         Ok(Err(error)) => {
             tracing::debug!(%error, "cannot publish the ports that are in use on this node; retrying");

@@ -7,9 +7,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use client::format_error;
+use parking_lot::Mutex;
 
 use crate::config::NodeConfig;
 use crate::network::NetworkContext;
@@ -66,14 +66,14 @@ impl RuntimeReadiness {
     }
 
     fn network(&self) -> NetworkTest {
-        self.network.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.network.lock().clone()
     }
 
     fn set_network_result(&self, network: NetworkTest) {
         if let (NetworkTest::Passed, None, Some(marker)) = (&network, &self.runtime_problem, &self.marker) {
             marker.set();
         }
-        *self.network.lock().unwrap_or_else(PoisonError::into_inner) = network;
+        *self.network.lock() = network;
     }
 
     /// Returns the reason why the node is not ready, in the kubelet's wording.

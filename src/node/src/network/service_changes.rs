@@ -1,12 +1,13 @@
 //! Finds the Services that have changed, so that the service table and the DNS zone translate only those.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use client::informer::Index;
 use client::{Change, Informer, Informers, ObjectKey, Subscription};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use parking_lot::Mutex;
 
 use crate::network::rebuild_throttle::RebuildThrottle;
 
@@ -90,7 +91,7 @@ impl ServiceSource for ServiceInformers {
 
     fn slices_of(&self, service: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
         let slices = self.slices.by_index(&BY_SERVICE, &service.to_string());
-        self.read.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&slices);
+        self.read.lock().extend_from_slice(&slices);
         slices
     }
 }
@@ -149,7 +150,7 @@ impl ServiceChanges {
     /// Like `next`, but also resolves with `other`, whose result says whether to continue.
     pub(crate) async fn next_or(&mut self, other: impl Future<Output = bool>) -> bool {
         self.drain();
-        let read = std::mem::take(&mut *self.read.lock().unwrap_or_else(PoisonError::into_inner));
+        let read = std::mem::take(&mut *self.read.lock());
         for slice in read {
             self.pending.add_if_moved(&slice, self.store.get_key(&ObjectKey::of(&*slice)).as_deref());
         }

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::{Api, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -42,7 +43,7 @@ pub(crate) fn task(context: &Arc<HeartbeatContext>) -> futures::future::BoxFutur
 async fn run(context: Arc<HeartbeatContext>) {
     let api: Api<Lease> = Api::namespaced(context.client.clone(), NAMESPACE);
     let mut current: Option<Lease> = None;
-    let mut backoff = Duration::from_millis(200);
+    let mut backoff = Backoff::without_jitter(Duration::from_millis(400), Duration::from_secs(7));
     let mut detector = DuplicateDetector::new(format!("{:016x}", rand::random::<u64>()));
     let mut renewed: Option<Instant> = None;
     loop {
@@ -58,14 +59,13 @@ async fn run(context: Arc<HeartbeatContext>) {
             Ok(lease) => {
                 current = Some(lease);
                 renewed = Some(Instant::now());
-                backoff = Duration::from_millis(200);
+                backoff.reset();
                 context.config.timing.lease_renewal
             }
             // Without the current resource version, the next iteration reads the Lease again.
             Err(error) => {
                 tracing::debug!(error = %format_error(&error), "cannot renew the node's lease");
-                backoff = (backoff * 2).min(Duration::from_secs(7));
-                backoff
+                backoff.next_delay()
             }
         };
         let lease_fresh = renewed.is_some_and(|at| at.elapsed() < context.config.timing.lease_duration);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::{Api, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -69,7 +70,7 @@ async fn register_in_background(context: &Arc<NodeStatusContext>) {
 
 /// Retries until the API server responds. `logged` is true if the failure has already been logged.
 async fn register_with_retry(context: &Arc<NodeStatusContext>, mut logged: bool) -> Result<(), RegistrationError> {
-    let mut backoff = Duration::from_millis(20);
+    let mut backoff = Backoff::without_jitter(Duration::from_millis(20), Duration::from_secs(5));
     loop {
         match attempt(context).await {
             Ok(()) => return Ok(()),
@@ -83,11 +84,9 @@ async fn register_with_retry(context: &Arc<NodeStatusContext>, mut logged: bool)
             }
             Err(error) => tracing::debug!(error = %format_error(&error), "cannot register this node"),
         }
-        let sleep = tokio::time::sleep(backoff);
-        if context.stop.run_until_cancelled(sleep).await.is_none() {
+        if context.stop.run_until_cancelled(backoff.sleep()).await.is_none() {
             return Err(RegistrationError::Stopped);
         }
-        backoff = (backoff * 2).min(Duration::from_secs(5));
     }
 }
 

@@ -14,11 +14,12 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{ObjectCacheBackend, ObjectKey};
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::batch::{self, Batch, POD_CLASS};
@@ -112,17 +113,17 @@ impl Store {
         self.shared.resume();
     }
 
-    /// Deletes the cache in `folder`.
-    pub fn remove(folder: &Path) -> io::Result<()> {
-        match fs::remove_dir_all(folder) {
+    /// Deletes the cache in `directory`.
+    pub fn remove(directory: &Path) -> io::Result<()> {
+        match fs::remove_dir_all(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| durable::sync_parent(folder)),
+            removed => removed.and_then(|()| durable::sync_parent(directory)),
         }
     }
 
-    /// Whether `folder` contains any cached objects.
-    pub fn has_objects(folder: &Path) -> bool {
-        client::node_agent::has_offline_cache(folder)
+    /// Whether `directory` contains any cached objects.
+    pub fn has_objects(directory: &Path) -> bool {
+        client::node_agent::has_offline_cache(directory)
     }
 
     /// Writes the pending changes. Call this before the process exits.
@@ -133,18 +134,18 @@ impl Store {
     /// Writes the pending changes, stops caching, and releases the database's lock.
     pub fn close(&self) {
         self.flush();
-        self.shared.close(&lock(&self.shared.writer));
+        self.shared.close(&self.shared.writer.lock());
     }
 
     /// From now on, caches only pods and the objects that they use. Call this before a host shutdown stops the pods:
     /// the control plane then removes their endpoints, which the next offline start needs.
     pub fn freeze_network_state(&self) {
-        self.shared.state().network_frozen = true;
+        self.shared.state.lock().network_frozen = true;
     }
 
     /// Queues a change and schedules a write. `change` is not called while changes to the collection are dropped.
     fn change(&self, collection: &str, change: impl FnOnce(&mut Batch)) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         if state.note_change(collection) {
             change(&mut state.batch);
             self.shared.schedule_write(&mut state);
@@ -154,7 +155,7 @@ impl Store {
     fn set(&self, collection: &str, key: &ObjectKey, content: Option<Vec<u8>>) {
         let key = self.shared.key(collection, key);
         if super::is_pod_collection(collection) {
-            let mut state = self.shared.state();
+            let mut state = self.shared.state.lock();
             match content.clone().filter(|_| state.mode != Mode::Closed) {
                 Some(content) => state.pod_objects.insert(key.clone(), content),
                 None => state.pod_objects.remove(&key),
@@ -182,7 +183,7 @@ impl ObjectCacheBackend for Store {
     }
 
     fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-        if (super::is_pod_collection(collection) || self.shared.state().note_change(collection))
+        if (super::is_pod_collection(collection) || self.shared.state.lock().note_change(collection))
             && let Some(content) = batch::strip_object(collection, object)
         {
             self.set(collection, key, Some(content));
@@ -200,12 +201,12 @@ impl ObjectCacheBackend for Store {
 
     fn retain(&self, collections: &BTreeSet<String>) {
         let markers = collections.iter().map(|collection| self.shared.marker(collection)).collect();
-        self.shared.state().pod_objects.retain(|key, _| batch::is_needed(key, &markers));
+        self.shared.state.lock().pod_objects.retain(|key, _| batch::is_needed(key, &markers));
         self.change(NAMESPACED_PREFIX, |batch| batch.retain(markers));
     }
 
     fn wipe(&self) {
-        let writer = lock(&self.shared.writer);
+        let writer = self.shared.writer.lock();
         self.shared.close(&writer);
         if let Err(error) = Store::remove(&self.shared.dir) {
             tracing::warn!(folder = %self.shared.dir.display(), %error, "cannot remove the offline cache");
@@ -232,16 +233,12 @@ impl State {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     fn database(&self) -> RwLockReadGuard<'_, Option<Database>> {
-        self.database.read().unwrap_or_else(PoisonError::into_inner)
+        self.database.read()
     }
 
     fn database_mut(&self) -> RwLockWriteGuard<'_, Option<Database>> {
-        self.database.write().unwrap_or_else(PoisonError::into_inner)
+        self.database.write()
     }
 
     fn marker(&self, collection: &str) -> String {
@@ -279,15 +276,15 @@ impl Shared {
 
     /// Opens the database, which also verifies it, and requests a refill.
     fn resume(self: &Arc<Self>) {
-        let writer = lock(&self.writer);
-        if matches!(self.state().mode, Mode::Active | Mode::Closed) {
+        let writer = self.writer.lock();
+        if matches!(self.state.lock().mode, Mode::Active | Mode::Closed) {
             return;
         }
         self.discard_if_stale(&writer);
         let mut database = self.database_mut();
         close(database.take());
         let loaded = create_private_dir(&self.dir).and_then(|()| Database::load(&self.dir, &self.cipher));
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         match loaded {
             Ok(loaded) => {
                 (*database, state.mode) = (loaded, Mode::Active);
@@ -304,13 +301,13 @@ impl Shared {
     }
 
     fn close(&self, _writer: &MutexGuard<'_, ()>) {
-        *self.state() = State { mode: Mode::Closed, ..State::default() };
+        *self.state.lock() = State { mode: Mode::Closed, ..State::default() };
         close(self.database_mut().take());
     }
 
     /// Drops all changes until the database has been opened again. sled accepts no writes after an error.
     fn suspend(self: &Arc<Self>, error: &io::Error) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.mode == Mode::Active {
             self.schedule_resume(&mut state, error);
         }
@@ -326,7 +323,7 @@ impl Shared {
     }
 
     fn write(self: &Arc<Self>) {
-        let writer = lock(&self.writer);
+        let writer = self.writer.lock();
         self.write_batch();
         self.discard_if_stale(&writer);
     }
@@ -334,7 +331,7 @@ impl Shared {
     /// Deletes the database if it has missed a change to the pods. Deleting also works on a full disk.
     fn discard_if_stale(&self, _writer: &MutexGuard<'_, ()>) {
         let is_stale = {
-            let state = self.state();
+            let state = self.state.lock();
             state.mode == Mode::Suspended && state.has_unsaved_pods
         };
         if !is_stale {
@@ -351,7 +348,7 @@ impl Shared {
 
     fn write_batch(self: &Arc<Self>) {
         let (batch, has_pods) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.write_scheduled = false;
             if state.batch.is_empty() {
                 return;
@@ -359,11 +356,11 @@ impl Shared {
             (std::mem::take(&mut state.batch), std::mem::take(&mut state.has_unsaved_pods))
         };
         let applied = catch_panic(|| self.apply(batch));
-        self.state().has_unsaved_pods |= has_pods && applied.is_err();
+        self.state.lock().has_unsaved_pods |= has_pods && applied.is_err();
         match applied.and_then(|()| catch_panic(|| self.rewrite_if(Database::needs_rewrite))) {
             Ok(()) => {
                 let has_old_values = self.database().as_ref().is_some_and(Database::has_old_values);
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.error_logged = false;
                 if has_old_values && !std::mem::replace(&mut state.erase_scheduled, true) {
                     self.schedule(ERASE_DELAY, Self::erase_old_values);
@@ -374,8 +371,8 @@ impl Shared {
     }
 
     fn erase_old_values(self: &Arc<Self>) {
-        let _writer = lock(&self.writer);
-        self.state().erase_scheduled = false;
+        let _writer = self.writer.lock();
+        self.state.lock().erase_scheduled = false;
         if let Err(error) = catch_panic(|| self.rewrite_if(|database| Ok(database.has_old_values()))) {
             self.suspend(&error);
         }
@@ -435,10 +432,6 @@ fn close(database: Option<Database>) {
 fn create_private_dir(dir: &Path) -> io::Result<()> {
     durable::create_dir_all_with_mode(dir, 0o700)?;
     fs::set_permissions(dir, Permissions::from_mode(0o700))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -591,7 +584,7 @@ mod tests {
 
         fs::remove_dir_all(&dir).unwrap();
         add_service("b");
-        eventually(BATCH_DELAY * 3, || store.shared.state().mode == Mode::Suspended).await;
+        eventually(BATCH_DELAY * 3, || store.shared.state.lock().mode == Mode::Suspended).await;
         add_service("c");
         eventually(RESUME_DELAY * 2, || has(3)).await;
         assert!(Store::has_objects(&dir));
@@ -628,7 +621,7 @@ mod tests {
             if fails_earlier {
                 keep(&store, &super::super::pod_collection("ns", "uid"), "status", "one");
                 store.flush();
-                assert!(store.shared.state().mode == Mode::Suspended);
+                assert!(store.shared.state.lock().mode == Mode::Suspended);
                 assert!(Store::has_objects(&dir), "an offline node needs its cache");
             }
             store.forget(OWN_PODS, &key("a"));

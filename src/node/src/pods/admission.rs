@@ -2,12 +2,13 @@
 //! one lock.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
     Container, Node as NodeObject, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
 };
 use objects::app_armor;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::condition_admission::tolerates;
@@ -37,10 +38,6 @@ struct AdmittedPods {
 }
 
 impl PodAdmission {
-    fn lock(&self) -> std::sync::MutexGuard<'_, AdmittedPods> {
-        self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The total CPU request of Burstable pods, in millicores.
     pub(crate) fn burstable_cpu(&self) -> watch::Receiver<i64> {
         self.burstable.subscribe()
@@ -55,7 +52,7 @@ impl PodAdmission {
 
     /// Accounts for a pod that is already running.
     pub(crate) fn adopt(&self, pod: &Arc<Pod>) {
-        let mut admitted = self.lock();
+        let mut admitted = self.admitted.lock();
         admitted.pods.insert(uid(pod), pod.clone());
         self.update_burstable_cpu(&admitted.pods);
     }
@@ -68,7 +65,7 @@ impl PodAdmission {
         pod: &Arc<Pod>,
     ) -> Result<Victims, PodFailure> {
         check(config, pod)?;
-        let mut admitted = self.lock();
+        let mut admitted = self.admitted.lock();
         let victims = node.map_or_else(|| Ok(Victims::default()), |node| fit(node, pod, &admitted.pods))?;
         admitted.pods.insert(uid(pod), pod.clone());
         self.update_burstable_cpu(&admitted.pods);
@@ -78,7 +75,7 @@ impl PodAdmission {
     /// Resolves when none of these pods holds resources any more.
     pub(crate) async fn wait_until_released(&self, pods: &[Arc<Pod>]) {
         let mut releases = self.releases.subscribe();
-        let holds = |pod: &Arc<Pod>| self.lock().pods.contains_key(&uid(pod));
+        let holds = |pod: &Arc<Pod>| self.admitted.lock().pods.contains_key(&uid(pod));
         while pods.iter().any(holds) {
             if releases.changed().await.is_err() {
                 return;
@@ -93,7 +90,7 @@ impl PodAdmission {
         node: Option<&NodeObject>,
         pod: &Arc<Pod>,
     ) -> Result<Vec<String>, ResizeRejection> {
-        let mut admitted = self.lock();
+        let mut admitted = self.admitted.lock();
         let AdmittedPods { pods, pending_resizes } = &mut *admitted;
         pending_resizes.admit(node, pods, pod)?;
         pods.insert(uid(pod), pod.clone());
@@ -103,13 +100,13 @@ impl PodAdmission {
 
     /// Cancels the pod's pending resize. Returns the pods whose resizes may have been waiting behind it.
     pub(crate) fn cancel_resize(&self, uid: &str) -> Vec<String> {
-        let mut admitted = self.lock();
+        let mut admitted = self.admitted.lock();
         if admitted.pending_resizes.forget(uid) { admitted.pending_resizes.all() } else { Vec::new() }
     }
 
     /// Releases the pod's resources. Returns true if other pods have pending resizes.
     pub(crate) fn release(&self, uid: &str) -> bool {
-        let mut admitted = self.lock();
+        let mut admitted = self.admitted.lock();
         // A pod that was deleted during a resize may have only a pending resize, which would block others forever.
         let (waited, was_admitted) = (admitted.pending_resizes.forget(uid), admitted.pods.remove(uid).is_some());
         if !waited && !was_admitted {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::{Api, format_error};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
@@ -178,7 +179,7 @@ pub(crate) async fn delete_object(context: &Context, pod: &Pod) {
         preconditions: Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None }),
         ..DeleteParams::default()
     };
-    let mut backoff = Duration::from_millis(100);
+    let mut backoff = Backoff::without_jitter(Duration::from_millis(100), Duration::from_secs(10));
     loop {
         match api.delete(name, &params).await {
             Ok(_) => return,
@@ -187,7 +188,6 @@ pub(crate) async fn delete_object(context: &Context, pod: &Pod) {
                 tracing::debug!(name, error = %format_error(&error), "cannot delete the Pod object; retrying")
             }
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(Duration::from_secs(10));
+        backoff.sleep().await;
     }
 }

@@ -12,12 +12,13 @@ pub(crate) mod metrics;
 mod request_target;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, Probe};
+use parking_lot::Mutex;
 use runtime::{ContainerId, ContainerState, ContainerStatus, Runtime};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -124,10 +125,6 @@ impl PodProbes {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, ProbeState>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts the probes of running containers, stops the others, and returns the results so far.
     pub(crate) fn sync(&mut self, pod: &Arc<Pod>, view: &PodView, ips: &[String]) -> BTreeMap<String, ProbeState> {
         if *self.ips.borrow() != ips {
@@ -135,7 +132,7 @@ impl PodProbes {
         }
         let alive: Vec<_> = view.containers.iter().filter(|c| c.is_running()).collect();
         self.running.retain(|id, _| alive.iter().any(|c| c.id == *id));
-        self.lock().retain(|_, state| alive.iter().any(|c| c.id == state.container_id));
+        self.states.lock().retain(|_, state| alive.iter().any(|c| c.id == state.container_id));
         for container in alive {
             let Some((role, spec)) = spec::find(pod, &container.name) else { continue };
             let InstanceState::Running { started_at } = container.state else { continue };
@@ -143,7 +140,7 @@ impl PodProbes {
                 self.start_probes(pod, role, &spec, &container.id, started_at);
             }
         }
-        let states = self.lock().clone();
+        let states = self.states.lock().clone();
         for state in states.values().filter(|s| s.startup == Some(true)) {
             if let Some(running) = self.running.get(&state.container_id) {
                 running.started.send_replace(true);
@@ -166,7 +163,7 @@ impl PodProbes {
             post_start_done: no_hook || seed.is_some(),
         };
         {
-            let mut states = self.lock();
+            let mut states = self.states.lock();
             let ran = states.get(&container.name).is_some_and(|s| s.container_id == id && s.post_start_done);
             let state = ProbeState { post_start_done: state.post_start_done || ran, ..state };
             states.insert(container.name.clone(), state);
@@ -205,12 +202,12 @@ impl PodProbes {
 
     /// Records that this instance's postStart hook has finished.
     pub(crate) fn post_start_done(&self, name: &str, id: &str) {
-        if let Some(state) = self.lock().get_mut(name).filter(|s| s.container_id == id) {
+        if let Some(state) = self.states.lock().get_mut(name).filter(|s| s.container_id == id) {
             state.post_start_done = true;
         } else {
             // The worker has not synced the probes yet. It will find this entry.
             let state = ProbeState { container_id: id.to_owned(), post_start_done: true, ..ProbeState::default() };
-            self.lock().insert(name.to_owned(), state);
+            self.states.lock().insert(name.to_owned(), state);
         }
     }
 
@@ -296,7 +293,7 @@ impl Prober {
     }
 
     fn publish_result(&self, result: bool) {
-        let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.states.lock();
         let Some(state) = states.get_mut(&self.container.name).filter(|s| s.container_id == self.id.as_str()) else {
             return;
         };

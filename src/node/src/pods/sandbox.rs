@@ -86,9 +86,9 @@ impl PodWorker {
                     SandboxError::Volume { source, .. } if source.is_maintenance() => MAINTENANCE_RETRY_DELAY,
                     _ => MAX_RETRY_DELAY,
                 };
-                let pause = self.sandbox_retry.map_or(INITIAL_RETRY_DELAY, |(_, pause)| (pause * 2).min(longest));
+                let delay = self.sandbox_retry.map_or(INITIAL_RETRY_DELAY, |(_, delay)| (delay * 2).min(longest));
                 let now = Timestamp::now();
-                self.sandbox_retry = Some((now.checked_add(pause).unwrap_or(now), pause));
+                self.sandbox_retry = Some((now.checked_add(delay).unwrap_or(now), delay));
             }
         }
     }

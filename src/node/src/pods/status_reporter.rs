@@ -8,6 +8,7 @@ mod mirror_pod;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::{Api, format_error};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
@@ -172,7 +173,7 @@ async fn run(
     reported: watch::Sender<ReportedStatus>,
 ) {
     let api: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
-    let mut backoff = Duration::from_millis(100);
+    let mut backoff = Backoff::without_jitter(Duration::from_millis(100), Duration::from_secs(10));
     let mut cached = PodStatus::default();
     loop {
         let before = reported.borrow().clone();
@@ -186,7 +187,7 @@ async fn run(
             let outcome = await_response(api.patch_status(&pod.name, &params, &body), note).await;
             match outcome {
                 Ok(written) => {
-                    backoff = Duration::from_millis(100);
+                    backoff.reset();
                     reported.send_modify(|reported| {
                         reported.status = status;
                         reported.revision = revision(&written).max(overwritten_at);
@@ -211,8 +212,7 @@ async fn run(
                         offline::cache_status(&context, &pod.namespace, &pod.name, &pod.uid, &status);
                         cached = status;
                     }
-                    tokio::time::sleep(backoff).await;
-                    backoff = (backoff * 2).min(Duration::from_secs(10));
+                    backoff.sleep().await;
                     continue;
                 }
             }

@@ -1,9 +1,9 @@
 //! Counts the container terminations since rk started, for the node's metrics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, PodStatus};
+use parking_lot::Mutex;
 
 /// The counts by container type, exit code and reason.
 pub(crate) type TerminationCounts = BTreeMap<(&'static str, i32, String), u64>;
@@ -28,14 +28,14 @@ impl TerminationCounter {
                     .any(|known| known.container_id == end.container_id)
                 {
                     let key = (kind, end.exit_code, end.reason.clone().unwrap_or_default());
-                    *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default() += 1;
+                    *self.0.lock().entry(key).or_default() += 1;
                 }
             }
         }
     }
 
     pub(crate) fn all(&self) -> TerminationCounts {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -1,10 +1,11 @@
 //! The registry of pod workers, with the channels that reach each of them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::ObjectKey;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -47,10 +48,6 @@ pub(crate) struct PodWorkers {
 }
 
 impl PodWorkers {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, WorkerHandle>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends the pod's latest state to its worker. If the pod has no worker, returns the channels for a new one.
     pub(crate) fn update(
         &self,
@@ -58,7 +55,7 @@ impl PodWorkers {
         pod: &Arc<Pod>,
         gone: bool,
     ) -> Option<(watch::Receiver<DesiredPodState>, Arc<Notify>)> {
-        let mut handles = self.lock();
+        let mut handles = self.handles.lock();
         if let Some(handle) = handles.get(uid) {
             handle.desired.send_modify(|desired| {
                 desired.gone |= gone;
@@ -75,34 +72,38 @@ impl PodWorkers {
 
     /// Records that the pod waits for its volumes. Without `error`, the previous error stays.
     pub(crate) fn begin_volume_wait(&self, uid: &str, error: Option<String>) {
-        if let Some(handle) = self.lock().get_mut(uid) {
+        if let Some(handle) = self.handles.lock().get_mut(uid) {
             handle.volume_wait = Some(error.or(handle.volume_wait.take()).unwrap_or_default());
         }
     }
 
     pub(crate) fn end_volume_wait(&self, uid: &str) {
-        if let Some(handle) = self.lock().get_mut(uid) {
+        if let Some(handle) = self.handles.lock().get_mut(uid) {
             handle.volume_wait = None;
         }
     }
 
     /// The pods that wait for their volumes, by UID, each with its last error or an empty text.
     pub(crate) fn volume_waits(&self) -> std::collections::BTreeMap<String, String> {
-        self.lock().iter().filter_map(|(uid, handle)| Some((uid.clone(), handle.volume_wait.clone()?))).collect()
+        self.handles
+            .lock()
+            .iter()
+            .filter_map(|(uid, handle)| Some((uid.clone(), handle.volume_wait.clone()?)))
+            .collect()
     }
 
     pub(crate) fn has(&self, uid: &str) -> bool {
-        self.lock().contains_key(uid)
+        self.handles.lock().contains_key(uid)
     }
 
     /// The pod as its worker knows it.
     pub(crate) fn pod(&self, uid: &str) -> Option<Arc<Pod>> {
-        self.lock().get(uid).map(|handle| handle.desired.borrow().pod.clone())
+        self.handles.lock().get(uid).map(|handle| handle.desired.borrow().pod.clone())
     }
 
     /// Terminates the pod with a failure, as for an eviction.
     pub(crate) fn fail_pod(&self, uid: &str, failure: PodFailure) {
-        if let Some(handle) = self.lock().get(uid) {
+        if let Some(handle) = self.handles.lock().get(uid) {
             handle.desired.send_modify(|desired| {
                 desired.failure.get_or_insert(failure);
             });
@@ -111,23 +112,23 @@ impl PodWorkers {
 
     /// Makes the pod's containers stop before the host shuts down.
     pub(crate) fn stop_for_shutdown(&self, uid: &str, by: Instant) {
-        if let Some(handle) = self.lock().get(uid) {
+        if let Some(handle) = self.handles.lock().get(uid) {
             handle.desired.send_modify(|desired| desired.shutdown_deadline = Some(by));
         }
     }
 
     pub(crate) fn wake(&self, uid: &str) {
-        if let Some(handle) = self.lock().get(uid) {
+        if let Some(handle) = self.handles.lock().get(uid) {
             handle.wake.notify_one();
         }
     }
 
     pub(crate) fn wake_all(&self) {
-        self.lock().values().for_each(|handle| handle.wake.notify_one());
+        self.handles.lock().values().for_each(|handle| handle.wake.notify_one());
     }
 
     pub(crate) fn remove(&self, uid: &str) {
-        self.lock().remove(uid);
+        self.handles.lock().remove(uid);
         self.removals.send_replace(());
     }
 
@@ -138,6 +139,6 @@ impl PodWorkers {
 
     /// Whether a worker exists for a pod of this name, which may be terminating.
     pub(crate) fn has_named(&self, key: &ObjectKey) -> bool {
-        self.lock().values().any(|handle| ObjectKey::of(&*handle.desired.borrow().pod) == *key)
+        self.handles.lock().values().any(|handle| ObjectKey::of(&*handle.desired.borrow().pod) == *key)
     }
 }

@@ -34,12 +34,13 @@ mod volume_spec;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use client::{Api, EventRecorder, EventType, Informer, Informers, format_error};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use objects::volumes::unique_name;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use self::driver::DriverClient;
@@ -271,7 +272,7 @@ impl CsiManager {
     }
 
     fn lock_for(&self, unique: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.volume_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.volume_locks.lock();
         if let Some(lock) = locks.get(unique).and_then(Weak::upgrade) {
             return lock;
         }
@@ -403,7 +404,7 @@ mod tests {
         rk.csi.set_up(&pod("2"), volume("h")).await.unwrap();
         // A worker that adopts its pod repeats the setup.
         rk.csi.set_up(&pod("2"), volume("h")).await.unwrap();
-        let request = driver.state.published.lock().unwrap().clone().unwrap();
+        let request = driver.state.published.lock().clone().unwrap();
         assert!(request.staging_target_path.ends_with("/globalmount"));
         assert_eq!(request.volume_context["size"], "small");
         rk.csi.tear_down("1").await;
@@ -583,7 +584,7 @@ mod tests {
         assert!(driver.calls().is_empty());
         attach(&host.fake, "first");
         assert!(waiting.await.unwrap());
-        let request = driver.state.published.lock().unwrap().clone().unwrap();
+        let request = driver.state.published.lock().clone().unwrap();
         assert_eq!(request.publish_context["disk"], "sdx");
         assert_eq!(request.volume_context["csi.storage.k8s.io/pod.name"], "1");
         // After a restart, rk knows that the volume must stay attached.
@@ -700,10 +701,11 @@ mod tests {
     /// A fake CSI driver with its own minimal protobuf messages; it ignores the fields that they lack. Its volumes are
     /// directories. Tests can make it hang or fail.
     mod fake_driver {
+        use parking_lot::Mutex;
         use std::collections::{BTreeMap, HashMap};
         use std::path::{Path, PathBuf};
+        use std::sync::Arc;
         use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-        use std::sync::{Arc, Mutex};
 
         use bytes::Bytes;
         use futures::FutureExt;
@@ -862,7 +864,7 @@ mod tests {
 
             /// Sets the behaviour of a method, or of all calls for a volume.
             pub(super) fn set_behavior(&self, what: &str, behavior: Option<Behavior>) {
-                let mut behaviors = self.state.behaviors.lock().unwrap();
+                let mut behaviors = self.state.behaviors.lock();
                 match behavior {
                     Some(behavior) => drop(behaviors.insert(what.to_owned(), behavior)),
                     None => drop(behaviors.remove(what)),
@@ -918,7 +920,7 @@ mod tests {
                 let volume = server::decode_request::<AnyRequest>(message.clone())?.volume_id;
                 self.calls.send_modify(|calls| calls.push(format!("{method} {volume}")));
                 let behavior = {
-                    let behaviors = self.behaviors.lock().unwrap();
+                    let behaviors = self.behaviors.lock();
                     behaviors.get(method).or_else(|| behaviors.get(&volume)).cloned()
                 };
                 match behavior {
@@ -933,7 +935,7 @@ mod tests {
                     "NodePublishVolume" => {
                         let request: NodePublishVolumeRequest = server::decode_request(message)?;
                         std::fs::create_dir_all(&request.target_path).unwrap();
-                        *self.published.lock().unwrap() = Some(request);
+                        *self.published.lock() = Some(request);
                     }
                     "NodeUnpublishVolume" => {
                         let request: NodeUnpublishVolumeRequest = server::decode_request(message)?;

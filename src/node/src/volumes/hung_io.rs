@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Long enough to stat a healthy file system, however busy it is.
@@ -23,14 +23,14 @@ struct BusyGuard(PathBuf);
 
 impl BusyGuard {
     fn acquire(path: &Path) -> Option<BusyGuard> {
-        let taken = BUSY_PATHS.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
+        let taken = BUSY_PATHS.lock().insert(path.to_owned());
         taken.then(|| BusyGuard(path.to_owned()))
     }
 }
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        BUSY_PATHS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+        BUSY_PATHS.lock().remove(&self.0);
     }
 }
 
@@ -52,7 +52,9 @@ pub(super) async fn run<T: Send + 'static>(
         drop(sender.send(result));
     })?;
     match tokio::time::timeout(limit, receiver).await {
-        Ok(answer) => answer.map_err(|_| io::Error::other("internal error: the thread for a volume's I/O panicked")),
+        Ok(response) => {
+            response.map_err(|_| io::Error::other("internal error: the thread for a volume's I/O panicked"))
+        }
         Err(_) => {
             let text = format!("the volume did not respond within {} seconds", limit.as_secs());
             Err(io::Error::new(io::ErrorKind::TimedOut, text))
@@ -62,7 +64,7 @@ pub(super) async fn run<T: Send + 'static>(
 
 /// Whether an operation is still running at or below `root`.
 pub(super) fn is_busy(root: &Path) -> bool {
-    BUSY_PATHS.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|path| path.starts_with(root))
+    BUSY_PATHS.lock().iter().any(|path| path.starts_with(root))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ mod work_queue;
 use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use client::{Api, EventType, Informer, Informers, Scope, format_error};
@@ -31,6 +31,7 @@ use objects::local_volumes::{
     DIRECTORY, NODE, SIZE, SOURCE, awaits_removal, capacity, is_local, is_shared, non_empty_value, path, without_ours,
 };
 use objects::snapshots::VolumeSnapshotContent;
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -138,7 +139,7 @@ impl Drop for DirLock {
 
 impl DirLocks {
     fn busy(&self) -> MutexGuard<'_, HashSet<PathBuf>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.busy.lock()
     }
 }
 

@@ -89,12 +89,12 @@ async fn reachable_address(server: &str, resolver: &ServerResolver, data: &[Stri
         return Ok(*first);
     }
     let call = |address: SocketAddr| async move { TcpStream::connect(address).await.map(|_| address.ip()) };
-    let asked = egress::connect_first(addresses.into_iter().map(|ip| SocketAddr::new(ip, port)), call);
-    let answer = match tokio::time::timeout(CONNECT_TIMEOUT, asked).await {
-        Ok(answer) => answer.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into())),
+    let requested = egress::connect_first(addresses.into_iter().map(|ip| SocketAddr::new(ip, port)), call);
+    let response = match tokio::time::timeout(CONNECT_TIMEOUT, requested).await {
+        Ok(response) => response.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into())),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
-    answer.map_err(|source| NfsError::Unreachable { server: server.to_owned(), port, source })
+    response.map_err(|source| NfsError::Unreachable { server: server.to_owned(), port, source })
 }
 
 /// The versions to try in order, and the options other than the version.

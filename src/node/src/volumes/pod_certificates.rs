@@ -198,8 +198,8 @@ impl PodCertificates {
     /// A value that changes when a result arrives.
     pub(crate) fn fingerprint(&self) -> impl Iterator<Item = (String, String)> {
         self.sources.iter().map(|((volume, path), source)| {
-            let is_answered = source.pending.as_ref().is_some_and(|pending| pending.result.borrow().is_some());
-            (format!("p/{volume}/{path}"), (source.results_taken + usize::from(is_answered)).to_string())
+            let has_responded = source.pending.as_ref().is_some_and(|pending| pending.result.borrow().is_some());
+            (format!("p/{volume}/{path}"), (source.results_taken + usize::from(has_responded)).to_string())
         })
     }
 

@@ -11,13 +11,14 @@ mod watch_budget;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::informer::{Endpoint, Feed, Observed};
 use client::{Informer, ObjectKey, OfflineCache, Scope};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -51,7 +52,7 @@ impl<K: Observed> WatchedObject<K> {
     }
 
     fn notify(&self) {
-        let mut holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holders = self.holders.lock();
         holders.retain(|holder| holder.upgrade().inspect(|h| h.notify_one()).is_some());
     }
 }
@@ -88,7 +89,7 @@ impl ReferenceCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, HashMap<ObjectId, Box<dyn Any + Send + Sync>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     /// Tracks the object for as long as the entry is held. `wake` is notified of changes.
@@ -115,7 +116,7 @@ impl ReferenceCache {
             entries.insert(key, Box::new(Arc::downgrade(&entry)));
             entry
         });
-        entry.holders.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(wake));
+        entry.holders.lock().push(Arc::downgrade(wake));
         entry
     }
 

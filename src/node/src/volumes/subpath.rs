@@ -129,8 +129,8 @@ impl PathHandle {
                 Ok(()) => {
                     // New directories get the same permissions as the volume's root.
                     let mode = fs::metadata(root)?.permissions();
-                    let folder = top.beneath(&made)?;
-                    fs::set_permissions(format!("/proc/self/fd/{}", folder.fd()), mode)?;
+                    let directory = top.beneath(&made)?;
+                    fs::set_permissions(format!("/proc/self/fd/{}", directory.fd()), mode)?;
                 }
                 Err(Errno::EEXIST) => {}
                 Err(error) => return Err(error.into()),

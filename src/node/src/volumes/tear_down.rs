@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use nix::mount::{MntFlags, umount2};
 use runtime::{block_in_place, dir_tree};
 
@@ -41,13 +42,12 @@ pub(crate) async fn pod_directory(context: &VolumeContext, uid: &str) {
 async fn retry_until_done(context: &VolumeContext, uid: &str, whole: bool) {
     context.volumes.forget(uid);
     let pod = context.config.pod_root(uid);
-    let mut backoff = INITIAL_RETRY_DELAY;
+    let mut backoff = Backoff::without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     while let Err(error) = attempt(&context.metrics, &pod, whole).await {
-        if backoff == WARN_AT_DELAY {
+        if backoff.peek() == WARN_AT_DELAY {
             tracing::warn!(uid, %error, "cannot tear down the pod's volumes; retrying");
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+        backoff.sleep().await;
     }
 }
 

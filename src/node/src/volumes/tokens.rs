@@ -107,9 +107,9 @@ async fn request(
         ..TokenRequest::default()
     };
     let api: Api<ServiceAccount> = Api::namespaced(client.clone(), namespace);
-    let answer = api.create_token_request(account, &wanted).await?;
-    let lifetime = answer.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_SECONDS);
-    let status = answer.status.unwrap_or_default();
+    let response = api.create_token_request(account, &wanted).await?;
+    let lifetime = response.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_SECONDS);
+    let status = response.status.unwrap_or_default();
     let lifetime = usable_lifetime(now, lifetime, status.expiration_timestamp.map(|time| time.0));
     Ok(CachedToken { text: status.token.unwrap_or_default(), refresh_at: refresh_time(now, lifetime) })
 }

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use client::EventType;
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{MountedVolume, UsageSource, hung_io};
@@ -36,13 +36,9 @@ struct PodEntry {
 }
 
 impl MountedVolumes {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, PodEntry>> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the pod's current volumes.
     pub(crate) fn put(&self, uid: &str, mounted: &BTreeMap<String, MountedVolume>) {
-        self.lock().insert(uid.to_owned(), PodEntry { mounted: mounted.clone(), measured: None });
+        self.pods.lock().insert(uid.to_owned(), PodEntry { mounted: mounted.clone(), measured: None });
         self.changed.notify_one();
     }
 
@@ -53,7 +49,7 @@ impl MountedVolumes {
 
     /// The volumes that can be expanded.
     pub(super) fn expandable(&self) -> Vec<MountedVolume> {
-        let pods = self.lock();
+        let pods = self.pods.lock();
         let all = pods.values().flat_map(|pod| pod.mounted.values());
         all.filter(|volume| volume.expandable).cloned().collect()
     }
@@ -61,18 +57,18 @@ impl MountedVolumes {
     /// The UIDs of the pods that have set up the volume of a PVC.
     pub(super) fn pods_with(&self, claim: &(String, String)) -> HashSet<String> {
         let has_claim = |pod: &PodEntry| pod.mounted.values().any(|volume| volume.claim.as_ref() == Some(claim));
-        self.lock().iter().filter(|(_, pod)| has_claim(pod)).map(|(uid, _)| uid.clone()).collect()
+        self.pods.lock().iter().filter(|(_, pod)| has_claim(pod)).map(|(uid, _)| uid.clone()).collect()
     }
 
     pub(crate) fn forget(&self, uid: &str) {
-        if self.lock().remove(uid).is_some() {
+        if self.pods.lock().remove(uid).is_some() {
             self.changed.notify_one();
         }
     }
 
     /// Images that are mounted as volumes.
     pub(crate) fn images(&self) -> HashSet<String> {
-        let pods = self.lock();
+        let pods = self.pods.lock();
         pods.values().flat_map(|pod| pod.mounted.values().filter_map(|volume| volume.image.clone())).collect()
     }
 }
@@ -80,24 +76,24 @@ impl MountedVolumes {
 /// The statistics of a pod's volumes. A volume that cannot be queried is reported as abnormal, with an event.
 pub(crate) async fn measure(context: &VolumeContext, uid: &str) -> Vec<VolumeStats> {
     let (mounted, before) = {
-        let pods = context.volumes.lock();
+        let pods = context.volumes.pods.lock();
         let Some(pod) = pods.get(uid) else { return Vec::new() };
         match &pod.measured {
             Some((at, stats)) if at.elapsed() < CACHE_TTL => return stats.clone(),
             before => (pod.mounted.clone(), before.as_ref().map(|(_, stats)| stats.clone()).unwrap_or_default()),
         }
     };
-    let asked = mounted.iter().filter(|(_, volume)| volume.usage_source != UsageSource::Unmeasured);
-    let answers = futures::future::join_all(asked.map(|(name, volume)| stat_volume(uid, name, volume))).await;
+    let requested = mounted.iter().filter(|(_, volume)| volume.usage_source != UsageSource::Unmeasured);
+    let responses = futures::future::join_all(requested.map(|(name, volume)| stat_volume(uid, name, volume))).await;
     let mut stats = Vec::new();
-    for (volume, problem) in answers {
+    for (volume, problem) in responses {
         let was_ill = before.iter().any(|old| old.name == volume.name && old.abnormal == Some(true));
         if let Some(error) = problem.filter(|_| !was_ill) {
             report_abnormal(context, uid, &format!("Volume {}: {error}", volume.name));
         }
         stats.push(volume);
     }
-    if let Some(pod) = context.volumes.lock().get_mut(uid) {
+    if let Some(pod) = context.volumes.pods.lock().get_mut(uid) {
         pod.measured = Some((Instant::now(), stats.clone()));
     }
     stats

@@ -89,8 +89,8 @@ pub(super) fn body_definition(kind: &Kind, sub: &Subresource) -> Option<String> 
     if is(&kind.group, &kind.version, &kind.kind) {
         return Some(kind.schema.to_string());
     }
-    let answer = SUBRESOURCE_BODIES.iter().find(|(_, g, v, k)| is(g, v, k)).map(|a| a.0.to_owned());
-    answer.or_else(|| KINDS.iter().find(|k| is(&k.group, &k.version, &k.kind)).map(|k| k.schema.to_string()))
+    let response = SUBRESOURCE_BODIES.iter().find(|(_, g, v, k)| is(g, v, k)).map(|a| a.0.to_owned());
+    response.or_else(|| KINDS.iter().find(|k| is(&k.group, &k.version, &k.kind)).map(|k| k.schema.to_string()))
 }
 
 /// The kind of a definition in [`SUBRESOURCE_BODIES`].
@@ -140,7 +140,7 @@ pub(super) fn operation(dialect: Dialect, kind: &Kind, body: &Body<'_>, action: 
             }
         }
     }
-    let answer = match action {
+    let response = match action {
         Action::List => has_list(kind).then(|| format!("{}List", kind.schema)),
         Action::Delete | Action::DeleteCollection => Some(format!("{META}.Status")),
         Action::Connect(_) => None,
@@ -149,7 +149,7 @@ pub(super) fn operation(dialect: Dialect, kind: &Kind, body: &Body<'_>, action: 
     if dialect == Dialect::V2 {
         set("produces", json!(media_types(kind.custom)));
     }
-    set("responses", responses(dialect, answer.as_deref(), kind.custom));
+    set("responses", responses(dialect, response.as_deref(), kind.custom));
     set_parameters(&mut out, parameters);
     Value::Object(out)
 }

@@ -16,7 +16,7 @@ pub fn default(value: &mut Value, schema: &Schema) {
 }
 
 /// Like [`default`], until the budget is exhausted.
-pub(super) fn default_within(value: &mut Value, schema: &Schema, room: &mut usize) {
+pub(super) fn default_within(value: &mut Value, schema: &Schema, remaining: &mut usize) {
     match value {
         Value::Object(map) => {
             map.retain(|name, child| {
@@ -25,19 +25,19 @@ pub(super) fn default_within(value: &mut Value, schema: &Schema, room: &mut usiz
             for (name, field) in schema.fields() {
                 let Some(wanted) = field.default_value() else { continue };
                 let unset = map.get(name.as_ref()).is_none_or(|v| v.is_null() && !field.is_nullable());
-                if unset && take(room, wanted) {
+                if unset && take(remaining, wanted) {
                     map.insert(name.to_string(), wanted.clone());
                 }
             }
             for (name, child) in map.iter_mut() {
                 let Some(field) = schema.field(name) else { continue };
-                set_null(child, field, room);
-                default_within(child, field, room);
+                set_null(child, field, remaining);
+                default_within(child, field, remaining);
                 // Apply the CRD's defaults for the metadata of an embedded resource, which is otherwise a standard
                 // ObjectMeta.
                 if let (Body::Definition(_), Some(extra)) = (&field.body, field.extra.as_deref()) {
                     for own in extra.all_of.iter().filter(|own| !own.fields().is_empty()) {
-                        default_within(child, own, room);
+                        default_within(child, own, remaining);
                         prune(child, field);
                     }
                 }
@@ -46,26 +46,26 @@ pub(super) fn default_within(value: &mut Value, schema: &Schema, room: &mut usiz
         Value::Array(items) => {
             let Some(schema) = schema.items() else { return };
             for item in items {
-                set_null(item, schema, room);
-                default_within(item, schema, room);
+                set_null(item, schema, remaining);
+                default_within(item, schema, remaining);
             }
         }
         _ => {}
     }
 }
 
-fn set_null(value: &mut Value, schema: &Schema, room: &mut usize) {
+fn set_null(value: &mut Value, schema: &Schema, remaining: &mut usize) {
     if let (true, false, Some(wanted)) = (value.is_null(), schema.is_nullable(), schema.default_value())
-        && take(room, wanted)
+        && take(remaining, wanted)
     {
         *value = wanted.clone();
     }
 }
 
 /// Charges a copy of `value` to the budget. If it does not fit, the budget is exhausted.
-fn take(room: &mut usize, value: &Value) -> bool {
-    let left = room.checked_sub(count(value));
-    *room = left.unwrap_or(0);
+fn take(remaining: &mut usize, value: &Value) -> bool {
+    let left = remaining.checked_sub(count(value));
+    *remaining = left.unwrap_or(0);
     left.is_some()
 }
 

@@ -4,8 +4,9 @@
 //! memory of a CRD's patterns when the CRD is written.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use regex_lite::{Regex, RegexBuilder};
 use serde_json::Value;
 
@@ -58,7 +59,7 @@ type PatternCache = HashMap<Box<str>, Weak<Pattern>>;
 /// All patterns that a schema currently references.
 fn pattern_cache() -> MutexGuard<'static, PatternCache> {
     static CACHE: LazyLock<Mutex<PatternCache>> = LazyLock::new(Mutex::default);
-    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
+    CACHE.lock()
 }
 
 /// A regular expression with RE2 semantics.

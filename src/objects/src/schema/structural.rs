@@ -196,9 +196,9 @@ fn root_metadata(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
 fn defaults(errors: &mut Errors, raw: &Json, parsed: &Schema, path: &Path<'_>) {
     if let Some(wanted) = parsed.default_value() {
         let at = path.child("default");
-        let (mut value, mut room) = (wanted.clone(), MAX_DEFAULT_VALUES);
-        super::defaulting::default_within(&mut value, parsed, &mut room);
-        if room == 0 {
+        let (mut value, mut remaining) = (wanted.clone(), MAX_DEFAULT_VALUES);
+        super::defaulting::default_within(&mut value, parsed, &mut remaining);
+        if remaining == 0 {
             let why = format!("must not set {MAX_DEFAULT_VALUES} values or more, including nested defaults");
             return errors.invalid(&at, "", &why);
         }

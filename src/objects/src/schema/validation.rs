@@ -82,8 +82,8 @@ impl Outcome {
         let before = self.errors.len();
         self.check_all(value, old, schema, path);
         if self.errors.len() > before && old.is_some_and(|old| is_unchanged(value, old, schema)) {
-            let room = MAX_ERRORS.saturating_sub(self.unchanged.len());
-            self.unchanged.extend(self.errors.split_off(before).into_iter().take(room));
+            let remaining = MAX_ERRORS.saturating_sub(self.unchanged.len());
+            self.unchanged.extend(self.errors.split_off(before).into_iter().take(remaining));
         }
     }
 

@@ -216,11 +216,11 @@ impl Rules for ResourceSliceRules {
 
     fn warnings(slice: &ResourceSlice, _old: Option<&Self::Object>) -> Vec<String> {
         let driver = &slice.spec.driver;
-        let told = || {
+        let message = || {
             let name = quote(driver);
             format!("spec.driver: driver names should be lowercase; {name} contains uppercase characters")
         };
-        driver.contains(char::is_uppercase).then(told).into_iter().collect()
+        driver.contains(char::is_uppercase).then(message).into_iter().collect()
     }
 
     fn validate(slice: &ResourceSlice, errors: &mut Errors) {

@@ -2,16 +2,21 @@
 //! object for defaulting and validation. Each is derived from the other on demand and cached while valid, because
 //! converting a pod costs more than processing it.
 //!
-//! The tree's metadata is authoritative; the typed object's may be stale.
+//! No edit can be lost: each accessor borrows the draft, and first updates its form from the other one.
 
 use std::any::Any;
 
+use k8s_openapi::Metadata;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
+use super::typed::{put_field_sets, take_field_sets};
+use crate::apply::{Writer, track};
 use crate::decode::decode_ref;
 use crate::overwrite::overwrite;
+use crate::schema::Schema;
 use crate::status::Status;
 
 /// A type-erased typed object.
@@ -29,7 +34,8 @@ impl<T: Serialize + Any + Send + Sync> TypedObject for T {
 pub struct Draft {
     tree: Value,
     typed: Option<Box<dyn TypedObject>>,
-    /// Whether the typed object has changes, other than metadata, that the tree lacks.
+    /// Whether the typed object has changes that the tree lacks. Otherwise, its metadata may be stale. Only the tree has
+    /// the field sets of `managedFields`.
     is_ahead: bool,
 }
 
@@ -45,72 +51,103 @@ impl Draft {
         Self { tree, typed: Some(typed), is_ahead: false }
     }
 
-    /// The tree, for changing only metadata. After any other change, call [`forget_type`](Self::forget_type).
+    /// The tree, for reading.
+    #[doc(hidden)]
+    pub fn view(&mut self) -> Result<&Value, Status> {
+        if let Some(typed) = self.typed.as_deref().filter(|_| self.is_ahead) {
+            let sets = take_field_sets(&mut self.tree);
+            typed.write(&mut self.tree).map_err(Status::internal)?;
+            put_field_sets(&mut self.tree, sets);
+            self.is_ahead = false;
+        }
+        Ok(&self.tree)
+    }
+
+    /// The tree, for arbitrary changes. The typed object is decoded again on demand.
     ///
     /// # Errors
     /// If serialization fails, which no API type causes.
-    pub fn tree(&mut self) -> Result<&mut Value, Status> {
-        if let Some(typed) = self.typed.as_deref().filter(|_| self.is_ahead) {
-            let metadata = self.tree.get_mut("metadata").map(Value::take);
-            typed.write(&mut self.tree).map_err(Status::internal)?;
-            if let Some(metadata) = metadata {
-                self.tree["metadata"] = metadata;
-            }
-            self.is_ahead = false;
-        }
-        Ok(&mut self.tree)
-    }
-
-    /// Discards the typed object after the tree changed. It is decoded again on demand.
-    pub fn forget_type(&mut self) {
-        if !self.is_ahead {
-            self.typed = None;
-        }
-    }
-
-    /// The tree, for arbitrary changes.
-    ///
-    /// # Errors
-    /// See [`tree`](Self::tree).
     pub fn tree_mut(&mut self) -> Result<&mut Value, Status> {
-        self.tree()?;
-        self.forget_type();
+        self.view()?;
+        self.typed = None;
         Ok(&mut self.tree)
+    }
+
+    /// The tree's metadata. This is cheaper than [`tree_mut`](Self::tree_mut), because the typed object remains.
+    #[doc(hidden)]
+    pub fn metadata_mut(&mut self) -> Result<&mut Map<String, Value>, Status> {
+        self.view()?;
+        let object = self.tree.as_object_mut().ok_or_else(|| Status::internal("the object is not a JSON object"))?;
+        if !object.get("metadata").is_some_and(Value::is_object) {
+            object.insert("metadata".to_owned(), Map::new().into());
+        }
+        object.get_mut("metadata").and_then(Value::as_object_mut).ok_or_else(|| Status::internal("no metadata"))
+    }
+
+    /// Records the writer in `managedFields`; see [`track`].
+    #[doc(hidden)]
+    pub fn track(&mut self, old: Option<&Value>, schema: &Schema, writer: &Writer<'_>) -> Result<(), Status> {
+        self.view()?;
+        track(old, &mut self.tree, schema, writer);
+        Ok(())
+    }
+
+    /// The typed object, for arbitrary changes. Fails if the tree does not decode as this type.
+    #[doc(hidden)]
+    pub fn edit<T>(&mut self) -> Result<&mut T, Status>
+    where
+        T: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned + Any + Send + Sync,
+    {
+        if !self.is_known_as::<T>() {
+            return self.decode();
+        }
+        if self.is_ahead {
+            return self.borrow_typed();
+        }
+        let sets = take_field_sets(&mut self.tree);
+        let metadata = decode_ref(&self.tree["metadata"]).map_err(Status::internal);
+        put_field_sets(&mut self.tree, sets);
+        let metadata = metadata?;
+        let typed = self.borrow_typed::<T>()?;
+        *typed.metadata_mut() = metadata;
+        Ok(typed)
+    }
+
+    /// Replaces the typed object with one that is decoded from the tree.
+    pub(crate) fn decode<T: Serialize + DeserializeOwned + Any + Send + Sync>(&mut self) -> Result<&mut T, Status> {
+        self.view()?;
+        let sets = take_field_sets(&mut self.tree);
+        let decoded = decode_ref::<T>(&self.tree).map_err(Status::internal);
+        put_field_sets(&mut self.tree, sets);
+        self.typed = Some(Box::new(decoded?));
+        self.borrow_typed()
+    }
+
+    fn borrow_typed<T: Any>(&mut self) -> Result<&mut T, Status> {
+        self.is_ahead = true;
+        let typed = self.typed.as_deref_mut().and_then(|typed| (typed as &mut dyn Any).downcast_mut());
+        typed.ok_or_else(|| Status::internal("the object does not have the expected type"))
     }
 
     /// The tree alone.
     ///
     /// # Errors
-    /// See [`tree`](Self::tree).
+    /// See [`tree_mut`](Self::tree_mut).
     pub fn into_tree(mut self) -> Result<Value, Status> {
-        self.tree()?;
+        self.view()?;
         Ok(self.tree)
     }
 
-    /// The mutable typed object. Changes to its metadata are lost.
-    ///
-    /// # Errors
-    /// If the tree does not decode as this type.
-    pub fn typed_mut<T: Serialize + DeserializeOwned + Any + Send + Sync>(&mut self) -> Result<&mut T, Status> {
-        if !self.is_known_as::<T>() {
-            let read: T = decode_ref(self.tree()?).map_err(Status::internal)?;
-            self.typed = Some(Box::new(read));
-        }
-        self.is_ahead = true;
-        let typed = self.typed.as_deref_mut().map(|typed| typed as &mut dyn Any);
-        typed
-            .and_then(|typed| typed.downcast_mut())
-            .ok_or_else(|| Status::internal("the object does not have the expected type"))
+    /// Takes the typed object, if it is cached as this type. The tree has all its changes. Its metadata may be stale.
+    pub fn take_typed<T: Any>(&mut self) -> Option<Box<T>> {
+        self.view().ok()?;
+        self.is_known_as::<T>().then(|| self.typed.take())?.and_then(|typed| (typed as Box<dyn Any>).downcast().ok())
     }
 
-    /// Takes the typed object, if it is cached as this type. Its pending changes never reach the tree.
-    pub fn take_typed<T: Any>(&mut self) -> Option<Box<T>> {
-        if !self.is_known_as::<T>() {
-            return None;
-        }
-        self.is_ahead = false;
-        let typed = self.typed.take().map(|typed| typed as Box<dyn Any>);
-        typed.and_then(|typed| typed.downcast().ok())
+    /// Takes the typed object if it is ahead of the tree. The caller must write it into the tree.
+    pub(super) fn take_edited<T: Any>(&mut self) -> Option<Box<T>> {
+        let was_ahead = self.is_known_as::<T>() && std::mem::take(&mut self.is_ahead);
+        was_ahead.then(|| self.take_typed())?
     }
 
     fn is_known_as<T: Any>(&self) -> bool {
@@ -136,7 +173,7 @@ mod tests {
     }
 
     fn image(draft: &mut Draft, image: &str) {
-        let pod: &mut Pod = draft.typed_mut().unwrap();
+        let pod: &mut Pod = draft.edit().unwrap();
         pod.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
     }
 
@@ -144,21 +181,21 @@ mod tests {
     fn tree_and_typed_forms_stay_in_sync() {
         let mut draft = draft();
         image(&mut draft, "i:2");
-        assert_eq!(draft.tree().unwrap()["spec"]["containers"][0]["image"], "i:2");
+        assert_eq!(draft.view().unwrap()["spec"]["containers"][0]["image"], "i:2");
         draft.tree_mut().unwrap()["spec"]["containers"][0]["image"] = json!("i:3");
-        let pod: &mut Pod = draft.typed_mut().unwrap();
+        let pod: &mut Pod = draft.edit().unwrap();
         assert_eq!(pod.spec.as_ref().unwrap().containers[0].image.as_deref(), Some("i:3"));
     }
 
     #[test]
-    fn tree_metadata_is_authoritative() {
+    fn metadata_of_the_tree_survives_typed_edits() {
         let mut draft = draft();
         let managers = json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
             "fieldsV1": {"f:spec": {}}}]);
-        let metadata = &mut draft.tree().unwrap()["metadata"];
-        (metadata["labels"], metadata["managedFields"]) = (json!({"a": "b"}), managers.clone());
+        let metadata = draft.metadata_mut().unwrap();
+        metadata.extend([("labels".into(), json!({"a": "b"})), ("managedFields".into(), managers.clone())]);
         image(&mut draft, "i:2");
-        assert_eq!(draft.tree().unwrap()["metadata"]["labels"]["a"], "b");
+        assert_eq!(draft.view().unwrap()["metadata"]["labels"]["a"], "b");
         image(&mut draft, "i:3");
         let made = pods().finish(draft, &Context::sample(Some("n"))).unwrap().into_tree().unwrap();
         assert_eq!((&made["metadata"]["labels"]["a"], &made["metadata"]["managedFields"]), (&json!("b"), &managers));
@@ -166,11 +203,34 @@ mod tests {
     }
 
     #[test]
+    fn no_order_of_accessors_loses_an_edit() {
+        let edits: [fn(&mut Draft, String); 4] = [
+            |draft, name| draft.metadata_mut().unwrap()["labels"][name] = json!("a"),
+            |draft, name| draft.tree_mut().unwrap()["spec"]["nodeSelector"][name] = json!("a"),
+            |draft, name| drop(draft.edit::<Pod>().unwrap().metadata.labels.as_mut().unwrap().insert(name, "a".into())),
+            |draft, name| {
+                let spec = draft.edit::<Pod>().unwrap().spec.as_mut().unwrap();
+                spec.node_selector.get_or_insert_default().insert(name, "a".into());
+            },
+        ];
+        for order in 0..4_usize.pow(4) {
+            let mut draft = draft();
+            draft.metadata_mut().unwrap().insert("labels".into(), json!({"first": "a"}));
+            for step in 0..4 {
+                edits[order >> (2 * step) & 3](&mut draft, format!("k{step}"));
+            }
+            let made = pods().finish(draft, &Context::sample(Some("n"))).and_then(Draft::into_tree).unwrap();
+            let count = |map: &Value| map.as_object().map_or(0, Map::len);
+            assert_eq!(count(&made["metadata"]["labels"]) + count(&made["spec"]["nodeSelector"]), 5, "{order}: {made}");
+        }
+    }
+
+    #[test]
     fn admission_changes_are_defaulted_and_validated() {
         let finish = |draft| pods().finish(draft, &Context::sample(Some("n"))).and_then(Draft::into_tree);
         let by_type = |name: &str| {
             let mut draft = draft();
-            let pod: &mut Pod = draft.typed_mut().unwrap();
+            let pod: &mut Pod = draft.edit().unwrap();
             let containers = &mut pod.spec.as_mut().unwrap().containers;
             let mut added = containers[0].clone();
             (added.name, added.image_pull_policy) = (name.to_owned(), None);

@@ -145,8 +145,8 @@ impl Rules for CsiDriverRules {
 
     fn warnings(driver: &v1::CSIDriver, old: Option<&Self::Object>) -> Vec<String> {
         let has_tokens = driver.spec.token_requests.as_ref().is_some_and(|requests| !requests.is_empty());
-        let is_asked = old.is_none_or(|old| old.spec.token_requests != driver.spec.token_requests);
-        let is_open = is_asked && has_tokens && driver.spec.service_account_token_in_secrets.is_none();
+        let is_requested = old.is_none_or(|old| old.spec.token_requests != driver.spec.token_requests);
+        let is_open = is_requested && has_tokens && driver.spec.service_account_token_in_secrets.is_none();
         is_open.then(|| TOKENS_IN_SECRETS.to_owned()).into_iter().collect()
     }
 

@@ -129,17 +129,18 @@ impl<R: Rules> Typed<R> {
         Ok(())
     }
 
-    /// The draft's typed object with the tree's metadata.
+    /// The draft's typed object with all edits. The tree may lack some of them.
     fn typed(mut draft: Draft) -> Result<Decoded<R::Object>, Status> {
-        let known = draft.take_typed::<R::Object>();
+        let (edited, known) = (draft.take_edited::<R::Object>(), draft.take_typed::<R::Object>());
         let mut tree = draft.into_tree()?;
         let sets = take_field_sets(&mut tree);
-        let typed = match known {
-            Some(mut typed) => {
+        let typed = match (edited, known) {
+            (Some(typed), _) => typed,
+            (None, Some(mut typed)) => {
                 *typed.metadata_mut() = decode_ref(&tree["metadata"]).map_err(Status::internal)?;
                 typed
             }
-            None => Box::new(Self::read(&mut tree)?),
+            (None, None) => Box::new(Self::read(&mut tree)?),
         };
         Ok(Decoded { typed, tree, sets })
     }
@@ -275,11 +276,11 @@ fn set(object: &mut Value, key: &str, value: Option<&Value>) {
 
 /// Removes the managed field sets before typed conversion. They are often most of the object, no rule reads them, and
 /// each conversion would copy them.
-fn take_field_sets(object: &mut Value) -> Vec<Value> {
+pub(super) fn take_field_sets(object: &mut Value) -> Vec<Value> {
     managers(object).map(|manager| manager.get_mut("fieldsV1").map(Value::take).unwrap_or_default()).collect()
 }
 
-fn put_field_sets(object: &mut Value, sets: Vec<Value>) {
+pub(super) fn put_field_sets(object: &mut Value, sets: Vec<Value>) {
     for (manager, set) in managers(object).zip(sets).filter(|(_, set)| !set.is_null()) {
         manager["fieldsV1"] = set;
     }

@@ -103,8 +103,8 @@ fn compare<'v>(
 
 /// Whether the paths are equal or one is a parent directory of the other.
 fn paths_overlap(one: &str, other: &str) -> bool {
-    let lies_in = |file: &str, folder: &str| {
-        file.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    let lies_in = |file: &str, directory: &str| {
+        file.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     !one.is_empty() && !other.is_empty() && (lies_in(one, other) || lies_in(other, one))
 }

@@ -22,8 +22,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Builds the demo image from rk and, if it is dynamically linked, its shared libraries.
 pub(crate) async fn build_image(images: Images) -> anyhow::Result<()> {
     let build = move || -> anyhow::Result<()> {
-        let executable = std::env::current_exe().context("find rk's own executable")?;
-        let maps = std::fs::read_to_string("/proc/self/maps").context("read /proc/self/maps")?;
+        let executable = std::env::current_exe().context("cannot find rk's own executable")?;
+        let maps = std::fs::read_to_string("/proc/self/maps").context("cannot read /proc/self/maps")?;
         let libraries = libraries(&maps);
         let file = |path: PathBuf, from| ImageFile { path, mode: 0o755, source: FileSource::Host(from) };
         let mut files = vec![file(PathBuf::from("/rk"), executable)];
@@ -33,7 +33,7 @@ pub(crate) async fn build_image(images: Images) -> anyhow::Result<()> {
             exposed_ports: vec!["8080/tcp".into()],
             ..ImageConfig::default()
         };
-        images.add_layer_image(&IMAGE.parse()?, &files, &config).context("build the demo image")?;
+        images.add_layer_image(&IMAGE.parse()?, &files, &config).context("cannot build the demo image")?;
         Ok(())
     };
     tokio::task::spawn_blocking(build).await.context("the image build task failed")?
@@ -54,11 +54,11 @@ fn libraries(maps: &str) -> BTreeSet<PathBuf> {
 fn entrypoint(libraries: &BTreeSet<PathBuf>) -> Vec<String> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let is_loader = |path: &&PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("ld-"));
-    let folders: BTreeSet<_> = libraries.iter().filter_map(|path| path.parent()).map(text).collect();
+    let directories: BTreeSet<_> = libraries.iter().filter_map(|path| path.parent()).map(text).collect();
     let mut command = Vec::new();
     if let Some(loader) = libraries.iter().find(is_loader) {
-        let folders = folders.into_iter().collect::<Vec<_>>().join(":");
-        command.extend([text(loader), "--library-path".to_owned(), folders]);
+        let directories = directories.into_iter().collect::<Vec<_>>().join(":");
+        command.extend([text(loader), "--library-path".to_owned(), directories]);
     }
     command.extend(["/rk".to_owned(), "hello".to_owned()]);
     command
@@ -92,7 +92,7 @@ pub(crate) async fn run(
     node: &str,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    manifests::apply(client, &manifest(node)).await.context("apply the demo")?;
+    manifests::apply(client, &manifest(node)).await.context("cannot apply the demo")?;
     progress.step("demo applied: Deployment and Service hello");
     let deployments = informers.of::<Deployment>();
     let available = deployments.until("default", "hello", |deployment| {

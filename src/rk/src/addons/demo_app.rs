@@ -21,7 +21,7 @@ pub(crate) async fn serve(mut listen: SocketAddr) -> anyhow::Result<()> {
     if listen.ip() == Ipv4Addr::UNSPECIFIED && std::env::var("POD_IP").is_ok_and(|ip| ip.contains(':')) {
         listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
     }
-    let listener = tokio::net::TcpListener::bind(listen).await.with_context(|| format!("listen on {listen}"))?;
+    let listener = tokio::net::TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let page = Bytes::from(page(|name| std::env::var(name).ok()));
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -42,7 +42,7 @@ pub(crate) async fn serve(mut listen: SocketAddr) -> anyhow::Result<()> {
         };
         let page = page.clone();
         tokio::spawn(async move {
-            let answer = service_fn(move |_request: Request<Incoming>| {
+            let response = service_fn(move |_request: Request<Incoming>| {
                 let page = page.clone();
                 async move { Ok::<_, Infallible>(Response::new(Full::new(page))) }
             });
@@ -50,7 +50,7 @@ pub(crate) async fn serve(mut listen: SocketAddr) -> anyhow::Result<()> {
             let served = hyper::server::conn::http1::Builder::new()
                 .half_close(true)
                 .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), answer)
+                .serve_connection(TokioIo::new(stream), response)
                 .await;
             if let Err(error) = served {
                 eprintln!("connection ended: {error}");

@@ -43,12 +43,17 @@ pub(crate) fn is_component(name: &str) -> bool {
 }
 
 /// The volume directory on every node, or `None` if the provisioner is disabled.
-pub(crate) fn resolve(disable: &[String], folder: Option<PathBuf>, data_dir: &Path) -> anyhow::Result<Option<String>> {
-    let folder = folder.unwrap_or_else(|| data_dir.join("storage"));
-    let text = folder.to_str().context("--default-local-storage-path must be UTF-8")?.trim_end_matches('/').to_owned();
+pub(crate) fn resolve(
+    disable: &[String],
+    directory: Option<PathBuf>,
+    data_dir: &Path,
+) -> anyhow::Result<Option<String>> {
+    let directory = directory.unwrap_or_else(|| data_dir.join("storage"));
+    let text =
+        directory.to_str().context("--default-local-storage-path must be UTF-8")?.trim_end_matches('/').to_owned();
     ensure!(
-        folder.is_absolute() && !text.is_empty(),
-        "--default-local-storage-path {folder:?} must be an absolute path, and not /"
+        directory.is_absolute() && !text.is_empty(),
+        "--default-local-storage-path {directory:?} must be an absolute path, and not /"
     );
     Ok((!disable.iter().any(|part| part == PART)).then_some(text))
 }

@@ -42,7 +42,7 @@ pub(super) struct HostAddresses {
 
 impl HostAddresses {
     pub(super) fn read(servers: &[SocketAddr]) -> anyhow::Result<Self> {
-        let interfaces = getifaddrs().context("list network interfaces")?;
+        let interfaces = getifaddrs().context("cannot list network interfaces")?;
         let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
         let mut subnets = BTreeMap::new();
         let addresses = up.filter_map(|interface| {

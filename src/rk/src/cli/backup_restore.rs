@@ -129,7 +129,7 @@ pub(super) async fn apply_pending(args: &mut ServerArgs) -> anyhow::Result<bool>
         let (state_dir, kubelet_dir) = (node.state_dir.clone(), node.kubelet_dir.clone());
         let cgroup_root = node.cgroup_root.as_deref().unwrap_or(admin::kill_all::DEFAULT_CGROUP_ROOT).to_owned();
         let options = KillAllOptions { data_dir, state_dir, cgroup_root, kubelet_dir };
-        admin::kill_all::run(options).await.context("stop the pods before restoring the backup")?;
+        admin::kill_all::run(options).await.context("cannot stop the pods before restoring the backup")?;
     }
     tokio::task::spawn_blocking(move || pending.apply()).await??;
     Ok(true)

@@ -92,11 +92,11 @@ type Changes = manifests::Events;
 
 /// Watches the parent directories, because files and symlinks are usually replaced and not rewritten.
 fn watch(settings: &AuthSettings) -> anyhow::Result<Changes> {
-    let inotify = Inotify::init(InitFlags::IN_CLOEXEC).context("start inotify")?;
-    let folders: BTreeSet<_> = settings.files().filter_map(Path::parent).collect();
-    for folder in folders {
+    let inotify = Inotify::init(InitFlags::IN_CLOEXEC).context("cannot start inotify")?;
+    let directories: BTreeSet<_> = settings.files().filter_map(Path::parent).collect();
+    for directory in directories {
         let what = AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO;
-        inotify.add_watch(folder, what).with_context(|| format!("watch {}", folder.display()))?;
+        inotify.add_watch(directory, what).with_context(|| format!("cannot watch {}", directory.display()))?;
     }
     Ok(manifests::events(Arc::new(inotify)))
 }

@@ -93,21 +93,24 @@ fn config_path(typed: &[OsString]) -> (PathBuf, bool) {
 /// Reads the file and then its drop-ins in name order. The file may be missing unless it was set explicitly.
 fn read_all(path: &Path, explicit: bool) -> anyhow::Result<Vec<Setting>> {
     let mut settings = Vec::new();
-    let mut folder = path.as_os_str().to_owned();
-    folder.push(".d");
-    let more = drop_in_files(Path::new(&folder)).with_context(|| format!("read directory {}", folder.display()))?;
+    let mut directory = path.as_os_str().to_owned();
+    directory.push(".d");
+    let more = drop_in_files(Path::new(&directory))
+        .with_context(|| format!("cannot read directory {}", directory.display()))?;
     for (file, must) in std::iter::once((path.to_owned(), explicit)).chain(more.into_iter().map(|file| (file, true))) {
         match std::fs::read(&file) {
             Ok(bytes) => overlay(&mut settings, read(&file, &bytes)?),
             Err(error) if error.kind() == ErrorKind::NotFound && !must => {}
-            Err(error) => return Err(error).with_context(|| format!("read configuration file {}", file.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read configuration file {}", file.display()));
+            }
         }
     }
     Ok(settings)
 }
 
-fn drop_in_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let entries = match std::fs::read_dir(folder) {
+fn drop_in_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries = match std::fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(Vec::new()),
         entries => entries?,
     };

@@ -213,12 +213,12 @@ fn join_token(token: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Op
 fn check_data_dir(data_dir: &Path) -> anyhow::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| data_dir.join(name).exists());
     let is_k3s = has(&["agent/containerd", "server/db/etcd", "server/db/state.db"]);
-    let folder = data_dir.display();
+    let directory = data_dir.display();
     // An existing rk installation in that directory keeps working.
     ensure!(
         !is_k3s || has(&["agent/containers", "server/db/FORMAT"]),
-        "--data-dir {folder} is a k3s data directory: choose another one, and import the k3s data with `rk \
-         migrate k3s --from {folder}`"
+        "--data-dir {directory} is a k3s data directory: choose another one, and import the k3s data with `rk \
+         migrate k3s --from {directory}`"
     );
     Ok(())
 }

@@ -23,7 +23,7 @@ pub(super) fn is_disabled(root: &Path, names: &[String], file: &Path) -> bool {
         own.any(|name| Path::new(name) == part)
     };
     path.file_name().is_some_and(|name| is_named(Path::new(name)))
-        || path.parent().is_some_and(|folder| folder.ancestors().any(is_named))
+        || path.parent().is_some_and(|directory| directory.ancestors().any(is_named))
 }
 
 /// The `--disable` values that match neither a component nor a `disabled` file. They may name files on another server.

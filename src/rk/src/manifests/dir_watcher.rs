@@ -43,10 +43,10 @@ pub(super) type FoundFile = (PathBuf, Result<(), std::io::Error>);
 
 impl DirWatcher {
     pub(super) fn open(top: &Path) -> anyhow::Result<(Self, Events)> {
-        std::fs::create_dir_all(top).context("create the directory")?;
-        let inotify = Arc::new(Inotify::init(InitFlags::IN_CLOEXEC).context("start inotify")?);
+        std::fs::create_dir_all(top).context("cannot create the directory")?;
+        let inotify = Arc::new(Inotify::init(InitFlags::IN_CLOEXEC).context("cannot start inotify")?);
         let events = events(Arc::clone(&inotify));
-        let folder = Self {
+        let directory = Self {
             root: top.to_owned(),
             inotify,
             watched: HashMap::new(),
@@ -55,7 +55,7 @@ impl DirWatcher {
             targets: HashSet::new(),
             is_settled: false,
         };
-        Ok((folder, events))
+        Ok((directory, events))
     }
 
     /// The files that changed since the last call, sorted. The first call returns all files.
@@ -71,8 +71,8 @@ impl DirWatcher {
         let whole = AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO;
         let mut files = BTreeSet::new();
         for event in events {
-            let (folder, name) = (self.watched.get(&event.wd)?, event.name.as_ref()?);
-            let path = folder.join(name);
+            let (directory, name) = (self.watched.get(&event.wd)?, event.name.as_ref()?);
+            let path = directory.join(name);
             if is_skip_file(&path) {
                 return None;
             }
@@ -81,7 +81,7 @@ impl DirWatcher {
                 return None;
             }
             let is_news = event.mask.intersects(whole) && is_manifest(&path);
-            files.extend(self.routes.get(folder).filter(|_| is_news).map(|route| route.join(name)));
+            files.extend(self.routes.get(directory).filter(|_| is_news).map(|route| route.join(name)));
         }
         Some(files.into_iter().map(|file| (file, Ok(()))).collect())
     }
@@ -92,26 +92,26 @@ impl DirWatcher {
         self.is_settled = true;
         let touched = self.touched(events);
         let (mut found, mut seen) = (Vec::new(), HashSet::new());
-        let mut folders = vec![self.root.clone()];
-        while let Some(folder) = folders.pop() {
-            let Ok(real) = folder.canonicalize() else { continue };
+        let mut directories = vec![self.root.clone()];
+        while let Some(directory) = directories.pop() {
+            let Ok(real) = directory.canonicalize() else { continue };
             // Symlinks may form cycles or lead to the same directory.
             if !seen.insert(real.clone()) {
                 continue;
             }
             // Watch before listing, so that no change is missed.
-            let entries = match self.watch(&real).and_then(|()| std::fs::read_dir(&folder)) {
+            let entries = match self.watch(&real).and_then(|()| std::fs::read_dir(&directory)) {
                 Ok(entries) => entries,
                 Err(error) => {
                     self.is_settled = false;
-                    found.push((folder, Err(error)));
+                    found.push((directory, Err(error)));
                     continue;
                 }
             };
-            self.routes.insert(real.clone(), folder.clone());
+            self.routes.insert(real.clone(), directory.clone());
             let is_new = self.listed.insert(real.clone()) || touched.contains(&real);
             for name in entries.flatten().map(|entry| entry.file_name()) {
-                let (path, own) = (folder.join(&name), real.join(&name));
+                let (path, own) = (directory.join(&name), real.join(&name));
                 let is_new = is_new || touched.contains(&own);
                 let target = path.canonicalize().and_then(|target| Ok((path.metadata()?.is_dir(), target)));
                 self.is_settled &= target.is_ok() || is_hidden(&path);
@@ -122,7 +122,7 @@ impl DirWatcher {
                         if is_new && !seen.contains(&target) {
                             self.listed.remove(&target);
                         }
-                        folders.push(path);
+                        directories.push(path);
                     }
                     // Reading a FIFO or device could block forever.
                     Ok((false, target)) if is_manifest(&path) && path.is_file() && seen.insert(target.clone()) => {
@@ -133,7 +133,7 @@ impl DirWatcher {
                     }
                     Err(error) if is_new && is_manifest(&path) => {
                         // The symlink's target may appear later.
-                        let target = path.read_link().map(|target| folder.join(target));
+                        let target = path.read_link().map(|target| directory.join(target));
                         let watched = target.and_then(|target| self.watch_parent(&target));
                         found.push((path, watched.and(Err(error))));
                     }
@@ -168,8 +168,8 @@ impl DirWatcher {
                 if let Some(gone) = self.watched.remove(&event.wd) {
                     self.listed.remove(&gone);
                 }
-            } else if let (Some(folder), Some(name)) = (self.watched.get(&event.wd), &event.name) {
-                let path = folder.join(name);
+            } else if let (Some(directory), Some(name)) = (self.watched.get(&event.wd), &event.name) {
+                let path = directory.join(name);
                 // A newly created file is still being written. A directory or symlink is complete immediately.
                 let is_begun = event.mask.contains(AddWatchFlags::IN_CREATE) && is_plain(&path);
                 if !is_begun {

@@ -127,8 +127,8 @@ pub(super) async fn exists(client: &Client, object: &ManifestObject) -> Result<b
 /// Deletes an object that a manifest created. Succeeds if it does not exist or was created by someone else.
 pub(super) async fn delete(client: &Client, object: &ManifestObject) -> Result<(), ApplyError> {
     let place = Request::new(path(client, object).await?);
-    let asked = place.get(&object.name, &GetParams::default()).map_err(Error::BuildRequest)?;
-    let there = match client.request::<DynamicObject>(asked).await {
+    let requested = place.get(&object.name, &GetParams::default()).map_err(Error::BuildRequest)?;
+    let there = match client.request::<DynamicObject>(requested).await {
         Err(Error::Api(status)) if status.code == 404 => return Ok(()),
         there => there?.metadata,
     };

@@ -39,8 +39,8 @@ impl AddressUpdater {
         own: &watch::Sender<IpAddr>,
         stop: &CancellationToken,
     ) -> Vec<JoinHandle<()>> {
-        let follow = |wish: &AddressSource, own: &watch::Sender<IpAddr>| {
-            tokio::spawn(address::follow(wish.clone(), Vec::new(), own.clone(), stop.clone()))
+        let follow = |requested: &AddressSource, own: &watch::Sender<IpAddr>| {
+            tokio::spawn(address::follow(requested.clone(), Vec::new(), own.clone(), stop.clone()))
         };
         let mut tasks = vec![follow(&config.address_source, own)];
         if config.advertise_given {

@@ -4,9 +4,9 @@ use crate::config::ServerConfig;
 use client::Kubeconfig;
 use host::startup_requirements;
 use membership::{kubeconfig, server_list};
+use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 pub(super) struct AdminKubeconfig {
     path: PathBuf,
@@ -46,7 +46,7 @@ impl AdminKubeconfig {
     }
 
     fn update(&self, change: impl FnOnce(&mut Content)) -> anyhow::Result<()> {
-        let mut content = self.content.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut content = self.content.lock();
         change(&mut content);
         let Some(local) = &content.local else { return Ok(()) };
         let server = content.vip.map_or_else(|| local.server.clone(), |ip| server_list::url(ip, self.local.port()));

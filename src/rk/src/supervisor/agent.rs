@@ -47,7 +47,7 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
     node_startup::check("rk agent", &mut config.node, None)?;
     let _alone = startup_requirements::lock_data_dir(&config.node.data_dir)?;
     let machine = Machine::open(&config.node.data_dir, &config.node.release_key).await;
-    runtime::open_files::raise().context("raise the open file limit")?;
+    runtime::open_files::raise().context("cannot raise the open file limit")?;
     reaper::start();
     let kept = server_list::path(&config.node.data_dir);
     let servers = ServerList::spread(config.servers.clone(), &config.node.name, server_list::load(&kept));
@@ -169,11 +169,11 @@ fn upgrade_worker(
 
 /// Opens the offline cache, or removes it if offline start is disabled. A failure does not stop the node.
 fn open_offline_cache(config: &AgentConfig) -> Option<Store> {
-    let folder = config.offline_cache_dir();
+    let directory = config.offline_cache_dir();
     let opened = if config.node.offline_start {
-        machine_secret(&config.join_options()).and_then(|secret| Ok(Some(Store::open(folder, secret.as_bytes())?)))
+        machine_secret(&config.join_options()).and_then(|secret| Ok(Some(Store::open(directory, secret.as_bytes())?)))
     } else {
-        Store::remove(&folder).map(|()| None).with_context(|| format!("remove {}", folder.display()))
+        Store::remove(&directory).map(|()| None).with_context(|| format!("cannot remove {}", directory.display()))
     };
     opened.unwrap_or_else(|error| {
         tracing::warn!(

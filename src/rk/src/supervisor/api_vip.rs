@@ -15,9 +15,10 @@ use apiserver::ApiServer;
 use client::backoff::Backoff;
 use membership::members::api_vip::{self, VipSetting};
 use net::VirtualIp;
+use parking_lot::Mutex;
 use runtime::block_in_place;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use storage::{MemberId, Role, Store};
 use tokio::sync::watch;
@@ -83,7 +84,7 @@ impl ApiVip {
 
     /// Applies the setting in the local datastore to the certificate and the kubeconfig.
     fn load(&self) {
-        let _loading = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _loading = self.loading.lock();
         let address = match api_vip::stored(&self.store) {
             Ok(address) if address == *self.address.borrow() => return,
             Ok(address) => address,

@@ -56,12 +56,12 @@ impl ManagedCertificate {
     }
 }
 
-/// Renews until `stop`. `clock` is the wall clock. `authorities` signals CA bundle changes.
+/// Renews until `stop`. `clock` is the wall clock. `cas` signals CA bundle changes.
 pub(super) async fn run_renewal(
     mut all: Vec<ManagedCertificate>,
     interval: Duration,
     clock: impl Fn() -> Timestamp + Send,
-    mut authorities: watch::Receiver<()>,
+    mut cas: watch::Receiver<()>,
     stop: CancellationToken,
 ) {
     let mut clock_jumps = client::clock::jumps();
@@ -69,7 +69,7 @@ pub(super) async fn run_renewal(
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(interval) => {}
-            Ok(()) = authorities.changed() => {}
+            Ok(()) = cas.changed() => {}
             Ok(()) = clock_jumps.changed() => {}
         }
         let now = clock();
@@ -81,8 +81,9 @@ pub(super) async fn run_renewal(
 mod tests {
     use super::*;
     use jiff::SignedDuration;
+    use parking_lot::Mutex;
     use pki::{Identity, KeyCert, Leaf};
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     const CHECK_INTERVAL: Duration = Duration::from_secs(60);
     const DAY: SignedDuration = SignedDuration::from_hours(24);
@@ -111,7 +112,7 @@ mod tests {
             tokio::spawn(run_renewal(
                 vec![issued.unwrap()],
                 CHECK_INTERVAL,
-                move || *shown.lock().unwrap(),
+                move || *shown.lock(),
                 changes,
                 stop.clone(),
             ));
@@ -120,7 +121,7 @@ mod tests {
 
         /// Sets the clock, lets several checks run, and returns the number of writes so far.
         async fn at(&self, time: Timestamp) -> usize {
-            *self.clock.lock().unwrap() = time;
+            *self.clock.lock() = time;
             tokio::time::sleep(CHECK_INTERVAL * 5).await;
             self.written.borrow().len()
         }

@@ -14,10 +14,10 @@ pub(super) fn with_recovery_advice(config: &ServerConfig, error: OpenError) -> a
     let others =
         LocalClusterState::load(&config.data_dir).is_ok_and(|kept| kept.is_some_and(|kept| !kept.servers.is_empty()));
     if others {
-        let (name, folder) = (&config.name, config.data_dir.join("server"));
+        let (name, directory) = (&config.name, config.data_dir.join("server"));
         anyhow!(
             "{error}; run `rk member remove {name}` on another server, move {} away, and join again",
-            folder.display()
+            directory.display()
         )
     } else {
         anyhow!("{error}; list the snapshots with `rk snapshot ls` and restore one with `rk snapshot restore`")
@@ -27,15 +27,15 @@ pub(super) fn with_recovery_advice(config: &ServerConfig, error: OpenError) -> a
 /// The checks that need the open datastore.
 pub(super) fn validate(config: &ServerConfig, store: &Store, joining: bool) -> anyhow::Result<()> {
     let members = store.members().len();
-    let folder = config.data_dir.join("server");
+    let directory = config.data_dir.join("server");
     ensure!(
         joining || members > 1 || config.servers.is_empty() || config.token.is_some(),
         "{0} already contains a different cluster: remove --server to keep it, or move {0} away and add --token to join \
          another cluster",
-        folder.display()
+        directory.display()
     );
     for name in ["ca.crt", "ca.key", "service-account.key"] {
-        let path = folder.join("tls").join(name);
+        let path = directory.join("tls").join(name);
         ensure!(
             !joining && members < 2 || path.exists(),
             "{} is missing: copy it from another server of the cluster",

@@ -44,13 +44,13 @@ pub(super) fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener>
 
 /// Issues the etcd client certificate files, which are then renewed automatically.
 pub(super) fn credentials(config: &ServerConfig, ca: &Ca) -> anyhow::Result<ManagedCertificate> {
-    let folder = cert_dir(config);
-    startup_requirements::create_private_dir(&folder)?;
+    let directory = cert_dir(config);
+    startup_requirements::create_private_dir(&directory)?;
     let (own, ca, client) = (ca, ca.clone(), Leaf::Client(Identity::new("system:rk:etcd-client", &[ETCD_CLIENTS])));
     ManagedCertificate::new("etcd client", own, Timestamp::now(), move |now| {
         let KeyCert { key_pem, cert_pem } = ca.issue(&client, now)?;
         for (name, content) in [("ca.crt", ca.cert_pem()), ("client.crt", &cert_pem), ("client.key", &key_pem)] {
-            files::write_private(&folder.join(name), content.as_bytes())?;
+            files::write_private(&directory.join(name), content.as_bytes())?;
         }
         Ok(cert_pem)
     })
@@ -68,12 +68,12 @@ pub(super) async fn start(
     (ca, ca_changes): (&Ca, watch::Receiver<()>),
     serving: Arc<dyn ResolvesServerCert>,
 ) -> anyhow::Result<()> {
-    let folder = cert_dir(config);
-    let address = listener.local_addr().context("read the etcd listener's address")?;
+    let directory = cert_dir(config);
+    let address = listener.local_addr().context("cannot read the etcd listener's address")?;
     let host = if address.ip().is_unspecified() { config.advertise } else { address.ip() };
     let name = config.name.clone();
     let url = format!("https://{}", SocketAddr::new(host, address.port()));
-    tracing::info!(%url, credentials = %folder.display(), "serving the etcd-compatible API");
+    tracing::info!(%url, credentials = %directory.display(), "serving the etcd-compatible API");
     let described = Config { name, client_urls: vec![url], peer_scheme: "https://", ..Config::default() };
     let store = store.clone();
     let endpoint = thread.spawn(async move { Endpoint::new(store, described).await }).await??;
@@ -84,7 +84,7 @@ pub(super) async fn start(
         handshakes: Semaphore::new(MAX_HANDSHAKES),
         clients: Semaphore::new(MAX_CLIENTS),
     });
-    let listener = TcpListener::from_std(listener).context("register the etcd listener")?;
+    let listener = TcpListener::from_std(listener).context("cannot register the etcd listener")?;
     tokio::spawn(async move {
         loop {
             match listener.accept().await {
@@ -207,12 +207,12 @@ impl EtcdListener {
             anyhow!("too many etcd clients (limit {MAX_CLIENTS})")
         })?;
         let (socket, _) = stream.get_mut();
-        *socket = reregister(socket).context("move the connection to the datastore's thread")?;
+        *socket = reregister(socket).context("cannot move the connection to the datastore's thread")?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         tokio::select! {
             biased;
             error = self.tls.until_rejected(&chain) => Err(error.context("the client certificate is no longer valid")),
-            served = self.endpoint.serve(stream) => served.context("serve"),
+            served = self.endpoint.serve(stream) => served.context("cannot serve"),
         }
     }
 }

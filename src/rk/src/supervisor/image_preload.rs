@@ -18,18 +18,18 @@ use tokio_util::sync::CancellationToken;
 
 /// Starts the import in the background. Until it ends, containers whose image is missing wait for it. A broken archive
 /// is logged and skipped.
-pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> anyhow::Result<()> {
-    std::fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
+pub(super) fn load(images: Images, directory: &Path, stop: CancellationToken) -> anyhow::Result<()> {
+    std::fs::create_dir_all(directory).with_context(|| format!("cannot create directory {}", directory.display()))?;
     // Watch before listing, so that no file is missed.
-    let changes = watch(folder);
-    let mut files: Vec<_> = std::fs::read_dir(folder)?.flatten().map(|entry| entry.path()).collect();
+    let changes = watch(directory);
+    let mut files: Vec<_> = std::fs::read_dir(directory)?.flatten().map(|entry| entry.path()).collect();
     files.retain(|path| is_image_source(path));
     files.sort();
     let (lists, archives): (Vec<_>, Vec<_>) = files.into_iter().partition(|path| is_list(path));
-    let mut imported = ImportedArchives::load(folder.with_file_name("imported-archives.json"));
+    let mut imported = ImportedArchives::load(directory.with_file_name("imported-archives.json"));
     let preload = images.begin_preload();
     imported.outdated_images().for_each(|id| preload.delay(id));
-    let folder = folder.to_owned();
+    let directory = directory.to_owned();
     let rest = async move {
         for file in archives {
             if !imported.is_current(&file, &images) {
@@ -42,7 +42,7 @@ pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> an
         lists.into_iter().for_each(|list| wanted.send(list).unwrap_or_default());
         let following = async {
             match changes {
-                Ok(changes) => follow(&images, imported, &folder, changes, wanted).await,
+                Ok(changes) => follow(&images, imported, &directory, changes, wanted).await,
                 Err(error) => {
                     tracing::warn!(%error, "cannot watch the images directory; new files are imported only at the next start")
                 }
@@ -55,9 +55,10 @@ pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> an
 }
 
 /// Watches for complete files: closed after writing, renamed into place, or linked.
-fn watch(folder: &Path) -> nix::Result<Events> {
+fn watch(directory: &Path) -> nix::Result<Events> {
     let inotify = Inotify::init(InitFlags::IN_CLOEXEC)?;
-    inotify.add_watch(folder, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE)?;
+    inotify
+        .add_watch(directory, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE)?;
     Ok(events(Arc::new(inotify)))
 }
 
@@ -65,13 +66,13 @@ fn watch(folder: &Path) -> nix::Result<Events> {
 async fn follow(
     images: &Images,
     mut imported: ImportedArchives,
-    folder: &Path,
+    directory: &Path,
     mut changes: Events,
     wanted: UnboundedSender<PathBuf>,
 ) {
     while let Some(events) = changes.recv().await {
         for (mask, name) in events.into_iter().filter_map(|event| Some((event.mask, event.name?))) {
-            match folder.join(name) {
+            match directory.join(name) {
                 file if mask.contains(AddWatchFlags::IN_CREATE) && !is_link(&file) => {}
                 file if !is_image_source(&file) => {}
                 file if is_list(&file) => wanted.send(file).unwrap_or_default(),

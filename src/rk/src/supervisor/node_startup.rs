@@ -60,7 +60,7 @@ pub(super) fn remove_data_plane(data_dir: &Path, state_dir: &Path, cgroup_root: 
 }
 
 fn record_data_plane_owner(data_dir: &Path, state_dir: &Path) -> anyhow::Result<()> {
-    let owner = data_dir.canonicalize().with_context(|| format!("resolve {}", data_dir.display()))?;
+    let owner = data_dir.canonicalize().with_context(|| format!("cannot resolve {}", data_dir.display()))?;
     Ok(pki::files::write_private(&state_dir.join(DATA_PLANE_OWNER), owner.as_os_str().as_encoded_bytes())?)
 }
 
@@ -109,7 +109,7 @@ fn pods_cgroup_parent(config: &NodeConfig, runtime: &Runtime) -> String {
 fn launch_options(config: &NodeConfig) -> anyhow::Result<node::LaunchOptions> {
     let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
     Ok(node::LaunchOptions {
-        launcher: launcher.context("prepare the data plane processes")?,
+        launcher: launcher.context("cannot prepare the data plane processes")?,
         runtime_handler_aliases: config.runtime_handler_aliases.clone(),
         usage_sample_interval: config.timings.usage_sample,
         is_upgrade_trial: membership::members::data_formats::is_trial(),
@@ -145,12 +145,12 @@ pub(crate) async fn start(
     let runtime = Runtime::open(RuntimeConfig {
         root: images::store_path(&config.data_dir),
         state: config.state_dir.clone(),
-        exe: std::env::current_exe().context("find rk's own executable")?,
+        exe: std::env::current_exe().context("cannot find rk's own executable")?,
         cgroup_parent: config.cgroup_root.clone(),
         registries,
     })
     .await
-    .context("start the container runtime")?;
+    .context("cannot start the container runtime")?;
     drop(turn);
     let running = admin_socket::AdminState { runtime: runtime.clone(), node: Arc::default() };
     tokio::spawn(admin_socket::serve(listener, running.clone(), stop.clone()));
@@ -178,7 +178,7 @@ pub(crate) async fn start(
         ..usual
     })
     .await
-    .context("start the pod network")?;
+    .context("cannot start the pod network")?;
     let cni = Cni::open(CNI_BIN_DIRS.map(PathBuf::from).to_vec(), config.data_dir.join("agent/net/cni"));
     let mut settings = node::NodeConfig {
         name: config.name.clone(),
@@ -194,7 +194,7 @@ pub(crate) async fn start(
         cluster_dns: vec![if by_plugins && network.no_kube_proxy { NODE_LOCAL_DNS.into() } else { network.dns }],
         dns_elsewhere: (!by_plugins).then_some(if network.dns.is_ipv4() { REMOTE_DNS_V4 } else { REMOTE_DNS_V6 }),
         ipv6_first: network.is_ipv6_primary(),
-        cni: Some(cni.context("load the pods' saved CNI state")?),
+        cni: Some(cni.context("cannot load the pods' saved CNI state")?),
         network_folder: by_plugins.then(|| PathBuf::from(CNI_CONF_DIR)),
         // A server's own node calls the API in-process.
         client_certificate: pods_scope.is_none().then(|| config.data_dir.join("agent/pki/client.crt")),
@@ -223,7 +223,7 @@ pub(crate) async fn start(
     kubelet::apply(&config.kubelet_args, &mut settings)?;
     record_data_plane_owner(&config.data_dir, &config.state_dir)?;
     let node = Node::launch(settings, client, informers, runtime.clone(), net, launch_options(config)?, stop);
-    let node = node.await.context("start the node")?;
+    let node = node.await.context("cannot start the node")?;
     node.serve_cri(config.state_dir.join("cri.sock"));
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })

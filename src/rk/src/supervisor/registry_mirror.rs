@@ -94,18 +94,20 @@ impl RegistryMirror {
         // A deleted node may still have a tunnel.
         others.retain(|node| *node != wanted.requester && self.registered.contains(node));
         let having = stream::iter(others).map(|node| async move {
-            let asked = tokio::time::timeout(LOOKUP_TIMEOUT, self.send_to_node(&node, Method::HEAD, wanted)).await;
-            matches!(asked, Ok(Ok(answer)) if answer.status().is_success()).then_some(node)
+            let requested = tokio::time::timeout(LOOKUP_TIMEOUT, self.send_to_node(&node, Method::HEAD, wanted)).await;
+            matches!(requested, Ok(Ok(response)) if response.status().is_success()).then_some(node)
         });
         let mut having = std::pin::pin!(having.buffer_unordered(MAX_CONCURRENT_LOOKUPS).filter_map(std::future::ready));
         while let Some(node) = having.next().await {
-            let asked =
+            let requested =
                 tokio::time::timeout(LOOKUP_TIMEOUT, self.send_to_node(&node, wanted.method.clone(), wanted)).await;
-            match asked.unwrap_or_else(|late| Err(late.into())) {
-                Ok(answer) if answer.status().is_success() || answer.status() == StatusCode::RANGE_NOT_SATISFIABLE => {
-                    return Some(answer.map(|body| Body::stream(BodyDataStream::new(body).map_err(Into::into))));
+            match requested.unwrap_or_else(|late| Err(late.into())) {
+                Ok(response)
+                    if response.status().is_success() || response.status() == StatusCode::RANGE_NOT_SATISFIABLE =>
+                {
+                    return Some(response.map(|body| Body::stream(BodyDataStream::new(body).map_err(Into::into))));
                 }
-                Ok(answer) => tracing::debug!(node, status = %answer.status(), "the node no longer has the image"),
+                Ok(response) => tracing::debug!(node, status = %response.status(), "the node no longer has the image"),
                 Err(error) => {
                     tracing::debug!(node, error = format!("{error:#}"), "cannot fetch the image from the node")
                 }

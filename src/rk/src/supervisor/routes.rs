@@ -203,7 +203,7 @@ impl Routes {
         let store = self.membership.store.clone();
         let peer = PeerIdentity { name: Some(name) };
         match tokio::spawn(async move { store.handle(body, &peer).await }).await {
-            Ok(answer) => Response::new(Body::Full(answer)),
+            Ok(response) => Response::new(Body::Full(response)),
             Err(_) => status_response(StatusCode::INTERNAL_SERVER_ERROR, "the Raft request handler failed"),
         }
     }
@@ -356,7 +356,7 @@ fn too_large() -> Response<Body> {
 }
 
 fn join_response<T: Serialize>(outcome: Result<T, membership::join::server::JoinError>) -> Response<Body> {
-    match outcome.map(|answer| serde_json::to_string(&answer)) {
+    match outcome.map(|response| serde_json::to_string(&response)) {
         Ok(Ok(json)) => text(StatusCode::OK, "application/json", json),
         Ok(Err(error)) => status_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         Err(refusal) => {
@@ -373,7 +373,7 @@ fn join_response<T: Serialize>(outcome: Result<T, membership::join::server::Join
 }
 
 fn membership_response<T: Serialize>(outcome: Result<T, join_api::MembershipError>) -> Response<Body> {
-    match outcome.map(|answer| serde_json::to_string(&answer)) {
+    match outcome.map(|response| serde_json::to_string(&response)) {
         Ok(Ok(json)) => text(StatusCode::OK, "application/json", json),
         Ok(Err(error)) => status_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         Err(refusal) => {
@@ -399,11 +399,11 @@ pub(super) fn status_response(status: StatusCode, message: &str) -> Response<Bod
         StatusCode::SERVICE_UNAVAILABLE => "ServiceUnavailable",
         _ => "",
     };
-    let told = serde_json::json!({
+    let body = serde_json::json!({
         "kind": "Status", "apiVersion": "v1", "status": "Failure", "message": message, "reason": reason,
         "code": status.as_u16(),
     });
-    text(status, "application/json", told.to_string())
+    text(status, "application/json", body.to_string())
 }
 
 fn text(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {

@@ -66,9 +66,8 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     let server = Server::open(&config, listener, joining).await?;
     machine_name::save(&config.data_dir, &config.name)?;
     let stop = CancellationToken::new();
-    let (files, authorities) = (server.issue_files(&config)?, server.authority.changes());
-    let fresh =
-        tokio::spawn(run_renewal(files, config.timings.certificate_check, Timestamp::now, authorities, stop.clone()));
+    let (files, cas) = (server.issue_files(&config)?, server.authority.changes());
+    let fresh = tokio::spawn(run_renewal(files, config.timings.certificate_check, Timestamp::now, cas, stop.clone()));
     // The virtual IP outlives the other components, because the API still serves while they stop.
     let vip_stop = CancellationToken::new();
     let vip = tokio::spawn(server.vip.clone().run(vip_stop.clone()));
@@ -83,9 +82,9 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
         () = server.store.failed() => Err(anyhow!(STORE_FAILED)),
         second = dual_stack::wait_until_enabled(&server.store, config.network.second) => Ok(StopReason::DualStackEnabled(second)),
     };
-    let is_asked = matches!(ended, Ok(StopReason::Signal));
+    let is_requested = matches!(ended, Ok(StopReason::Signal));
     local.connection.iter().for_each(|connection| connection.cache.freeze_network_state());
-    let node = local.worker.as_ref().map(|worker| &worker.node).filter(|_| is_asked);
+    let node = local.worker.as_ref().map(|worker| &worker.node).filter(|_| is_requested);
     progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node).await);
     running.stop(&local).await;
     server.stop().await;
@@ -170,7 +169,7 @@ fn handle_exclusion(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Resu
                 LocalClusterState { generation, ..kept }.store(&config.data_dir)?;
             }
             let store = storage::Config::new(local_state::store_dir(&config.data_dir), 0);
-            let aside = storage::move_aside(&store).context("move the datastore aside")?;
+            let aside = storage::move_aside(&store).context("cannot move the datastore aside")?;
             tracing::warn!(
                 generation,
                 aside = %aside.display(),

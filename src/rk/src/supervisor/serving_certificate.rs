@@ -6,11 +6,12 @@ use host::startup_requirements;
 use jiff::Timestamp;
 use membership::join::client_certificate::certified_key;
 use membership::network_settings::nth_address;
+use parking_lot::RwLock;
 use pki::{Ca, Identity, Leaf};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct ServingCertificate {
@@ -39,12 +40,12 @@ impl ServingCertificate {
     }
 
     fn leaf(&self) -> Leaf {
-        self.leaf.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.leaf.read().clone()
     }
 
     /// Adds an IP SAN and reissues the certificate.
     pub(super) fn add_address(&self, ip: IpAddr) {
-        let mut leaf = self.leaf.write().unwrap_or_else(PoisonError::into_inner);
+        let mut leaf = self.leaf.write();
         let Leaf::Peer { addresses, .. } = &mut *leaf else { return };
         if addresses.contains(&ip) {
             return;
@@ -58,11 +59,11 @@ impl ServingCertificate {
     /// The certificate that a client would see now, PEM.
     pub(super) fn pem(&self) -> String {
         self.at(Timestamp::now());
-        self.current.read().unwrap_or_else(PoisonError::into_inner).pem.to_string()
+        self.current.read().pem.to_string()
     }
 
     fn at(&self, now: Timestamp) -> Arc<CertifiedKey> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let current = self.current.read().clone();
         if !self.ca.is_due(&current.pem, now) {
             return current.key;
         }
@@ -74,7 +75,7 @@ impl ServingCertificate {
         match IssuedCertificate::issue(&self.ca, leaf, now) {
             Ok(renewed) => {
                 tracing::info!("renewed the API server's serving certificate");
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = renewed.clone();
+                *self.current.write() = renewed.clone();
                 Some(renewed.key)
             }
             Err(error) => {

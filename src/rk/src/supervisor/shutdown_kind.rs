@@ -33,8 +33,8 @@ async fn is_host_shutting_down() -> bool {
         return is_shutdown_runlevel(&level);
     }
     let jobs = ["list-jobs", "--no-legend", TARGET];
-    let asked = Command::new("systemctl").args(jobs).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, asked).await;
+    let requested = Command::new("systemctl").args(jobs).stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, requested).await;
     matches!(output, Ok(Ok(output)) if has_shutdown_job(&String::from_utf8_lossy(&output.stdout)))
 }
 

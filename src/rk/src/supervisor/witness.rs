@@ -37,7 +37,8 @@ const MAX_RENEWAL_WAIT: Duration = Duration::from_secs(3600);
 pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     let (progress, options) = (Progress::new(), &config.options);
     let port = startup_requirements::bind(config.listen)?;
-    let address = SocketAddr::new(config.advertise, port.local_addr().context("read the listener's address")?.port());
+    let address =
+        SocketAddr::new(config.advertise, port.local_addr().context("cannot read the listener's address")?.port());
     let enrollment = Enrollment::load_or_join(options, address).await?;
     machine_name::save(&options.data_dir, &options.name)?;
     let me =
@@ -47,7 +48,9 @@ pub(crate) async fn run(config: WitnessConfig) -> anyhow::Result<ExitAction> {
     let store = open_log(options, &enrollment, &me, &peers).await?;
     let listener = Listener::new(&enrollment, store.clone())?;
     let stop = CancellationToken::new();
-    tokio::spawn(listener.clone().serve(tokio::net::TcpListener::from_std(port).context("register the listener")?));
+    tokio::spawn(
+        listener.clone().serve(tokio::net::TcpListener::from_std(port).context("cannot register the listener")?),
+    );
     tokio::spawn(heap_trim::trim_periodically(stop.clone()));
     let upgrades = Worker {
         machine: Machine::open(&options.data_dir, &config.release_key).await,
@@ -211,7 +214,7 @@ fn handle_exclusion(options: &ServerOptions, servers: &[String], error: anyhow::
     match error.downcast_ref() {
         Some(Exclusion::Forked { generation }) => {
             tracing::warn!(generation, "the cluster was recovered or restored without this witness; joining again");
-            enrollment::reset(&options.data_dir, servers).with_context(|| format!("reset {}", dir.display()))?;
+            enrollment::reset(&options.data_dir, servers).with_context(|| format!("cannot reset {}", dir.display()))?;
             Ok(ExitAction::Restart)
         }
         Some(Exclusion::Removed | Exclusion::Twin) => {

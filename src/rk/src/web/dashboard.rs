@@ -34,7 +34,7 @@ impl Pages {
         Self(embedded::DASHBOARD.iter().map(|page| (*page, tag(page))).collect())
     }
 
-    fn respond(&self, method: &Method, path: &str, asked: &HeaderMap) -> Response<Body> {
+    fn respond(&self, method: &Method, path: &str, requested: &HeaderMap) -> Response<Body> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n");
         }
@@ -44,10 +44,10 @@ impl Pages {
             return plain(StatusCode::NOT_FOUND, "the dashboard has no such page\n");
         };
         let says = |name: HeaderName, text: &str| {
-            asked.get(name).and_then(|value| value.to_str().ok()).is_some_and(|value| value.contains(text))
+            requested.get(name).and_then(|value| value.to_str().ok()).is_some_and(|value| value.contains(text))
         };
         let is_known = says(header::IF_NONE_MATCH, tag);
-        let takes_gzip = accepts_gzip(asked);
+        let takes_gzip = accepts_gzip(requested);
         let bytes = if takes_gzip { page.packed } else { page.plain };
         let mut response = Response::new(if is_known { Body::Empty } else { Body::from(bytes) });
         if is_known {
@@ -77,8 +77,8 @@ impl Pages {
 
 impl ExtraRoute for Pages {
     fn handle(&self, request: Request<RequestBody>, _: Arc<User>) -> BoxFuture<'static, Response<Body>> {
-        let answer = self.respond(request.method(), request.uri().path(), request.headers());
-        Box::pin(async move { answer })
+        let response = self.respond(request.method(), request.uri().path(), request.headers());
+        Box::pin(async move { response })
     }
 }
 

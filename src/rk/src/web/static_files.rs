@@ -41,10 +41,10 @@ pub(crate) fn name<'p>(path: &'p str, prefix: &str) -> Option<Cow<'p, [u8]>> {
 }
 
 /// The file's path, or `None` if it would escape the directory.
-fn file_path(folder: &Path, path: &str) -> Option<PathBuf> {
+fn file_path(directory: &Path, path: &str) -> Option<PathBuf> {
     let name = name(path, PREFIX)?;
     let name = Path::new(OsStr::from_bytes(&name));
-    name.components().all(|part| matches!(part, Component::Normal(_))).then(|| folder.join(name))
+    name.components().all(|part| matches!(part, Component::Normal(_))).then(|| directory.join(name))
 }
 
 async fn serve_file(file: &Path, head: bool) -> Option<Response<Body>> {

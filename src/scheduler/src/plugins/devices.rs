@@ -153,9 +153,9 @@ impl<'a> DeviceState<'a> {
         }
         let search = DeviceAllocator::new(claims, &needs, supply, supply.candidates(node), &self.limits);
         let Some(chosen) = search.run()? else { return Ok(None) };
-        let answers =
+        let responses =
             claims.iter().enumerate().map(|(n, claim)| allocation_result::build(n, claim, &needs, &chosen, node));
-        Ok(Some(answers.collect()))
+        Ok(Some(responses.collect()))
     }
 }
 
@@ -239,8 +239,8 @@ pub(crate) fn binding(claim: &ResourceClaim) -> BindingStatus {
         let is_own = |device: &&AllocatedDeviceStatus| {
             (&device.driver, &device.pool, &device.device) == (&result.driver, &result.pool, &result.device)
         };
-        let told = status.devices.iter().flatten().find(is_own);
-        let conditions = told.and_then(|device| device.conditions.as_deref()).unwrap_or_default();
+        let device_status = status.devices.iter().flatten().find(is_own);
+        let conditions = device_status.and_then(|device| device.conditions.as_deref()).unwrap_or_default();
         let is_true = |name: &String| conditions.iter().find(|one| one.type_ == *name && one.status == "True");
         if let Some(failed) = result.binding_failure_conditions.iter().flatten().find_map(is_true) {
             let name = claim.metadata.name.as_deref().unwrap_or_default();

@@ -298,9 +298,9 @@ impl Scheduler {
         }
         // Deallocating one claim that pins the group is enough to retry.
         let is_tied = attempt.unschedulable.iter().any(|(member, why)| self.deallocate_pinning_claim(member, why));
-        let room = if is_tied { None } else { self.plan_preemption(attempt).await };
-        match room {
-            Some(room) => self.preempt_for_gang(attempt, room),
+        let preemption = if is_tied { None } else { self.plan_preemption(attempt).await };
+        match preemption {
+            Some(preemption) => self.preempt_for_gang(attempt, preemption),
             None => self.give_up(attempt, retry_time(begun)),
         }
     }

@@ -10,11 +10,12 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Body, Frame};
 use membership::tunnel::connections::ClientFactory;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -82,7 +83,7 @@ impl Servers {
         body: Bytes,
         stall: Duration,
     ) -> anyhow::Result<Reader> {
-        let preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let preferred = self.preferred.lock().clone();
         let mut urls = self.urls();
         urls.sort_by_key(|url| Some(url) != preferred.as_ref());
         let mut failure = anyhow!(Refusal::new(StatusCode::NOT_FOUND, "no other server is known"));
@@ -90,7 +91,7 @@ impl Servers {
             let sending = self.send_to(&url, method.clone(), path, full(body.clone()), stall);
             match with_timeout(sending).await {
                 Ok(reader) => {
-                    *self.preferred.lock().unwrap_or_else(PoisonError::into_inner) = Some(url);
+                    *self.preferred.lock() = Some(url);
                     return Ok(reader);
                 }
                 // A server that is busy or unreachable may serve the request later, so its error matters most.
@@ -117,7 +118,7 @@ impl Servers {
         let request = Request::builder().method(method).uri(format!("{PREFIX}{path}"));
         let request = request.header(header::HOST, url.trim_start_matches("https://")).body(body)?;
         let response =
-            Box::pin(http1::send(stream, request)).await.with_context(|| format!("send a request to {url}"))?;
+            Box::pin(http1::send(stream, request)).await.with_context(|| format!("cannot send a request to {url}"))?;
         check_status(response.map(|body| reader(body, stall))).await
     }
 }

@@ -4,8 +4,9 @@
 use super::protocol::{Facts, Instruction, Message, Survey};
 use super::resources::UpgradePlan;
 use futures::{Stream, stream};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -42,16 +43,12 @@ struct Listener {
 }
 
 impl Listeners {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn plan(&self) -> Option<Arc<UpgradePlan>> {
-        self.state().plan.clone()
+        self.state.lock().plan.clone()
     }
 
     pub(super) fn set_plan(&self, plan: Option<Arc<UpgradePlan>>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.plan, plan.clone());
         match (before, plan) {
             (Some(before), Some(plan)) if Instruction::new(&before, "") == Instruction::new(&plan, "") => {
@@ -65,7 +62,7 @@ impl Listeners {
     /// The messages for a machine. It ends the machine's earlier stream.
     pub(super) fn listen(self: &Arc<Self>, machine: String) -> impl Stream<Item = Message> + Send + use<> {
         let wake = Arc::new(Notify::new());
-        if let Some(earlier) = self.state().streams.insert(machine.clone(), wake.clone()) {
+        if let Some(earlier) = self.state.lock().streams.insert(machine.clone(), wake.clone()) {
             earlier.notify_one();
         }
         let listener = Listener { listeners: self.clone(), machine, wake, instruction: None, survey: None };
@@ -92,24 +89,24 @@ impl Listeners {
         if tokio::time::timeout(SURVEY_TIMEOUT, complete).await.is_err() {
             tracing::debug!("not all machines responded to the upgrade check");
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.survey = None;
         std::mem::take(&mut state.facts)
     }
 
     fn start_survey(&self, survey: Survey) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.survey, state.facts) = (Some(Arc::new(survey)), BTreeMap::new());
         state.streams.values().for_each(|wake| wake.notify_one());
     }
 
     fn has_all_facts(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.facts.len() >= state.streams.len() && state.streams.keys().all(|name| state.facts.contains_key(name))
     }
 
     pub(super) fn record(&self, machine: String, facts: Facts) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.survey.is_some() {
             state.facts.insert(machine, facts);
             self.progress.notify_one();
@@ -119,11 +116,11 @@ impl Listeners {
 
 impl Listener {
     fn is_current(&self) -> bool {
-        self.listeners.state().streams.get(&self.machine).is_some_and(|wake| Arc::ptr_eq(wake, &self.wake))
+        self.listeners.state.lock().streams.get(&self.machine).is_some_and(|wake| Arc::ptr_eq(wake, &self.wake))
     }
 
     fn next_message(&mut self) -> Option<Message> {
-        let state = self.listeners.state();
+        let state = self.listeners.state.lock();
         let instruction = state.plan.as_ref().map(|plan| Instruction::new(plan, &self.machine));
         if self.instruction.as_ref() != Some(&instruction) {
             self.instruction = Some(instruction.clone());
@@ -137,7 +134,7 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let mut state = self.listeners.state();
+        let mut state = self.listeners.state.lock();
         if state.streams.get(&self.machine).is_some_and(|wake| Arc::ptr_eq(wake, &self.wake)) {
             state.streams.remove(&self.machine);
             self.listeners.progress.notify_one();
@@ -183,9 +180,9 @@ mod tests {
         let listeners = Arc::new(Listeners::default());
         let [mut first, second] = ["a", "a"].map(|name| listeners.listen(name.to_owned()).boxed());
         assert!(first.next().await.is_none());
-        assert_eq!(listeners.state().streams.len(), 1);
+        assert_eq!(listeners.state.lock().streams.len(), 1);
         drop(second);
-        assert!(listeners.state().streams.is_empty());
+        assert!(listeners.state.lock().streams.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -24,10 +24,11 @@ use http_body_util::combinators::UnsyncBoxBody;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams, PostParams};
 use objects::nodes::is_ready;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -71,7 +72,7 @@ struct Slot(Slots, String);
 
 impl Slots {
     fn reserve(&self, machine: &str, limit: usize) -> Result<Slot, Refusal> {
-        let mut machines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut machines = self.0.lock();
         if machines.len() >= limit || !machines.insert(machine.to_owned()) {
             return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, "too many requests at once: try again"));
         }
@@ -81,7 +82,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.0.lock().remove(&self.1);
     }
 }
 
@@ -274,18 +275,18 @@ impl Routes {
     /// The facts of the machines that are connected to any server that responds.
     async fn survey_cluster(&self, survey: Survey) -> BTreeMap<String, Facts> {
         let body = json_line(&survey);
-        let asking = self.peers.urls().into_iter().map(|url| self.survey_peer(url, body.clone())).collect::<Vec<_>>();
-        let (mut facts, others) = tokio::join!(self.listeners.survey(survey), join_all(asking));
+        let surveys = self.peers.urls().into_iter().map(|url| self.survey_peer(url, body.clone())).collect::<Vec<_>>();
+        let (mut facts, others) = tokio::join!(self.listeners.survey(survey), join_all(surveys));
         facts.extend(others.into_iter().flatten());
         facts
     }
 
     async fn survey_peer(&self, url: String, survey: Bytes) -> BTreeMap<String, Facts> {
-        let asking = with_timeout(async {
+        let surveys = with_timeout(async {
             let mut response = self.peers.send_to(&url, Method::POST, LOCAL_SURVEY, full(survey), TIMEOUT).await?;
             read_json(&mut response, MAX_SURVEY_BYTES).await
         });
-        asking.await.unwrap_or_else(|error| {
+        surveys.await.unwrap_or_else(|error| {
             tracing::debug!(server = %url, error = format!("{error:#}"), "no response to the upgrade check");
             BTreeMap::new()
         })

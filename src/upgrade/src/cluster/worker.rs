@@ -439,8 +439,9 @@ pub(super) fn missing_previous(version: &str) -> String {
 mod tests {
     use super::*;
     use crate::cluster::connection::full;
+    use parking_lot::Mutex;
     use std::convert::Infallible;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     /// An agent, and a server that stores its reports and responds to its health checks.
     struct Fixture {
@@ -460,9 +461,9 @@ mod tests {
                 async move {
                     if !request.uri().path().ends_with(HEALTH) {
                         let body = request.into_body().collect_bytes().await.unwrap();
-                        reports.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
+                        reports.lock().push(serde_json::from_slice(&body).unwrap());
                     }
-                    let problem: Option<&'static str> = *problem.lock().unwrap();
+                    let problem: Option<&'static str> = *problem.lock();
                     Ok::<_, Infallible>(http::Response::new(full(json_line(&problem))))
                 }
             };
@@ -483,7 +484,7 @@ mod tests {
         async fn prepare(&self, instruction: &Instruction, staged: &mut StagedFor) -> Report {
             let preparing = Box::pin(self.worker.prepare(instruction, staged));
             let has_finished = tokio::time::timeout(Duration::from_secs(3600), preparing).await.is_ok();
-            let report = self.reports.lock().unwrap().pop().unwrap();
+            let report = self.reports.lock().pop().unwrap();
             assert_eq!(has_finished, report.phase != MachinePhase::Staging, "{report:?}");
             report
         }
@@ -497,10 +498,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_machine_on_the_requested_version_is_upgraded_only_if_it_is_healthy() {
         let (fixture, current) = (Fixture::new(&[]).await, instruction(&machine::version()));
-        *fixture.problem.lock().unwrap() = Some("its Node is not Ready");
+        *fixture.problem.lock() = Some("its Node is not Ready");
         let report = fixture.prepare(&current, &mut None).await;
         assert!(report.phase == MachinePhase::Staging && report.message.ends_with("not Ready"), "{report:?}");
-        *fixture.problem.lock().unwrap() = None;
+        *fixture.problem.lock() = None;
         assert_eq!(fixture.prepare(&current, &mut None).await.phase, MachinePhase::Upgraded);
     }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use storage::MemberId;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -36,40 +37,36 @@ pub(super) struct Shared {
     pub(super) run: PathBuf,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     pub(super) fn new(run: &Path) -> Self {
         Self { run: run.to_owned(), ..Self::default() }
     }
 
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
-        lock(&self.history)
+        self.history.lock()
     }
 
     pub(super) fn watches(&self) -> Vec<Watched> {
-        lock(&self.watches).clone()
+        self.watches.lock().clone()
     }
 
     /// Whether the clients have completed the minimum amount of work.
     pub(super) fn has(&self, least: &Trouble) -> bool {
-        let watched: usize = lock(&self.watches).iter().map(|(_, seen)| seen.batches.len()).sum();
+        let watched: usize = self.watches.lock().iter().map(|(_, seen)| seen.batches.len()).sum();
         watched >= least.watched && self.history().acknowledged() >= least.acknowledged
     }
 
     pub(super) fn set_members(&self, members: Vec<MemberId>) {
-        *lock(&self.members) = members;
+        *self.members.lock() = members;
     }
 
     fn pick(&self, random: &mut Seeded) -> Option<MemberId> {
-        let members = lock(&self.members);
+        let members = self.members.lock();
         members.get(random.index(members.len())).copied()
     }
 
     fn value(&self) -> Value {
-        let mut next = lock(&self.next);
+        let mut next = self.next.lock();
         *next += 1;
         *next
     }
@@ -178,13 +175,13 @@ pub(super) async fn watcher(mut random: Seeded, shared: Shared, only: Option<Str
         let line = format!("watch {from} {}", only.as_deref().unwrap_or("*"));
         let Ok(mut lines) = send_line(&shared.run, member, &line).await else { continue };
         let number = {
-            let mut watches = lock(&shared.watches);
+            let mut watches = shared.watches.lock();
             watches.push((only.clone(), Seen { from, upto: from - 1, batches: Vec::new() }));
             watches.len() - 1
         };
         while let Ok(Ok(Some(line))) = timeout(Duration::from_secs(2), lines.next_line()).await {
             let Some((revision, changes)) = batch(&line) else { break };
-            if let Some((_, seen)) = lock(&shared.watches).get_mut(number) {
+            if let Some((_, seen)) = shared.watches.lock().get_mut(number) {
                 seen.upto = seen.upto.max(revision);
                 if !changes.is_empty() {
                     seen.batches.push((revision, changes));

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::MemberId;
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
@@ -45,20 +46,16 @@ impl Links {
         Self { run: run.to_owned(), state: Arc::new(Mutex::new(state)) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn cut(&self, from: MemberId, to: MemberId) {
-        self.state().cuts.insert((from, to));
+        self.state.lock().cuts.insert((from, to));
     }
 
     pub(super) fn slow_down(&self, delay: u64) {
-        self.state().delay = delay;
+        self.state.lock().delay = delay;
     }
 
     pub(super) fn heal(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.cuts.clear();
         state.delay = 0;
     }
@@ -84,14 +81,14 @@ impl Links {
 
     async fn simulate_transit(&self, from: MemberId, to: MemberId) -> bool {
         let delay = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let most = state.delay;
             Duration::from_millis(state.random.below(most + 1))
         };
         if !delay.is_zero() {
             sleep(delay).await;
         }
-        !self.state().cuts.contains(&(from, to))
+        !self.state.lock().cuts.contains(&(from, to))
     }
 
     async fn forward(&self, mut stream: UnixStream, from: MemberId, to: MemberId) -> io::Result<()> {

@@ -1,8 +1,9 @@
 //! Simulated clients and watchers.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use storage::{Durability, MemberId, StoreError, TxnResponse, WatchError, WatchRequest};
 use tokio::time::{sleep, timeout};
 
@@ -54,25 +55,21 @@ impl WatchedHistory {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Records {
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
-        lock(&self.history)
+        self.history.lock()
     }
 
     pub(super) fn watches(&self) -> Vec<Watched> {
-        lock(&self.watches).clone()
+        self.watches.lock().clone()
     }
 
     pub(super) fn chronicle(&self) -> WatchedHistory {
-        lock(&self.chronicle).clone()
+        self.chronicle.lock().clone()
     }
 
     fn value(&self) -> Value {
-        let mut next = lock(&self.next);
+        let mut next = self.next.lock();
         *next += 1;
         *next
     }
@@ -186,7 +183,7 @@ async fn watch(
         Err(_) => return from,
     };
     let number = {
-        let mut watches = lock(&records.watches);
+        let mut watches = records.watches.lock();
         watches.push((only.map(str::to_owned), Seen { from, upto: from - 1, batches: Vec::new() }));
         watches.len() - 1
     };
@@ -196,9 +193,9 @@ async fn watch(
             return next;
         }
         running.trace.note(|| format!("a watch of {member} has revision {}", batch.revision));
-        let mut watches = lock(&records.watches);
+        let mut watches = records.watches.lock();
         if only.is_none() {
-            lock(&records.chronicle).add(from, batch.revision, &changes(&batch.events));
+            records.chronicle.lock().add(from, batch.revision, &changes(&batch.events));
         }
         if let Some((_, seen)) = watches.get_mut(number) {
             seen.upto = seen.upto.max(batch.revision);

@@ -1,10 +1,11 @@
 //! The simulated members: their disks, and how they start and crash.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::{ClusterId, Config, Member, MemberId, OpenError, Store, Timing};
 
 use super::network::{Network, SimulatedTransport};
@@ -25,13 +26,9 @@ pub(super) struct Running {
 }
 
 impl Running {
-    fn processes(&self) -> MutexGuard<'_, Processes> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A member that serves clients, so not a witness.
     pub(super) fn pick(&self, random: &mut Seeded) -> Option<(MemberId, Store, Arc<AtomicBool>)> {
-        let processes = self.processes();
+        let processes = self.processes.lock();
         let servers = processes.range(..FIRST_WITNESS);
         let (id, (store, alive)) = servers.clone().nth(random.index(servers.count()))?;
         Some((*id, store.clone(), alive.clone()))
@@ -39,15 +36,15 @@ impl Running {
 
     /// The members that have data, so not the witnesses.
     pub(super) fn stores(&self) -> Vec<Store> {
-        self.processes().range(..FIRST_WITNESS).map(|(_, (store, _))| store.clone()).collect()
+        self.processes.lock().range(..FIRST_WITNESS).map(|(_, (store, _))| store.clone()).collect()
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
-        self.processes().keys().copied().collect()
+        self.processes.lock().keys().copied().collect()
     }
 
     pub(super) fn store(&self, id: MemberId) -> Option<Store> {
-        self.processes().get(&id).map(|(store, _)| store.clone())
+        self.processes.lock().get(&id).map(|(store, _)| store.clone())
     }
 }
 
@@ -127,7 +124,7 @@ impl Members {
         let store = Store::open(config).await?;
         self.running.trace.note(|| format!("{id} runs at revision {}", store.revision()));
         self.network.connect(id, store.clone(), alive.clone());
-        self.running.processes().insert(id, (store, alive));
+        self.running.processes.lock().insert(id, (store, alive));
         Ok(())
     }
 
@@ -135,7 +132,7 @@ impl Members {
     pub(super) fn crash(&mut self, id: MemberId, power: bool) {
         self.running.trace.note(|| format!("{id} {}", if power { "has no power" } else { "is killed" }));
         self.network.disconnect(id);
-        if let Some((_, alive)) = self.running.processes().remove(&id) {
+        if let Some((_, alive)) = self.running.processes.lock().remove(&id) {
             alive.store(false, Ordering::SeqCst);
         }
         if let Some(machine) = self.machines.get(&id) {

@@ -1,9 +1,10 @@
 //! Simulated lease holders. A key must exist while its lease is renewed, and be deleted some time after the last
 //! renewal.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::{LeaseId, Op, OpResult, Store, Txn};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,7 +21,7 @@ pub(super) struct Leases(Arc<Mutex<(u64, Option<String>)>>);
 
 impl Leases {
     fn found(&self, flaw: Option<String>) {
-        let mut found = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut found = self.0.lock();
         found.0 += 1;
         if found.1.is_none() {
             found.1 = flaw;
@@ -29,7 +30,7 @@ impl Leases {
 
     /// The number of attempted renewals, and the first violation.
     pub(super) fn outcome(&self) -> (u64, Option<String>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -1,10 +1,11 @@
 //! The simulated network, with delay, loss, reordering and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use storage::{Answer, Bytes, Member, MemberId, PeerIdentity, Store, Transport, TransportError};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -64,38 +65,34 @@ impl Network {
         Self { state: Arc::new(Mutex::new(state)), trace }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn connect(&self, id: MemberId, store: Store, alive: Arc<AtomicBool>) {
-        self.state().members.insert(id, (store, alive));
+        self.state.lock().members.insert(id, (store, alive));
     }
 
     pub(super) fn disconnect(&self, id: MemberId) {
-        let gone = self.state().members.remove(&id);
+        let gone = self.state.lock().members.remove(&id);
         drop(gone);
     }
 
     pub(super) fn cut(&self, from: MemberId, to: MemberId) {
-        self.state().cuts.insert((from, to));
+        self.state.lock().cuts.insert((from, to));
     }
 
     pub(super) fn block_dialing(&self, from: MemberId, to: MemberId, failure: DialFailure) {
-        self.state().undialable.insert((from, to), failure);
+        self.state.lock().undialable.insert((from, to), failure);
     }
 
     pub(super) fn stop(&self, id: MemberId, until: Instant) {
-        self.state().stopped.insert(id, until);
+        self.state.lock().stopped.insert(id, until);
     }
 
     pub(super) fn set_conditions(&self, weather: NetworkConditions) {
-        self.state().conditions = weather;
+        self.state.lock().conditions = weather;
     }
 
     /// Removes all network faults.
     pub(super) fn heal(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.cuts.clear();
         state.undialable.clear();
         state.stopped.clear();
@@ -105,7 +102,7 @@ impl Network {
     /// Simulates one direction of a call. Returns false if the message is lost.
     async fn simulate_transit(&self, from: MemberId, to: MemberId) -> bool {
         let (lost, delay) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let NetworkConditions { loss, delay } = state.conditions;
             let lost = state.random.chance(loss) || state.cuts.contains(&(from, to));
             (lost, Duration::from_micros(200 + state.random.below(delay)))
@@ -113,7 +110,7 @@ impl Network {
         sleep(delay).await;
         loop {
             let until = {
-                let state = self.state();
+                let state = self.state.lock();
                 state.stopped.get(&from).max(state.stopped.get(&to)).copied()
             };
             match until.filter(|until| *until > Instant::now()) {
@@ -125,7 +122,7 @@ impl Network {
 
     async fn carry(&self, from: MemberId, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
         self.trace.note(|| format!("{from} asks {to}: {} bytes", request.len()));
-        let failure = self.state().undialable.get(&(from, to)).copied();
+        let failure = self.state.lock().undialable.get(&(from, to)).copied();
         match failure {
             Some(DialFailure::Refused) => return Err(TransportError::Unreachable),
             Some(DialFailure::Dropped) => std::future::pending().await,
@@ -134,7 +131,7 @@ impl Network {
         if !self.simulate_transit(from, to).await {
             return Err(TransportError::Lost);
         }
-        let found = self.state().members.get(&to).cloned();
+        let found = self.state.lock().members.get(&to).cloned();
         let Some((store, alive)) = found else { return Err(TransportError::Unreachable) };
         let peer = PeerIdentity { name: Some(member(from).name) };
         // The peer handles the request even if the caller stops waiting.

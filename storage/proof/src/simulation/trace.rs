@@ -1,8 +1,9 @@
 //! The event trace of a simulation, in virtual time. It is identical for the same seed.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Lines that are kept for the report of a failure.
@@ -27,7 +28,7 @@ impl Trace {
     }
 
     pub(super) fn note(&self, line: impl FnOnce() -> String) {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         let line = format!("{:>12?} {}", self.began.elapsed(), line());
         line.hash(&mut lines.digest);
         lines.count += 1;
@@ -38,11 +39,11 @@ impl Trace {
 
     /// A hash of the whole trace, and its line count.
     pub(super) fn digest(&self) -> (u64, u64) {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         (lines.digest.finish(), lines.count)
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).lines.clone()
+        self.lines.lock().lines.clone()
     }
 }

@@ -7,11 +7,11 @@
 
 mod decode;
 mod encode;
-mod huffman;
 mod table;
 
 pub(in crate::etcd) use decode::Decoder;
 pub(in crate::etcd) use encode::Encoder;
+pub(in crate::etcd) use http2::hpack::Malformed;
 
 /// The default dynamic table size (RFC 7541, 4.1), which is also the size that we announce.
 const TABLE_SIZE: usize = 4096;
@@ -20,24 +20,6 @@ const OVERHEAD: usize = 32;
 /// The maximum decoded size of one block, including each field's [`OVERHEAD`]. It is far above what a connection
 /// accepts, but prevents an HPACK bomb: each byte of a block can reference 4 KiB.
 pub(in crate::etcd) const MAX_LIST: usize = 256 << 10;
-
-/// Why a header block is invalid. The dynamic table is then out of sync, so the connection closes with
-/// `COMPRESSION_ERROR`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(in crate::etcd) enum Malformed {
-    #[error("a header block ends within a field")]
-    Truncated,
-    #[error("a header block has a number that is too large")]
-    Number,
-    #[error("a header block refers to an entry that is not in the table")]
-    Index,
-    #[error("a header block has a string with invalid Huffman coding")]
-    Huffman,
-    #[error("a header block has a misplaced or too large dynamic table size update")]
-    TableSize,
-    #[error("a header block exceeds the decoded size limit")]
-    Large,
-}
 
 /// Decodes one client's header blocks in order, and returns whether they are all valid. This is the entry point for
 /// `fuzz/`.
@@ -51,7 +33,7 @@ pub fn read_headers<'a>(blocks: impl IntoIterator<Item = &'a [u8]>, mut field: i
 mod tests {
     use std::collections::VecDeque;
 
-    use bytes::BytesMut;
+    use http2::hpack::{huffman, write_integer};
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -319,19 +301,13 @@ mod tests {
         vec(step, 0..150)
     }
 
-    fn put_number(out: &mut Vec<u8>, kind: u8, bits: u32, value: usize) {
-        let mut coded = BytesMut::new();
-        encode::number(&mut coded, kind, bits, value);
-        out.extend_from_slice(&coded);
-    }
-
     fn put_string(out: &mut Vec<u8>, string: &[u8], coded: bool) {
         if coded {
             let string = huffman::encode(string);
-            put_number(out, 0x80, 7, string.len());
+            write_integer(out, 0x80, 7, string.len());
             out.extend(string);
         } else {
-            put_number(out, 0, 7, string.len());
+            write_integer(out, 0, 7, string.len());
             out.extend(string);
         }
     }
@@ -369,7 +345,7 @@ mod tests {
             match step {
                 Step::Indexed(number) => {
                     let (index, field) = self.at(number);
-                    put_number(&mut self.block, 0x80, 7, index);
+                    write_integer(&mut self.block, 0x80, 7, index);
                     self.fields.push(field);
                 }
                 Step::Literal { kind: (first, bits), name, value, coded } => {
@@ -380,7 +356,7 @@ mod tests {
                             (index, name)
                         }
                     };
-                    put_number(&mut self.block, first, bits, index);
+                    write_integer(&mut self.block, first, bits, index);
                     if index == 0 {
                         put_string(&mut self.block, &name, coded);
                     }
@@ -392,7 +368,7 @@ mod tests {
                     self.fields.push((name, value));
                 }
                 Step::Resize(max) => {
-                    put_number(&mut self.block, 0x20, 5, max);
+                    write_integer(&mut self.block, 0x20, 5, max);
                     self.max = max;
                     self.cut();
                 }

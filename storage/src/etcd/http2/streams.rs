@@ -8,13 +8,15 @@
 mod call;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http2::grpc::PREFIX;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 
-use super::super::grpc::{self, PREFIX};
+use super::super::grpc;
 use super::super::limits::{MAX_CALLS, STREAM_WINDOW};
 use super::super::status::{Code, Status};
 use super::frame::{self, ACK, DATA, END_STREAM, MAX_PAYLOAD, MAX_WINDOW, Reason, Violation, WINDOW};
@@ -98,7 +100,7 @@ impl Shared {
     }
 
     pub(in crate::etcd) fn lock(&self) -> MutexGuard<'_, Streams> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -285,13 +287,13 @@ impl Streams {
 /// Output.
 impl Streams {
     /// Sends the server preface.
-    pub(in crate::etcd) fn greet(&mut self, settings: &[(u16, u32)], room: u32) {
+    pub(in crate::etcd) fn greet(&mut self, settings: &[(u16, u32)], window: u32) {
         frame::head(&mut self.out, settings.len() * 6, frame::SETTINGS, 0, 0);
         for (setting, value) in settings {
             self.out.put_u16(*setting);
             self.out.put_u32(*value);
         }
-        self.send_window_update(room);
+        self.send_window_update(window);
     }
 
     /// Sends GOAWAY.
@@ -320,11 +322,11 @@ impl Streams {
 
     /// Whether a handler has added output. If not, the connection task is woken when one does.
     pub(in crate::etcd) fn take_new_output(&mut self, cx: &Context<'_>) -> bool {
-        let told = std::mem::take(&mut self.has_new_output);
-        if !told && self.connection.as_ref().is_none_or(|known| !known.will_wake(cx.waker())) {
+        let has_output = std::mem::take(&mut self.has_new_output);
+        if !has_output && self.connection.as_ref().is_none_or(|known| !known.will_wake(cx.waker())) {
             self.connection = Some(cx.waker().clone());
         }
-        told
+        has_output
     }
 
     /// Wakes the handlers that wait for window or buffer space.
@@ -442,8 +444,8 @@ impl Streams {
     fn put(&mut self, id: u32, data: &mut Bytes) {
         let Some(stream) = self.open.get_mut(&id) else { return };
         while !data.is_empty() {
-            let room = usize::try_from(stream.window.min(self.window)).unwrap_or(0);
-            let size = room.min(MAX_PAYLOAD).min(data.len());
+            let window = usize::try_from(stream.window.min(self.window)).unwrap_or(0);
+            let size = window.min(MAX_PAYLOAD).min(data.len());
             if size == 0 {
                 return;
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::Vote;
 use tokio::time::Instant;
 
-use super::{LogFiles, lock};
+use super::LogFiles;
 use crate::disk;
 use crate::log::Flush;
 
@@ -74,13 +74,13 @@ impl LogFiles {
         self.usable()?;
         let flush = self.log().flush();
         if flush.is_some() {
-            lock(&self.flushes).began = Some(Instant::now());
+            self.flushes.lock().began = Some(Instant::now());
         }
         Ok(flush)
     }
 
     pub(in crate::raft) fn end_flush(&self, flush: &Flush, synced: io::Result<()>) -> io::Result<()> {
-        lock(&self.flushes).end();
+        self.flushes.lock().end();
         synced?;
         self.log().synced(flush);
         Ok(())
@@ -93,7 +93,7 @@ impl LogFiles {
 
     /// How long flushes take.
     pub(in crate::raft) fn flush_time(&self) -> Duration {
-        lock(&self.flushes).average
+        self.flushes.lock().average
     }
 
     /// Whether flushes are about as fast as waking a thread.
@@ -122,24 +122,24 @@ impl LogFiles {
     pub(in crate::raft) async fn save_vote(self: &Arc<Self>, vote: Vote<u64>) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.hard_state().update(|state| state.vote = Some(vote));
-        lock(&self.flushes).began = Some(Instant::now());
+        self.flushes.lock().began = Some(Instant::now());
         let written = disk::blocking(&*self.disk, write).await.map_err(io::Error::from).flatten();
-        lock(&self.flushes).end();
+        self.flushes.lock().end();
         written
     }
 
     /// How long the current flush has been running. The Raft core is blocked until it ends.
     pub(crate) fn flushing_for(&self) -> Option<Duration> {
-        lock(&self.flushes).began.map(|began| began.elapsed())
+        self.flushes.lock().began.map(|began| began.elapsed())
     }
 
     pub(crate) fn last_flush(&self) -> Duration {
-        lock(&self.flushes).last
+        self.flushes.lock().last
     }
 
     /// The duration of the slowest recent flush, including one in progress.
     pub(crate) fn slowest_flush(&self) -> Duration {
-        let flushes = lock(&self.flushes);
+        let flushes = self.flushes.lock();
         let now = flushes.began.map_or(Duration::ZERO, |began| began.elapsed());
         flushes.slowest.map_or(now, |(_, took)| took.max(now))
     }

@@ -1,10 +1,11 @@
 //! The test cluster and its fault-injecting network.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use proof::disk::MemoryDisk;
 use storage::{
     Answer, Bytes, ClusterId, Config, Member, MemberId, Op, OpenError, PeerIdentity, RangeRequest, Role, Status, Store,
@@ -75,45 +76,45 @@ fn happens(percent: u32) -> bool {
 
 impl Net {
     fn target(&self, from: MemberId, to: MemberId) -> Option<Store> {
-        if self.cuts.lock().unwrap().contains(&(from, to)) {
+        if self.cuts.lock().contains(&(from, to)) {
             return None;
         }
-        self.stores.lock().unwrap().get(&to).cloned()
+        self.stores.lock().get(&to).cloned()
     }
 
     async fn delay(&self) {
-        let most = self.faults.lock().unwrap().delay;
+        let most = self.faults.lock().delay;
         if most > 0 {
             sleep_until(Instant::now() + Duration::from_millis(rand::random_range(0..=most))).await;
         }
     }
 
     async fn carry(&self, wire: &TestTransport, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
-        *self.asked.lock().unwrap().entry(to).or_default() += 1;
-        if let Some(answer) = self.instead.lock().unwrap().get(&to).cloned() {
+        *self.asked.lock().entry(to).or_default() += 1;
+        if let Some(answer) = self.instead.lock().get(&to).cloned() {
             return answer.ok_or(TransportError::Lost);
         }
-        let dialable = !self.undialable.lock().unwrap().contains(&(wire.from, to));
+        let dialable = !self.undialable.lock().contains(&(wire.from, to));
         let Some(store) = self.target(wire.from, to).filter(|_| dialable) else {
             if self.cuts_swallow.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }
             return Err(TransportError::Unreachable);
         };
-        let faults = *self.faults.lock().unwrap();
+        let faults = *self.faults.lock();
         self.delay().await;
         if happens(faults.lose_request) {
             return Err(TransportError::Lost);
         }
         let carried = {
-            let mut carried = self.carried.lock().unwrap();
+            let mut carried = self.carried.lock();
             let carried = carried.entry(to).or_default();
             if request.get(KIND_AT) == Some(&SNAPSHOT_PART) {
                 *carried += request.len() as u64;
             }
             *carried
         };
-        if self.carry_at_most.lock().unwrap().is_some_and(|(id, most)| id == to && carried > most) {
+        if self.carry_at_most.lock().is_some_and(|(id, most)| id == to && carried > most) {
             return Err(TransportError::Unreachable);
         }
         let peer = PeerIdentity { name: Some(wire.name.clone()) };
@@ -133,15 +134,15 @@ impl Net {
     }
 
     pub(crate) fn cut(&self, one: MemberId, other: MemberId) {
-        self.cuts.lock().unwrap().extend([(one, other), (other, one)]);
+        self.cuts.lock().extend([(one, other), (other, one)]);
     }
 
     pub(crate) fn cut_one_way(&self, from: MemberId, to: MemberId) {
-        self.cuts.lock().unwrap().insert((from, to));
+        self.cuts.lock().insert((from, to));
     }
 
     pub(crate) fn block_dialing(&self, from: MemberId, to: MemberId) {
-        self.undialable.lock().unwrap().insert((from, to));
+        self.undialable.lock().insert((from, to));
     }
 
     pub(crate) fn isolate(&self, one: MemberId, others: &[MemberId]) {
@@ -154,35 +155,35 @@ impl Net {
     }
 
     pub(crate) fn heal(&self) {
-        self.cuts.lock().unwrap().clear();
-        self.undialable.lock().unwrap().clear();
+        self.cuts.lock().clear();
+        self.undialable.lock().clear();
     }
 
     pub(crate) fn faults(&self, faults: Faults) {
-        *self.faults.lock().unwrap() = faults;
+        *self.faults.lock() = faults;
     }
 
     /// Makes a member respond to every request with these bytes, or not at all.
     pub(crate) fn answer_instead(&self, by: MemberId, answer: Option<Bytes>) {
-        self.instead.lock().unwrap().insert(by, answer);
+        self.instead.lock().insert(by, answer);
     }
 
     pub(crate) fn answer_again(&self, by: MemberId) {
-        self.instead.lock().unwrap().remove(&by);
+        self.instead.lock().remove(&by);
     }
 
     /// The number of requests sent to a member.
     pub(crate) fn asked(&self, who: MemberId) -> u64 {
-        self.asked.lock().unwrap().get(&who).copied().unwrap_or(0)
+        self.asked.lock().get(&who).copied().unwrap_or(0)
     }
 
     pub(crate) fn carry_at_most(&self, limit: Option<(MemberId, u64)>) {
-        *self.carry_at_most.lock().unwrap() = limit;
+        *self.carry_at_most.lock() = limit;
     }
 
     /// Bytes of snapshots that have reached a member.
     pub(crate) fn carried(&self, to: MemberId) -> u64 {
-        self.carried.lock().unwrap().get(&to).copied().unwrap_or(0)
+        self.carried.lock().get(&to).copied().unwrap_or(0)
     }
 }
 
@@ -302,7 +303,7 @@ impl Members {
                 opened => break opened?,
             }
         };
-        self.net.stores.lock().unwrap().insert(id, store.clone());
+        self.net.stores.lock().insert(id, store.clone());
         Ok(store)
     }
 
@@ -316,7 +317,7 @@ impl Members {
 
     /// Ends a member as `kill -9` would, as far as that is possible in one process.
     pub(crate) fn kill(&self, id: MemberId) {
-        drop(self.net.stores.lock().unwrap().remove(&id));
+        drop(self.net.stores.lock().remove(&id));
     }
 
     pub(crate) fn forget(&mut self, id: MemberId) {
@@ -325,15 +326,15 @@ impl Members {
     }
 
     pub(crate) fn store(&self, id: MemberId) -> Store {
-        self.net.stores.lock().unwrap()[&id].clone()
+        self.net.stores.lock()[&id].clone()
     }
 
     pub(crate) fn stores(&self) -> Vec<Store> {
-        self.net.stores.lock().unwrap().values().cloned().collect()
+        self.net.stores.lock().values().cloned().collect()
     }
 
     pub(crate) fn ids(&self) -> Vec<MemberId> {
-        self.net.stores.lock().unwrap().keys().copied().collect()
+        self.net.stores.lock().keys().copied().collect()
     }
 
     /// The id of a leader that a quorum of the running members agrees on.

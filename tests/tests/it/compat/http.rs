@@ -4,9 +4,10 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rk_tests::host::in_namespace;
 use rk_tests::need::{self, Need};
 use rk_tests::process::Background;
@@ -36,7 +37,7 @@ fn serve(stream: &TcpStream, state: &Mutex<BackendState>) -> io::Result<()> {
         }
     }
     let response = {
-        let mut state = state.lock().expect("lock the state");
+        let mut state = state.lock();
         state.target = request.split(|byte| *byte == b' ').nth(1).map(<[u8]>::to_vec);
         state.response.clone()
     };
@@ -75,7 +76,7 @@ impl Proxies {
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if shared.lock().expect("lock the state").is_stopped {
+                if shared.lock().is_stopped {
                     return;
                 }
                 // A proxy may reset the connection after a response that it rejects.
@@ -122,8 +123,7 @@ impl Proxies {
     }
 
     fn send(&self, proxy: SocketAddr, request: &[u8], response: &str) -> io::Result<Outcome> {
-        *self.state.lock().expect("lock the state") =
-            BackendState { response: response.to_owned(), ..BackendState::default() };
+        *self.state.lock() = BackendState { response: response.to_owned(), ..BackendState::default() };
         let mut stream = in_namespace(&self.namespace, || TcpStream::connect(proxy))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(request)?;
@@ -135,7 +135,7 @@ impl Proxies {
         let mut headers: Vec<String> =
             received.lines().filter(|line| line.starts_with("x-")).map(str::to_owned).collect();
         headers.sort();
-        let target = self.state.lock().expect("lock the state").target.take();
+        let target = self.state.lock().target.take();
         Ok(Outcome { target, statuses: statuses.collect(), headers })
     }
 
@@ -147,9 +147,7 @@ impl Proxies {
 
 impl Drop for Proxies {
     fn drop(&mut self) {
-        if let Ok(mut state) = self.state.lock() {
-            state.is_stopped = true;
-        }
+        self.state.lock().is_stopped = true;
         // Wakes the backend's thread.
         let backend = self.backend;
         in_namespace(&self.namespace, || TcpStream::connect(backend)).ok();

@@ -30,7 +30,7 @@ pub(crate) struct Target {
 impl Target {
     /// Reads a kubeconfig of one cluster and one user with a client certificate.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        Self::new(Kubeconfig::parse(text).context("read the kubeconfig")?)
+        Self::new(Kubeconfig::parse(text).context("cannot read the kubeconfig")?)
     }
 
     pub(crate) fn new(config: Kubeconfig) -> anyhow::Result<Self> {
@@ -61,7 +61,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) async fn open(target: &Target) -> anyhow::Result<Self> {
         let Target { server, dialer, .. } = target;
-        let stream = dialer.dial(server).await.with_context(|| format!("connect to {server}"))?;
+        let stream = dialer.dial(server).await.with_context(|| format!("cannot connect to {server}"))?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         // A connection error also fails the pending request.
         tokio::spawn(async move { connection.await.unwrap_or_default() });

@@ -27,7 +27,7 @@ pub(super) fn run(rk: &Path, dir: &Path, report: &mut Report) -> anyhow::Result<
     super::progress("backups");
     let mut subject = start::ready(rk, dir)?;
     let volume = create_volume(rk, &subject)?;
-    fill(&volume).context("fill the volume")?;
+    fill(&volume).context("cannot fill the volume")?;
     let mut own = subject.host().command(rk);
     own.args(["backup", "create", "--repository"]).arg(subject.folder().join("rk-repository"));
     own.env("RK_DATA_DIR", subject.data_dir()).env("KUBECONFIG", subject.kubeconfig_path());

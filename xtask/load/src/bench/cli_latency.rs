@@ -39,7 +39,7 @@ pub(super) fn run(rk: &Path, dir: &Path, report: &mut Report) -> anyhow::Result<
 fn commands(rk: &Path, subject: &Subject) -> anyhow::Result<Vec<TimedCommand>> {
     // kubectl keeps its discovery cache there.
     let home = subject.folder().join("home");
-    fs::create_dir_all(&home).context("make a home")?;
+    fs::create_dir_all(&home).context("cannot create a home")?;
     let typed = |what, budget, program: &Path, arguments: &[&str]| {
         let mut command = Command::new(program);
         command.args(arguments).arg("--kubeconfig").arg(subject.kubeconfig_path());
@@ -61,7 +61,7 @@ fn all(mut commands: Vec<TimedCommand>) -> anyhow::Result<Vec<TimedCommand>> {
     for turn in 0..=TIMES {
         for TimedCommand { what, command, latencies, .. } in &mut commands {
             let started = Instant::now();
-            let output = command.output().with_context(|| format!("run {what}"))?;
+            let output = command.output().with_context(|| format!("cannot run {what}"))?;
             let took = started.elapsed();
             // `rk status` exits with an error when it finds a problem, and prints it on standard output.
             if output.stdout.is_empty() {

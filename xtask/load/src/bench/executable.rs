@@ -36,7 +36,7 @@ pub(crate) fn find(given: Option<&Path>) -> anyhow::Result<PathBuf> {
         Some(path) => path.to_owned(),
         None => build()?,
     };
-    path.canonicalize().with_context(|| format!("find {}", path.display()))
+    path.canonicalize().with_context(|| format!("cannot find {}", path.display()))
 }
 
 fn build() -> anyhow::Result<PathBuf> {
@@ -45,9 +45,9 @@ fn build() -> anyhow::Result<PathBuf> {
     command.args(["build", "--release", "-p", "rk", "--message-format=json-render-diagnostics"]);
     // This variable is from xtask's own build, and would cause half of the crates to be rebuilt.
     command.env_remove("CARGO_MANIFEST_DIR");
-    let output = command.stderr(Stdio::inherit()).output().context("run cargo")?;
+    let output = command.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
     ensure!(output.status.success(), "cargo build: {}", output.status);
-    let lines = String::from_utf8(output.stdout).context("read cargo's messages")?;
+    let lines = String::from_utf8(output.stdout).context("cannot read cargo's messages")?;
     let messages = lines.lines().filter_map(|line| serde_json::from_str::<Message>(line).ok());
     let mut built = messages.filter(|message| message.target.as_ref().is_some_and(|target| target.name == "rk"));
     match built.find_map(|message| message.executable) {
@@ -57,7 +57,7 @@ fn build() -> anyhow::Result<PathBuf> {
 }
 
 pub(super) fn describe(path: &Path) -> anyhow::Result<Executable> {
-    let bytes = fs::read(path).with_context(|| format!("read {}", path.display()))?;
+    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let version = rk_tests::process::check(Command::new(path).arg("--version"), None)?;
     Ok(Executable {
         path: path.to_owned(),

@@ -61,6 +61,6 @@ fn median(all: &[Idle], figure: impl Fn(&Idle) -> f64) -> f64 {
 
 fn size(subject: &Subject) -> anyhow::Result<u64> {
     let folder = subject.data_dir().join("agent/history");
-    let files = fs::read_dir(&folder).with_context(|| format!("read {}", folder.display()))?;
+    let files = fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))?;
     files.map(|file| Ok(file?.metadata()?.len())).sum()
 }

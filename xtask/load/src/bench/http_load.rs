@@ -44,7 +44,7 @@ impl LoadRuntime {
 
     /// Serves the backend on a free port of `address` until the runtime stops.
     pub(super) fn serve(&self, address: IpAddr) -> anyhow::Result<SocketAddr> {
-        let listener = std::net::TcpListener::bind((address, 0)).context("listen")?;
+        let listener = std::net::TcpListener::bind((address, 0)).context("cannot listen")?;
         listener.set_nonblocking(true)?;
         let at = listener.local_addr()?;
         self.spawn(async move {

@@ -59,17 +59,17 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     load.server.wait_until_idle().await?;
     let before_kib = processes::memory(subject)?.total_kib();
     let folder = subject.folder().join("ingress");
-    fs::create_dir(&folder).with_context(|| format!("make {}", folder.display()))?;
+    fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let (trusted, own) = certificate()?;
     let way = ProxyClient {
-        crew: LoadRuntime::new().context("start the threads of the load")?,
+        crew: LoadRuntime::new().context("cannot start the threads of the load")?,
         address: subject.host().address.parse()?,
         tls: TlsConnector::from(Arc::new(client::tls::trusting(trusted.as_bytes(), None)?)),
     };
     let backend = way.crew.serve(way.address)?;
     publish(&load, backend, &own).await?;
     let file = folder.join("own.pem");
-    fs::write(&file, own.cert_pem + &own.key_pem).context("write the certificate")?;
+    fs::write(&file, own.cert_pem + &own.key_pem).context("cannot write the certificate")?;
     let task = ProxyConfig { host: subject.host(), folder: &folder, certificate: &file, backend };
     let peers = [Peer::nginx(&task)?, Peer::haproxy(&task)?];
     let endpoints = way.open(Ports { plain: 80, tls: 443 }).await.context("rk's proxy")?;

@@ -25,7 +25,7 @@ pub(super) struct Machine {
 }
 
 pub(super) fn describe(dir: &Path) -> anyhow::Result<Machine> {
-    let read = |path: &str| fs::read_to_string(path).with_context(|| format!("read {path}"));
+    let read = |path: &str| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
     let memory = read("/proc/meminfo")?;
     let kib = field(&memory, "MemTotal").and_then(|value| value.split_whitespace().next()?.parse::<u64>().ok());
     let cpu = read("/proc/cpuinfo")?;
@@ -50,7 +50,7 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn flushes(dir: &Path) -> anyhow::Result<Latencies> {
-    let mut file = tempfile::tempfile_in(dir).with_context(|| format!("make a file in {}", dir.display()))?;
+    let mut file = tempfile::tempfile_in(dir).with_context(|| format!("cannot create a file in {}", dir.display()))?;
     let mut latencies = Latencies::default();
     for _ in 0..FLUSHES {
         let started = Instant::now();

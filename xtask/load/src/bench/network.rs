@@ -136,7 +136,7 @@ async fn measure(paths: &[NamedPath], rate: fn(&NetworkPath) -> anyhow::Result<f
     let mut results: Vec<Rates> = paths.iter().map(|(name, _)| (*name, Vec::new())).collect();
     for _ in 0..ROUNDS {
         for ((name, path), (_, rates)) in paths.iter().zip(&mut results) {
-            rates.push(rate(path).with_context(|| format!("measure {name}"))?);
+            rates.push(rate(path).with_context(|| format!("cannot measure {name}"))?);
             // The measurement blocks this thread, so Ctrl-C is handled here.
             tokio::task::yield_now().await;
         }

@@ -66,7 +66,7 @@ impl Peer {
             return Ok(None);
         }
         let path = task.folder.join(format!("{name}.conf"));
-        fs::write(&path, configuration).with_context(|| format!("write {}", path.display()))?;
+        fs::write(&path, configuration).with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = task.host.command(name);
         command.args(arguments).arg(&path);
         let process = Background::start(command, &task.folder.join(format!("{name}.log")));

@@ -54,13 +54,13 @@ pub(super) fn run(subject: &Subject, script: &Path, objects: usize, clients: &[u
     command.arg(script).arg("--kubeconfig").arg(subject.kubeconfig_path()).arg("--json").arg(&json);
     command.arg(format!("--n={objects}")).arg(format!("--clients={}", clients.join(",")));
     command.arg(format!("--pids=rk={}", subject.pid()?));
-    let status = command.stdin(Stdio::null()).stdout(std::io::stderr()).status().context("run python3")?;
+    let status = command.stdin(Stdio::null()).stdout(std::io::stderr()).status().context("cannot run python3")?;
     ensure!(status.success(), "{}: {status}", script.display());
-    parse(&fs::read_to_string(&json).with_context(|| format!("read {}", json.display()))?)
+    parse(&fs::read_to_string(&json).with_context(|| format!("cannot read {}", json.display()))?)
 }
 
 fn parse(text: &str) -> anyhow::Result<Vec<Phase>> {
-    let results: Results = serde_json::from_str(text).context("read the load client's JSON")?;
+    let results: Results = serde_json::from_str(text).context("cannot read the load client's JSON")?;
     Ok(results.results.into_iter().map(Phase::from).collect())
 }
 

@@ -182,11 +182,11 @@ fn measure_upstream(
 
 /// Raises the soft limit on open files, which is often 1,024, to the hard limit.
 fn raise_open_file_limit(nodes: u32) -> anyhow::Result<()> {
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("read the limit on open files")?;
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit on open files")?;
     // rk uses at most half of its limit for connections, and one user gets half of those.
     let needed = u64::from(nodes + SPARE_FILES) * 4;
     ensure!(hard >= needed, "{nodes} nodes need a limit of {needed} open files, but the hard limit is {hard}");
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("raise the limit on open files")
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("cannot raise the limit on open files")
 }
 
 #[cfg(test)]

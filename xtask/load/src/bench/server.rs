@@ -29,19 +29,19 @@ impl Server {
     /// User and system time of all its processes.
     pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
         let times: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::cpu_seconds(pid)).collect();
-        Ok(times.with_context(|| format!("read the CPU time of {}", self.name))?.iter().sum())
+        Ok(times.with_context(|| format!("cannot read the CPU time of {}", self.name))?.iter().sum())
     }
 
     /// Their proportional set sizes.
     pub(crate) fn memory_kib(&self) -> anyhow::Result<u64> {
         let sizes: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::pss(pid)).collect();
-        Ok(sizes.with_context(|| format!("read the memory of {}", self.name))?.iter().sum())
+        Ok(sizes.with_context(|| format!("cannot read the memory of {}", self.name))?.iter().sum())
     }
 
     /// The bytes that its processes have written to disk.
     pub(super) fn written_bytes(&self) -> anyhow::Result<u64> {
         let sum: Option<u64> = self.pids.iter().map(|&pid| processes::written_bytes(pid)).sum();
-        sum.with_context(|| format!("read the disk writes of {}", self.name))
+        sum.with_context(|| format!("cannot read the disk writes of {}", self.name))
     }
 
     /// Whether the server is idle for one window.

@@ -53,7 +53,7 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Latencies> {
 
     let name = names().nth(SERVICES / 2).context("there is no Service")?;
     let made = connection.send_ok(Method::GET, &format!("{services}/{name}"), None).await?;
-    let cluster_ip = serde_json::from_slice::<Service>(&made).context("read a Service")?.spec.cluster_ip;
+    let cluster_ip = serde_json::from_slice::<Service>(&made).context("cannot read a Service")?.spec.cluster_ip;
     let service_address = SocketAddr::new(cluster_ip, 80);
     until(service_address, 0, ALL_SERVICES_TIMEOUT).await?;
     load.server.wait_until_idle().await?;
@@ -70,7 +70,7 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Latencies> {
 
 /// An endpoint that answers every connection with its number.
 async fn listen(address: IpAddr, number: u8) -> anyhow::Result<SocketAddr> {
-    let listener = TcpListener::bind((address, 0)).await.context("listen")?;
+    let listener = TcpListener::bind((address, 0)).await.context("cannot listen")?;
     let at = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {

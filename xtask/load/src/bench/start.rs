@@ -66,7 +66,7 @@ async fn connect(kubeconfig: &Target, before: Instant) -> anyhow::Result<Connect
     loop {
         match Connection::open(kubeconfig).await {
             Err(_) if before.elapsed() < LIMIT => tokio::time::sleep(PAUSE).await,
-            opened => return opened.context("connect to the API"),
+            opened => return opened.context("cannot connect to the API"),
         }
     }
 }

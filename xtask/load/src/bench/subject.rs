@@ -65,9 +65,9 @@ struct Agent {
 
 impl Installation {
     fn new(rk: &Path, host: Host, folder: PathBuf, cgroup: String) -> anyhow::Result<Self> {
-        fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
+        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         // This machine's own configuration must not be read.
-        fs::write(folder.join("config.yaml"), "{}\n").context("write an empty configuration")?;
+        fs::write(folder.join("config.yaml"), "{}\n").context("cannot write an empty configuration")?;
         Ok(Self {
             rk: rk.to_owned(),
             host,
@@ -124,7 +124,7 @@ impl Drop for Installation {
 
 pub(super) fn temporary_directory(dir: &Path) -> anyhow::Result<TempDir> {
     let made = tempfile::Builder::new().prefix("rkb").tempdir_in(dir);
-    made.with_context(|| format!("create a directory in {}", dir.display()))
+    made.with_context(|| format!("cannot create a directory in {}", dir.display()))
 }
 
 impl Subject {
@@ -150,7 +150,8 @@ impl Subject {
     /// Starts an agent on its own host. It runs at low CPU priority, because in production it would have its own
     /// machine.
     pub(crate) fn join(&mut self, name: &str) -> anyhow::Result<()> {
-        let token = fs::read_to_string(self.data_dir().join("server/node-token")).context("read the nodes' token")?;
+        let token =
+            fs::read_to_string(self.data_dir().join("server/node-token")).context("cannot read the nodes' token")?;
         let server = format!("https://{}:6443", self.host().address);
         let (folder, cgroup) = (self.folder.path().join(name), format!("{}-{name}", self.place.cgroup));
         let mut place = Installation::new(&self.place.rk, self.network.host(), folder, cgroup)?;
@@ -187,7 +188,7 @@ impl Subject {
     pub(super) fn pod_namespace(&self, uid: &str) -> anyhow::Result<fs::File> {
         let places = self.agents.iter().map(|agent| &agent.place).chain([&self.place]);
         let mut files = places.map(|place| fs::File::open(place.state.path().join("netns").join(uid)));
-        files.find_map(Result::ok).with_context(|| format!("open the network namespace of pod {uid}"))
+        files.find_map(Result::ok).with_context(|| format!("cannot open the network namespace of pod {uid}"))
     }
 
     pub(crate) fn host(&self) -> &Host {
@@ -254,7 +255,7 @@ impl Subject {
 pub(crate) fn on<T: Send>(host: &Host, work: impl Future<Output = anyhow::Result<T>> + Send) -> anyhow::Result<T> {
     let namespace = host.network_namespace();
     let on_host = move || {
-        setns(namespace, CloneFlags::CLONE_NEWNET).context("enter the host's namespace")?;
+        setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the host's namespace")?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let mut told = signal(SignalKind::terminate())?;

@@ -81,7 +81,7 @@ pub(super) fn find_control_plane(given: Option<&Path>) -> anyhow::Result<Option<
 /// Returns the API server's path without symbolic links, or adds the program to `needs`.
 fn locate_apiserver(given: Option<&Path>, needs: &mut Vec<Need>) -> anyhow::Result<PathBuf> {
     if let Some(given) = given {
-        return given.canonicalize().with_context(|| format!("find {}", given.display()));
+        return given.canonicalize().with_context(|| format!("cannot find {}", given.display()));
     }
     needs.push(Need::Program(APISERVER));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -123,7 +123,7 @@ impl Upstream {
 
     fn start(host: &Host, parent: &Path, program: &Path, flags: &[&str]) -> anyhow::Result<Self> {
         let directory = parent.join("upstream");
-        fs::create_dir(&directory).with_context(|| format!("create {}", directory.display()))?;
+        fs::create_dir(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
         let now = Timestamp::now();
         let ca = Ca::from_pem(&Ca::generate("upstream", now)?)?;
         let names = vec!["kubernetes.default.svc".to_owned()];

@@ -11,12 +11,12 @@ mod retrying_client;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use proof::power_cut::Violation;
 use proof::seeded::Seeded;
 
@@ -42,7 +42,7 @@ pub(super) struct EventLog {
 impl EventLog {
     fn note(&self, line: &str) {
         let line = format!("{:8.3} s  {line}", self.began.elapsed().as_secs_f64());
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.lines.lock().push(line);
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn run(rk: &Path, dir: &Path, seed: u64, kills: u64) -> anyhow::Resul
         Err(error) => format!(" (without its objects: {error})"),
     };
     let what = format!("{error:#}\nthe server's folder stays: {}{told}", subject.keep().display());
-    let trace = diary.lines.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let trace = diary.lines.into_inner();
     Ok(vec![Violation { seed, what, trace }])
 }
 

@@ -63,10 +63,11 @@ pub(super) fn run(rk: Option<&Path>, seeds: Range<u64>, out: &Path) -> anyhow::R
     let mut testbed = catch_unwind(Testbed::start).map_err(|_| anyhow!("the cluster did not start"))?;
     let result = catch_unwind(AssertUnwindSafe(|| testbed.rollouts(seeds)));
     let Err(error) = result.unwrap_or_else(|_| Err(anyhow!("the rollout did not finish"))) else { return Ok(()) };
-    fs::create_dir_all(out).with_context(|| format!("create {}", out.display()))?;
+    fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     for name in MACHINES {
         let path = out.join(format!("upgrade-{name}.log"));
-        fs::write(&path, machine(&testbed.cluster, name).log()).with_context(|| format!("write {}", path.display()))?;
+        fs::write(&path, machine(&testbed.cluster, name).log())
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
     Err(error.context(format!("failed after {:?}; the logs are in {}", testbed.events, out.display())))
 }
@@ -246,7 +247,7 @@ impl Testbed {
         machine.stop(Signal::SIGKILL);
         // A trial exits a moment after its watchdog.
         until("rk has exited", TIMEOUT, || check(&mut machine.kill_all(), None));
-        fs::remove_dir_all(machine.folder.join("run")).context("remove the state directory")
+        fs::remove_dir_all(machine.folder.join("run")).context("cannot remove the state directory")
     }
 
     /// Waits until the plan has failed, or all machines are upgraded.

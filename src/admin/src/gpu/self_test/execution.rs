@@ -64,7 +64,7 @@ async fn run_pod(
     let name: ImageRef = IMAGE.parse()?;
     let files = image_files(inventory.system_libraries()?);
     block_in_place::run(|| node.runtime().images().add_layer_image(&name, &files, &ImageConfig::default()))
-        .context("build the test image")?;
+        .context("cannot build the test image")?;
     let outcome = node.run_self_test_pod(&pod_manifest(resource), stop).await;
     if let Err(error) = node.runtime().remove_image(IMAGE, true) {
         tracing::warn!(image = IMAGE, %error, "cannot remove the image of the GPU test");

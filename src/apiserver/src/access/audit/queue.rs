@@ -1,11 +1,9 @@
 //! The bounded queue of encoded events between request handlers and an audit backend. A slow backend drops events and
 //! never delays a request. All lines share one buffer, so an event costs one copy and a burst becomes one write.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A batch of this size is written without further delay.
@@ -29,14 +27,10 @@ impl Queue {
         Queue { capacity, waiting: Mutex::default(), notify: Notify::new() }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, QueueState> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns false if the queue is full or closed.
     pub(super) fn push(&self, line: &[u8]) -> bool {
         let (before, after) = {
-            let mut waiting = self.waiting();
+            let mut waiting = self.waiting.lock();
             let before = waiting.lines.len();
             if waiting.closed || before + line.len() > self.capacity {
                 return false;
@@ -53,7 +47,7 @@ impl Queue {
 
     /// Rejects further lines. Queued lines can still be taken.
     pub(super) fn close(&self) {
-        self.waiting().closed = true;
+        self.waiting.lock().closed = true;
         self.notify.notify_one();
     }
 
@@ -62,12 +56,12 @@ impl Queue {
         self.until(|waiting| waiting.closed || !waiting.lines.is_empty()).await;
         let batch_full = self.until(|waiting| waiting.closed || waiting.lines.len() >= FULL_BATCH_BYTES);
         drop(tokio::time::timeout(batch_delay, batch_full).await);
-        let lines = std::mem::take(&mut self.waiting().lines);
+        let lines = std::mem::take(&mut self.waiting.lock().lines);
         (!lines.is_empty()).then_some(lines)
     }
 
     async fn until(&self, condition: impl Fn(&QueueState) -> bool) {
-        while !condition(&self.waiting()) {
+        while !condition(&self.waiting.lock()) {
             self.notify.notified().await;
         }
     }

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     ops::Deref,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -17,6 +17,7 @@ use futures::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, header::USER_AGENT};
 use jiff::Timestamp;
 use objects::status::Status;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{
     Value,
     value::{RawValue, to_raw_value},
@@ -259,7 +260,7 @@ impl AuditTrail {
 
 impl AuditRecord {
     fn outcome(&self) -> MutexGuard<'_, RequestOutcome> {
-        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outcome.lock()
     }
 
     fn observe_response(&self, response: &Response<Body>) {
@@ -317,9 +318,9 @@ impl RequestInfo {
     }
 
     /// Writes the final event once the response object is decoded.
-    fn finish(self, mut outcome: RequestOutcome, (headers, answer): (HeaderMap, BytesMut)) {
+    fn finish(self, mut outcome: RequestOutcome, (headers, response): (HeaderMap, BytesMut)) {
         let audit = self.audit.clone();
-        audit.reader.read(headers, answer.freeze(), move |read| {
+        audit.reader.read(headers, response.freeze(), move |read| {
             let document = match read {
                 DecodedBody::Whole(document) => document.map(|document| self.apply_policy(document)),
                 DecodedBody::TooLarge => {
@@ -331,7 +332,7 @@ impl RequestInfo {
         });
     }
 
-    fn write(&self, stage: Stage, outcome: &RequestOutcome, answer: Option<&Value>) {
+    fn write(&self, stage: Stage, outcome: &RequestOutcome, response: Option<&Value>) {
         let target = path::parse(self.uri.path());
         let agent = self.agent.as_ref().map(|agent| String::from_utf8_lossy(agent.as_bytes()));
         let begins = stage == Stage::RequestReceived;
@@ -356,7 +357,7 @@ impl RequestInfo {
             },
             response_status: outcome.status.as_ref(),
             request_object: outcome.request_object.as_deref(),
-            response_object: answer,
+            response_object: response,
             request_received_timestamp: self.received,
             stage_timestamp: if begins { self.received } else { Timestamp::now() },
             annotations: &outcome.annotations,
@@ -368,7 +369,7 @@ impl RequestInfo {
 
 impl Drop for AuditRecord {
     fn drop(&mut self) {
-        let mut outcome = std::mem::take(self.outcome.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let mut outcome = std::mem::take(self.outcome.get_mut());
         // Upstream logs this status when the client disconnects before the response.
         outcome.status.get_or_insert_with(|| ResponseStatus {
             status: "Success".into(),
@@ -386,7 +387,7 @@ impl Drop for AuditRecord {
             return;
         }
         match outcome.response.take() {
-            Some(answer) if stage == Stage::ResponseComplete => self.request.clone().finish(outcome, answer),
+            Some(response) if stage == Stage::ResponseComplete => self.request.clone().finish(outcome, response),
             _ => self.request.write(stage, &outcome, None),
         }
     }

@@ -3,6 +3,7 @@
 
 use std::{fmt, path::Path, sync::Arc, time::Duration};
 
+use egress::backoff::Backoff;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -67,20 +68,19 @@ pub(super) async fn send_all(sink: Arc<Sink>, webhook: AuditWebhook) {
 
 /// Retries until the webhook accepts the batch or rejects it permanently.
 async fn send(webhook: &KubeconfigWebhook, list: &EventList<'_>) -> Result<(), CallError> {
-    let mut pause = *RETRY_BACKOFF.start();
+    let mut backoff = Backoff::without_jitter(*RETRY_BACKOFF.start(), *RETRY_BACKOFF.end());
     loop {
         match webhook.post(list, CALL_LIMITS).await {
             // Some webhooks echo the whole batch. An oversized response still means that it was delivered.
             Ok(_) | Err(CallError::Response { .. }) => return Ok(()),
             Err(error) if error.is_retryable() || matches!(error, CallError::Timeout(_)) => {
-                if pause == *RETRY_BACKOFF.start() {
+                if backoff.peek() == *RETRY_BACKOFF.start() {
                     tracing::warn!(host = webhook.host(), %error, "cannot send events to the audit webhook; retrying");
                 }
             }
             Err(error) => return Err(error),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(*RETRY_BACKOFF.end());
+        backoff.sleep().await;
     }
 }
 

@@ -2,9 +2,11 @@
 //! changes.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::{
     User,
@@ -136,7 +138,7 @@ struct LogLimiter(Mutex<Option<Instant>>);
 
 impl LogLimiter {
     fn is_due(&self, now: Instant) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let due = last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL);
         if due {
             *last = Some(now);

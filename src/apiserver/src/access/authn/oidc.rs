@@ -180,9 +180,9 @@ impl OidcIssuer {
             return current;
         }
         let issuer = &self.settings.url;
-        let answer = self.fetch().await;
+        let response = self.fetch().await;
         self.last_useless_fetch.store(Some(Arc::new(Instant::now())));
-        let fetched = match answer {
+        let fetched = match response {
             Ok(keys) => {
                 if self.failing.swap(false, Ordering::Relaxed) {
                     tracing::info!(%issuer, "the OIDC provider is reachable again");
@@ -224,7 +224,7 @@ impl OidcIssuer {
     }
 
     async fn get(&self, url: &Uri) -> Result<bytes::Bytes, FetchError> {
-        let answer = self.outbound.get(url, CALL_LIMITS).await;
-        answer.map_err(|source| FetchError::Call { url: url.to_string(), source })
+        let response = self.outbound.get(url, CALL_LIMITS).await;
+        response.map_err(|source| FetchError::Call { url: url.to_string(), source })
     }
 }

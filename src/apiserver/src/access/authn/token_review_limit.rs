@@ -5,9 +5,10 @@
 use std::{
     collections::HashMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// Three quarters of a webhook's concurrent calls (see [`crate::support::outbound`]).
@@ -40,7 +41,7 @@ impl TokenReviewLimiter {
     }
 
     fn source_semaphore(&self, source: Option<IpAddr>) -> Arc<Semaphore> {
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.sources.lock();
         if let Some(known) = sources.get(&source).and_then(Weak::upgrade) {
             return known;
         }
@@ -75,6 +76,6 @@ mod tests {
         assert_eq!(held.len(), MAX_PER_SOURCE + 1);
         held.clear();
         assert!(enter("2001:db8::2").is_some());
-        assert_eq!(semaphore.sources.lock().unwrap().len(), 1, "nobody is remembered");
+        assert_eq!(semaphore.sources.lock().len(), 1, "nobody is remembered");
     }
 }

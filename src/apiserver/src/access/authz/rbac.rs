@@ -3,11 +3,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard},
+    sync::{Arc, OnceLock},
 };
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role, RoleRef, Subject};
 use objects::status::{Status, quote};
+use parking_lot::{RwLock, RwLockReadGuard};
 use serde::Deserialize;
 use storage::Revision;
 
@@ -90,12 +91,12 @@ impl Rbac {
     fn current(&self) -> Result<RwLockReadGuard<'_, SubjectIndex>, Status> {
         let caches = self.caches()?;
         let newest = || Some(caches.each_ref().map(|cache| cache.revision()));
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        let index = self.index.read();
         if index.seen == newest() {
             return Ok(index);
         }
         drop(index);
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write();
         // Read the revisions before the changes, so that the index is never older than the recorded revisions.
         let seen = newest();
         if index.seen != seen {
@@ -103,7 +104,7 @@ impl Rbac {
             index.seen = seen;
         }
         drop(index);
-        Ok(self.index.read().unwrap_or_else(PoisonError::into_inner))
+        Ok(self.index.read())
     }
 
     pub(crate) fn authorize(&self, attributes: &Attributes<'_>) -> Result<Decision, Status> {

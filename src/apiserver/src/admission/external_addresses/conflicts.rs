@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
 
 /// A port with its protocol.
-type Port<'v> = (&'v str, i64);
+type Port<'v> = (&'v str, i32);
 
 /// The external addresses and ports of a Service. Every address serves all ports.
 #[derive(Debug, Default)]
@@ -20,16 +20,16 @@ pub(super) struct ExposedAddresses<'v> {
 }
 
 impl<'v> ExposedAddresses<'v> {
-    pub(super) fn from_service(service: &'v Value) -> Self {
+    pub(super) fn from_service(service: &'v Service) -> Self {
         let addresses = super::external_ips(service).into_iter().chain(super::load_balancer_ips(service));
-        let ports = |field: &'static str| {
-            let all = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
-            all.filter_map(move |port| Some((port["protocol"].as_str().unwrap_or("TCP"), port[field].as_i64()?)))
+        let ports = |number: fn(&ServicePort) -> Option<i32>| {
+            let all = super::service_ports(service);
+            all.filter_map(move |port| Some((port.protocol.as_deref().unwrap_or("TCP"), number(port)?)))
         };
         Self {
             ips: addresses.filter_map(|ip| ip.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical()).collect(),
-            ports: ports("port").collect(),
-            node_ports: ports("nodePort").filter(|(_, number)| *number > 0).collect(),
+            ports: ports(|port| Some(port.port)).collect(),
+            node_ports: ports(|port| port.node_port).filter(|(_, number)| *number > 0).collect(),
         }
     }
 
@@ -40,7 +40,7 @@ impl<'v> ExposedAddresses<'v> {
     }
 
     /// An address and port of `other` that the Service newly claims, compared with `before`.
-    pub(super) fn conflicting_address(&self, before: &Self, other: &Self) -> Option<(IpAddr, i64)> {
+    pub(super) fn conflicting_address(&self, before: &Self, other: &Self) -> Option<(IpAddr, i32)> {
         let ips: Vec<&IpAddr> = self.ips.intersection(&other.ips).collect();
         let ports: Vec<&Port<'_>> = self.ports.intersection(&other.ports).collect();
         let (ip, port) = (ips.first()?, ports.first()?);
@@ -49,7 +49,7 @@ impl<'v> ExposedAddresses<'v> {
     }
 
     /// A node port of `other` that the Service would newly claim on a node's address, compared with `before`.
-    pub(super) fn conflicting_node_port(&self, before: &Self, other: &Self) -> Option<i64> {
+    pub(super) fn conflicting_node_port(&self, before: &Self, other: &Self) -> Option<i32> {
         let has_new_ip = !self.ips.is_subset(&before.ips);
         let mut ports = self.ports.intersection(&other.node_ports);
         ports.find(|port| has_new_ip || !before.ports.contains(port)).map(|(_, number)| *number)
@@ -61,9 +61,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn service(ip: &str, port: i64, node_port: i64) -> Value {
-        json!({"spec": {"ports": [{"port": port, "nodePort": node_port}]},
-               "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}})
+    fn service(ip: &str, port: i32, node_port: i32) -> Service {
+        let service = json!({"spec": {"ports": [{"port": port, "nodePort": node_port}]},
+               "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
+        serde_json::from_value(service).unwrap()
     }
 
     #[test]

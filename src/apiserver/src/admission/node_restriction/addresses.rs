@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Service};
 use objects::{load_balancers::REASON_POOL_ADDRESS, status::Status};
 use serde_json::Value;
 
@@ -44,7 +44,7 @@ impl ReservedNetworks {
         let nodes =
             self.nodes.get_with(review.api, |entry| vec![entry.typed::<Node>().map(|node| pod_cidrs(&node))])?;
         let services = self.services.get_with(review.api, |entry| {
-            vec![entry.decode().map(|service| ServiceNetworks {
+            vec![entry.typed::<Service>().map(|service| ServiceNetworks {
                 on_create: service_addresses(&service, AdmissionOperation::Create),
                 on_update: service_addresses(&service, AdmissionOperation::Update),
             })]
@@ -102,7 +102,7 @@ fn pod_cidrs(node: &Node) -> Vec<IpNet> {
 
 /// A load balancer may publish node addresses, so a node that registers again may find its own address there. That
 /// does not apply to pool addresses, which the other nodes would stop forwarding.
-fn service_addresses(service: &Value, operation: AdmissionOperation) -> Vec<IpNet> {
+fn service_addresses(service: &Service, operation: AdmissionOperation) -> Vec<IpNet> {
     let may_be_own = operation == AdmissionOperation::Create && address_source(service) != Some(REASON_POOL_ADDRESS);
     let balanced = if may_be_own { Vec::new() } else { load_balancer_ips(service) };
     let all = external_ips(service).into_iter().chain(balanced);
@@ -131,14 +131,17 @@ mod tests {
     fn reregistering_node_may_have_a_load_balancer_address() {
         let service = json!({"spec": {"externalIPs": ["203.0.113.5"]},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+        let service = serde_json::from_value(service).unwrap();
         let net = |text: &str| text.parse::<IpNet>().unwrap();
         assert_eq!(service_addresses(&service, AdmissionOperation::Create), [net("203.0.113.5/32")]);
         assert_eq!(
             service_addresses(&service, AdmissionOperation::Update),
             [net("203.0.113.5/32"), net("192.0.2.1/32")]
         );
-        let condition = json!({"type": "rk.io/LoadBalancer", "status": "True", "reason": REASON_POOL_ADDRESS});
+        let condition = json!({"type": "rk.io/LoadBalancer", "status": "True", "reason": REASON_POOL_ADDRESS,
+            "lastTransitionTime": "2026-01-01T00:00:00Z", "message": ""});
         let pooled = json!({"status": {"conditions": [condition], "loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}});
+        let pooled = serde_json::from_value(pooled).unwrap();
         assert_eq!(service_addresses(&pooled, AdmissionOperation::Create), [net("192.0.2.9/32")]);
     }
 }

@@ -4,11 +4,12 @@
 //! At registration the labels apply, as taints do. The exception is the first `enablelb` label in a cluster, which
 //! would remove all load balancers from the other nodes. A server's node is not restricted: its machine has the CA key.
 
-use objects::status::Status;
+use k8s_openapi::api::core::v1::Node;
+use objects::{status::Status, strategy::Draft};
 use serde_json::Value;
 
 use super::AdmissionContext;
-use crate::{persistence::cache::CacheEntry, support::encoded::child_mut};
+use crate::persistence::cache::CacheEntry;
 
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
@@ -16,8 +17,9 @@ const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Undoes the changes to load balancer labels that the requesting node may not make.
-pub(crate) fn mutate(review: &mut AdmissionContext<'_>, object: &mut Value) -> Result<(), Status> {
+pub(crate) fn mutate(review: &mut AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     let Some(node) = review.user.node_name() else { return Ok(()) };
+    let object = draft.view()?;
     let ignored: Vec<&str> = match review.old {
         Some(old) => {
             let is_changed = |key: &&str| label(object, key) != label(old, key);
@@ -30,7 +32,7 @@ pub(crate) fn mutate(review: &mut AdmissionContext<'_>, object: &mut Value) -> R
     if ignored.is_empty() || review.api.config.store.members().iter().any(|known| known.member.name == node) {
         return Ok(());
     }
-    let labels = child_mut(&mut object["metadata"], "labels");
+    let labels = draft.edit::<Node>()?.metadata.labels.get_or_insert_default();
     for key in ignored {
         match review.old.and_then(|old| label(old, key)) {
             Some(value) => labels.insert(key.to_owned(), value.into()),

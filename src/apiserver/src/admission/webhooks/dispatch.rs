@@ -47,12 +47,12 @@ pub(super) async fn call_webhook(
 ) -> Result<WebhookResponse, WebhookFailure> {
     let EncodedReview { version, uid, text, time: timeout } = encoded?;
     let callout = hook.client.as_ref().map_err(|why| failed(format!("could not get REST client: {why}")))?;
-    let answer = callout.send(text, CallLimits { timeout, max_response_bytes: MAX_RESPONSE_BYTES }, true).await;
-    let answer = answer.map_err(|unanswered| WebhookFailure::Call {
+    let response = callout.send(text, CallLimits { timeout, max_response_bytes: MAX_RESPONSE_BYTES }, true).await;
+    let response = response.map_err(|unanswered| WebhookFailure::Call {
         why: format!("failed to call webhook: {}", unanswered.why),
         absent: unanswered.absent,
     })?;
-    review::read(&hook.name, (version, &uid), mutating, &answer)
+    review::read(&hook.name, (version, &uid), mutating, &response)
         .map_err(|why| failed(format!("received invalid webhook response: {why}")))
 }
 

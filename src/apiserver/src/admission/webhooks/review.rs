@@ -124,10 +124,10 @@ pub(super) fn read(
     name: &str,
     (version, uid): (AdmissionVersion, &str),
     mutating: bool,
-    answer: &[u8],
+    reply: &[u8],
 ) -> Result<WebhookResponse, String> {
     let document: ReviewResponse =
-        serde_json::from_slice(answer).map_err(|error| format!("cannot parse the response: {error}"))?;
+        serde_json::from_slice(reply).map_err(|error| format!("cannot parse the response: {error}"))?;
     let response = document.response.ok_or("webhook response was absent")?;
     // v1beta1 webhooks do not have to set these fields.
     if version == AdmissionVersion::V1 {

@@ -31,7 +31,7 @@ pub(crate) async fn admit_body(
     body: &mut Value,
 ) -> Result<(), Status> {
     check_kind(scope, body)?;
-    scope.set_namespace(body);
+    scope.set_namespace(crate::support::encoded::metadata_mut(body));
     let mut options = json!({"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1"});
     if dry_run {
         options["dryRun"] = json!(["All"]);
@@ -101,7 +101,12 @@ async fn admit(
     let version = if kind.group.is_empty() { kind.version } else { format!("{}/{}", kind.group, kind.version) };
     body["apiVersion"] = version.into();
     body["kind"] = kind.kind.into();
-    Box::pin(request.admit(Some(body), warnings)).await
+    let mut object = std::borrow::Cow::Borrowed(&*body);
+    Box::pin(request.admit(Some(&mut object), warnings)).await?;
+    if let std::borrow::Cow::Owned(changed) = object {
+        *body = changed;
+    }
+    Ok(())
 }
 
 /// The connect options as an object, such as `PodExecOptions`. The subresource determines the kind.

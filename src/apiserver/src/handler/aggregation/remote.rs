@@ -1,16 +1,13 @@
 //! The backend of an aggregated APIService, and connections to it.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, header::ACCEPT};
 use http_body_util::Full;
 use k8s_openapi::ByteString;
 use objects::{kinds::version_rank, status::Status};
+use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde::Deserialize;
 use serde_json::Value;
@@ -186,23 +183,23 @@ impl ApiServiceBackend {
         request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
         let requester = User::new("system:kube-aggregator", [MASTERS]);
         identity_headers::set_user(request.headers_mut(), &requester).map_err(|status| status.to_string())?;
-        let answer = tls
+        let response = tls
             .outbound
             .send(request, CallLimits { timeout: REQUEST_TIMEOUT, max_response_bytes: MAX_DOCUMENT_BYTES })
             .await;
-        let answer = answer.map_err(|error| {
+        let response = response.map_err(|error| {
             format!("failing or missing response from {url}: Get \"{url}\": {}", webhook_client::reason(&error))
         })?;
-        if !answer.status().is_success() {
-            let status = answer.status().as_u16();
+        if !response.status().is_success() {
+            let status = response.status().as_u16();
             return Err(format!("failing or missing response from {url}: bad status from {url}: {status}"));
         }
-        Ok(answer.into_body())
+        Ok(response.into_body())
     }
 
     /// The backend's resources. They are cached, and not fetched while the backend is unavailable.
     pub(super) async fn listed(&self) -> DiscoveredResources {
-        let known = self.listed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.listed.lock().clone();
         if let Some((at, listed)) = &known
             && at.elapsed() < if listed.is_current { DISCOVERY_TTL } else { RETRY_DELAY }
         {
@@ -223,7 +220,7 @@ impl ApiServiceBackend {
                 DiscoveredResources { is_current: false, ..before }
             }
         };
-        *self.listed.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), listed.clone()));
+        *self.listed.lock() = Some((Instant::now(), listed.clone()));
         listed
     }
 }
@@ -258,7 +255,7 @@ fn cached_backend(
     state: &ServerState,
     entry: &Arc<CacheEntry>,
 ) -> Option<Arc<ApiServiceBackend>> {
-    let mut known = aggregator.backends.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = aggregator.backends.lock();
     let before = known.get(&entry.key);
     if let Some((_, remote)) = before.filter(|(known, _)| Arc::ptr_eq(known, entry)) {
         return remote.clone();
@@ -272,7 +269,7 @@ fn cached_backend(
 
 /// Evicts deleted APIServices if the cache has more than `existing` entries.
 fn evict_deleted(aggregator: &Aggregator, state: &ServerState, existing: usize) {
-    let mut known = aggregator.backends.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = aggregator.backends.lock();
     if known.len() > existing
         && let Ok(cache) = state.watch_cache.kind(PREFIX)
     {

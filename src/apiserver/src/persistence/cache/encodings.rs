@@ -5,7 +5,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use objects::protobuf::Definition;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The maximum total size of all encodings.
@@ -109,13 +110,9 @@ struct CachedEncoding {
 pub(crate) struct CachedEncodings(Mutex<Vec<CachedEncoding>>);
 
 impl CachedEncodings {
-    fn lock(&self) -> MutexGuard<'_, Vec<CachedEncoding>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The size of an encoding that was produced before.
     pub(crate) fn size(&self, key: EncodingKey) -> Option<usize> {
-        let mut encodings = self.lock();
+        let mut encodings = self.0.lock();
         let encoding = encodings.iter_mut().find(|encoding| encoding.key == key)?;
         encoding.is_read = true;
         Some(encoding.size)
@@ -123,7 +120,7 @@ impl CachedEncodings {
 
     /// A cached encoding.
     pub(crate) fn get(&self, key: EncodingKey) -> Option<Bytes> {
-        let mut encodings = self.lock();
+        let mut encodings = self.0.lock();
         let encoding = encodings.iter_mut().find(|encoding| encoding.key == key)?;
         encoding.is_read = true;
         encoding.bytes.clone()
@@ -135,7 +132,7 @@ impl CachedEncodings {
             budget.try_reserve(bytes.len()).then(|| ChargedBytes { bytes: bytes.into(), budget: budget.clone() });
         let charged = charged.map(Bytes::from_owner);
         let encoding = CachedEncoding { key, size: bytes.len(), bytes: charged.clone(), is_read: true };
-        let mut encodings = self.lock();
+        let mut encodings = self.0.lock();
         encodings.retain(|encoding| encoding.key != key);
         // Most objects have only one.
         encodings.reserve_exact(1);
@@ -145,7 +142,7 @@ impl CachedEncodings {
 
     /// Evicts the encodings that were not read since the previous call.
     pub(super) fn evict_unused(&self) {
-        let mut encodings = self.lock();
+        let mut encodings = self.0.lock();
         if !encodings.is_empty() {
             encodings.retain_mut(|encoding| std::mem::take(&mut encoding.is_read));
             encodings.shrink_to_fit();

@@ -4,12 +4,13 @@ use std::{
     collections::BTreeMap,
     ops::Bound,
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use storage::{Event, EventKind, KeyValue, Revision};
 use tokio::sync::watch;
 
@@ -103,11 +104,11 @@ impl KindCache {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, KindState> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, KindState> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 
     pub(crate) fn projector(&self) -> &Projector {
@@ -159,7 +160,7 @@ impl KindCache {
 
     /// Whether applying a change would be slow: the cache is being read, or has many watchers.
     pub(super) fn is_busy(&self) -> bool {
-        self.notifier.has_high_fanout() || matches!(self.state.try_write(), Err(TryLockError::WouldBlock))
+        self.notifier.has_high_fanout() || self.state.is_locked()
     }
 
     /// Drops changes up to `revision`. Changes since the last trim stay, because a watcher may not have read

@@ -5,11 +5,12 @@
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{CacheEntry, Change};
@@ -79,10 +80,6 @@ impl ChangeNotifier {
         })
     }
 
-    fn groups(&self) -> MutexGuard<'_, HashMap<WatchIndex, HashMap<Box<str>, WatcherGroup>>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notifies of every change.
     pub(super) fn all(&self) -> watch::Receiver<()> {
         self.all.subscribe()
@@ -92,7 +89,7 @@ impl ChangeNotifier {
     /// every change. `next` is the position of the next change, so the caller holds the history's lock.
     pub(super) fn subscribe(self: &Arc<Self>, filter: Option<(WatchIndex, &str)>, next: u64) -> ChangeSubscription {
         let Some((by, value)) = filter else { return ChangeSubscription { changed: self.all(), group: None } };
-        let mut groups = self.groups();
+        let mut groups = self.groups.lock();
         let new = || WatcherGroup {
             changed: watch::Sender::new(()),
             watchers: 0,
@@ -115,7 +112,7 @@ impl ChangeNotifier {
     /// Records consecutive changes, the first at position `first`, in the groups that they match. `oldest` is the
     /// oldest position in the history. The caller holds the history's write lock.
     pub(super) fn record(&self, changes: &[Change], first: u64, oldest: u64) {
-        for (by, groups) in self.groups().iter_mut().filter(|(_, groups)| !groups.is_empty()) {
+        for (by, groups) in self.groups.lock().iter_mut().filter(|(_, groups)| !groups.is_empty()) {
             for (position, change) in (first..).zip(changes) {
                 for entry in [&change.before, &change.after].into_iter().flatten() {
                     if let Some(group) = groups.get_mut(by.value_of(entry)) {
@@ -128,7 +125,7 @@ impl ChangeNotifier {
 
     /// Forgets all positions, because a new history begins at `first`. The caller holds the history's write lock.
     pub(super) fn reset(&self, first: u64) {
-        for group in self.groups().values_mut().flat_map(HashMap::values_mut) {
+        for group in self.groups.lock().values_mut().flat_map(HashMap::values_mut) {
             group.positions.clear();
             group.complete_from = first;
         }
@@ -136,7 +133,7 @@ impl ChangeNotifier {
 
     pub(super) fn notify(&self, changes: &[Change]) {
         self.all.send_replace(());
-        for (by, groups) in self.groups().iter().filter(|(_, groups)| !groups.is_empty()) {
+        for (by, groups) in self.groups.lock().iter().filter(|(_, groups)| !groups.is_empty()) {
             let entries = changes.iter().flat_map(|change| [&change.before, &change.after]).flatten();
             entries.filter_map(|entry| groups.get(by.value_of(entry))).for_each(|group| {
                 group.changed.send_replace(());
@@ -146,7 +143,7 @@ impl ChangeNotifier {
 
     pub(super) fn notify_all(&self) {
         self.all.send_replace(());
-        self.groups().values().flat_map(HashMap::values).for_each(|group| {
+        self.groups.lock().values().flat_map(HashMap::values).for_each(|group| {
             group.changed.send_replace(());
         });
     }
@@ -168,7 +165,7 @@ impl ChangeSubscription {
         read: impl FnOnce(&mut dyn Iterator<Item = u64>) -> T,
     ) -> Option<T> {
         let (notifier, by, value) = self.group.as_ref()?;
-        let groups = notifier.groups();
+        let groups = notifier.groups.lock();
         let group = groups.get(by)?.get(value).filter(|group| group.complete_from <= from)?;
         let start = group.positions.partition_point(|position| *position < from);
         let mut positions = group.positions.range(start..).copied();
@@ -187,7 +184,7 @@ impl ChangeSubscription {
 impl Drop for ChangeSubscription {
     fn drop(&mut self) {
         let Some((notifier, by, value)) = &self.group else { return };
-        let mut groups = notifier.groups();
+        let mut groups = notifier.groups.lock();
         let Some(of_kind) = groups.get_mut(by) else { return };
         if let Some(group) = of_kind.get_mut(value) {
             group.watchers -= 1;

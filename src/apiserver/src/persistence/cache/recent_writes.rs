@@ -2,12 +2,10 @@
 //! update would otherwise parse what the previous one encoded. An entry is used only if its bytes equal the stored
 //! bytes, so it cannot be stale, whichever server wrote last. The oldest entries are evicted first.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde_json::Value;
 use storage::KeyValue;
 
@@ -58,10 +56,6 @@ impl RecentWrites {
         RecentWrites { limit, entries: Mutex::default() }
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps `object`, which was encoded as `stored` with this `apiVersion` and `kind`.
     pub(crate) fn insert(&self, key: Bytes, stored: Bytes, mut object: Value, (api_version, kind): (&str, &str)) {
         let size = key.len() + stored.len() + size_of::<Entry>() + heap_size(&object);
@@ -69,7 +63,7 @@ impl RecentWrites {
             return;
         }
         encoded::normalize(&mut object, api_version, kind);
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let mut evicted: Vec<Entry> = entries.remove(&key).into_iter().collect();
         while entries.size + size > self.limit
             && let Some((_, oldest)) = entries.by_age.pop_first()
@@ -88,12 +82,12 @@ impl RecentWrites {
 
     /// Removes the entry of a key. Returns what [`encoded::decode`] would, if the entry has the same bytes.
     pub(crate) fn take(&self, kv: &KeyValue) -> Option<Value> {
-        let entry = self.entries().remove(&kv.key)?;
+        let entry = self.entries.lock().remove(&kv.key)?;
         (entry.stored == kv.value).then(|| encoded::with_revision(entry.object, kv.mod_revision))
     }
 
     pub(super) fn clear(&self) {
-        let entries = std::mem::take(&mut *self.entries());
+        let entries = std::mem::take(&mut *self.entries.lock());
         drop(entries);
     }
 }
@@ -134,7 +128,7 @@ mod tests {
         ] {
             let kv = write(&recent, "a", object);
             assert_eq!(recent.take(&kv), Some(encoded::decode(&kv.value, 7).unwrap()));
-            assert_eq!((recent.take(&kv), recent.entries().size), (None, 0));
+            assert_eq!((recent.take(&kv), recent.entries.lock().size), (None, 0));
         }
     }
 
@@ -152,7 +146,7 @@ mod tests {
         let recent = RecentWrites::new(limit);
         let written: Vec<_> = (0..500).map(|n| write(&recent, &format!("key-{n}"), json!({"spec": n}))).collect();
         let large = write(&recent, "large", json!({"spec": "x".repeat(limit / OBJECT_LIMIT_DIVISOR)}));
-        assert!(recent.entries().size <= limit);
+        assert!(recent.entries.lock().size <= limit);
         assert_eq!([&written[0], &written[499], &large].map(|kv| recent.take(kv).is_some()), [false, true, false]);
         recent.clear();
         assert_eq!(recent.take(&written[498]), None);

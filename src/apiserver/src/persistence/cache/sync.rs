@@ -5,7 +5,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, MutexGuard, PoisonError, TryLockError, Weak},
+    sync::{Arc, PoisonError, Weak},
 };
 
 use bytes::Bytes;
@@ -53,10 +53,6 @@ fn cached<'a>(kinds: &'a Kinds, batch: &'a WatchBatch) -> Vec<Cached<'a>> {
 }
 
 impl WatchCache {
-    fn log(&self) -> MutexGuard<'_, Option<PendingLog>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Feeds the caches until the store closes or `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let follower: Weak<WatchCache> = Arc::downgrade(&self);
@@ -67,12 +63,12 @@ impl WatchCache {
                 () = self.behind.notified() => {}
             }
         }
-        *self.log() = None;
+        *self.log.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Applies all pending changes. Returns false if the store is closed.
     fn apply_pending(&self) -> bool {
-        let mut log = self.log();
+        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
         if self.log.is_poisoned() {
             // The changes that caused the panic may be missing from the caches.
             self.log.clear_poison();
@@ -115,11 +111,7 @@ impl WatchCache {
         let Some(log) = log.as_mut() else { return true };
         let mut left = MAX_INLINE_BYTES;
         loop {
-            let kinds = match self.kinds.try_read() {
-                Ok(kinds) => kinds,
-                Err(TryLockError::Poisoned(kinds)) => kinds.into_inner(),
-                Err(TryLockError::WouldBlock) => return false,
-            };
+            let Some(kinds) = self.kinds.try_read() else { return false };
             let batch = match log.next() {
                 Some(Ok(batch)) => batch,
                 Some(Err(_)) => return false,

@@ -74,11 +74,11 @@ impl Converter {
         let review = Review { kind: KIND, api_version: version, request };
         let max_response_bytes =
             objects.iter().map(|object| object.get().len()).sum::<usize>().max(BATCH_BYTES) * MAX_RESPONSE_FACTOR;
-        let answer = client
+        let response = client
             .call(&review, CallLimits { timeout: CALL_TIMEOUT, max_response_bytes }, false)
             .await
             .map_err(|error| error.why)?;
-        let converted = read(version, &uid, &answer)?;
+        let converted = read(version, &uid, &response)?;
         if converted.len() != objects.len() {
             return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
         }
@@ -129,12 +129,12 @@ struct Outcome {
     message: String,
 }
 
-fn read(version: &str, uid: &str, answer: &[u8]) -> Result<Vec<Box<RawValue>>, String> {
-    let answer: ReviewResponse =
-        serde_json::from_slice(answer).map_err(|error| format!("cannot parse the response: {error}"))?;
-    let response = answer.response.ok_or("no response provided")?;
+fn read(version: &str, uid: &str, reply: &[u8]) -> Result<Vec<Box<RawValue>>, String> {
+    let reply: ReviewResponse =
+        serde_json::from_slice(reply).map_err(|error| format!("cannot parse the response: {error}"))?;
+    let response = reply.response.ok_or("no response provided")?;
     if version.ends_with("/v1") {
-        let (kind, got) = (&answer.kind, &answer.api_version);
+        let (kind, got) = (&reply.kind, &reply.api_version);
         if kind != KIND || got != version {
             return Err(format!("expected webhook response of {version}, Kind={KIND}, got {got}, Kind={kind}"));
         }

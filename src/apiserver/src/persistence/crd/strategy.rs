@@ -1,11 +1,7 @@
 //! The strategy of custom resources. Metadata and generation are handled as for built-in kinds, and everything else
 //! follows the CRD's schema.
 
-use std::{
-    borrow::Cow,
-    collections::HashSet,
-    sync::{Mutex, OnceLock, PoisonError},
-};
+use std::{borrow::Cow, collections::HashSet, sync::OnceLock};
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -16,6 +12,7 @@ use objects::{
     status::Status,
     strategy::{Context, KindProperties, Part, SelectableField, Strategy, deletion::rfc3339, scale::Scale},
 };
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use crate::{
@@ -66,7 +63,7 @@ impl SchemaRules {
 /// Interns a string for the life of the process, so that redefining a CRD leaks nothing.
 pub(crate) fn intern(text: &str) -> &'static str {
     static TEXTS: Mutex<Option<HashSet<&'static str>>> = Mutex::new(None);
-    let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut texts = TEXTS.lock();
     let texts = texts.get_or_insert_default();
     if let Some(validation) = texts.get(text) {
         return validation;
@@ -80,7 +77,7 @@ pub(crate) fn intern(text: &str) -> &'static str {
 pub(crate) fn intern_path(path: &[String]) -> &'static [&'static str] {
     static PATHS: Mutex<Option<HashSet<&'static [&'static str]>>> = Mutex::new(None);
     let path: Vec<&'static str> = path.iter().map(|step| intern(step)).collect();
-    let mut paths = PATHS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut paths = PATHS.lock();
     let paths = paths.get_or_insert_default();
     if let Some(validation) = paths.get(path.as_slice()) {
         return validation;

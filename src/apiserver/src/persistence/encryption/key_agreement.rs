@@ -4,6 +4,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use egress::backoff::Backoff;
 use storage::Store;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +36,7 @@ pub(crate) async fn run(encryption: &Encryption, store: &Store, stop: &Cancellat
 
 /// Retries until all servers have the keys.
 async fn wait_for_agreement(keeper: &dyn KeyKeeper, fingerprints: &[String]) {
-    let (mut pause, mut last_error) = (INITIAL_BACKOFF, String::new());
+    let (mut backoff, mut last_error) = (Backoff::without_jitter(INITIAL_BACKOFF, MAX_BACKOFF), String::new());
     while let Err(error) = keeper.prepare(fingerprints.to_vec()).await {
         let error = error.to_string();
         if error != last_error {
@@ -43,7 +44,6 @@ async fn wait_for_agreement(keeper: &dyn KeyKeeper, fingerprints: &[String]) {
                  keys and retrying");
             last_error = error;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_BACKOFF);
+        backoff.sleep().await;
     }
 }

@@ -4,13 +4,11 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
@@ -70,16 +68,16 @@ impl ReviewClient {
         &self,
         review: &impl Serialize,
     ) -> Result<S, ReviewError> {
-        let mut pause = INITIAL_BACKOFF;
+        let mut delay = INITIAL_BACKOFF;
         let mut left = if self.failing.load(Ordering::Relaxed) { 1 } else { MAX_ATTEMPTS };
         loop {
             left -= 1;
             match self.webhook.post(review, self.limits).await {
                 Ok(value) => return self.read(&value),
-                Err(error) if left > 0 && error.is_retryable() => tokio::time::sleep(pause).await,
+                Err(error) if left > 0 && error.is_retryable() => tokio::time::sleep(delay).await,
                 Err(error) => return Err(error.into()),
             }
-            pause = pause * 3 / 2;
+            delay = delay * 3 / 2;
         }
     }
 
@@ -127,12 +125,12 @@ impl<A: Clone> TtlCache<A> {
     }
 
     pub(crate) fn get(&self, key: CacheKey) -> Option<A> {
-        self.state().get(key)
+        self.state.lock().get(key)
     }
 
     /// Returns the cached value or inserts a new one, so that concurrent callers get the same value.
     pub(crate) fn get_or_insert_with(&self, key: CacheKey, time: Duration, new: impl FnOnce() -> A) -> A {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.get(key).unwrap_or_else(|| {
             let value = new();
             state.put(key, value.clone(), time, self.capacity);
@@ -142,12 +140,8 @@ impl<A: Clone> TtlCache<A> {
 
     pub(crate) fn insert(&self, key: CacheKey, value: A, time: Duration) {
         if !time.is_zero() {
-            self.state().put(key, value, time, self.capacity);
+            self.state.lock().put(key, value, time, self.capacity);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, TtlCacheState<A>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -181,9 +181,9 @@ fn join(
     let Some(client) = client else {
         return Err(Status::bad_request("this connection cannot be upgraded"));
     };
-    let mut answer = Response::new(Body::Empty);
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *answer.headers_mut() = response.headers().clone();
+    let mut reply = Response::new(Body::Empty);
+    *reply.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *reply.headers_mut() = response.headers().clone();
     let node = hyper::upgrade::on(response);
     let (stop, trail) = (call.api.stop.clone(), call.trail.clone());
     call.api.tasks.spawn(async move {
@@ -199,7 +199,7 @@ fn join(
             () = stop.cancelled() => {}
         }
     });
-    Ok(answer)
+    Ok(reply)
 }
 
 /// Copies in both directions. Input from a client that has disconnected still reaches the backend, because exec clients

@@ -29,7 +29,7 @@ use crate::{
     },
     support::{
         body::Body,
-        encoded::{self, meta_str, metadata_mut},
+        encoded::{self, meta_str},
         keys, negotiate,
     },
     verbs::{managed_fields, request_context::RequestContext, respond, storage_quota},
@@ -210,14 +210,14 @@ async fn prepare(
     api.watch_cache.barrier().await?;
     let strategy = &*scope.resource.strategy;
     let mut draft = strategy.draft(object)?;
-    let tree = draft.tree()?;
-    scope.set_namespace(tree);
-    owner_references::remove_duplicates(tree, owner_references::DuplicateSource::Request, warnings);
+    let metadata = draft.metadata_mut()?;
+    scope.set_namespace(metadata);
+    owner_references::remove_duplicates(metadata, owner_references::DuplicateSource::Request, warnings);
     // If a client sends these fields, it copied them from another object.
     for name in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
-        metadata_mut(tree).remove(name);
+        metadata.remove(name);
     }
-    managed_fields::record_create(&scope.resource, tree, &options.field_manager, "");
+    managed_fields::record_create(&scope.resource, &mut draft, &options.field_manager)?;
     let mut review = AdmissionContext {
         api,
         user,
@@ -234,7 +234,7 @@ async fn prepare(
     let uid = uuid::Uuid::new_v4().to_string();
     let suffix = names::suffix(rand::random());
     let requester = strategy_user(user);
-    let told = Mutex::default();
+    let found = Mutex::default();
     let context = Context {
         namespace: scope.resource.kind.is_namespaced().then_some(scope.namespace),
         name: None,
@@ -242,10 +242,10 @@ async fn prepare(
         uid: &uid,
         name_suffix: &suffix,
         user: Some(&requester),
-        warnings: Some(&told),
+        warnings: Some(&found),
     };
     let made = strategy.finish(draft, &context);
-    review.warnings.append(&mut told.into_inner().unwrap_or_else(PoisonError::into_inner));
+    review.warnings.append(&mut found.into_inner().unwrap_or_else(PoisonError::into_inner));
     let mut made = made?;
     if let Some(pod) = made.take_typed::<Pod>() {
         let pod: Arc<Pod> = Arc::from(pod);

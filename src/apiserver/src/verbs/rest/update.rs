@@ -281,10 +281,10 @@ async fn prepare(
     let is_patched = change.mode == UpdateMode::Patched;
     let mut draft =
         strategy.draft(new).map_err(|refusal| if is_patched { invalid_patch(scope, &refusal) } else { refusal })?;
-    let tree = draft.tree()?;
-    scope.set_namespace(tree);
+    let metadata = draft.metadata_mut()?;
+    scope.set_namespace(metadata);
     owner_references::remove_duplicates(
-        tree,
+        metadata,
         if is_patched {
             owner_references::DuplicateSource::Mutation
         } else {
@@ -293,7 +293,13 @@ async fn prepare(
         warnings,
     );
     if change.mode != UpdateMode::Applied {
-        managed_fields::record_update(&scope.resource, tree, old, &change.options.field_manager, scope.subresource);
+        managed_fields::record_update(
+            &scope.resource,
+            &mut draft,
+            old,
+            &change.options.field_manager,
+            scope.subresource,
+        )?;
     }
     let mut review = AdmissionContext {
         api: change.api,
@@ -312,12 +318,12 @@ async fn prepare(
     }
     let is_volume = scope.resource.is("", "persistentvolumes");
     let relocated =
-        if is_volume && change.part == Part::Main { volume_relocation::baseline(old, draft.tree()?) } else { None };
-    if relocated.is_some() || (is_volume && volume_relocation::selects_files(change.user, old, draft.tree()?)) {
+        if is_volume && change.part == Part::Main { volume_relocation::baseline(old, draft.view()?) } else { None };
+    if relocated.is_some() || (is_volume && volume_relocation::selects_files(change.user, old, draft.view()?)) {
         Box::pin(change.api.authz.require(&volume_relocation::permission(change.user))).await?;
     }
     let requester = strategy_user(change.user);
-    let told = Mutex::default();
+    let found = Mutex::default();
     let context = Context {
         namespace: scope.resource.kind.is_namespaced().then_some(scope.namespace),
         name: Some(scope.name),
@@ -325,10 +331,10 @@ async fn prepare(
         uid: "",
         name_suffix: "",
         user: Some(&requester),
-        warnings: Some(&told),
+        warnings: Some(&found),
     };
     let revised = strategy.revise(change.part, draft, relocated.as_ref().unwrap_or(old), &context);
-    review.warnings.append(&mut told.into_inner().unwrap_or_else(PoisonError::into_inner));
+    review.warnings.append(&mut found.into_inner().unwrap_or_else(PoisonError::into_inner));
     let value = revised?;
     check_view(&scope.resource.kind, &value, Some(old))?;
     admission::validate(&mut review, Some(&value)).await?;

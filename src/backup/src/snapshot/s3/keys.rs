@@ -22,7 +22,7 @@ impl S3Bucket {
         let sign = || bucket.get_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
         match self.exchange.get(sign, range, most).await {
             Err(error) if transport::is_not_found(&error) => Ok(None),
-            read => read.map(Some).with_context(|| format!("download {}", self.display_url(&key))),
+            read => read.map(Some).with_context(|| format!("cannot download {}", self.display_url(&key))),
         }
     }
 
@@ -32,7 +32,7 @@ impl S3Bucket {
         let content = Content::object(content);
         let sign = || sign_upload(bucket.put_object(Some(credentials), &key), &content);
         let sent = self.exchange.send(Method::PUT, sign, &content).await;
-        sent.map(drop).with_context(|| format!("upload to {}", self.display_url(&key)))
+        sent.map(drop).with_context(|| format!("cannot upload to {}", self.display_url(&key)))
     }
 
     /// Deletes an object. A missing object is not an error.
@@ -42,7 +42,7 @@ impl S3Bucket {
         let sign = || bucket.delete_object(Some(credentials), &key).sign(SIGNED_URL_TTL);
         match self.exchange.send(Method::DELETE, sign, &Content::default()).await {
             Err(error) if transport::is_not_found(&error) => Ok(()),
-            deleted => deleted.map(drop).with_context(|| format!("delete {}", self.display_url(&key))),
+            deleted => deleted.map(drop).with_context(|| format!("cannot delete {}", self.display_url(&key))),
         }
     }
 
@@ -61,7 +61,8 @@ impl S3Bucket {
                 list.sign(SIGNED_URL_TTL)
             };
             let response = self.exchange.send(Method::GET, sign, &Content::default()).await;
-            let page = xml::listing(response.with_context(|| format!("list {}", self.display_url(&prefix)))?.body())?;
+            let page =
+                xml::listing(response.with_context(|| format!("cannot list {}", self.display_url(&prefix)))?.body())?;
             for object in &page.contents {
                 each(&object.key, object.size.context("the S3 object listing has no sizes")?);
             }

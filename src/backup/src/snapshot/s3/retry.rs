@@ -7,7 +7,7 @@ use super::transport::{S3ErrorResponse, UntrustedCertificate};
 use client::DialError;
 use client::backoff::Backoff;
 use http::StatusCode;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
@@ -44,16 +44,12 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    fn timed_out(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.timed_out.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `attempt` with its stall limit, until it succeeds or must not be repeated.
     pub(super) async fn run<T, F>(&self, attempt: impl Fn(Duration) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = anyhow::Result<T>>,
     {
-        let is_silent = self.timed_out().is_some_and(|time| time.elapsed() < CLEANUP_PERIOD);
+        let is_silent = self.timed_out.lock().is_some_and(|time| time.elapsed() < CLEANUP_PERIOD);
         let mut remaining = if is_silent { MAX_CLEANUP_SILENCE } else { MAX_SILENCE };
         let mut limit = remaining.min(FIRST_STALL_LIMIT);
         let (mut backoff, mut failures) = (Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), 0);
@@ -61,7 +57,7 @@ impl Retries {
             let began = Instant::now();
             let error = match Box::pin(attempt(limit)).await {
                 Ok(result) => {
-                    *self.timed_out() = None;
+                    *self.timed_out.lock() = None;
                     return Ok(result);
                 }
                 Err(error) => error,
@@ -74,7 +70,7 @@ impl Retries {
             }
             if failures == ATTEMPTS || remaining.is_zero() || !is_transient(&error) {
                 if has_timed_out {
-                    *self.timed_out() = Some(Instant::now());
+                    *self.timed_out.lock() = Some(Instant::now());
                 }
                 return Err(error);
             } else if has_timed_out {

@@ -64,7 +64,7 @@ impl<'a> Content<'a> {
 
     pub(super) async fn file(path: &'a Path, range: Range<u64>) -> anyhow::Result<Self> {
         let (mut chunks, mut md5) = (read_file(path, &range).await?, Md5::new());
-        while let Some(chunk) = chunks.try_next().await.with_context(|| format!("read {}", path.display()))? {
+        while let Some(chunk) = chunks.try_next().await.with_context(|| format!("cannot read {}", path.display()))? {
             md5.update(&chunk);
         }
         Ok(Self { source: Source::File(path, range), md5: Some(STANDARD.encode(md5.finalize())) })
@@ -179,14 +179,14 @@ impl S3Transport {
     pub(super) async fn fetch(&self, sign: impl Fn() -> Url, file: &File) -> anyhow::Result<()> {
         let sign = &sign;
         let attempt = |stall| async move {
-            let mut file = file.try_clone().await.context("write the download")?;
-            file.seek(SeekFrom::Start(0)).await.context("write the download")?;
-            file.set_len(0).await.context("write the download")?;
+            let mut file = file.try_clone().await.context("cannot write the download")?;
+            file.seek(SeekFrom::Start(0)).await.context("cannot write the download")?;
+            file.set_len(0).await.context("cannot write the download")?;
             let mut body = self.once(Method::GET, sign(), None, &Content::default(), stall).await?.into_body();
             while let Some(data) = next_data(&mut body).await? {
-                file.write_all(&data).await.context("write the download")?;
+                file.write_all(&data).await.context("cannot write the download")?;
                 // No write may still be running when the next attempt starts.
-                file.flush().await.context("write the download")?;
+                file.flush().await.context("cannot write the download")?;
             }
             Ok(())
         };
@@ -282,7 +282,7 @@ impl S3Transport {
             limit_unsent(&stream);
             http1::send(StallGuard::new(stream, stall), request).await
         };
-        response.with_context(|| format!("send the request to {server}"))
+        response.with_context(|| format!("cannot send the request to {server}"))
     }
 }
 
@@ -293,7 +293,7 @@ fn limit_unsent(stream: &OutboundStream) {
 }
 
 async fn next_data(body: &mut Incoming) -> anyhow::Result<Option<Bytes>> {
-    let frame = body.frame().await.transpose().context("read the S3 response")?;
+    let frame = body.frame().await.transpose().context("cannot read the S3 response")?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 

@@ -2,11 +2,12 @@
 //! all would pick the same best PV and all but one would get a conflict.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::Informer;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use objects::volumes::{VolumeMatcher, class_of};
+use parking_lot::Mutex;
 
 use crate::volumes::FREE;
 
@@ -30,10 +31,6 @@ pub(super) struct Assumption {
 }
 
 impl AssumeCache {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, AssumedBinding>> {
-        self.assumed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Assumes the best available PV that is not assumed for another PVC.
     pub(super) fn best(
         &self,
@@ -41,7 +38,7 @@ impl AssumeCache {
         volumes: &Informer<PersistentVolume>,
     ) -> Option<(Arc<PersistentVolume>, Assumption)> {
         let (seeker, uid) = (VolumeMatcher::new(claim), claim.metadata.uid.as_deref().unwrap_or_default());
-        let mut assumed = self.lock();
+        let mut assumed = self.assumed.lock();
         // Read the revision first, so that the PVs are at least that recent.
         let observed = volumes.observed();
         assumed.retain(|_, one| one.written.is_none_or(|revision| observed < revision));
@@ -57,7 +54,7 @@ impl AssumeCache {
 impl Assumption {
     /// Records that the binding was written at `revision`.
     pub(super) fn confirm(self, revision: u64) {
-        if let Some(assumed) = self.cache.lock().get_mut(&self.volume) {
+        if let Some(assumed) = self.cache.assumed.lock().get_mut(&self.volume) {
             assumed.written = Some(revision);
         }
     }
@@ -65,7 +62,7 @@ impl Assumption {
 
 impl Drop for Assumption {
     fn drop(&mut self) {
-        let mut assumed = self.cache.lock();
+        let mut assumed = self.cache.assumed.lock();
         if assumed.get(&self.volume).is_some_and(|one| one.written.is_none()) {
             assumed.remove(&self.volume);
         }

@@ -2,10 +2,10 @@
 //! it expires.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use client::ObjectKey;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Events are kept for an hour.
@@ -17,7 +17,7 @@ pub(super) struct EventDedup(Mutex<HashMap<ObjectKey, (String, Instant)>>);
 impl EventDedup {
     /// Whether to record `text` for the PVC now. If so, it counts as recorded.
     pub(super) fn should_record(&self, claim: &ObjectKey, text: &str) -> bool {
-        let mut recorded = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = self.0.lock();
         let known = recorded.get(claim).is_some_and(|(last, at)| last == text && at.elapsed() < REPEAT_INTERVAL);
         if !known {
             recorded.insert(claim.clone(), (text.to_owned(), Instant::now()));
@@ -26,7 +26,7 @@ impl EventDedup {
     }
 
     pub(super) fn forget(&self, claim: &ObjectKey) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(claim);
+        self.0.lock().remove(claim);
     }
 }
 

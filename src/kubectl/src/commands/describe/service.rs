@@ -71,7 +71,7 @@ fn format_service(service: &Value, slices: &[Value]) -> String {
     if items(&spec["loadBalancerSourceRanges"]).next().is_some() {
         add("LoadBalancer Source Ranges", &list(&spec["loadBalancerSourceRanges"]));
     }
-    spec["trafficDistribution"].as_str().into_iter().for_each(|wish| add("Traffic Distribution", wish));
+    spec["trafficDistribution"].as_str().into_iter().for_each(|requested| add("Traffic Distribution", requested));
     text
 }
 

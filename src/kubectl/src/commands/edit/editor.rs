@@ -4,13 +4,13 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
+use objects::yaml;
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use crate::cli::flags::Args;
 use crate::error::{Result, local_error};
 use crate::printers::output::json_text;
-use crate::printers::yaml;
 
 const HEAD: &str = "# Please edit the object below. Lines beginning with a '#' will be ignored,\n\
     # and an empty file will abort the edit. If an error occurs while saving this file will be\n\
@@ -48,7 +48,7 @@ impl Editor {
 
     /// Serializes the object for editing.
     pub(super) fn serialize(&self, object: &Value) -> Result<String> {
-        if self.json { Ok(format!("{}\n", json_text(object)?)) } else { Ok(yaml::write(object)) }
+        if self.json { Ok(format!("{}\n", json_text(object)?)) } else { Ok(yaml::emit::write(object)) }
     }
 
     fn file(&self, reasons: &str, content: &str) -> String {

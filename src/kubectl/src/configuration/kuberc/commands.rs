@@ -3,13 +3,14 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use objects::yaml;
+
 use super::{Alias, AllowlistEntry, Defaults, FlagDefault, Preferences, VERSIONS, kuberc_path, read};
 use crate::cli::flags::Args;
 use crate::commands::config::save;
 use crate::configuration::credential_plugin_policy::POLICIES;
 use crate::error::{Error, Result, local_error};
 use crate::printers::output::{OutputFormat, print_line, print_text};
-use crate::printers::yaml;
 
 const VERSION: &str = "kubectl.config.k8s.io/v1beta1";
 
@@ -35,7 +36,7 @@ fn parse_error(error: impl std::fmt::Display) -> Error {
 fn write(mut preferences: Preferences, file: &Path) -> Result<()> {
     VERSION.clone_into(&mut preferences.api_version);
     "Preference".clone_into(&mut preferences.kind);
-    save(file, &yaml::write(&serde_json::to_value(&preferences)?))?;
+    save(file, &yaml::emit::write(&serde_json::to_value(&preferences)?))?;
     print_line(format!("Updated {}", file.display()))
 }
 
@@ -49,13 +50,13 @@ pub(crate) fn view(args: &Args) -> Result<()> {
         print_text(&format!(
             "{missing}\nWould you like to generate a default kuberc file with recommended options? (y/N): "
         ))?;
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        return if answer.trim().eq_ignore_ascii_case("y") { write(recommended(), &file) } else { Ok(()) };
+        let mut response = String::new();
+        std::io::stdin().read_line(&mut response)?;
+        return if response.trim().eq_ignore_ascii_case("y") { write(recommended(), &file) } else { Ok(()) };
     };
     let preferences = read(&content, &file).map_err(parse_error)?.unwrap_or_default();
     let (form, shown) = (OutputFormat::from_args(args)?, serde_json::to_value(&preferences)?);
-    print_text(&if form.is_table() { yaml::write(&shown) } else { form.write(&shown)? })
+    print_text(&if form.is_table() { yaml::emit::write(&shown) } else { form.write(&shown)? })
 }
 
 fn recommended() -> Preferences {

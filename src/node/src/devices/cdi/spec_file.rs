@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use objects::yaml;
 use runtime::spec::{Device, DeviceOverrides, Hook, HookStage, Mount, MountKind, Propagation};
 use serde::Deserialize;
 
@@ -14,12 +15,12 @@ pub(crate) enum ParseError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
-    Yaml(#[from] serde_yaml_ng::Error),
+    Yaml(#[from] yaml::Error),
     #[error("unsupported CDI version {0:?}")]
     Version(String),
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct CdiSpec {
     cdi_version: String,
@@ -94,7 +95,7 @@ pub(super) fn is_spec_file(path: &Path) -> bool {
 impl CdiSpec {
     pub(super) fn parse(path: &Path, text: &[u8]) -> Result<CdiSpec, ParseError> {
         let file: CdiSpec =
-            if is_json(path) { serde_json::from_slice(text)? } else { serde_yaml_ng::from_slice(text)? };
+            if is_json(path) { serde_json::from_slice(text)? } else { yaml::configuration(&yaml::text(text)?)? };
         // Newer versions only add fields, and the last versions before 1.0 changed none.
         let major = file.cdi_version.trim_start_matches('v').split('.').next();
         if matches!(major, Some("0" | "1")) { Ok(file) } else { Err(ParseError::Version(file.cdi_version)) }

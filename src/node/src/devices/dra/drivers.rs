@@ -2,10 +2,10 @@
 //! update, the newest one is called.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use client::format_error;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -49,10 +49,6 @@ pub(super) struct DriverClient {
 }
 
 impl Drivers {
-    fn lock(&self) -> MutexGuard<'_, Vec<RegisteredDriver>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn add(
         &self,
         info: &PluginInfo,
@@ -68,7 +64,7 @@ impl Drivers {
             let versions = &info.supported_versions;
             return Err(format!("none of the DRA gRPC API services {versions:?} are supported by the kubelet"));
         };
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|known| known.socket != socket);
         all.push(RegisteredDriver {
             name: info.name.clone(),
@@ -81,19 +77,20 @@ impl Drivers {
 
     /// Returns true if a driver was registered at this socket.
     pub(super) fn remove(&self, socket: &Path) -> bool {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let before = all.len();
         all.retain(|known| known.socket != socket);
         all.len() != before
     }
 
     pub(super) fn get(&self, name: &str) -> Option<Driver> {
-        let all = self.lock();
+        let all = self.0.lock();
         all.iter().rev().find(|known| known.name == name).map(|known| Driver::Remote(known.remote.clone()))
     }
 
     pub(super) fn health(&self, device: &ClaimDevice) -> Option<(&'static str, Option<String>)> {
-        self.lock()
+        self.0
+            .lock()
             .iter()
             .rev()
             .filter(|known| known.name == device.driver)
@@ -101,7 +98,7 @@ impl Drivers {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.lock().iter().any(|known| known.name == name)
+        self.0.lock().iter().any(|known| known.name == name)
     }
 }
 

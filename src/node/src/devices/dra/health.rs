@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::format_error;
 use k8s_openapi::api::core::v1::{Pod, PodStatus, ResourceHealth, ResourceStatus};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -55,7 +56,7 @@ impl HealthWatch {
         let task = tokio::spawn(async move {
             loop {
                 let result = async { own.receive(&Connection::open(&endpoint).await?, service, &changes).await }.await;
-                if !std::mem::take(&mut *own.lock()).is_empty() {
+                if !std::mem::take(&mut *own.0.lock()).is_empty() {
                     changes.send_replace(());
                 }
                 match result {
@@ -71,20 +72,16 @@ impl HealthWatch {
 
     /// The device's health and the driver's message.
     pub(super) fn health(&self, device: &ClaimDevice) -> Option<(&'static str, Option<String>)> {
-        self.reports.lock().get(&(device.pool.clone(), device.device.clone())).map(|report| report.health.clone())
+        self.reports.0.lock().get(&(device.pool.clone(), device.device.clone())).map(|report| report.health.clone())
     }
 }
 
 impl Reports {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), Report>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn receive(&self, driver: &Connection, service: &str, changes: &watch::Sender<()>) -> Result<(), CallError> {
         let method = format!("{service}/NodeWatchResources");
         let mut stream = driver.stream::<NodeWatchResourcesResponse>(&method, &EmptyMessage {}).await?;
         loop {
-            let expiry = self.lock().values().map(|report| report.expires).min();
+            let expiry = self.0.lock().values().map(|report| report.expires).min();
             let received = match expiry {
                 Some(expiry) => timeout_at(expiry, stream.next()).await.unwrap_or(Ok(Some(Default::default()))),
                 None => stream.next().await,
@@ -98,7 +95,7 @@ impl Reports {
 
     /// Adds reports and removes the expired ones. Returns whether any health changed.
     fn update(&self, devices: Vec<DeviceHealth>, now: Instant) -> bool {
-        let mut reports = self.lock();
+        let mut reports = self.0.lock();
         let mut has_changed = false;
         for DeviceHealth { device, health, health_check_timeout_seconds, mut message } in devices {
             let key = device.map(|device| (device.pool_name, device.device_name)).unwrap_or_default();
@@ -128,7 +125,7 @@ impl Reports {
 impl DraManager {
     /// The pods that use a claim.
     pub(crate) fn users(&self) -> Vec<String> {
-        self.lock().pods()
+        self.checkpoint.lock().pods()
     }
 
     /// Adds the health of the devices that the containers name in `resources.claims`.
@@ -136,7 +133,7 @@ impl DraManager {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         for container in status.container_statuses.iter_mut().flatten() {
             for (name, claim, request) in pod_claims::named_claims(pod, &container.name) {
-                let mut devices = self.lock().devices(&(namespace.clone(), claim)).to_vec();
+                let mut devices = self.checkpoint.lock().devices(&(namespace.clone(), claim)).to_vec();
                 devices.retain(|device| device.is_for(request.as_deref()));
                 // The status of a pod whose devices are released stays as it was.
                 if devices.is_empty() {
@@ -182,8 +179,8 @@ mod tests {
         assert!(reports.update(device("a"), now));
         assert!(!reports.update(device("a"), now + DEFAULT_VALIDITY), "a late report renews the earlier one");
         assert!(reports.update(device(&"ä".repeat(600)), now));
-        assert_eq!(reports.lock().values().next().unwrap().health.1.as_ref().unwrap().len(), 1023);
+        assert_eq!(reports.0.lock().values().next().unwrap().health.1.as_ref().unwrap().len(), 1023);
         assert!(!reports.update(Vec::new(), now + DEFAULT_VALIDITY / 2));
-        assert!(reports.update(Vec::new(), now + DEFAULT_VALIDITY) && reports.lock().is_empty());
+        assert!(reports.update(Vec::new(), now + DEFAULT_VALIDITY) && reports.0.lock().is_empty());
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use client::Api;
@@ -12,6 +11,7 @@ use http::{Method, Request, StatusCode};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use kube::api::PostParams;
+use parking_lot::Mutex;
 use pki::Identity;
 use sha2::{Digest, Sha256};
 
@@ -149,12 +149,12 @@ impl KubeletAuthorizer {
     }
 
     fn is_cached(&self, key: &[u8; 32]) -> bool {
-        let allowed = self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        let allowed = self.allowed.lock();
         allowed.get(key).is_some_and(|until| *until > Instant::now())
     }
 
     fn cache(&self, key: [u8; 32]) {
-        let mut allowed = self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allowed = self.allowed.lock();
         let now = Instant::now();
         if allowed.len() >= MAX_CACHE_ENTRIES {
             allowed.retain(|_, until| *until > now);

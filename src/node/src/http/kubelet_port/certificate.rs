@@ -74,7 +74,7 @@ impl ServingCertificate {
     /// The TLS configuration for a new connection.
     pub(super) async fn tls(&self) -> Result<Arc<ServerConfig>, CertificateError> {
         let mut cached = self.cached.lock().await;
-        let authorities = match &self.issuer {
+        let cas = match &self.issuer {
             ServingCertIssuer::Own(ca) => ca.cert_pem(),
             ServingCertIssuer::ControlPlane(pem) => pem.as_str(),
         };
@@ -83,7 +83,7 @@ impl ServingCertificate {
         let mut addresses = self.context.ips();
         addresses.extend(self.context.config.external_ips());
         let is_good = |cached: &&CachedTlsConfig| {
-            cached.ca_bundle == authorities
+            cached.ca_bundle == cas
                 && cached.addresses == addresses
                 && cached.renew_at > now
                 && cached.clock_jumps == clock_jumps
@@ -92,11 +92,11 @@ impl ServingCertificate {
             return Ok(cached.tls.clone());
         }
         let (pair, good_for) = self.issue(&addresses).await?;
-        let tls = Arc::new(tls_config(authorities, &pair, &self.context.config.cipher_suites)?);
+        let tls = Arc::new(tls_config(cas, &pair, &self.context.config.cipher_suites)?);
         self.context.metrics.set_serving_certificate(&pair.cert_pem);
         *cached = Some(CachedTlsConfig {
             tls: tls.clone(),
-            ca_bundle: authorities.to_owned(),
+            ca_bundle: cas.to_owned(),
             addresses,
             renew_at: now + good_for,
             clock_jumps,
@@ -150,15 +150,11 @@ impl ServingCertificate {
     }
 }
 
-/// Clients may present a certificate signed by `authorities`, but need not.
-fn tls_config(
-    authorities: &str,
-    pair: &KeyCert,
-    suites: &[SupportedCipherSuite],
-) -> Result<ServerConfig, CertificateError> {
+/// Clients may present a certificate signed by `cas`, but need not.
+fn tls_config(cas: &str, pair: &KeyCert, suites: &[SupportedCipherSuite]) -> Result<ServerConfig, CertificateError> {
     let provider = Arc::new(CryptoProvider { cipher_suites: suites.to_vec(), ..ring::default_provider() });
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(cas.as_bytes()) {
         roots.add(certificate?)?;
     }
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());

@@ -5,10 +5,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 static WATCHER: Mutex<Option<Arc<Watcher>>> = Mutex::new(None);
@@ -32,7 +33,7 @@ pub(crate) fn watch(dir: Option<&Path>) -> io::Result<DirWatch> {
     let watcher = watcher()?;
     let what = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVE | AddWatchFlags::IN_DELETE;
     // Hold the lock over both steps, so that a subscriber that is being dropped cannot remove the new watch.
-    let mut dirs = lock(&watcher.dirs);
+    let mut dirs = watcher.dirs.lock();
     let descriptor = watcher.inotify.add_watch(dir, what)?;
     let changes = dirs.entry(descriptor).or_insert_with(|| watch::Sender::new(())).subscribe();
     drop(dirs);
@@ -40,7 +41,7 @@ pub(crate) fn watch(dir: Option<&Path>) -> io::Result<DirWatch> {
 }
 
 fn watcher() -> io::Result<Arc<Watcher>> {
-    let mut running = lock(&WATCHER);
+    let mut running = WATCHER.lock();
     if let Some(watcher) = &*running {
         return Ok(watcher.clone());
     }
@@ -58,7 +59,7 @@ impl Watcher {
                 Ok(events) => {
                     // An overflow event names no directory, so all subscribers are notified.
                     let overflow = events.iter().any(|e| e.mask.contains(AddWatchFlags::IN_Q_OVERFLOW));
-                    for (dir, changed) in &*lock(&self.dirs) {
+                    for (dir, changed) in &*self.dirs.lock() {
                         if overflow || events.iter().any(|e| e.wd == *dir) {
                             changed.send_replace(());
                         }
@@ -69,8 +70,8 @@ impl Watcher {
                     tracing::error!(%error, "cannot read inotify events; changes to logs, plugin sockets and static pod manifests \
                          are no longer detected");
                     // The next subscriber creates a new watcher.
-                    *lock(&WATCHER) = None;
-                    return lock(&self.dirs).clear();
+                    *WATCHER.lock() = None;
+                    return self.dirs.lock().clear();
                 }
             }
         }
@@ -92,7 +93,7 @@ impl DirWatch {
 
 impl Drop for DirWatch {
     fn drop(&mut self) {
-        let mut dirs = lock(&self.watcher.dirs);
+        let mut dirs = self.watcher.dirs.lock();
         self.changes = None;
         if dirs.get(&self.descriptor).is_some_and(|f| f.receiver_count() == 0) {
             dirs.remove(&self.descriptor);
@@ -102,8 +103,4 @@ impl Drop for DirWatch {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -52,13 +52,13 @@ async fn run(context: &NetworkContext, cni: &Cni, dir: &Path) {
             checked = true;
             collect_and_check(cni, &network).await;
         }
-        let pause = (again || changes.is_none()).then(|| backoff.next_delay());
+        let delay = (again || changes.is_none()).then(|| backoff.next_delay());
         tokio::select! {
             () = changed(&mut changes) => {
                 tokio::time::sleep(DEBOUNCE).await;
                 backoff.reset();
             }
-            () = sleep(pause) => {}
+            () = sleep(delay) => {}
         }
     }
 }

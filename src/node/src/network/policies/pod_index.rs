@@ -9,11 +9,12 @@ mod offline_cache;
 
 pub use crate::compat::in_network_policies_pod_index::*;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use client::{Change, format_error};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -104,10 +105,6 @@ struct StreamReader {
     is_offline: bool,
 }
 
-fn lock(state: &Mutex<IndexState>) -> MutexGuard<'_, IndexState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl PodIndex {
     pub(super) fn open(client: kube::Client, cache: PodIndexCache, is_offline: bool) -> Self {
         let (changes, state) = (watch::Sender::new(0), Arc::default());
@@ -133,13 +130,13 @@ impl PodIndex {
         if self.changes.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
-        lock(&self.state).changed.replace(Vec::new())
+        self.state.lock().changed.replace(Vec::new())
     }
 
     /// All pods, or `None` if rk does not enforce network policies.
     pub(super) fn snapshot(&mut self) -> Option<Vec<Arc<PodPeerInfo>>> {
         self.changes.mark_unchanged();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.changed = Some(Vec::new());
         (!state.disabled).then(|| state.pods.values().cloned().collect())
     }
@@ -149,7 +146,7 @@ impl StreamReader {
     async fn run(self) {
         if self.is_offline {
             let cached = self.cache.load().await;
-            *lock(&self.state) = cached;
+            *self.state.lock() = cached;
             self.changes.send_modify(|count| *count += 1);
         }
         let mut backoff = server_stream::backoff();
@@ -177,7 +174,7 @@ impl StreamReader {
     }
 
     fn apply(&self, line: PodIndexEvent, fresh: &mut Option<PodsByName>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match line {
             PodIndexEvent::Complete => {
                 *state = IndexState { pods: fresh.take().unwrap_or_default(), disabled: false, changed: None };

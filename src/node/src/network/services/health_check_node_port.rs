@@ -120,23 +120,23 @@ impl HealthCheckServers {
                 told.send_if_modified(|known| std::mem::replace(known, health.clone()) != health);
                 continue;
             }
-            let (told, answers) = watch::channel(health);
+            let (told, responses) = watch::channel(health);
             let (stop, address) = (CancellationToken::new(), SocketAddr::new(ip, port));
             let (guard, proxy_status) = (stop.clone().drop_guard(), Arc::clone(&self.proxy_status));
-            tokio::spawn(async move { stop.run_until_cancelled(listen(address, answers, proxy_status)).await });
+            tokio::spawn(async move { stop.run_until_cancelled(listen(address, responses, proxy_status)).await });
             self.all.insert(port, (told, guard));
         }
     }
 }
 
-async fn listen(address: SocketAddr, answers: watch::Receiver<ServiceHealth>, proxy_status: Arc<ProxyStatus>) {
+async fn listen(address: SocketAddr, responses: watch::Receiver<ServiceHealth>, proxy_status: Arc<ProxyStatus>) {
     let (port, mut backoff, mut told) =
         (address.port(), Backoff::new(BIND_BACKOFF_RANGE.0, BIND_BACKOFF_RANGE.1), false);
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) if !told => {
-                let ServiceHealth { namespace, name, .. } = answers.borrow().clone();
+                let ServiceHealth { namespace, name, .. } = responses.borrow().clone();
                 tracing::warn!(namespace, service = name, port, %error, "cannot listen on the Service's healthCheckNodePort; load balancer health checks fail \
                      until the port is free");
                 told = true;
@@ -146,21 +146,21 @@ async fn listen(address: SocketAddr, answers: watch::Receiver<ServiceHealth>, pr
         }
         tokio::time::sleep(backoff.next_delay()).await;
     };
-    accept(listener, move |_| respond(&answers.borrow(), !proxy_status.is_late())).await;
+    accept(listener, move |_| respond(&responses.borrow(), !proxy_status.is_late())).await;
 }
 
 /// Serves HTTP, with a response for each request path.
 pub(super) async fn accept(
     listener: TcpListener,
-    answers: impl Fn(&str) -> Response<Full<Bytes>> + Clone + Send + Sync + 'static,
+    responses: impl Fn(&str) -> Response<Full<Bytes>> + Clone + Send + Sync + 'static,
 ) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = slots.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let answers = answers.clone();
+                let responses = responses.clone();
                 tokio::spawn(async move {
-                    serve(stream, answers).await;
+                    serve(stream, responses).await;
                     drop(permit);
                 });
             }
@@ -172,9 +172,9 @@ pub(super) async fn accept(
     }
 }
 
-async fn serve(stream: TcpStream, answers: impl Fn(&str) -> Response<Full<Bytes>>) {
+async fn serve(stream: TcpStream, responses: impl Fn(&str) -> Response<Full<Bytes>>) {
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let response = answers(request.uri().path());
+        let response = responses(request.uri().path());
         async move { Ok::<_, Infallible>(response) }
     });
     let connection = hyper::server::conn::http1::Builder::new()

@@ -2,7 +2,7 @@
 //! listen only on loopback. The metrics are also on the node's `/metrics`.
 
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node as NodeObject;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -58,11 +59,11 @@ impl ProxyStatus {
     }
 
     fn edit(&self, change: impl FnOnce(&mut SyncState)) {
-        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.state.lock());
     }
 
     fn snapshot(&self) -> SyncState {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.lock()
     }
 
     /// Records the start of a sync.

@@ -303,8 +303,8 @@ impl<A: Family> EndpointSets<A> {
         }
         let usable = usable(&reachable);
         let (cluster, local) = (addresses(&filter_by_hints(usable, topology)), addresses(&self::usable(&local)));
-        let answer = reachable.iter().filter(|c| protocol == Protocol::Udp && endpoints::is_serving(c.slice));
-        let draining = answer.map(|c| c.endpoint).filter(|endpoint| !cluster.contains(endpoint)).collect();
+        let response = reachable.iter().filter(|c| protocol == Protocol::Udp && endpoints::is_serving(c.slice));
+        let draining = response.map(|c| c.endpoint).filter(|endpoint| !cluster.contains(endpoint)).collect();
         EndpointSets { cluster, local, draining, examined: candidates.len() }
     }
 }

@@ -2,8 +2,9 @@
 //! so it is not counted.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// How long the end of a freeze is remembered.
 const RETENTION: Duration = Duration::from_secs(3600);
@@ -22,7 +23,7 @@ impl PodFreezes {
     }
 
     fn update(&self, uids: &[String], change: isize) {
-        let (mut pods, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut pods, now) = (self.0.lock(), Instant::now());
         pods.retain(|_, (active, ended)| *active > 0 || now.duration_since(*ended) < RETENTION);
         for uid in uids {
             let (active, ended) = pods.entry(uid.clone()).or_insert((0, now));
@@ -31,7 +32,7 @@ impl PodFreezes {
     }
 
     pub(crate) fn was_frozen_since(&self, uid: &str, since: Instant) -> bool {
-        let pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let pods = self.0.lock();
         pods.get(uid).is_some_and(|(active, ended)| *active > 0 || *ended >= since)
     }
 }

@@ -1,12 +1,13 @@
-//! The gRPC health check (`grpc.health.v1.Health/Check`). It is encoded by hand, because it is one request with one
-//! short message.
+//! The gRPC health check (`grpc.health.v1.Health/Check`).
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
+use http2::grpc;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message as _;
 use tokio::net::TcpStream;
 
 use super::action::ProbeOutcome;
@@ -14,7 +15,7 @@ use super::dial::describe;
 
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// `HealthCheckResponse.ServingStatus.SERVING`.
-const SERVING: u8 = 1;
+const SERVING: i32 = 1;
 
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
@@ -47,7 +48,7 @@ pub(super) async fn check(
     }
 }
 
-async fn call_check(to: SocketAddr, fallback: Option<SocketAddr>, service: &str) -> Result<Option<u8>, CheckError> {
+async fn call_check(to: SocketAddr, fallback: Option<SocketAddr>, service: &str) -> Result<Option<i32>, CheckError> {
     let stream = match (TcpStream::connect(to).await, fallback) {
         (Ok(stream), _) => stream,
         (Err(source), None) => return Err(CheckError::Dial { to, source }),
@@ -72,7 +73,7 @@ async fn call_check(to: SocketAddr, fallback: Option<SocketAddr>, service: &str)
     result
 }
 
-async fn read(response: http::Response<hyper::body::Incoming>) -> Result<Option<u8>, CheckError> {
+async fn read(response: http::Response<hyper::body::Incoming>) -> Result<Option<i32>, CheckError> {
     let code = |headers: &http::HeaderMap| {
         let status = headers.get("grpc-status").and_then(|v| v.to_str().ok()).unwrap_or("0");
         if status == "0" { Ok(()) } else { Err(CheckError::Code(status.to_owned())) }
@@ -85,34 +86,15 @@ async fn read(response: http::Response<hyper::body::Incoming>) -> Result<Option<
     Ok(status(&body.to_bytes()))
 }
 
-/// A gRPC frame around `HealthCheckRequest { service = 1 }`.
+/// `HealthCheckRequest` has one string, so it has the encoding of protobuf's wrapper for a string.
 fn request_body(service: &str) -> Bytes {
-    let mut message = Vec::new();
-    if !service.is_empty() {
-        message.push(0x0a);
-        varint(&mut message, service.len());
-        message.extend_from_slice(service.as_bytes());
-    }
-    let mut frame = vec![0];
-    frame.extend_from_slice(&u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes());
-    frame.extend(message);
-    frame.into()
+    grpc::frame(&service.to_owned().encode_to_vec())
 }
 
-fn varint(out: &mut Vec<u8>, mut value: usize) {
-    while value >= 0x80 {
-        out.push(u8::try_from(value & 0x7f).unwrap_or(0) | 0x80);
-        value >>= 7;
-    }
-    out.push(u8::try_from(value).unwrap_or(0));
-}
-
-/// `HealthCheckResponse.status`; an absent field is UNKNOWN.
-fn status(frame: &[u8]) -> Option<u8> {
-    match frame.get(5..)? {
-        [0x08, status, ..] => Some(*status),
-        _ => None,
-    }
+/// `HealthCheckResponse` has one number, like the wrapper for `int32`. `None` is UNKNOWN.
+fn status(frame: &[u8]) -> Option<i32> {
+    let message = grpc::take(&mut BytesMut::from(frame), MAX_BODY_BYTES).ok()??;
+    i32::decode(message).ok().filter(|status| *status != 0)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! The probe metrics for `/metrics/probes`. A pod's series are dropped with its probes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::histogram::LatencyHistogram;
 use exposition::Exposition;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 
 /// The metrics of all pods, the newest last.
 #[derive(Debug, Default)]
@@ -31,17 +32,13 @@ struct ProbeStats {
 }
 
 impl ProbeMetrics {
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<PodProbeMetrics>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts recording for a pod, for as long as the returned value is held.
     pub(super) fn register_pod(&self, pod: &Pod) -> Arc<PodProbeMetrics> {
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
         let meta = &pod.metadata;
         let (namespace, name, uid) = (text(&meta.namespace), text(&meta.name), text(&meta.uid));
         let own = Arc::new(PodProbeMetrics { namespace, name, uid, probes: Mutex::default() });
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|known| known.strong_count() > 0);
         all.push(Arc::downgrade(&own));
         own
@@ -49,7 +46,7 @@ impl ProbeMetrics {
 
     /// Returns the metrics in the Prometheus text format.
     pub(crate) fn render(&self) -> String {
-        let pods: Vec<_> = self.lock().iter().filter_map(Weak::upgrade).collect();
+        let pods: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         let mut text = String::new();
         text.family("prober_probe_total", "counter", "");
         pods.iter().for_each(|pod| pod.write_results(&mut text));
@@ -62,12 +59,8 @@ impl ProbeMetrics {
 }
 
 impl PodProbeMetrics {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), ProbeStats>> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record(&self, kind: &'static str, container: &str, success: bool, took: Duration) {
-        let mut probes = self.lock();
+        let mut probes = self.probes.lock();
         let record = probes.entry((kind, container.to_owned())).or_default();
         if success {
             record.succeeded += 1;
@@ -84,7 +77,7 @@ impl PodProbeMetrics {
     }
 
     fn write_results(&self, text: &mut String) {
-        for ((kind, container), record) in self.lock().iter() {
+        for ((kind, container), record) in self.probes.lock().iter() {
             let labels = self.labels(kind, container);
             for (result, count) in [("successful", record.succeeded), ("failed", record.failed)] {
                 let outcome = exposition::labels(&[("pod_uid", &self.uid), ("result", result)]);
@@ -94,7 +87,7 @@ impl PodProbeMetrics {
     }
 
     fn write_times(&self, text: &mut String) {
-        for ((kind, container), record) in self.lock().iter() {
+        for ((kind, container), record) in self.probes.lock().iter() {
             record.durations.write(text, "prober_probe_duration_seconds", &self.labels(kind, container));
         }
     }

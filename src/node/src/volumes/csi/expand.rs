@@ -5,7 +5,6 @@
 //! and when its claim changes, and then once a minute until it succeeds.
 
 use std::path::Path;
-use std::sync::PoisonError;
 
 use client::{Api, EventType, format_error, retry_on_conflict};
 use jiff::Timestamp;
@@ -183,8 +182,8 @@ impl CsiManager {
         name: &str,
         change: impl Fn(&PersistentVolumeClaim) -> Option<Value>,
     ) -> Result<(), CsiError> {
-        let told = retry_on_conflict(|| patch_claim_status(claims, name, &change)).await;
-        told.map_err(CsiError::api(format!("PersistentVolumeClaim {name}")))
+        let result = retry_on_conflict(|| patch_claim_status(claims, name, &change)).await;
+        result.map_err(CsiError::api(format!("PersistentVolumeClaim {name}")))
     }
 }
 
@@ -227,7 +226,7 @@ impl ExpansionState {
 }
 
 fn with_expansion_state<T>(mount: &CsiMount, look: impl FnOnce(&mut ExpansionState) -> T) -> T {
-    look(&mut mount.expansion.lock().unwrap_or_else(PoisonError::into_inner))
+    look(&mut mount.expansion.lock())
 }
 
 fn snapshot(claim: &PersistentVolumeClaim) -> ClaimSnapshot {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::backoff::Backoff;
 use client::{Api, format_error, retry_on_conflict};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
@@ -13,7 +14,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
 use objects::names;
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::CsiManager;
 use super::driver::DriverClient;
@@ -53,11 +53,11 @@ impl CsiManager {
         // Add it first, because a concurrent removal checks this map.
         self.drivers.send_modify(|all| drop(all.insert(name.clone(), driver)));
         let labels = node_info.accessible_topology.unwrap_or_default().segments;
-        let told = match self.label(name, Some(&node_info.node_id), &labels).await {
+        let result = match self.label(name, Some(&node_info.node_id), &labels).await {
             Ok(()) => self.edit(DriverChange::Install(&entry)).await.map_err(|error| format_error(&error)),
             refused => refused,
         };
-        if let Err(error) = told {
+        if let Err(error) = result {
             self.drivers.send_modify(|all| drop(all.remove(name)));
             return Err(format!("error updating CSINode object with CSI driver node info: {error}"));
         }
@@ -93,11 +93,10 @@ impl CsiManager {
     }
 
     async fn edit_with_retry(&self, change: DriverChange<'_>) {
-        let mut backoff = Duration::from_millis(100);
+        let mut backoff = Backoff::without_jitter(Duration::from_millis(100), MAX_RETRY_DELAY);
         while let Err(error) = self.edit(change).await {
             tracing::debug!(error = %format_error(&error), "cannot update the CSINode object; retrying");
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+            backoff.sleep().await;
         }
     }
 

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::proto::EmptyMessage;
@@ -45,18 +45,14 @@ impl NotFoundRetries {
             }
             Err(error) => return Err(error),
         }
-        self.lock().remove(path);
+        self.0.lock().remove(path);
         Ok(())
     }
 
     fn first_failure(&self, path: &Path) -> Instant {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|_, first| first.elapsed() < ENTRY_LIFETIME);
         *all.entry(path.to_owned()).or_insert_with(Instant::now)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

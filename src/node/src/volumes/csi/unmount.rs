@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use client::backoff::Backoff;
 use client::format_error;
 use nix::mount::{MntFlags, umount2};
 use objects::volumes::unique_name;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::driver::{DriverClient, LONG_CALL_TIMEOUT};
 use super::mount::path_string;
@@ -32,15 +33,14 @@ impl CsiManager {
     /// Returns when the drivers have unpublished all of the pod's volumes, or at once if it has none. Its containers
     /// must have stopped.
     pub(crate) async fn tear_down(self: &Arc<Self>, uid: &str) {
-        let mut backoff = INITIAL_RETRY_DELAY;
+        let mut backoff = Backoff::without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
         while let Err(error) = self.try_tear_down(uid).await {
             let why = format_error(&error);
-            if backoff == INITIAL_RETRY_DELAY {
+            if backoff.peek() == INITIAL_RETRY_DELAY {
                 tracing::warn!(uid, error = %why, "cannot unmount CSI volume; retrying");
             }
             self.report_unmount_failure(uid, &why);
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+            backoff.sleep().await;
         }
         self.forget(uid);
     }
@@ -125,16 +125,15 @@ impl CsiManager {
         }
         let csi = self.clone();
         tokio::spawn(async move {
-            let mut backoff = INITIAL_RETRY_DELAY;
+            let mut backoff = Backoff::without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
             loop {
-                sleep(backoff).await;
+                backoff.sleep().await;
                 match csi.try_unstage_unused(&record, block, &unique).await {
                     Ok(()) => return,
                     Err(error) => {
                         tracing::debug!(volume = %record.name, error = %format_error(&error), "cannot unstage CSI volume; retrying")
                     }
                 }
-                backoff = (backoff * 2).min(MAX_RETRY_DELAY);
             }
         });
     }

@@ -3,8 +3,8 @@
 //! evicted.
 
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use runtime::dir_tree;
 use runtime::status::FsStats;
 
@@ -15,7 +15,7 @@ use crate::node_status::machine;
 static RESERVED: Mutex<FsStats> = Mutex::new(FsStats { used_bytes: 0, inodes_used: 0 });
 
 fn reserved() -> MutexGuard<'static, FsStats> {
-    RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
+    RESERVED.lock()
 }
 
 /// The space for one copy, reserved until this is dropped.

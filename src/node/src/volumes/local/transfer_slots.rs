@@ -6,9 +6,10 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::Mutex;
 
 const MAX_CONNECTED: usize = 8;
 const MAX_BACKUPS_PER_NAMESPACE: usize = 4;
@@ -32,7 +33,7 @@ impl Slot {
 impl TransferSlots {
     /// `backup_of` is the namespace whose hooks the session may run.
     pub(super) fn acquire(&self, connection: UnixStream, backup_of: Option<&str>) -> io::Result<Arc<Slot>> {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.0.lock();
         slots.retain(|slot| slot.strong_count() > 0);
         let used = || slots.iter().filter_map(Weak::upgrade);
         if let Some(namespace) = backup_of

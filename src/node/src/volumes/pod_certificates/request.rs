@@ -93,8 +93,8 @@ impl CertificateRequest {
         let requests: Api<PodCertificateRequest> = Api::namespaced(self.client.clone(), &namespace);
         let made = requests.create(&PostParams::default(), &self.request).await;
         let made = made.map_err(failed("while creating PodCertificateRequest"))?;
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, self.wait_for_status(&namespace, &made.name_any())).await;
-        let status = answer.unwrap_or(Err(CertificateError::Pending(made.spec.signer_name)))?;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.wait_for_status(&namespace, &made.name_any())).await;
+        let status = response.unwrap_or(Err(CertificateError::Pending(made.spec.signer_name)))?;
         issued(key_pem, status)
     }
 

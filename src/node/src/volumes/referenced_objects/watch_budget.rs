@@ -1,7 +1,9 @@
 //! Divides the node's single-object watches among namespaces, so that no namespace can take all of them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A namespace may hold at most this multiple of the free watches: four fifths of all if it is alone.
 const MAX_TAKEN_PER_FREE: usize = 4;
@@ -26,7 +28,7 @@ impl WatchBudget {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn try_acquire(&self, namespace: &str) -> Option<WatchPermit> {

@@ -8,10 +8,10 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use objects::replicated_volumes::Replication;
+use parking_lot::Mutex;
 use runtime::block_in_place;
 
 use super::drbd::run;
@@ -78,7 +78,7 @@ impl ReplicaDir {
 
     fn allocate(&self, bytes: u64, min_free_percent: u8) -> io::Result<()> {
         static TURN: Mutex<()> = Mutex::new(());
-        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = TURN.lock();
         let present = fs::metadata(self.0.join(DATA)).map_or(0, |found| found.len());
         let needed = bytes.saturating_sub(present);
         let (size, free, ..) = machine::file_system(&self.0).unwrap_or((0, u64::MAX, 0, 0));

@@ -104,14 +104,14 @@ impl Run {
     fn is_unchanged(&mut self, before: OldValue<'_>) -> bool {
         let Some((new, old, schema)) = before.around else { return false };
         let place = std::ptr::from_ref(new);
-        if let Some((known, answer)) = self.compared
+        if let Some((known, response)) = self.compared
             && known == place
         {
-            return answer;
+            return response;
         }
-        let answer = schema.map_or_else(|| new == old, |schema| is_unchanged(new, old, schema));
-        self.compared = Some((place, answer));
-        answer
+        let response = schema.map_or_else(|| new == old, |schema| is_unchanged(new, old, schema));
+        self.compared = Some((place, response));
+        response
     }
 
     /// Evaluates the rules declared on one node.
@@ -129,8 +129,8 @@ impl Run {
             let then = if rule.is_optional { Cel::Optional(then.map(Arc::new)) } else { then.unwrap_or(Cel::Null) };
             let found = self.rule(rule, (&rules.kind, value), &[("self", now.clone()), ("oldSelf", then)], path);
             if !found.is_empty() && !rule.is_transition && self.is_unchanged(before) {
-                let room = MAX_ERRORS.saturating_sub(self.findings.warnings.len());
-                self.findings.warnings.extend(found.into_vec().iter().take(room).map(ToString::to_string));
+                let remaining = MAX_ERRORS.saturating_sub(self.findings.warnings.len());
+                self.findings.warnings.extend(found.into_vec().iter().take(remaining).map(ToString::to_string));
             } else {
                 self.findings.errors.extend(found);
             }

@@ -99,9 +99,9 @@ fn uncounted(errors: &mut Errors, path: &Path<'_>, status: &JobStatus) {
 fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatus, before: &JobStatus) {
     let (start, end) = (&status.start_time, &status.completion_time);
     let (start_path, end_path) = (&path.child("startTime"), &path.child("completionTime"));
-    let (is_started_anew, is_ended_anew) = (*start != before.start_time, *end != before.completion_time);
+    let (start_changed, end_changed) = (*start != before.start_time, *end != before.completion_time);
     let is_complete = is_condition_true(status, "Complete");
-    if is_ended_anew || is_complete != is_condition_true(before, "Complete") {
+    if end_changed || is_complete != is_condition_true(before, "Complete") {
         match end {
             Some(_) if !is_complete => {
                 let detail = "cannot set completionTime when there is no Complete=True condition";
@@ -111,12 +111,12 @@ fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatu
             _ => {}
         }
     }
-    if (is_started_anew || is_ended_anew) && start.as_ref().zip(end.as_ref()).is_some_and(|(start, end)| end < start) {
+    if (start_changed || end_changed) && start.as_ref().zip(end.as_ref()).is_some_and(|(start, end)| end < start) {
         errors.invalid(end_path, shown(end), "must be equal to or after `startTime`");
     }
     let is_suspended = spec.suspend == Some(true);
     let may_end_unstarted = is_suspended && spec.completions == Some(0);
-    let is_news = is_started_anew || is_finished(status) != is_finished(before);
+    let is_news = start_changed || is_finished(status) != is_finished(before);
     if is_news && start.is_none() && is_finished(status) && !may_end_unstarted {
         errors.required(start_path, "startTime is required for finished job");
     }
@@ -124,7 +124,7 @@ fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatu
         status.conditions.iter().flatten().any(|one| one.type_ == "Suspended" && one.status == value)
     };
     let is_resumed = suspended(before, "True") && suspended(status, "False");
-    if is_started_anew && before.start_time.is_some() && !is_suspended && !is_resumed {
+    if start_changed && before.start_time.is_some() && !is_suspended && !is_resumed {
         errors.invalid(start_path, shown(start), "field is immutable for unsuspended job once set");
     }
 }
@@ -172,22 +172,22 @@ fn indexes(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobSta
         let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
         errors.invalid(completed_path, completed, detail);
     }
-    let fails_anew = status.failed_indexes != before.failed_indexes;
-    if let Some(failed) = failed.filter(|_| fails_anew && spec.backoff_limit_per_index.is_none()) {
+    let failures_changed = status.failed_indexes != before.failed_indexes;
+    if let Some(failed) = failed.filter(|_| failures_changed && spec.backoff_limit_per_index.is_none()) {
         errors.invalid(failed_path, failed, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
     }
     let Some(completions) = spec.completions else { return };
     let failed = failed.unwrap_or_default();
     let lists = [
         ("completedIndexes", completed, is_new),
-        ("failedIndexes", failed, fails_anew && spec.backoff_limit_per_index.is_some()),
+        ("failedIndexes", failed, failures_changed && spec.backoff_limit_per_index.is_some()),
     ];
     for (field, text, _) in lists.into_iter().filter(|(_, _, is_new)| *is_new) {
         if let Err(error) = count(text, completions) {
             errors.invalid(&path.child(field), text, &format!("error parsing {field}: {error}"));
         }
     }
-    if let Some(index) = common(completed, failed, completions).filter(|_| is_new || fails_anew) {
+    if let Some(index) = common(completed, failed, completions).filter(|_| is_new || failures_changed) {
         let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
         errors.invalid(failed_path, failed, &detail);
     }

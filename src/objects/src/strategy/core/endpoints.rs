@@ -142,8 +142,8 @@ impl Rules for EndpointSliceRules {
         }
         let mut seen = HashSet::new();
         for (n, item) in ports.iter().enumerate() {
-            let is_named_anew = seen.insert(text(item.name.as_ref()));
-            slice_port(errors, &path.index(n), item, is_named_anew);
+            let is_name_unique = seen.insert(text(item.name.as_ref()));
+            slice_port(errors, &path.index(n), item, is_name_unique);
         }
     }
 
@@ -243,12 +243,12 @@ fn hints(errors: &mut Errors, path: &Path<'_>, names: &[&str], rule: fn(&str) ->
     }
 }
 
-fn slice_port(errors: &mut Errors, path: &Path<'_>, port: &SlicePort, is_named_anew: bool) {
+fn slice_port(errors: &mut Errors, path: &Path<'_>, port: &SlicePort, is_name_unique: bool) {
     let name = text(port.name.as_ref());
     if !name.is_empty() {
         check(errors, &path.child("name"), name, names::dns1123_label(name));
     }
-    if !is_named_anew {
+    if !is_name_unique {
         errors.duplicate(&path.child("name"), name);
     }
     required_one_of(errors, &path.child("protocol"), port.protocol.as_deref(), PROTOCOLS);

@@ -34,14 +34,14 @@ const AT_ROOT: [(&str, &str); 22] = [
     ("x-kubernetes-validations", "XValidations"),
 ];
 
-pub(super) fn validate(told: &mut Errors, new: &[Version], old: &[Version]) {
+pub(super) fn validate(all_errors: &mut Errors, new: &[Version], old: &[Version]) {
     // Skip a new CRD that is already invalid. On update, the errors so far may still be ratcheted.
-    if old.is_empty() && !told.is_empty() {
+    if old.is_empty() && !all_errors.is_empty() {
         return;
     }
     let mut errors = Errors::default();
     check(&mut errors, new, old);
-    told.extend(errors);
+    all_errors.extend(errors);
 }
 
 fn check(errors: &mut Errors, new: &[Version], old: &[Version]) {

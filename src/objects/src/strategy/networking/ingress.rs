@@ -64,9 +64,9 @@ impl Rules for IngressRules {
         let has_class = ingress.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_some());
         let is_annotated = ingress.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CLASS_ANNOTATION));
         let instead = "is deprecated, please use 'spec.ingressClassName' instead";
-        let told =
+        let message =
             (old.is_none() && is_annotated && !has_class).then(|| format!("annotation {CLASS_ANNOTATION:?} {instead}"));
-        told.into_iter().collect()
+        message.into_iter().collect()
     }
 
     fn cells(ingress: &Ingress, now: Timestamp) -> Vec<Value> {

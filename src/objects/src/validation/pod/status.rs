@@ -58,11 +58,11 @@ fn observed(errors: &mut Errors, path: &Path<'_>, generation: Option<i64>) {
 
 /// Claim statuses must refer to claims in the spec.
 fn claims(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, status: &PodStatus) {
-    let asked: HashSet<&str> = spec.resource_claims.iter().flatten().map(|claim| claim.name.as_str()).collect();
+    let requested: HashSet<&str> = spec.resource_claims.iter().flatten().map(|claim| claim.name.as_str()).collect();
     let mut seen = HashSet::new();
     for (n, claim) in status.resource_claim_statuses.iter().flatten().enumerate() {
         let path = path.index(n);
-        if !asked.contains(claim.name.as_str()) {
+        if !requested.contains(claim.name.as_str()) {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             errors.invalid(&path.child("name"), &claim.name, detail);
         }

@@ -43,7 +43,7 @@ pub(crate) fn expanded(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
     let mut all = Vec::new();
     for file in files {
         let read = || arguments_of(&value(&std::fs::read(&file)?)?);
-        put(&mut all, read().with_context(|| format!("read the kubelet's configuration {}", file.display()))?);
+        put(&mut all, read().with_context(|| format!("cannot read the kubelet's configuration {}", file.display()))?);
     }
     put(&mut all, typed);
     Ok(all)
@@ -60,8 +60,8 @@ fn put(all: &mut Vec<String>, more: Vec<String>) {
 }
 
 /// Returns the drop-in files, sorted by name.
-fn drop_ins(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let entries = std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
+fn drop_ins(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files = entries.collect::<Result<Vec<_>, _>>()?;
     files.retain(|file| {
         file.extension().is_some_and(|extension| extension == "conf") && !file.ends_with(K3S_DEFAULTS_FILE)

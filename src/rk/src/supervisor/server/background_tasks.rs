@@ -45,7 +45,7 @@ impl Server {
         self.api.extend_metrics(|registry| scheduling.metrics.register(registry));
         let (informers, watched) = (self.informers.clone(), self.informers.clone());
         let admin = self.manifests_client();
-        let folder = config.data_dir.join("server/manifests");
+        let directory = config.data_dir.join("server/manifests");
         let has_dns = addons::is_enabled(&config.disable, cluster_dns::PART);
         let classes = addons::gpu_classes(&config.disable);
         let own = admin.clone();
@@ -88,7 +88,7 @@ impl Server {
             self.node_threads.handle().spawn(manifests::watch_directory(
                 self.informers.clone(),
                 admin,
-                folder,
+                directory,
                 config.name.clone(),
                 config.disable.clone(),
                 stop.clone(),

@@ -125,6 +125,6 @@ pub(super) fn remove(config: &ServerConfig) {
 async fn mark_control_plane(client: &Client, node: &str) -> anyhow::Result<()> {
     let labels = serde_json::json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": "true"}}});
     let nodes: Api<NodeObject> = Api::all(client.clone());
-    nodes.patch(node, &PatchParams::default(), &Patch::Merge(labels)).await.context("label the node")?;
+    nodes.patch(node, &PatchParams::default(), &Patch::Merge(labels)).await.context("cannot label the node")?;
     Ok(())
 }

@@ -82,7 +82,7 @@ impl Server {
     /// Differs after a restore, a recovery or a new join, so that the cache from before is discarded.
     fn cache_secret(&self, config: &ServerConfig) -> anyhow::Result<String> {
         let path = config.data_dir.join("server/tls/service-account.key");
-        let key = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+        let key = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let (cluster, generation) = (self.store.cluster_id(), self.store.cluster().generation);
         Ok(format!("{cluster} {generation} {} {key}", self.store.node_id()))
     }

@@ -58,16 +58,16 @@ impl Server {
         listener: std::net::TcpListener,
         join: Option<ClusterId>,
     ) -> anyhow::Result<Self> {
-        let folder = config.data_dir.join("server");
+        let directory = config.data_dir.join("server");
         // It holds the keys and the datastore, with all Secrets.
-        startup_requirements::create_private_dir(&folder)?;
-        let tls = folder.join("tls");
+        startup_requirements::create_private_dir(&directory)?;
+        let tls = directory.join("tls");
         let now = Timestamp::now();
-        let port = listener.local_addr().context("read the listener's address")?.port();
+        let port = listener.local_addr().context("cannot read the listener's address")?.port();
         let me =
             Member { name: config.name.clone(), addresses: vec![SocketAddr::new(config.advertise, port).to_string()] };
         let peers = Arc::new(Peers::default());
-        let thread = StoreThread::start().context("start the datastore's thread")?;
+        let thread = StoreThread::start().context("cannot start the datastore's thread")?;
         let opening = Store::open(storage::Config {
             member: me.clone(),
             join,
@@ -77,7 +77,7 @@ impl Server {
         let place = local_state::store_dir(&config.data_dir);
         let what = format!("the datastore in {} to load; its disk may be busy", place.display());
         let opened = await_with_warning(&what, thread.handle().spawn(opening)).await?;
-        let store = opened.map_err(|error| with_recovery_advice(config, error)).context("open the datastore")?;
+        let store = opened.map_err(|error| with_recovery_advice(config, error)).context("cannot open the datastore")?;
         validate(config, &store, join.is_some())?;
         api_vip::check_changed_flag(config, &store)?;
         custom_ca::import(&tls)?;
@@ -87,7 +87,7 @@ impl Server {
         peers.start(credentials.clone())?;
         let key_path = tls.join("service-account.key");
         let signing_key = pki::authority::load_or_create_signing_key(&key_path)?;
-        peers.set_witness_log_key(&signing_key).with_context(|| format!("read {}", key_path.display()))?;
+        peers.set_witness_log_key(&signing_key).with_context(|| format!("cannot read {}", key_path.display()))?;
         // Adopt any CA rotation that happened while this server was down.
         let authority = ClusterCa::new(store.clone(), ca.clone(), tls.clone());
         authority.catch_up();
@@ -97,17 +97,17 @@ impl Server {
         let encryption = Encryption::new(Arc::new(keys.clone()), config.encryption.clone());
         let dialer = KubeletDialer::default();
         let serving = ServingCertificate::issue(config, &ca)?;
-        let crowd = SecondaryRuntime::start("rk-users").context("start the threads for users' requests")?;
+        let crowd = SecondaryRuntime::start("rk-users").context("cannot start the threads for users' requests")?;
         let mut api = api_config(config, port, &store, &ca, &signing_key, serving.clone(), &dialer)?;
         api.limits.crowd = Some(crowd.handle());
-        let api = ApiServer::encrypting(api, encryption).context("start the API server")?;
+        let api = ApiServer::encrypting(api, encryption).context("cannot start the API server")?;
         api.set_annotation_warnings(ingress::warnings::annotation_warnings);
         auth_config::start(&config.sign_in, &api)?;
         if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
             api.omit_metrics_api_services();
         }
         let observer = User::new("system:rk:informers", &["system:masters".to_owned()]);
-        let node_threads = SecondaryRuntime::start("rk-node").context("start the node's threads")?;
+        let node_threads = SecondaryRuntime::start("rk-node").context("cannot start the node's threads")?;
         let informers = Informers::on(node_threads.handle(), client::in_process(api.service_for(observer)));
         let settings = config.cluster_settings();
         let schedule = config.snapshots.clone();
@@ -154,7 +154,7 @@ impl Server {
             node_threads,
         };
         server.add_routes(config, &signing_key);
-        let listener = tokio::net::TcpListener::from_std(listener).context("register the API listener")?;
+        let listener = tokio::net::TcpListener::from_std(listener).context("cannot register the API listener")?;
         let serving = server.api.clone();
         tokio::spawn(async move { serving.serve(listener).await });
         Ok(server)

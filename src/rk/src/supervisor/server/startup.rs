@@ -41,7 +41,7 @@ impl Server {
                 Err(StoreError::NoLeader | StoreError::Unknown | StoreError::DiskFull { .. }) => {}
                 // The task that handles this server's removal cancels this one.
                 Err(StoreError::Excluded(_)) => std::future::pending().await,
-                Err(error) => return Err(error).context("read the datastore"),
+                Err(error) => return Err(error).context("cannot read the datastore"),
             }
         }
         self.authority.catch_up();
@@ -57,7 +57,7 @@ impl Server {
                     let error = format!("{:#}", anyhow::Error::new(error));
                     tracing::warn!(%error, "cannot start the API server yet; will retry");
                 }
-                Err(error) => return Err(error).context("start the API server"),
+                Err(error) => return Err(error).context("cannot start the API server"),
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }

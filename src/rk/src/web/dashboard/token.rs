@@ -37,13 +37,13 @@ pub(crate) async fn run(args: DashboardArgs) -> anyhow::Result<()> {
     let client = client::https(config.into_https())?;
     manifests::create_missing(&client, embedded::DASHBOARD_ACCOUNT).await?;
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
-    let servers = slices.get_opt("kubernetes").await.context("get the API server addresses")?;
+    let servers = slices.get_opt("kubernetes").await.context("cannot get the API server addresses")?;
     let accounts: Api<ServiceAccount> = Api::namespaced(client, ACCOUNT.0);
     let wanted = TokenRequest {
         spec: Some(TokenRequestSpec { expiration_seconds: Some(life.as_secs()), ..TokenRequestSpec::default() }),
         ..TokenRequest::default()
     };
-    let made = accounts.create_token_request(ACCOUNT.1, &wanted).await.context("create a token")?;
+    let made = accounts.create_token_request(ACCOUNT.1, &wanted).await.context("cannot create a token")?;
     let token = made.status.unwrap_or_default().token.unwrap_or_default();
     for address in servers.map(|slice| addresses(&slice)).filter(|all| !all.is_empty()).unwrap_or(vec![fallback]) {
         println!("{address}{PREFIX}");

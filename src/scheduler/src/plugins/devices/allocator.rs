@@ -228,8 +228,8 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
         };
         let mut matches = true;
         for selector in &choice.selectors {
-            let answer = selector.matches(view, &mut limits.budget.borrow_mut());
-            matches = answer.map_err(failed)?;
+            let response = selector.matches(view, &mut limits.budget.borrow_mut());
+            matches = response.map_err(failed)?;
             if !matches {
                 break;
             }

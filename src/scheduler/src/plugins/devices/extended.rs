@@ -24,11 +24,11 @@ pub(super) fn requested_resources<'a>(pod: &'a PodInfo, devices: &'a DeviceCache
     if devices.classes.is_empty() {
         return Vec::new();
     }
-    let asked = pod.requests.other.iter().filter(|(name, amount)| !amount.is_zero() && is_extended_resource(name));
+    let requested = pod.requests.other.iter().filter(|(name, amount)| !amount.is_zero() && is_extended_resource(name));
     let of_class = |(resource, _): (&'a String, &Quantity)| {
         Some(ExtendedResource { resource, class: devices.class_of(resource)?.as_ref() })
     };
-    asked.filter_map(of_class).collect()
+    requested.filter_map(of_class).collect()
 }
 
 /// Whether the device plugin's units of the resource are also published as devices in the node's ResourceSlices.

@@ -47,10 +47,10 @@ impl Scheduler {
         };
         for domain in domains {
             self.cluster.trial_domain = domain.map(|domain| (attempt.key.clone(), domain));
-            let room = self.simulate(&members, attempt.needed, &budgets, end).await;
+            let preemption = self.simulate(&members, attempt.needed, &budgets, end).await;
             self.cluster.trial_domain = None;
-            if room.is_some() || Instant::now() > end {
-                return room;
+            if preemption.is_some() || Instant::now() > end {
+                return preemption;
             }
         }
         None
@@ -103,13 +103,13 @@ impl Scheduler {
     }
 
     /// Evicts the victims and nominates the members.
-    pub(super) fn preempt_for_gang(&mut self, attempt: &GangAttempt<'_>, room: GangPreemption) {
-        for (member, node) in &room.nominations {
+    pub(super) fn preempt_for_gang(&mut self, attempt: &GangAttempt<'_>, preemption: GangPreemption) {
+        for (member, node) in &preemption.nominations {
             self.nominate(member, node);
         }
         for member in attempt.members {
             // Without victims no deletion event will requeue the pod.
-            match room.victims.is_empty() {
+            match preemption.victims.is_empty() {
                 true => self.queue.retry(member.uid(), Timestamp::now()),
                 false => self.queue.mark_unschedulable(member.uid(), Timestamp::now()),
             }
@@ -117,6 +117,6 @@ impl Scheduler {
             self.writer.report_unschedulable(member.clone(), WAITING_FOR_PREEMPTION.to_owned(), plan);
         }
         self.writer.report_group(attempt.group.clone(), GroupStatus::Unschedulable(WAITING_FOR_PREEMPTION.to_owned()));
-        self.writer.evict_for(attempt.group.clone(), room.victims);
+        self.writer.evict_for(attempt.group.clone(), preemption.victims);
     }
 }

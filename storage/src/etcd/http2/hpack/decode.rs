@@ -1,7 +1,9 @@
 //! The HPACK decoder (RFC 7541, section 6).
 
+use http2::hpack::{Field, Name};
+
 use super::table::Table;
-use super::{MAX_LIST, Malformed, OVERHEAD, TABLE_SIZE, huffman};
+use super::{MAX_LIST, Malformed, OVERHEAD, TABLE_SIZE};
 
 /// The capacity of the field buffer that is retained between blocks.
 const RETAINED_BUFFER_BYTES: usize = 4096;
@@ -34,26 +36,27 @@ impl Decoder {
         block: &[u8],
         mut field: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), Malformed> {
-        let mut input = Input { rest: block };
-        let mut room = MAX_LIST;
-        self.resize(&mut input)?;
-        while let Some(first) = input.take() {
-            let (name, value) = match first {
-                0x80.. => self.table.get(input.number(first, 7)?).ok_or(Malformed::Index)?,
-                0x40..0x80 => {
-                    let name = self.literal(&mut input, first, 6)?;
-                    self.table.insert(&self.field, name);
+        let (mut input, mut remaining, mut size_updates) = (block, MAX_LIST, 0);
+        while let Some(next) = Field::read(&mut input)? {
+            let (name, value) = match next {
+                Field::Indexed(index) => self.table.get(index).ok_or(Malformed::Index)?,
+                Field::Literal { name, value, is_inserted } => {
+                    let name = self.start_field(name)?;
+                    value.decode_into(&mut self.field)?;
+                    if is_inserted {
+                        self.table.insert(&self.field, name);
+                    }
                     self.field.split_at(name)
                 }
-                // A table size update is valid only at the start of a block, where it was already consumed.
-                0x20..0x40 => return Err(Malformed::TableSize),
-                // "Without indexing" and "never indexed" differ only for intermediaries.
-                ..0x20 => {
-                    let name = self.literal(&mut input, first, 4)?;
-                    self.field.split_at(name)
+                // A block may start with the smallest size since the previous block, and the final size (section 4.2).
+                Field::TableSize(size) if remaining == MAX_LIST && size_updates < 2 && size <= self.limit => {
+                    size_updates += 1;
+                    self.table.resize(size);
+                    continue;
                 }
+                Field::TableSize(_) => return Err(Malformed::TableSize),
             };
-            room = room.checked_sub(name.len() + value.len() + OVERHEAD).ok_or(Malformed::Large)?;
+            remaining = remaining.checked_sub(name.len() + value.len() + OVERHEAD).ok_or(Malformed::Large)?;
             field(name, value);
         }
         if self.field.capacity() > RETAINED_BUFFER_BYTES {
@@ -62,81 +65,14 @@ impl Decoder {
         Ok(())
     }
 
-    /// Reads up to two table size updates: the smallest size since the previous block, and the final size (section
-    /// 4.2).
-    fn resize(&mut self, input: &mut Input<'_>) -> Result<(), Malformed> {
-        for _ in 0..2 {
-            let Some(&first @ 0x20..0x40) = input.rest.first() else { break };
-            input.take();
-            let size = input.number(first, 5)?;
-            if size > self.limit {
-                return Err(Malformed::TableSize);
-            }
-            self.table.resize(size);
-        }
-        Ok(())
-    }
-
-    /// Reads a literal name and value into `self.field`, and returns the name's length. The lower `bits` of `first` are
-    /// an index.
-    fn literal(&mut self, input: &mut Input<'_>, first: u8, bits: u32) -> Result<usize, Malformed> {
+    /// Replaces `self.field` with a name, and returns its length.
+    fn start_field(&mut self, name: Name<'_>) -> Result<usize, Malformed> {
         self.field.clear();
-        match input.number(first, bits)? {
-            0 => input.string(&mut self.field)?,
-            index => self.field.extend_from_slice(self.table.get(index).ok_or(Malformed::Index)?.0),
+        match name {
+            Name::Literal(name) => name.decode_into(&mut self.field)?,
+            Name::Indexed(index) => self.field.extend_from_slice(self.table.get(index).ok_or(Malformed::Index)?.0),
         }
-        let name = self.field.len();
-        input.string(&mut self.field)?;
-        Ok(name)
-    }
-}
-
-/// The unread part of a block.
-struct Input<'a> {
-    rest: &'a [u8],
-}
-
-impl Input<'_> {
-    #[inline]
-    fn take(&mut self) -> Option<u8> {
-        let (first, rest) = self.rest.split_first()?;
-        self.rest = rest;
-        Some(*first)
-    }
-
-    /// Decodes an integer whose prefix is the low `bits` of a byte (section 5.1).
-    #[inline]
-    fn number(&mut self, first: u8, bits: u32) -> Result<usize, Malformed> {
-        let most = (1_u8 << bits) - 1;
-        let low = first & most;
-        if low < most { Ok(usize::from(low)) } else { self.rest_of_number(most) }
-    }
-
-    /// Reads at most five continuation bytes, which covers every valid value.
-    fn rest_of_number(&mut self, low: u8) -> Result<usize, Malformed> {
-        let mut value = u64::from(low);
-        for shift in [0, 7, 14, 21, 28] {
-            let byte = self.take().ok_or(Malformed::Truncated)?;
-            value += u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                let value = u32::try_from(value).map_err(|_| Malformed::Number)?;
-                return usize::try_from(value).map_err(|_| Malformed::Number);
-            }
-        }
-        Err(Malformed::Number)
-    }
-
-    /// Appends a string (5.2). Its length is checked against the remaining input.
-    fn string(&mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
-        let first = self.take().ok_or(Malformed::Truncated)?;
-        let length = self.number(first, 7)?;
-        let (string, rest) = self.rest.split_at_checked(length).ok_or(Malformed::Truncated)?;
-        self.rest = rest;
-        if first & 0x80 == 0 {
-            out.extend_from_slice(string);
-            return Ok(());
-        }
-        huffman::decode(string, out)
+        Ok(self.field.len())
     }
 }
 

@@ -5,6 +5,7 @@
 //! fields are sent as literals. Huffman coding is not used, because literals are rare.
 
 use bytes::{BufMut, BytesMut};
+use http2::hpack::{write_integer, write_literal};
 
 use super::table::STATIC;
 use super::{OVERHEAD, TABLE_SIZE};
@@ -89,11 +90,11 @@ impl Encoder {
     /// Starts a block of other fields. The caller must send it before starting another.
     pub(in crate::etcd) fn block<'a>(&'a mut self, out: &'a mut BytesMut) -> Block<'a> {
         if self.lowest < self.size {
-            number(out, 0x20, 5, self.lowest);
+            write_integer(out, 0x20, 5, self.lowest);
             self.size = self.lowest;
         }
         if self.limit > self.size {
-            number(out, 0x20, 5, self.limit);
+            write_integer(out, 0x20, 5, self.limit);
             self.size = self.limit;
         }
         self.lowest = self.limit;
@@ -117,8 +118,8 @@ impl Block<'_> {
             404 => self.out.put_u8(0x80 | 13),
             500 => self.out.put_u8(0x80 | 14),
             _ => {
-                number(self.out, 0, 4, usize::from(STATUS));
-                string(self.out, code.to_string().as_bytes());
+                write_integer(self.out, 0, 4, usize::from(STATUS));
+                write_literal(self.out, code.to_string().as_bytes());
             }
         }
         self
@@ -148,41 +149,19 @@ impl Block<'_> {
             }
             _ => self.name(0, 4, name),
         }
-        string(self.out, value);
+        write_literal(self.out, value);
         self
     }
 
     /// Writes a field name. `kind` and `bits` select whether the field is indexed.
     fn name(&mut self, kind: u8, bits: u32, name: &'static str) {
         match name {
-            "content-type" => number(self.out, kind, bits, usize::from(CONTENT_TYPE)),
-            "content-length" => number(self.out, kind, bits, usize::from(CONTENT_LENGTH)),
+            "content-type" => write_integer(self.out, kind, bits, usize::from(CONTENT_TYPE)),
+            "content-length" => write_integer(self.out, kind, bits, usize::from(CONTENT_LENGTH)),
             _ => {
                 self.out.put_u8(kind);
-                string(self.out, name.as_bytes());
+                write_literal(self.out, name.as_bytes());
             }
         }
     }
-}
-
-/// Writes an integer with a `bits`-bit prefix; `kind` supplies the upper bits of the first byte (5.1).
-#[expect(clippy::cast_possible_truncation, reason = "what is cast is below 256")]
-pub(super) fn number(out: &mut BytesMut, kind: u8, bits: u32, value: usize) {
-    let most = (1_usize << bits) - 1;
-    if value < most {
-        out.put_u8(kind | value as u8);
-        return;
-    }
-    out.put_u8(kind | most as u8);
-    let mut rest = value - most;
-    while rest >= 0x80 {
-        out.put_u8(rest as u8 | 0x80);
-        rest >>= 7;
-    }
-    out.put_u8(rest as u8);
-}
-
-fn string(out: &mut BytesMut, bytes: &[u8]) {
-    number(out, 0, 7, bytes.len());
-    out.put_slice(bytes);
 }

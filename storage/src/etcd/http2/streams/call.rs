@@ -57,9 +57,9 @@ impl Shared {
             let mut streams = self.lock();
             let before = streams.out.len();
             let done = what(&mut streams);
-            let told = streams.out.len() != before;
-            streams.has_new_output |= told;
-            (done, if told { streams.connection.take() } else { None })
+            let has_output = streams.out.len() != before;
+            streams.has_new_output |= has_output;
+            (done, if has_output { streams.connection.take() } else { None })
         };
         connection.into_iter().for_each(Waker::wake);
         done

@@ -105,7 +105,7 @@ fn new_namespace() -> anyhow::Result<File> {
         unshare(CloneFlags::CLONE_NEWNET)?;
         File::open("/proc/thread-self/ns/net")
     });
-    creator.join().unwrap_or_else(|panic| resume_unwind(panic)).context("create a network namespace")
+    creator.join().unwrap_or_else(|panic| resume_unwind(panic)).context("cannot create a network namespace")
 }
 
 /// The path at which other programs can open the namespace.
@@ -120,5 +120,5 @@ fn run(namespace: &File, command_line: &str) -> anyhow::Result<()> {
 }
 
 fn set_sysctl(namespace: &File, path: &str, value: &str) -> anyhow::Result<()> {
-    in_namespace(namespace, || fs::write(path, value)).with_context(|| format!("write {path}"))
+    in_namespace(namespace, || fs::write(path, value)).with_context(|| format!("cannot write {path}"))
 }

@@ -98,7 +98,7 @@ fn receive(mut stream: &TcpStream) -> io::Result<()> {
 
 /// Runs `work` and the threads that it starts on one CPU, and divides its result by the CPU time.
 fn per_cpu_second(work: impl FnOnce() -> io::Result<u32> + Send) -> anyhow::Result<f64> {
-    let cpu_seconds = || processes::cpu_seconds(std::process::id()).context("read the benchmark's CPU time");
+    let cpu_seconds = || processes::cpu_seconds(std::process::id()).context("cannot read the benchmark's CPU time");
     let pinned = || -> io::Result<u32> {
         let mut cpus = CpuSet::new();
         cpus.set(sched_getcpu()?)?;

@@ -3,12 +3,13 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -55,7 +56,7 @@ impl HollowNodes {
 
     /// The UIDs of the pods that the nodes have started and that still exist.
     pub(super) fn pod_uids(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.pod_uids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pod_uids.lock()
     }
 
     /// Registers a node on its own connection, and returns when its watches are established.

@@ -2,7 +2,7 @@
 //! temporary failures and counts every failure.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -12,6 +12,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use crate::bench::api::{JSON, Target};
@@ -33,12 +34,12 @@ pub(super) struct ErrorCounts(Arc<Mutex<BTreeMap<String, u64>>>);
 
 impl ErrorCounts {
     pub(super) fn add(&self, cause: &str) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(cause.to_owned()).or_default() += 1;
+        *self.0.lock().entry(cause.to_owned()).or_default() += 1;
     }
 
     /// Returns the counts and resets them.
     pub(super) fn take(&self) -> BTreeMap<String, u64> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock())
     }
 }
 
@@ -146,7 +147,7 @@ impl Client {
 
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         let (_, response) = self.send(Method::GET, path, String::new(), &[]).await?;
-        serde_json::from_slice(&response).with_context(|| format!("decode the response to GET {path}"))
+        serde_json::from_slice(&response).with_context(|| format!("cannot decode the response to GET {path}"))
     }
 
     pub(super) async fn exists(&self, path: &str) -> anyhow::Result<bool> {

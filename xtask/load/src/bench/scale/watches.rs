@@ -77,7 +77,7 @@ pub(super) async fn follow<T: DeserializeOwned + Send + 'static>(
         loop {
             let mut decoder = Decoder::default();
             while let Some(data) = next_data(&mut body).await {
-                decoder.push(&data, &mut on_change).with_context(|| format!("watch {path}"))?;
+                decoder.push(&data, &mut on_change).with_context(|| format!("cannot watch {path}"))?;
             }
             client.errors.add("watch ended");
             tokio::time::sleep(RESTART_DELAY).await;
@@ -182,7 +182,7 @@ fn decode<T: DeserializeOwned>(line: &[u8]) -> anyhow::Result<Option<Change<T>>>
         // The objects of bookmarks and errors lack the fields of `T`.
         Err(error) => match serde_json::from_slice::<Event<serde::de::IgnoredAny>>(line) {
             Ok(Event { kind: EventType::Bookmark | EventType::Error, .. }) => Ok(None),
-            _ => Err(error).context("decode a watch event"),
+            _ => Err(error).context("cannot decode a watch event"),
         },
     }
 }

@@ -115,7 +115,7 @@ impl Workload<'_> {
     /// The store's revision, which is the resource version of a consistent list.
     async fn revision(&self) -> anyhow::Result<u64> {
         let list: List<IgnoredAny> = self.admin.get(&format!("{NAMESPACES}?limit=1")).await?;
-        list.metadata.resource_version.parse().context("parse the resource version of a list")
+        list.metadata.resource_version.parse().context("cannot parse the resource version of a list")
     }
 
     async fn run_phase(&self, phase: Phase) -> anyhow::Result<()> {

@@ -122,7 +122,7 @@ fn entries(folder: &Path, counts: impl Fn(&str) -> bool) -> Vec<String> {
 
 /// The mount points (field 5 of mountinfo) under any of `roots`.
 fn mounts(roots: &[PathBuf]) -> anyhow::Result<BTreeSet<String>> {
-    let table = fs::read_to_string("/proc/self/mountinfo").context("read the mounts")?;
+    let table = fs::read_to_string("/proc/self/mountinfo").context("cannot read the mounts")?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(4));
     Ok(points.filter(|point| roots.iter().any(|root| Path::new(point).starts_with(root))).map(str::to_owned).collect())
 }

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -16,6 +16,7 @@ use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use rk_tests::host::in_namespace;
 use rk_tests::traffic::{dns_address, dns_query};
 use tokio::net::{TcpStream, UdpSocket};
@@ -40,7 +41,7 @@ pub(super) struct Recorder(Arc<Mutex<Vec<Sample>>>);
 
 impl Recorder {
     pub(super) fn samples(&self) -> MutexGuard<'_, Vec<Sample>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn record(&self, client: ClientId, sent: Instant, outcome: Outcome) {
@@ -59,7 +60,11 @@ impl Clients {
     pub(super) fn new(namespace: &File, recorder: &Recorder) -> anyhow::Result<Self> {
         // The worker thread inherits the namespace, and runs all tasks.
         let runtime = in_namespace(namespace, || Builder::new_multi_thread().worker_threads(1).enable_all().build());
-        Ok(Self { runtime: runtime.context("start the clients' thread")?, recorder: recorder.clone(), ids: Vec::new() })
+        Ok(Self {
+            runtime: runtime.context("cannot start the clients' thread")?,
+            recorder: recorder.clone(),
+            ids: Vec::new(),
+        })
     }
 
     /// Starts a client of `address`, which is a pool address or the Service's cluster IP. A DNS client expects that
@@ -101,7 +106,7 @@ where
 }
 
 async fn get(address: Ipv4Addr) -> anyhow::Result<String> {
-    let stream = TcpStream::connect((address, 80)).await.context("connect")?;
+    let stream = TcpStream::connect((address, 80)).await.context("cannot connect")?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let request = Request::get("/").header(HOST, SITE).body(Empty::<Bytes>::new())?;
     let exchange = async move {
@@ -154,9 +159,9 @@ async fn exchange_message(
     let mut socket = match connection {
         Some(socket) => socket,
         None => {
-            let stream = TcpStream::connect((address, 80)).await.context("connect")?;
+            let stream = TcpStream::connect((address, 80)).await.context("cannot connect")?;
             let url = format!("ws://{SITE}{WEBSOCKET_PATH}");
-            tokio_tungstenite::client_async(url, stream).await.context("upgrade")?.0
+            tokio_tungstenite::client_async(url, stream).await.context("cannot upgrade")?.0
         }
     };
     let message = Message::text(number.to_string());

@@ -6,11 +6,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
+use parking_lot::MutexGuard;
 use rk_tests::cluster::{Machine, START};
 use rk_tests::data_plane::{CONFIGURED_MESSAGES, PROXY, kill_processes, processes};
 use rk_tests::host::in_namespace;
@@ -127,10 +127,10 @@ impl Testbed {
     /// Creates the network and the files, without starting rk.
     pub(super) fn prepare(upgrade: &Path) -> anyhow::Result<Self> {
         let mut cluster = Cluster::prepare(&[&pool_flag()]).with_busybox();
-        let own = std::env::current_exe().context("find this executable")?;
+        let own = std::env::current_exe().context("cannot find this executable")?;
         for (source, name) in [(own.as_path(), BACKEND), (upgrade, UPGRADES[0]), (upgrade, UPGRADES[1])] {
             let copy = cluster.server.folder.with_file_name(name);
-            fs::copy(source, copy).with_context(|| format!("copy {}", source.display()))?;
+            fs::copy(source, copy).with_context(|| format!("cannot copy {}", source.display()))?;
         }
         let (outside, recorder) = (cluster.client_host(), Recorder::default());
         Ok(Self {
@@ -227,10 +227,10 @@ impl Testbed {
     }
 
     pub(super) fn save_logs(&self, directory: &Path) -> anyhow::Result<()> {
-        fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
         self.machines().try_for_each(|machine| {
             let path = directory.join(format!("{}.log", machine.name));
-            fs::write(&path, machine.log()).with_context(|| format!("write {}", path.display()))
+            fs::write(&path, machine.log()).with_context(|| format!("cannot write {}", path.display()))
         })
     }
 
@@ -279,7 +279,7 @@ impl Testbed {
         for node in nodes {
             let machine = self.machine(node);
             check(&mut machine.kill_all(), None)?;
-            fs::remove_dir_all(machine.folder.join("run")).context("remove the state directory")?;
+            fs::remove_dir_all(machine.folder.join("run")).context("cannot remove the state directory")?;
         }
         Ok(())
     }
@@ -339,7 +339,7 @@ impl Testbed {
         let connect =
             |&address: &Ipv4Addr| TcpStream::connect_timeout(&SocketAddr::from((address, 80)), REQUEST_TIMEOUT);
         in_namespace(&self.outside.network_namespace(), || addresses.iter().try_for_each(|ip| connect(ip).map(drop)))
-            .context("connect to the pool addresses")?;
+            .context("cannot connect to the pool addresses")?;
         let neighbors = check(self.outside.command("ip").args(["-4", "neigh", "show"]), None)?;
         let mut found = BTreeMap::new();
         for node in nodes() {

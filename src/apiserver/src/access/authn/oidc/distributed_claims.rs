@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     future::Future,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use http::{
 };
 use http_body_util::Full;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -95,11 +96,11 @@ impl ClaimSource {
             request = request.header(AUTHORIZATION, format!("Bearer {}", self.access_token));
         }
         let request = request.body(Full::default()).map_err(|error| failed(CallError::Request(error)))?;
-        let answer = outbound.send(request, CALL_LIMITS).await.map_err(failed)?;
-        if answer.status().is_success() {
-            Ok(answer.into_body())
+        let response = outbound.send(request, CALL_LIMITS).await.map_err(failed)?;
+        if response.status().is_success() {
+            Ok(response.into_body())
         } else {
-            Err(failed(CallError::ErrorStatus(answer.status())))
+            Err(failed(CallError::ErrorStatus(response.status())))
         }
     }
 }
@@ -149,9 +150,9 @@ impl OidcIssuer {
     }
 
     async fn fetch_claim(&self, source: &ClaimSource, claim: &str) -> Result<Value, OidcError> {
-        let answer = source.get(&self.outbound).await?;
+        let response = source.get(&self.outbound).await?;
         let useless = || DistributedClaimError::Answer { endpoint: source.endpoint.clone() };
-        let token = std::str::from_utf8(&answer).ok().and_then(|text| Jws::parse(text.trim()).ok());
+        let token = std::str::from_utf8(&response).ok().and_then(|text| Jws::parse(text.trim()).ok());
         let token = token.ok_or_else(useless)?;
         let lookup = unverified_issuer(&token).ok_or_else(useless)?;
         let algorithm = token.algorithm(&self.settings.algorithms)?;
@@ -168,7 +169,7 @@ impl OidcIssuer {
     /// The endpoint can name any issuer. When the cache is full, an issuer whose keys could not be fetched is evicted.
     /// If there is none, the new issuer is not cached.
     fn claim_issuer(&self, url: String) -> Result<Arc<OidcIssuer>, DistributedClaimError> {
-        let mut issuers = self.distributed_claims.issuers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issuers = self.distributed_claims.issuers.lock();
         if let Some(known) = issuers.get(&url) {
             return Ok(known.clone());
         }
@@ -277,7 +278,7 @@ mod tests {
             assert!(is_kept("made-up", number));
         }
         assert!(Arc::ptr_eq(&known, &issuer("known", 0)));
-        assert_eq!(provider.distributed_claims.issuers.lock().unwrap().len(), MAX_CACHED_ISSUERS);
+        assert_eq!(provider.distributed_claims.issuers.lock().len(), MAX_CACHED_ISSUERS);
         for number in 1..MAX_CACHED_ISSUERS {
             get_keys(&issuer("known", number));
         }

@@ -109,12 +109,12 @@ pub(crate) async fn serve(call: &RequestContext, at: &ResourcePath<'_>) -> Resul
         return Err(Status::not_found(Qualified::new("", "nodes"), &at.name));
     }
     let budget = Arc::new(ResponseBudget::new(call.api.memory.reserve(&call.user.name)?));
-    let asked =
+    let requested =
         entries.iter().map(|entry| fetch(call.api.clone(), budget.clone(), entry.name().to_owned(), path.clone()));
-    let asked: Vec<_> = asked.collect();
-    let mut answers = stream::iter(asked).buffer_unordered(MAX_CONCURRENT_FETCHES);
+    let requested: Vec<_> = requested.collect();
+    let mut responses = stream::iter(requested).buffer_unordered(MAX_CONCURRENT_FETCHES);
     let mut nodes = Vec::new();
-    while let Some((node, result)) = answers.next().await {
+    while let Some((node, result)) = responses.next().await {
         nodes.extend(item(node, result, at));
     }
     nodes.sort_by(|a, b| a.node.cmp(&b.node));
@@ -167,17 +167,17 @@ impl ResponseBudget {
     }
 
     /// Reads a node's whole response, if it fits.
-    async fn read(&self, answer: RequestBody) -> Result<Bytes, BoxError> {
-        let answer = self
+    async fn read(&self, response: RequestBody) -> Result<Bytes, BoxError> {
+        let response = self
             .reservation
-            .metered(request_body(Limited::new(answer, MAX_NODE_RESPONSE_BYTES)))
+            .metered(request_body(Limited::new(response, MAX_NODE_RESPONSE_BYTES)))
             .collect()
             .await?
             .to_bytes();
-        if self.taken.fetch_add(answer.len(), Ordering::Relaxed) + answer.len() > MAX_TOTAL_BYTES {
+        if self.taken.fetch_add(response.len(), Ordering::Relaxed) + response.len() > MAX_TOTAL_BYTES {
             return Err(TOO_LARGE_MESSAGE.into());
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -192,9 +192,9 @@ async fn fetch(
         return (node, Err(TOO_LARGE_MESSAGE.to_owned()));
     }
     let reading = async {
-        let answer = api.node_stats.send(&node, &path).await?;
-        let status = answer.status();
-        Ok::<_, BoxError>((status, budget.read(request_body(answer.into_body())).await?))
+        let response = api.node_stats.send(&node, &path).await?;
+        let status = response.status();
+        Ok::<_, BoxError>((status, budget.read(request_body(response.into_body())).await?))
     };
     let result = match tokio::time::timeout(FETCH_TIMEOUT, reading).await {
         Err(_) => Err("the node did not respond in time".to_owned()),

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -60,16 +61,12 @@ struct StreamEntry {
 
 impl Shared {
     pub(super) fn windows(&self) -> MutexGuard<'_, SendWindows> {
-        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn streams(&self) -> MutexGuard<'_, HashMap<u32, StreamEntry>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+        self.windows.lock()
     }
 
     /// Closes this side of the stream.
     pub(super) fn finish(&self, id: u32) {
-        let mut streams = self.streams();
+        let mut streams = self.streams.lock();
         if let Some(entry) = streams.get_mut(&id) {
             entry.finished = true;
             if entry.chunks.is_none() {
@@ -82,7 +79,7 @@ impl Shared {
 
     /// Closes the client's side of the stream.
     fn finish_remote(&self, id: u32) {
-        let mut streams = self.streams();
+        let mut streams = self.streams.lock();
         if let Some(entry) = streams.get_mut(&id) {
             entry.chunks = None;
             if entry.finished {
@@ -93,7 +90,7 @@ impl Shared {
 
     /// Closes both sides of the stream.
     fn drop_stream(&self, id: u32) {
-        if let Some(chunks) = self.streams().remove(&id).and_then(|e| e.chunks) {
+        if let Some(chunks) = self.streams.lock().remove(&id).and_then(|e| e.chunks) {
             drop(chunks.send(Chunk::Reset));
         }
         self.windows().close(id);
@@ -147,7 +144,7 @@ where
             reader.send(Frame::GoAway { last: reader.last, status }).await;
             reader.shared.out.send(Outgoing::Close).await.unwrap_or_default();
         }
-        let open: Vec<u32> = reader.shared.streams().keys().copied().collect();
+        let open: Vec<u32> = reader.shared.streams.lock().keys().copied().collect();
         open.into_iter().for_each(|id| reader.shared.drop_stream(id));
         ended.cancel();
     });
@@ -258,18 +255,18 @@ impl<I: AsyncRead + Unpin> Reader<I> {
 
     async fn accept(&mut self, id: u32, fin: bool, headers: Headers) -> Result<(), SpdyError> {
         // IDs may arrive out of order, because Kubernetes' client allocates them before it queues for the connection.
-        if id.is_multiple_of(2) || self.shared.streams().contains_key(&id) {
+        if id.is_multiple_of(2) || self.shared.streams.lock().contains_key(&id) {
             self.reset(id, Reset::Protocol).await;
             return Err(SpdyError::Malformed("an invalid stream ID"));
         }
         self.last = self.last.max(id);
-        if self.closing || self.backlog.is_closed() || self.shared.streams().len() >= MAX_STREAMS {
+        if self.closing || self.backlog.is_closed() || self.shared.streams.lock().len() >= MAX_STREAMS {
             self.reset(id, Reset::Refused).await;
             return Ok(());
         }
         let (chunks, receiver) = mpsc::unbounded_channel();
         self.shared.windows().open(id);
-        self.shared.streams().insert(id, StreamEntry { chunks: (!fin).then_some(chunks), finished: false });
+        self.shared.streams.lock().insert(id, StreamEntry { chunks: (!fin).then_some(chunks), finished: false });
         self.send(Frame::SynReply { id, fin: false, headers: Headers::default() }).await;
         if self.backlog.send(Stream::new(id, headers, receiver, &self.shared)).await.is_err() {
             self.shared.drop_stream(id);
@@ -279,7 +276,7 @@ impl<I: AsyncRead + Unpin> Reader<I> {
     }
 
     async fn data(&mut self, id: u32, fin: bool, length: u32) -> Result<(), SpdyError> {
-        let chunks = self.shared.streams().get(&id).and_then(|e| e.chunks.clone());
+        let chunks = self.shared.streams.lock().get(&id).and_then(|e| e.chunks.clone());
         if chunks.is_none() && length > 0 {
             self.reset(id, Reset::InvalidStream).await;
         }

@@ -1,9 +1,9 @@
 //! KYAML for `-o kyaml`: an unambiguous subset of YAML. Strings are quoted, lists and maps use brackets, and
 //! indentation is not significant.
 
+use objects::yaml::emit::{escaped, resolves_to_non_string};
 use serde_json::Value;
 
-use super::{escaped, resolves_to_non_string};
 use crate::cli::flags::boolean;
 
 pub(crate) fn write(value: &Value) -> String {

@@ -74,7 +74,7 @@ const fn code() -> Code {
 }
 
 /// Appends the decoded string, which is at most 8/5 of the input's length.
-pub(super) fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+pub fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     out.reserve(string.len() + string.len() / 2);
     // The next `count` bits, left-aligned and inverted, so that the bits after them read as ones, like padding.
     let (mut bits, mut count) = (0_u64, 0_u32);
@@ -114,14 +114,13 @@ fn long(window: u32) -> (Option<u8>, u32) {
     (None, length)
 }
 
-/// Writes what [`decode`] reads.
-#[cfg(test)]
-pub(super) fn encode(bytes: &[u8]) -> Vec<u8> {
+/// Writes what [`decode`] reads. It is slow, and only tests use it.
+pub fn encode(bytes: &[u8]) -> Vec<u8> {
     let (mut out, mut bits, mut count) = (Vec::new(), 0_u64, 0_u32);
     for byte in bytes {
         let length = u32::from(LENGTHS[usize::from(*byte)]);
-        let place = CODE.symbols.iter().position(|symbol| symbol == byte).unwrap();
-        let code = u32::try_from(place).unwrap().wrapping_sub(CODE.by_length[length as usize].offset);
+        let place = CODE.symbols.iter().take_while(|symbol| *symbol != byte).map(|_| 1_u32).sum::<u32>();
+        let code = place.wrapping_sub(CODE.by_length[length as usize].offset);
         bits = bits << length | u64::from(code);
         count += length;
         while count >= 8 {

@@ -1,14 +1,19 @@
 //! A YAML emitter with the same quoting, line folding and indentation as Go's library, so that the output matches
 //! kubectl's.
 
-pub(crate) mod kyaml;
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
 /// The column after which long strings are folded.
 const WIDTH: usize = 80;
+/// A longer key is written as `? key`, because parsers limit the length of other keys.
+const MAX_SIMPLE_KEY_BYTES: usize = 128;
+/// Sorting reads only this many digits of a number in a key, so that a long key cannot make each comparison slow.
+const MAX_SORTED_DIGITS: usize = 32;
 
-pub(crate) fn write(value: &Value) -> String {
+pub fn write(value: &Value) -> String {
     let mut writer = Writer { text: String::new(), column: 0 };
     match value {
         Value::Object(members) if !members.is_empty() => writer.mapping(members, 0, true),
@@ -51,7 +56,7 @@ impl Writer {
             if !std::mem::take(&mut inline) {
                 self.line(indent);
             }
-            self.name(name);
+            self.name(name, indent);
             match value {
                 Value::Object(members) if !members.is_empty() => self.mapping(members, indent + 2, false),
                 Value::Array(items) if !items.is_empty() => self.sequence(items, indent, false),
@@ -77,11 +82,18 @@ impl Writer {
         }
     }
 
-    fn name(&mut self, name: &str) {
+    fn name(&mut self, name: &str, indent: usize) {
+        let is_long = name.len() > MAX_SIMPLE_KEY_BYTES;
+        if is_long {
+            self.put("? ");
+        }
         match style(name) {
             Style::Plain => self.put(name),
             Style::Single => self.put(&format!("'{}'", name.replace('\'', "''"))),
             Style::Double | Style::Literal => self.double(name, None),
+        }
+        if is_long {
+            self.line(indent);
         }
         self.put(":");
     }
@@ -126,11 +138,11 @@ impl Writer {
         self.put("\"");
         let mut blank_before = false;
         let last = text.chars().count().saturating_sub(1);
-        for (at, character) in text.chars().enumerate() {
+        for (at, (offset, character)) in text.char_indices().enumerate() {
             match (character, indent) {
                 (' ', Some(indent)) if !blank_before && self.column > WIDTH && at > 0 && at < last => {
                     self.line(indent);
-                    if text.chars().nth(at + 1) == Some(' ') {
+                    if text[offset + 1..].starts_with(' ') {
                         self.put("\\");
                     }
                 }
@@ -162,13 +174,31 @@ impl Writer {
 
 /// Sorts keys like Go's library: `a2` before `a10`, and punctuation before letters.
 fn ordered(members: &Map<String, Value>) -> Vec<(&String, &Value)> {
-    let mut sorted: Vec<(&String, &Value)> = Vec::with_capacity(members.len());
+    // The comparison is not known to be a total order, for which sorting may panic. Insertion does not.
+    let mut sorted = BTreeMap::new();
     for member in members {
-        // Use insertion, because this comparison is not known to be a total order.
-        let place = sorted.partition_point(|known| !comes_before(member.0, known.0));
-        sorted.insert(place, member);
+        sorted.insert(NaturalOrder(member.0), member);
     }
-    sorted
+    sorted.into_values().collect()
+}
+
+#[derive(PartialEq, Eq)]
+struct NaturalOrder<'a>(&'a str);
+
+impl Ord for NaturalOrder<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match comes_before(self.0, other.0) {
+            _ if self == other => Ordering::Equal,
+            true => Ordering::Less,
+            false => Ordering::Greater,
+        }
+    }
+}
+
+impl PartialOrd for NaturalOrder<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 fn comes_before(one: &str, other: &str) -> bool {
@@ -186,7 +216,7 @@ fn comes_before(one: &str, other: &str) -> bool {
     let mut digits = one[..at].bytes().rev().take_while(u8::is_ascii_digit);
     let begun = i64::from([first, second].contains(&'0') && digits.any(|digit| digit != b'0'));
     let number = |text: &str| {
-        let digits = text[at..].bytes().take_while(u8::is_ascii_digit);
+        let digits = text[at..].bytes().take(MAX_SORTED_DIGITS).take_while(u8::is_ascii_digit);
         digits.fold((begun, 0), |(number, length), digit| {
             (number.wrapping_mul(10).wrapping_add(i64::from(digit - b'0')), length + 1)
         })
@@ -195,7 +225,7 @@ fn comes_before(one: &str, other: &str) -> bool {
     if one == other { first < second } else { one < other }
 }
 
-fn escaped(character: char) -> String {
+pub fn escaped(character: char) -> String {
     match character {
         '"' => "\\\"".into(),
         '\\' => "\\\\".into(),
@@ -275,7 +305,7 @@ impl ScalarAnalysis {
 }
 
 /// Whether YAML 1.1 would read the unquoted string as a number, boolean, timestamp or null.
-fn resolves_to_non_string(text: &str) -> bool {
+pub fn resolves_to_non_string(text: &str) -> bool {
     const WORDS: &[&str] = &[
         "", "~", "null", "Null", "NULL", "y", "Y", "yes", "Yes", "YES", "n", "N", "no", "No", "NO", "true", "True",
         "TRUE", "false", "False", "FALSE", "on", "On", "ON", "off", "Off", "OFF", ".nan", ".NaN", ".NAN", ".inf",
@@ -393,6 +423,24 @@ mod tests {
     fn output_round_trips() {
         let value = json!({"a": ["x\ny ", " \n z", "\u{1}", "'", "# no", "a: b", "-", "- ", "0x1f", "...", "a\\b \"c\"", "? x"]});
         let text = write(&value);
-        assert_eq!(objects::yaml::single(&text).unwrap().unwrap().value(None).unwrap(), value, "{text}");
+        assert_eq!(crate::yaml::single(&text).unwrap().unwrap().value(None).unwrap(), value, "{text}");
+    }
+
+    #[test]
+    fn long_keys_read_back() {
+        let key = "k".repeat(1100);
+        for inner in [
+            json!(1),
+            json!({"a": {}}),
+            json!([1, 2]),
+            json!(
+                "a
+b"
+            ),
+        ] {
+            let value = json!([{&key: inner, "z": {&key: inner}}]);
+            let text = write(&value);
+            assert_eq!(crate::yaml::single(&text).unwrap().unwrap().value(None).unwrap(), value, "{text}");
+        }
     }
 }
