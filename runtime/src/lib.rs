@@ -109,11 +109,9 @@ pub fn evict_code() {
     sys::process::evict_code();
 }
 
-/// Unmaps the code that has run so far. The kernel can then reclaim what does not run again like any other cached file.
-/// Until it does, running that code needs no disk access.
-pub fn unmap_code() {
-    sys::process::unmap_code();
-}
+/// Does nothing.
+#[deprecated(note = "it frees no memory")]
+pub fn unmap_code() {}
 
 /// Returns free heap pages to the kernel. Takes milliseconds; call after freeing a lot of memory.
 pub fn trim_heap() {

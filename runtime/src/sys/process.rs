@@ -159,11 +159,6 @@ pub(crate) fn evict_code() {
     advise_code(libc::MADV_PAGEOUT);
 }
 
-/// Removes this executable's code from the process's page tables. The code stays in the page cache.
-pub(crate) fn unmap_code() {
-    advise_code(libc::MADV_DONTNEED);
-}
-
 fn advise_code(advice: libc::c_int) {
     unsafe extern "C" {
         static __executable_start: u8;

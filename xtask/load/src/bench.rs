@@ -28,6 +28,7 @@ mod report;
 mod scale;
 pub(crate) mod server;
 mod services;
+mod soak;
 pub(crate) mod start;
 pub(crate) mod subject;
 mod upstream;
@@ -82,6 +83,8 @@ enum Step {
     Backup,
     /// Whole workloads on hollow nodes, compared with upstream's control plane if it is installed; not run by default
     Scale,
+    /// Memory during eight hours of pod churn, accelerated to eight minutes; not run by default
+    Soak,
     /// The store alone, compared with etcd if it is installed; not run by default
     Store,
 }
@@ -97,7 +100,7 @@ pub(crate) struct Args {
     /// Directory on the disk to measure; temporary directories in it are removed afterwards
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Only these steps, in their usual order [default: all except scale and store]
+    /// Only these steps, in their usual order [default: all except scale, soak and store]
     #[arg(long, value_enum, value_delimiter = ',')]
     steps: Vec<Step>,
     /// Number of startups to measure
@@ -142,7 +145,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     print!("\n{}", report.text());
     measured?;
     if let Some(path) = &args.json {
-        fs::write(path, report.json()?).with_context(|| format!("write {}", path.display()))?;
+        fs::write(path, report.json()?).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }
@@ -159,10 +162,10 @@ fn store(dir: &Path) -> anyhow::Result<()> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(&cargo);
     build.args(["build", "--profile", "dist", "-p", "storage", "--examples"]);
-    ensure!(build.status().context("run cargo")?.success(), "the store's bench does not build");
+    ensure!(build.status().context("cannot run cargo")?.success(), "the store's bench does not build");
     let mut bench = Command::new(cargo);
     bench.args(["run", "--quiet", "--profile", "dist", "-p", "storage", "--example", "bench", "--", "--dir"]).arg(dir);
-    ensure!(bench.status().context("run the store's bench")?.success(), "the store's bench failed");
+    ensure!(bench.status().context("cannot run the store's bench")?.success(), "the store's bench failed");
     Ok(())
 }
 
@@ -187,7 +190,7 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     if wanted(Step::FullNode) {
         for _ in 0..args.bursts {
             progress("pods, a full node at once");
-            let seconds = subject.inside(pods::all_at_once(&subject, FULL_NODE))?;
+            let seconds = subject.inside(pods::all_at_once(&subject, "burst", FULL_NODE))?;
             report.add(&format!("{FULL_NODE} pods, all Running"), seconds, "s", Some(15.0));
             subject.inside(pods::remove_all(&subject))?;
         }
@@ -223,6 +226,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     if wanted(Step::Backup) {
         backup::run(rk, &args.dir, report)?;
+    }
+    if args.steps.contains(&Step::Soak) {
+        soak::run(rk, &args.dir, report)?;
     }
     if args.steps.contains(&Step::Scale) {
         scale::run(rk, &args.dir, args.peer_apiserver.as_deref(), &args.scale, report)?;

@@ -15,6 +15,8 @@ pub(crate) struct Timings {
     /// How often a server checks whether its certificates must be renewed. It is short, so that a host that boots in
     /// 1970 recovers soon after its clock is set.
     pub(crate) certificate_check: Duration,
+    /// How often the datastore drops old revisions.
+    pub(crate) compaction: Duration,
     /// The leader election of the controllers and of the scheduler.
     pub(crate) election: election::Timing,
 }
@@ -25,6 +27,7 @@ impl Timings {
             node_lease_renewal: node::Timing::default().lease_renewal,
             usage_sample: node::USAGE_SAMPLE_INTERVAL,
             certificate_check: Duration::from_secs(60),
+            compaction: Duration::from_secs(300),
             election: election::Timing::default(),
         };
         for flag in flags {
@@ -37,6 +40,7 @@ impl Timings {
                 "node-lease-renewal" => timings.node_lease_renewal = period,
                 "usage-sample" => timings.usage_sample = period,
                 "certificate-check" => timings.certificate_check = period,
+                "compaction" => timings.compaction = period,
                 "leader-lease" => {
                     timings.election = election::Timing { lease: period, renew: period * 2 / 3, retry: period / 8 };
                 }

@@ -24,7 +24,8 @@ pub(super) fn api_config(
     serving: Arc<ServingCertificate>,
     dialer: &KubeletDialer,
 ) -> anyhow::Result<apiserver::Config> {
-    let signing_key = PrivatePkcs8KeyDer::from_pem_slice(signing_key.as_bytes()).context("read service-account.key")?;
+    let signing_key =
+        PrivatePkcs8KeyDer::from_pem_slice(signing_key.as_bytes()).context("cannot read service-account.key")?;
     let issuer = format!("https://kubernetes.default.svc.{}", config.network.domain);
     Ok(apiserver::Config {
         store: store.clone(),
@@ -48,9 +49,9 @@ pub(super) fn api_config(
             not_ready: config.waits.default_not_ready_toleration_seconds,
             unreachable: config.waits.default_unreachable_toleration_seconds,
         },
-        compaction_interval: Duration::from_secs(300),
+        compaction_interval: config.timings.compaction,
         audit: config.audit.clone(),
-        limits: limits(runtime::open_files::raise().context("raise the open file limit")?),
+        limits: limits(runtime::open_files::raise().context("cannot raise the open file limit")?),
         version: host::version(),
     })
 }
@@ -58,6 +59,6 @@ pub(super) fn api_config(
 /// Limits connections to half of the open file limit. The rest is for the datastore, pods and proxied backends.
 fn limits(open_files: u64) -> Limits {
     let usual = Limits::default();
-    let room = usize::try_from(open_files / 2).unwrap_or(usize::MAX);
-    Limits { connections: usual.connections.min(room).max(64), ..usual }
+    let remaining = usize::try_from(open_files / 2).unwrap_or(usize::MAX);
+    Limits { connections: usual.connections.min(remaining).max(64), ..usual }
 }

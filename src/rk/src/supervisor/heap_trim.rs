@@ -9,10 +9,9 @@ use tokio_util::sync::CancellationToken;
 const STARTUP_TIME: Duration = Duration::from_secs(15);
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Releases the code and heap that only the startup needed, and then trims the heap periodically until `stop`.
+/// Releases the heap that only the startup needed, and then trims the heap periodically until `stop`.
 pub(super) async fn trim_after_startup(stop: CancellationToken) {
     if stop.run_until_cancelled(tokio::time::sleep(STARTUP_TIME)).await.is_some() {
-        runtime::unmap_code();
         trim().await;
         trim_periodically(stop).await;
     }

@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn rates_are_differences_over_time() {
-        let memory = Memory { server_kib: 1, data_plane_kib: 4, shims_kib: 2, shims: 1 };
+        let memory = Memory { server_kib: 1, data_plane_kib: 4, shims_kib: 2, shims: 1, anonymous_kib: 3 };
         let before = Totals { cpu_seconds: 1.0, written_bytes: 1_000 };
         let after = Totals { cpu_seconds: 1.5, written_bytes: 3_000 };
         let idle = between(memory, &before, &after, 10.0);

@@ -2,7 +2,7 @@
 //! reuse its watch.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 use http::Method;
 use http_body_util::BodyExt as _;
 use hyper::body::{Bytes, Incoming};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -118,9 +119,9 @@ pub(super) async fn one_by_one(subject: &Subject, count: usize) -> anyhow::Resul
 }
 
 /// Creates all pods at once; seconds until the last is Running.
-pub(super) async fn all_at_once(subject: &Subject, count: usize) -> anyhow::Result<f64> {
+pub(super) async fn all_at_once(subject: &Subject, prefix: &str, count: usize) -> anyhow::Result<f64> {
     let bench = Bench::open(subject).await?;
-    let names: Vec<_> = (0..count).map(|number| format!("burst-{number:03}")).collect();
+    let names: Vec<_> = (0..count).map(|number| format!("{prefix}-{number:03}")).collect();
     let mut connections = Vec::new();
     for _ in 0..CREATORS {
         connections.push(Connection::open(&bench.kubeconfig).await?);
@@ -226,17 +227,17 @@ impl SharedWatchState {
 
     /// Reads without notifying; otherwise a waiter would wake itself forever.
     fn inspect<T>(&self, read: impl FnOnce(&WatchState) -> T) -> T {
-        read(&self.seen.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&self.seen.lock())
     }
 
     fn edit<T>(&self, change: impl FnOnce(&mut WatchState) -> T) -> T {
-        let result = change(&mut self.seen.lock().unwrap_or_else(PoisonError::into_inner));
+        let result = change(&mut self.seen.lock());
         self.changed.notify_waiters();
         result
     }
 
     fn record_event(&self, line: &[u8], at: Instant) -> anyhow::Result<()> {
-        let Event { kind, object } = serde_json::from_slice(line).context("read a watch event")?;
+        let Event { kind, object } = serde_json::from_slice(line).context("cannot read a watch event")?;
         if kind == "ERROR" {
             bail!("{}", String::from_utf8_lossy(line));
         }

@@ -12,13 +12,15 @@ use serde::Serialize;
 
 use super::subject::Subject;
 
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Default, Clone, Copy, Serialize)]
 pub(super) struct Memory {
     /// Proportional set sizes, in KiB.
     pub(super) server_kib: u64,
     pub(super) data_plane_kib: u64,
     pub(super) shims_kib: u64,
     pub(super) shims: u64,
+    /// The part of the total that the kernel cannot reclaim without swap. Nearly all of the rest is resident code.
+    pub(super) anonymous_kib: u64,
 }
 
 impl Memory {
@@ -35,10 +37,16 @@ pub(super) struct Totals {
 }
 
 pub(super) fn memory(subject: &Subject) -> anyhow::Result<Memory> {
-    let server_kib = pss(subject.pid()?).context("read the server's memory")?;
-    let data_plane_kib = named(subject, &data_plane::PROCESSES).into_iter().filter_map(pss).sum();
-    let shims: Vec<_> = shims(subject.state_dir()).into_iter().filter_map(pss).collect();
-    Ok(Memory { server_kib, data_plane_kib, shims_kib: shims.iter().sum(), shims: u64::try_from(shims.len())? })
+    let server_kib = pss(subject.pid()?).context("cannot read the server's memory")?;
+    let (data_plane, shims) = (named(subject, &data_plane::PROCESSES), shims(subject.state_dir()));
+    let sum = |pids: &[u32], name| pids.iter().filter_map(|&pid| rollup(pid, name)).sum();
+    Ok(Memory {
+        server_kib,
+        data_plane_kib: sum(&data_plane, "Pss"),
+        shims_kib: sum(&shims, "Pss"),
+        shims: u64::try_from(shims.len())?,
+        anonymous_kib: sum(&[&[subject.pid()?], &data_plane[..], &shims].concat(), "Pss_Anon"),
+    })
 }
 
 pub(super) fn totals(subject: &Subject) -> anyhow::Result<Totals> {
@@ -76,7 +84,11 @@ fn ticks(stat: &str) -> Option<u64> {
 
 /// The proportional set size, in KiB.
 pub(super) fn pss(pid: u32) -> Option<u64> {
-    field(&format!("/proc/{pid}/smaps_rollup"), "Pss")
+    rollup(pid, "Pss")
+}
+
+fn rollup(pid: u32, name: &str) -> Option<u64> {
+    field(&format!("/proc/{pid}/smaps_rollup"), name)
 }
 
 /// The bytes that a process has written to disk.

@@ -70,14 +70,17 @@ impl Report {
     }
 
     pub(super) fn add_idle(&mut self, idle: &Idle, seconds: u64) {
-        self.add_memory(&format!("memory idle at {seconds} s, PSS"), &idle.memory, Some(64.0));
+        self.add_memory(&format!("memory idle at {seconds} s, PSS"), &idle.memory, Some(24.0));
         self.add(&format!("CPU idle over {seconds} s"), idle.cpu_percent, "% of a core", Some(0.5));
         let budget = Some(1000.0);
         self.add(&format!("disk writes idle over {seconds} s"), idle.written_bytes_per_second, "B/s", budget);
     }
 
+    /// The budget is that of the anonymous memory.
     pub(super) fn add_memory(&mut self, what: &str, memory: &Memory, budget: Option<f64>) {
-        self.add(what, mib(memory.total_kib()), "MiB", budget);
+        self.add_size(what, memory.total_kib());
+        self.add("… of it anonymous", mib(memory.anonymous_kib), "MiB", budget);
+        self.add_size("… of it resident code and files", memory.total_kib().saturating_sub(memory.anonymous_kib));
         self.add_size("… of it the data plane processes", memory.data_plane_kib);
         if let Some(each) = memory.shims_kib.checked_div(memory.shims) {
             self.add(&format!("… of it each of {} shims", memory.shims), mib(each), "MiB", Some(3.0));
@@ -281,7 +284,7 @@ mod tests {
         let mut report = Report::for_tests();
         report.add_memory(
             "memory",
-            &Memory { server_kib: 10 * 1024, data_plane_kib: 1024, shims_kib: 4 * 1024, shims: 2 },
+            &Memory { server_kib: 10 * 1024, data_plane_kib: 1024, shims_kib: 4 * 1024, shims: 2, ..Memory::default() },
             None,
         );
         assert!(report.text().contains("| … of it each of 2 shims | 2.00 MiB | ≤ 3 MiB | met |"));
