@@ -1,6 +1,7 @@
 //! Tests the manual against a small cluster: every `sh` block runs, and every manifest passes a server-side dry run. A
 //! block that cannot run here gives the reason in a comment on the line before it: `<!-- not run: it needs a GPU -->`.
 
+mod constants;
 mod links;
 mod quick_start;
 
