@@ -97,7 +97,7 @@ write_much() {
 
 wait_for_resync() { drbdsetup events2 | grep --quiet --max-count=1 replication:Sync || [ "${PIPESTATUS[1]}" = 0 ]; }
 
-# For ten seconds, which is too short for an eviction.
+# For ten seconds. The node may evict the database meanwhile.
 fill_disk() {
     fallocate --length=1T ~/filler || true
     fails_with 'no space left' dd if=/dev/zero of="$HOME/rest" bs=64k
