@@ -45,7 +45,7 @@ pub(super) const FAULTS: [(&str, Fault); 15] = [
 ];
 
 /// How long a fault lasts if no commit is expected meanwhile. It is long enough for the servers to react.
-const HOLD: &str = "sleep 20";
+const HOLD: &str = "sleep 40";
 
 /// Returns the longest time without a commit, and how much of it passed before a new container was started.
 pub(super) fn inject(guests: &mut Guests, fault: Fault) -> anyhow::Result<String> {
