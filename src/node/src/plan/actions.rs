@@ -243,10 +243,11 @@ impl ActionPlanner<'_> {
         // No back-off applies after an instance that was deliberately killed or had another image.
         let same = self.view.latest(name).is_none_or(|v| !is_changed(container, v));
         let same = same && !self.memory.replaced.contains(name);
-        let failed_at = exit.filter(|_| same).map(|e| e.finished_at.unwrap_or(self.now));
-        let entry = self.memory.backoff.get(name);
-        if let Some(failed_at) = failed_at
-            && let Some(until) = Backoff::until(entry, failed_at, self.now)
+        let (exit, entry) = (exit.filter(|_| same), self.memory.backoff.get(name));
+        let failed_at = exit.map(|e| e.finished_at.unwrap_or(self.now));
+        // A lost instance has no finish time. Counting from now would postpone its restart at every sync.
+        if let Some(since) = exit.and_then(|e| e.finished_at.or(entry.map(|entry| entry.updated)))
+            && let Some(until) = Backoff::until(entry, since, self.now)
         {
             let delay = entry.map_or(super::backoff::INITIAL, |e| e.pause);
             self.plan.waiting.push((name.clone(), crash_loop(self.pod, name, delay)));
@@ -445,6 +446,20 @@ mod tests {
         let text = waiting.message.as_deref().unwrap();
         assert_eq!(text, "back-off 1m20s restarting failed container=c pod=p_n(u)");
         assert_eq!(names(&decide(&one("Always"), &view(vec![exited("c", 1, 1, 100)]), &memory, at(180))), [("c", 2)]);
+    }
+
+    #[test]
+    fn the_back_off_of_a_lost_container_counts_from_the_last_attempt() {
+        let status = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 0,
+            "containerID": "rk://x", "state": {"running": {}}});
+        let last_status = serde_json::from_value(json!({"containerStatuses": [status]})).unwrap();
+        let mut memory = PodSyncState { last_status, ..PodSyncState::default() };
+        memory.backoff.insert("c".into(), Backoff { pause: jiff::SignedDuration::from_secs(10), updated: at(90) });
+        let lost = instance("c", 0, InstanceState::Exited(ContainerExit::unknown("")));
+        for view in [view(vec![]), view(vec![lost])] {
+            assert_eq!(decide(&one("Always"), &view, &memory, at(95)).wake_at, Some(at(100)));
+            assert_eq!(names(&decide(&one("Always"), &view, &memory, at(100))), [("c", 1)]);
+        }
     }
 
     #[test]
