@@ -25,7 +25,8 @@ pub(super) enum Fault {
     PrimaryIsDrained,
 }
 
-/// In the order in which they are injected.
+/// In the order in which they are injected. A full disk taints its node for five minutes, or until rk restarts, so the
+/// faults in between need no failover.
 pub(super) const FAULTS: [(&str, Fault); 15] = [
     ("the primary loses power", Fault::PrimaryLosesPower),
     ("the primary is cut off", Fault::PrimaryIsCutOff),
@@ -36,12 +37,12 @@ pub(super) const FAULTS: [(&str, Fault); 15] = [
     ("both servers lose power", Fault::BothLosePower),
     ("the primary loses power during a resync", Fault::PrimaryLosesPowerInResync),
     ("the primary cannot receive", Fault::PrimaryCannotReceive),
+    ("the primary is drained", Fault::PrimaryIsDrained),
     ("the primary's disk is full", Fault::PrimaryDiskIsFull),
+    ("the secondary's disk is full", Fault::SecondaryDiskIsFull),
     ("the secondary is cut off", Fault::SecondaryIsCutOff),
     ("rk is killed on both servers", Fault::RkIsKilled),
     ("the secondary loses power during a resync", Fault::SecondaryLosesPowerInResync),
-    ("the secondary's disk is full", Fault::SecondaryDiskIsFull),
-    ("the primary is drained", Fault::PrimaryIsDrained),
 ];
 
 /// How long a fault lasts if no commit is expected meanwhile. It is long enough for the servers to react.

@@ -161,19 +161,17 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
     let (mut has_new_volumes, mut retry_at) = (true, None);
     loop {
         if std::mem::take(&mut has_new_volumes) {
-            // A new replica must not listen before its port is restricted.
-            let wanted = replication_ports(context);
-            let result = if wanted == ports { Ok(()) } else { state.net.set_replication_ports(wanted.clone()).await };
-            retry_at = result.is_err().then(|| Instant::now() + RETRY_DELAY);
-            match result {
-                Ok(()) => {
-                    ports = wanted;
-                    workers.extend(start_workers(context, &lock));
-                }
-                Err(error) => {
-                    tracing::warn!(error = %format_error(&error), "cannot restrict the replication ports; retrying")
-                }
-            }
+            let is_restricted = restrict_ports(context, &mut ports).await;
+            retry_at = (!is_restricted).then(|| Instant::now() + RETRY_DELAY);
+            // A new replica must not listen before its port is restricted. A running one listens already, and needs its
+            // worker to resume after a suspension.
+            let running = if is_restricted {
+                Vec::new()
+            } else {
+                drbd::resources(&context.config.root).await.unwrap_or_default()
+            };
+            let is_running = |record: &Replication| running.iter().any(|one| one.record_name() == record.name);
+            workers.extend(start_workers(context, &lock, |record| is_restricted || is_running(record)));
         }
         state.changes.send_replace(());
         let sweep = async {
@@ -208,17 +206,34 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
     }
 }
 
+/// Updates the packet rules, which are those of `applied`. Returns whether they are up to date.
+async fn restrict_ports(context: &VolumeContext, applied: &mut Option<ReplicationPorts>) -> bool {
+    let wanted = replication_ports(context);
+    if wanted != *applied
+        && let Err(error) = context.replicated.net.set_replication_ports(wanted.clone()).await
+    {
+        tracing::warn!(error = %format_error(&error), "cannot restrict the replication ports; retrying");
+        return false;
+    }
+    *applied = wanted;
+    true
+}
+
 fn has_claims(pod: &Pod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.any(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some())
 }
 
 /// Starts a worker for each new volume. It is aborted if its future is dropped, and returns the volume's name.
-fn start_workers(context: &Arc<VolumeContext>, lock: &Arc<File>) -> Vec<BoxFuture<'static, String>> {
+fn start_workers(
+    context: &Arc<VolumeContext>,
+    lock: &Arc<File>,
+    may_start: impl Fn(&Replication) -> bool,
+) -> Vec<BoxFuture<'static, String>> {
     let state = &context.replicated;
     let start = |volume: Arc<PersistentVolume>| -> Option<BoxFuture<'static, String>> {
         let name = volume.metadata.name.clone().filter(|name| !state.replicas.borrow().contains_key(name))?;
-        let record = replicated_volumes::record(&volume)?;
+        let record = replicated_volumes::record(&volume).filter(&may_start)?;
         let handle = Arc::new(ReplicaHandle { record_name: record.name.clone(), ..ReplicaHandle::default() });
         state.replicas.send_modify(|replicas| drop(replicas.insert(name.clone(), handle.clone())));
         let worker = Worker::new(context, handle, (volume, record), lock.clone());
