@@ -17,6 +17,7 @@ mod ingress;
 mod latency;
 mod load;
 mod machine;
+mod memory_limit;
 mod network;
 mod pods;
 pub(crate) mod polling;
@@ -59,6 +60,10 @@ enum Step {
     Start,
     /// Memory, CPU and disk writes of an idle cluster
     Idle,
+    /// Memory of an idle agent
+    Agent,
+    /// The smallest memory limit for a server with an Ingress and ten pods
+    MemoryLimit,
     /// Memory retained after thousands of objects are created and deleted
     Churn,
     /// Pod startup latency, one pod at a time
@@ -209,6 +214,14 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     subject.stop()?;
     drop(subject);
+    if wanted(Step::Agent) {
+        progress("an idle agent");
+        let memory = idle::agent(rk, &args.dir, Duration::from_secs(args.idle))?;
+        report.add("anonymous memory of an idle agent", report::mib(memory.anonymous_kib), "MiB", Some(12.0));
+    }
+    if wanted(Step::MemoryLimit) {
+        memory_limit::run(rk, &args.dir, report)?;
+    }
     if wanted(Step::Churn) {
         churn::run(rk, &args.dir, report)?;
     }

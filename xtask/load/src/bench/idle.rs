@@ -1,10 +1,14 @@
 //! Measures an idle cluster: its memory after settling, then its CPU time and disk writes.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use serde::Serialize;
 
+use super::api::Connection;
 use super::processes::{self, Memory, Totals};
+use super::start;
 use super::subject::Subject;
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -34,6 +38,23 @@ pub(super) fn after(subject: &Subject, calm: Duration, window: Duration) -> anyh
     pause(window)?;
     let (seconds, after) = (started.elapsed().as_secs_f64(), processes::totals(subject)?);
     Ok(between(memory, &before, &after, seconds))
+}
+
+/// Joins an agent to a new server, and reads its memory after `calm`. The two share resident code.
+pub(super) fn agent(rk: &Path, dir: &Path, calm: Duration) -> anyhow::Result<Memory> {
+    let mut subject = Subject::prepare(rk, dir)?;
+    start::measure(&mut subject)?;
+    subject.join("agent")?;
+    let kubeconfig = subject.kubeconfig()?;
+    subject.inside(async {
+        start::node_ready(&mut Connection::open(&kubeconfig).await?, "agent", Instant::now()).await?;
+        tokio::time::sleep(calm).await;
+        Ok(())
+    })?;
+    let (pid, host, state_dir) = subject.last_agent().context("there is no agent")?;
+    let memory = processes::node_memory(pid, host, state_dir)?;
+    subject.stop()?;
+    Ok(memory)
 }
 
 fn between(memory: Memory, before: &Totals, after: &Totals, seconds: f64) -> Idle {

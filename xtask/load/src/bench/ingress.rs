@@ -60,14 +60,7 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let before_kib = processes::memory(subject)?.total_kib();
     let folder = subject.folder().join("ingress");
     fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let (trusted, own) = certificate()?;
-    let way = ProxyClient {
-        crew: LoadRuntime::new().context("cannot start the threads of the load")?,
-        address: subject.host().address.parse()?,
-        tls: TlsConnector::from(Arc::new(client::tls::trusting(trusted.as_bytes(), None)?)),
-    };
-    let backend = way.crew.serve(way.address)?;
-    publish(&load, backend, &own).await?;
+    let (way, backend, own) = create_ingress(subject, &load).await?;
     let file = folder.join("own.pem");
     fs::write(&file, own.cert_pem + &own.key_pem).context("cannot write the certificate")?;
     let task = ProxyConfig { host: subject.host(), folder: &folder, certificate: &file, backend };
@@ -82,6 +75,28 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let memory = proxies.iter().map(|proxy| anyhow::Ok((proxy.server.name, proxy.server.memory_kib()?)));
     let after_kib = processes::memory(subject)?.total_kib();
     Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib, after_kib })
+}
+
+/// Creates an Ingress, and sends it a thousand requests each over HTTP and HTTPS.
+pub(super) async fn serve_briefly(subject: &Subject) -> anyhow::Result<()> {
+    let (client, ..) = create_ingress(subject, &Load::for_subject(subject)?).await?;
+    for (_, endpoint) in client.open(Ports { plain: 80, tls: 443 }).await? {
+        client.crew.ask(client.crew.connect_clients(&endpoint, 8).await?, 1000).await?;
+    }
+    Ok(())
+}
+
+/// Also returns the address of the Ingress's backend, and its certificate.
+async fn create_ingress(subject: &Subject, load: &Load) -> anyhow::Result<(ProxyClient, SocketAddr, KeyCert)> {
+    let (trusted, own) = certificate()?;
+    let client = ProxyClient {
+        crew: LoadRuntime::new().context("cannot start the threads of the load")?,
+        address: subject.host().address.parse()?,
+        tls: TlsConnector::from(Arc::new(client::tls::trusting(trusted.as_bytes(), None)?)),
+    };
+    let backend = client.crew.serve(client.address)?;
+    publish(load, backend, &own).await?;
+    Ok((client, backend, own))
 }
 
 /// Creates the CA that clients trust, and the proxies' certificate.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use nix::unistd::{SysconfVar, sysconf};
-use rk_tests::data_plane;
+use rk_tests::{Host, data_plane};
 use serde::Serialize;
 
 use super::subject::Subject;
@@ -37,21 +37,26 @@ pub(super) struct Totals {
 }
 
 pub(super) fn memory(subject: &Subject) -> anyhow::Result<Memory> {
-    let server_kib = pss(subject.pid()?).context("cannot read the server's memory")?;
-    let (data_plane, shims) = (named(subject, &data_plane::PROCESSES), shims(subject.state_dir()));
+    node_memory(subject.pid()?, subject.host(), subject.state_dir())
+}
+
+/// The memory of a server or an agent with its other processes.
+pub(super) fn node_memory(pid: u32, host: &Host, state_dir: &Path) -> anyhow::Result<Memory> {
+    let server_kib = pss(pid).context("cannot read rk's memory")?;
+    let (data_plane, shims) = (named(host, &data_plane::PROCESSES), shims(state_dir));
     let sum = |pids: &[u32], name| pids.iter().filter_map(|&pid| rollup(pid, name)).sum();
     Ok(Memory {
         server_kib,
         data_plane_kib: sum(&data_plane, "Pss"),
         shims_kib: sum(&shims, "Pss"),
         shims: u64::try_from(shims.len())?,
-        anonymous_kib: sum(&[&[subject.pid()?], &data_plane[..], &shims].concat(), "Pss_Anon"),
+        anonymous_kib: sum(&[&[pid], &data_plane[..], &shims].concat(), "Pss_Anon"),
     })
 }
 
 pub(super) fn totals(subject: &Subject) -> anyhow::Result<Totals> {
     let mut pids = shims(subject.state_dir());
-    pids.extend(named(subject, &data_plane::PROCESSES));
+    pids.extend(named(subject.host(), &data_plane::PROCESSES));
     pids.push(subject.pid()?);
     let written = pids.iter().filter_map(|&pid| written_bytes(pid)).sum();
     let cpu = pids.iter().filter_map(|&pid| cpu_seconds(pid)).sum();
@@ -60,13 +65,13 @@ pub(super) fn totals(subject: &Subject) -> anyhow::Result<Totals> {
 
 /// The processes that serve Ingresses. Older executables have no proxy process, and serve them in the server.
 pub(super) fn proxy(subject: &Subject) -> anyhow::Result<Vec<u32>> {
-    let pids = named(subject, &[data_plane::PROXY]);
+    let pids = named(subject.host(), &[data_plane::PROXY]);
     Ok(if pids.is_empty() { vec![subject.pid()?] } else { pids })
 }
 
-/// The processes with these names on the server's host.
-fn named(subject: &Subject, names: &[&str]) -> Vec<u32> {
-    names.iter().flat_map(|name| data_plane::processes(subject.host(), name)).map(i32::unsigned_abs).collect()
+/// The processes with these names on the host.
+fn named(host: &Host, names: &[&str]) -> Vec<u32> {
+    names.iter().flat_map(|name| data_plane::processes(host, name)).map(i32::unsigned_abs).collect()
 }
 
 /// User and system time of a process.

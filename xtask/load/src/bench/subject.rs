@@ -59,7 +59,7 @@ pub(crate) struct Subject {
 
 /// A further node of the subject's cluster.
 struct Agent {
-    _process: Background,
+    process: Background,
     place: Installation,
 }
 
@@ -157,7 +157,7 @@ impl Subject {
         let mut place = Installation::new(&self.place.rk, self.network.host(), folder, cgroup)?;
         place.low_priority = true;
         let process = place.start(&["agent", "--node-name", name, "--server", &server, "--token", token.trim()]);
-        let agent = Agent { _process: process, place };
+        let agent = Agent { process, place };
         self.agents.push(agent);
         Ok(())
     }
@@ -170,6 +170,16 @@ impl Subject {
 
     pub(crate) fn pid(&self) -> anyhow::Result<u32> {
         self.process.as_ref().map(Background::pid).context("the server is not running")
+    }
+
+    /// The process, host and state directory of the last agent.
+    pub(super) fn last_agent(&self) -> Option<(u32, &Host, &Path)> {
+        self.agents.last().map(|agent| (agent.process.pid(), &agent.place.host, agent.place.state.path()))
+    }
+
+    /// The server's `--cgroup-root`.
+    pub(super) fn cgroup(&self) -> &str {
+        &self.place.cgroup
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
