@@ -25,6 +25,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Resource;
 use kube::core::{ParseExpressionError, Selector, SelectorExt};
+use objects::pods::CachedPod;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -221,5 +222,13 @@ impl Informer<Pod> {
     /// The pods bound to a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<Pod>> {
         self.by_index(&BY_NODE, node)
+    }
+}
+
+impl Informer<CachedPod> {
+    /// The pods bound to a node. Unassigned pods are under the empty name.
+    pub fn bound_to(&self, node: &str) -> Vec<Arc<CachedPod>> {
+        let values = |pod: &CachedPod| vec![pod.spec.as_ref().and_then(|s| s.node_name.clone()).unwrap_or_default()];
+        self.by_index(&Index { name: BY_NODE.name, values }, node)
     }
 }

@@ -17,9 +17,10 @@ use std::time::Duration;
 use client::retry::{is_already_exists, optional};
 use client::{Change, EventRecorder, Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec};
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
+use objects::pods::CachedPod;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::time::Instant;
@@ -53,7 +54,7 @@ struct Controller {
     context: Context,
     events: EventRecorder,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     attachments: Informer<VolumeAttachment>,
@@ -65,7 +66,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     let informers = &context.informers;
-    let (nodes, pods) = (informers.of::<Node>(), informers.of::<Pod>());
+    let (nodes, pods) = (informers.of::<Node>(), informers.of::<CachedPod>());
     let (claims, volumes) = (informers.of::<PersistentVolumeClaim>(), informers.of::<PersistentVolume>());
     let (attachments, drivers) = (informers.of::<VolumeAttachment>(), informers.of::<CSIDriver>());
     let queue = context.queue("attach-detach");
@@ -113,12 +114,12 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// The nodes whose pods use the claim.
-fn users(pods: &Informer<Pod>, claim: &ObjectKey) -> Vec<ObjectKey> {
+fn users(pods: &Informer<CachedPod>, claim: &ObjectKey) -> Vec<ObjectKey> {
     let users = pods.by_index(&BY_CLAIM, &claim.to_string());
     users.iter().filter_map(|pod| pods::node_name(pod)).map(ObjectKey::cluster).collect()
 }
 
-fn users_of_volume(pods: &Informer<Pod>, volume: &PersistentVolume) -> Vec<ObjectKey> {
+fn users_of_volume(pods: &Informer<CachedPod>, volume: &PersistentVolume) -> Vec<ObjectKey> {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let key = claim.map(|claim| {
         ObjectKey::new(claim.namespace.clone().unwrap_or_default(), claim.name.clone().unwrap_or_default())
@@ -214,7 +215,7 @@ impl Controller {
     /// The attachments that the node's pods need, by VolumeAttachment name.
     fn desired_attachments(&self, node: &str) -> BTreeMap<String, DesiredAttachment> {
         let mut needs: BTreeMap<String, DesiredAttachment> = BTreeMap::new();
-        for pod in self.pods.on_node(node).into_iter().filter(|pod| !pods::is_terminal(pod)) {
+        for pod in self.pods.bound_to(node).into_iter().filter(|pod| !pods::is_terminal(pod)) {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             for volume in claims_of(&pod).iter().filter_map(|claim| self.volume(namespace, claim)) {
                 let Some(need) = DesiredAttachment::from_volume(&volume) else { continue };
@@ -305,7 +306,7 @@ impl Controller {
     }
 
     /// Pods that use the volume on other nodes.
-    fn pods_of(&self, need: &DesiredAttachment) -> Vec<Arc<Pod>> {
+    fn pods_of(&self, need: &DesiredAttachment) -> Vec<Arc<CachedPod>> {
         let claim = self.volumes.get("", &need.volume).and_then(|volume| volume.spec.as_ref()?.claim_ref.clone());
         let Some(claim) = claim.filter(|_| !need.elsewhere.is_empty()) else { return Vec::new() };
         let key = ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
@@ -320,9 +321,10 @@ impl Controller {
 mod tests {
     use client::testing::{Failure, FakeApi};
     use client::{Api, Informers};
-    use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+    use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
     use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentStatus};
     use kube::api::DeleteParams;
+    use objects::pods::CachedPod;
     use serde_json::{Value, from_value, json};
     use tokio_util::sync::CancellationToken;
 
@@ -344,7 +346,7 @@ mod tests {
         let pod = json!({"metadata": {"name": name, "namespace": "ns"}, "status": {"phase": "Pending"},
         "spec": {"nodeName": node, "containers": [], "volumes": [
             {"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}});
-        fake.put(&from_value::<Pod>(pod).unwrap()).unwrap();
+        fake.put(&from_value::<CachedPod>(pod).unwrap()).unwrap();
     }
 
     fn node(fake: &FakeApi, name: &str) {
@@ -407,7 +409,7 @@ mod tests {
         };
         use_it(json!(["kubernetes.io/csi/d^h"]));
         pod(&fake, "two", "b", "data");
-        let pods: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        let pods: Api<CachedPod> = Api::namespaced(fake.client(), "ns");
         pods.delete("one", &DeleteParams::default().grace_period(0)).await.unwrap();
         let warned = |fake: &FakeApi| {
             let events = fake.list::<k8s_openapi::api::core::v1::Event>();

@@ -22,10 +22,10 @@ use k8s_openapi::api::autoscaling::v2::{
     HPAScalingRules, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus,
     MetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use kube::api::PostParams;
-use objects::pods::is_selectable;
+use objects::pods::AnyPod;
+use objects::pods::CachedPod;
 use objects::quantity::Quantity;
 use objects::selector::Selector;
 use parking_lot::Mutex;
@@ -65,14 +65,14 @@ struct HpaState {
 struct Controller {
     context: Context,
     autoscalers: Informer<HorizontalPodAutoscaler>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     states: Mutex<HashMap<ObjectKey, HpaState>>,
     selectors: Mutex<Selectors>,
     events: EventRecorder,
 }
 
 pub(crate) fn start(context: &Context) {
-    let (autoscalers, pods) = (context.informers.of::<HorizontalPodAutoscaler>(), context.informers.of::<Pod>());
+    let (autoscalers, pods) = (context.informers.of::<HorizontalPodAutoscaler>(), context.informers.of::<CachedPod>());
     let queue = context.queue("horizontalpodautoscaler");
     context.feed(&autoscalers, &queue, |change| match change {
         // Ignore the controller's own status updates.
@@ -98,7 +98,7 @@ impl Controller {
     }
 
     /// Records `selector` for this HPA and returns all HPAs that select any of `pods`.
-    fn hpas_selecting(&self, key: &ObjectKey, selector: &Selector, pods: &[Arc<Pod>]) -> Vec<ObjectKey> {
+    fn hpas_selecting(&self, key: &ObjectKey, selector: &Selector, pods: &[Arc<CachedPod>]) -> Vec<ObjectKey> {
         let mut selectors = self.selectors.lock();
         selectors.insert(key, selector);
         selectors.selecting(&key.namespace, pods)
@@ -313,7 +313,7 @@ impl HpaSync<'_> {
     }
 
     /// The target's label selector and the pods that it selects.
-    fn pods(&mut self, target: &ScaleTarget) -> Option<(String, Vec<Arc<Pod>>)> {
+    fn pods(&mut self, target: &ScaleTarget) -> Option<(String, Vec<Arc<CachedPod>>)> {
         match self.selected(target.selector()) {
             Ok(pods) => Some((target.selector().to_owned(), pods)),
             Err((reason, failure)) => {
@@ -331,7 +331,7 @@ impl HpaSync<'_> {
         }
     }
 
-    fn selected(&self, text: &str) -> Result<Vec<Arc<Pod>>, (&'static str, HpaError)> {
+    fn selected(&self, text: &str) -> Result<Vec<Arc<CachedPod>>, (&'static str, HpaError)> {
         if text.is_empty() {
             return Err(("SelectorRequired", HpaError::new("selector is required")));
         }
@@ -357,8 +357,8 @@ impl HpaSync<'_> {
 }
 
 /// Whether a pod counts for the target. Mirror pods that a node creates must not affect scaling.
-fn is_chosen(selector: &Selector, pod: &Pod) -> bool {
-    is_selectable(pod) && selector.matches_labels(pod.metadata.labels.as_ref())
+fn is_chosen(selector: &Selector, pod: &CachedPod) -> bool {
+    pod.is_selectable() && selector.matches_labels(pod.metadata.labels.as_ref())
 }
 
 fn tolerances(autoscaler: &HorizontalPodAutoscaler) -> Tolerances {

@@ -8,9 +8,9 @@ use client::informer::Observed;
 use client::{Change, EventRecorder, Informer, Informers, ObjectKey};
 use futures::future::BoxFuture;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::Pod;
 use kube::Resource;
 use objects::crd_summary::Definition;
+use objects::pods::CachedPod;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -96,7 +96,7 @@ impl Context {
     }
 
     /// Like [`Self::on_change`] for the informer of all pods, whose handlers share one subscription.
-    pub(crate) fn on_pod_change(&self, handler: impl Fn(&Change<Pod>) + Send + 'static) {
+    pub(crate) fn on_pod_change(&self, handler: impl Fn(&Change<CachedPod>) + Send + 'static) {
         let handlers = self.pod_handlers.get_or_init(|| {
             let (handlers, task) = PodHandlers::new(self.informers.of());
             let _beside = self.informers.enter();
@@ -118,7 +118,7 @@ impl Context {
     }
 
     /// Like [`Self::feed`] for the informer of all pods.
-    pub(crate) fn feed_pods(&self, queue: &Queue, map: impl Fn(&Change<Pod>) -> Vec<ObjectKey> + Send + 'static) {
+    pub(crate) fn feed_pods(&self, queue: &Queue, map: impl Fn(&Change<CachedPod>) -> Vec<ObjectKey> + Send + 'static) {
         let queue = queue.clone();
         self.on_pod_change(move |change| map(change).into_iter().for_each(|key| queue.add(key)));
     }
@@ -136,9 +136,9 @@ impl Context {
         &self,
         owners: &Informer<O>,
         queue: &Queue,
-        urgency_of: impl Fn(&Change<Pod>, &Informer<Pod>) -> Urgency + Send + 'static,
+        urgency_of: impl Fn(&Change<CachedPod>, &Informer<CachedPod>) -> Urgency + Send + 'static,
     ) {
-        let (owners, queue, pods) = (owners.clone(), queue.clone(), self.informers.of::<Pod>());
+        let (owners, queue, pods) = (owners.clone(), queue.clone(), self.informers.of::<CachedPod>());
         self.on_pod_change(move |change| {
             for key in controller_ref::owner_keys(change, &owners) {
                 queue.add_with(urgency_of(change, &pods), key);

@@ -230,7 +230,7 @@ mod tests {
             fake.put(&one).unwrap();
         }
         let informers = client::Informers::new(fake.client());
-        let pods: Informer<k8s_openapi::api::core::v1::Pod> = informers.of();
+        let pods: Informer<objects::pods::CachedPod> = informers.of();
         pods.synced().await;
         assert_eq!(pods.by_owner("me").len(), 2);
         let found = owned(&pods, "ns", "me");
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn adopts_orphans_and_releases_non_matching() {
-        let owned_by = |mut pod: k8s_openapi::api::core::v1::Pod, uid: &str| {
+        let owned_by = |mut pod: objects::pods::CachedPod, uid: &str| {
             let reference = OwnerReference { uid: uid.into(), controller: Some(true), ..Default::default() };
             pod.metadata.owner_references = Some(vec![reference]);
             Arc::new(pod)
@@ -257,7 +257,7 @@ mod tests {
             ..LabelSelector::default()
         };
         let selector = selector(&labels).unwrap();
-        let names = |pods: &[Arc<k8s_openapi::api::core::v1::Pod>]| -> Vec<String> {
+        let names = |pods: &[Arc<objects::pods::CachedPod>]| -> Vec<String> {
             pods.iter().map(|p| p.metadata.name.clone().unwrap()).collect()
         };
         let claims = classify(candidates.clone(), &selector, "me", false);
@@ -300,7 +300,7 @@ mod tests {
             fake.put(&labelled(pod("orphan", "Running"), &[("app", "a")])).unwrap();
             (0..size).for_each(|number| fake.put(&pod(&format!("p{number}"), "Running")).unwrap());
             let informers = client::Informers::new(fake.client());
-            let pods: Informer<k8s_openapi::api::core::v1::Pod> = informers.of();
+            let pods: Informer<objects::pods::CachedPod> = informers.of();
             pods.synced().await;
             assert_eq!(candidates(&pods, "ns", "me", &selector).unwrap().len(), 1);
         }

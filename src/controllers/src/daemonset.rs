@@ -13,9 +13,10 @@ use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
+use objects::pods::CachedPod;
 
 use self::summary::NodeSummary;
 use crate::context::{Context, synced};
@@ -28,7 +29,7 @@ use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods, revisions};
 
 /// Daemon pods by `owner UID/node` and by [`revision_value`].
-const DAEMON_PODS: Index<Pod> = Index {
+const DAEMON_PODS: Index<CachedPod> = Index {
     name: "daemon pods",
     values: |pod| {
         let owner = controller_ref::controller_of(&pod.metadata).filter(|owner| owner.kind == "DaemonSet");
@@ -47,7 +48,7 @@ fn revision_value(meta: &ObjectMeta, owner_uid: &str, hash: &str) -> String {
 struct Controller {
     context: Context,
     sets: Informer<DaemonSet>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     revisions: Informer<ControllerRevision>,
     expectations: Expectations,
@@ -59,7 +60,7 @@ struct Controller {
 }
 
 pub(crate) fn start(context: &Context) {
-    let (sets, pods) = (context.informers.of::<DaemonSet>(), context.informers.of::<Pod>());
+    let (sets, pods) = (context.informers.of::<DaemonSet>(), context.informers.of::<CachedPod>());
     let (nodes, revisions) = (context.informers.of::<Node>(), context.informers.of::<ControllerRevision>());
     let queue = context.queue("daemonset");
     context.feed_own_batched(&sets, &queue);
@@ -95,14 +96,14 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// Whether the DaemonSet controls the pod and need not release it.
-fn owns(set: &DaemonSet, pod: &Pod) -> bool {
+fn owns(set: &DaemonSet, pod: &CachedPod) -> bool {
     pod.metadata.namespace == set.metadata.namespace
         && controller_ref::is_controlled_by(&pod.metadata, set.metadata.uid.as_deref().unwrap_or_default())
         && controller_ref::selects(&set.spec.selector, &pod.metadata)
 }
 
 /// Marks the pod's node as changed. Only a sync that reads all pods adopts or releases one.
-fn mark_pod(change: &Change<Pod>, sets: &Informer<DaemonSet>, summaries: &Incremental<NodeSummary>) {
+fn mark_pod(change: &Change<CachedPod>, sets: &Informer<DaemonSet>, summaries: &Incremental<NodeSummary>) {
     for key in controller_ref::owner_keys(change, sets) {
         if !sets.get_key(&key).is_some_and(|set| owns(&set, change.object())) {
             summaries.forget(&key);
@@ -148,7 +149,7 @@ impl Controller {
     }
 
     /// The named nodes, and the DaemonSet's pods on them.
-    fn read_nodes(&self, set: &DaemonSet, names: &BTreeSet<String>) -> (Vec<Arc<Node>>, Vec<Arc<Pod>>) {
+    fn read_nodes(&self, set: &DaemonSet, names: &BTreeSet<String>) -> (Vec<Arc<Node>>, Vec<Arc<CachedPod>>) {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let pods = names.iter().flat_map(|name| self.pods.by_index(&DAEMON_PODS, &format!("{uid}/{name}")));
         let nodes = names.iter().filter_map(|name| self.nodes.get("", name));
@@ -161,7 +162,7 @@ impl Controller {
         key: &ObjectKey,
         set: &DaemonSet,
         hash: &str,
-    ) -> Result<(plan::Plan, Vec<Arc<Pod>>), ReconcileError> {
+    ) -> Result<(plan::Plan, Vec<Arc<CachedPod>>), ReconcileError> {
         let known = self.summaries.begin(key).filter(|(summary, _)| summary.is_for(set, hash));
         let (mut summary, (nodes, owned)) = if let Some((mut summary, changed)) = known {
             let names = summary.take_nodes(set, changed);
@@ -169,14 +170,16 @@ impl Controller {
         } else {
             let owned = self.claimed(set, &self.pods).await?;
             // The index does not have an adopted pod yet, so the next sync must read all pods too.
-            let is_adopted = |pod: &Arc<Pod>| self.pods.get_key(&ObjectKey::of(&**pod)).is_some_and(|p| !owns(set, &p));
+            let is_adopted =
+                |pod: &Arc<CachedPod>| self.pods.get_key(&ObjectKey::of(&**pod)).is_some_and(|p| !owns(set, &p));
             if owned.iter().any(is_adopted) {
                 self.summaries.forget(key);
             }
             (NodeSummary::new(set, hash), (self.nodes.list(), owned))
         };
         let (omitted, now) = (summary.omitted(), Timestamp::now());
-        let delay = |pod: &Pod| self.failure_backoff.delay(key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
+        let delay =
+            |pod: &CachedPod| self.failure_backoff.delay(key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
         let state = plan::DaemonSetState { set, nodes: &nodes, pods: &owned, omitted, hash, backoff: &delay, now };
         let plan = plan::plan(&state);
         summary.record(&state, &plan);
@@ -213,7 +216,7 @@ impl Controller {
     async fn trim_history(
         &self,
         set: &DaemonSet,
-        owned: &[Arc<Pod>],
+        owned: &[Arc<CachedPod>],
         hash: &str,
         existing: &[Arc<ControllerRevision>],
     ) -> Result<(), ReconcileError> {
@@ -240,7 +243,7 @@ impl Controller {
         hash: &str,
         plan: &plan::Plan,
     ) -> Result<(), ReconcileError> {
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         for pod in &plan.failed {
             let (name, node) = (pods::name(pod), pods::node_name(pod).unwrap_or_default());
             let failed = pods::is_failed(pod);
@@ -308,8 +311,9 @@ mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
     use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-    use k8s_openapi::api::core::v1::{Node, Pod};
+    use k8s_openapi::api::core::v1::Node;
     use kube::api::{Patch, PatchParams};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -340,9 +344,9 @@ mod tests {
         started(&fake);
         put_node(&fake, "a");
         fake.put(&agent()).unwrap();
-        fake.wait_for(|f| (f.list::<Pod>().len() == 1).then_some(())).await.expect("first node");
+        fake.wait_for(|f| (f.list::<CachedPod>().len() == 1).then_some(())).await.expect("first node");
         put_node(&fake, "b");
-        let pods = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|p| p.len() == 2)).await.expect("second node");
+        let pods = fake.wait_for(|f| Some(f.list::<CachedPod>()).filter(|p| p.len() == 2)).await.expect("second node");
         let mut nodes: Vec<_> = pods.iter().filter_map(node_of).collect();
         nodes.sort_unstable();
         assert_eq!(nodes, ["a", "b"]);
@@ -356,8 +360,8 @@ mod tests {
                 .into_iter()
                 .max_by_key(|r| r.revision)
                 .filter(|r| r.revision == Some(2))?;
-            let pods = f.list::<Pod>();
-            let new = |p: &Pod| pods::label(p, revisions::HASH) == Some(revisions::hash(&newest));
+            let pods = f.list::<CachedPod>();
+            let new = |p: &CachedPod| pods::label(p, revisions::HASH) == Some(revisions::hash(&newest));
             (pods.len() == 2 && pods.iter().all(new)).then_some(())
         };
         fake.wait_for(renewed).await.expect("new template everywhere");
@@ -375,11 +379,11 @@ mod tests {
         put_node(&fake, "b");
         let old = json!({"metadata": {"name": "old", "namespace": "ns", "labels": {"d": "a"}},
         "spec": {"nodeName": "a", "containers": [{"name": "c"}]}});
-        fake.put(&serde_json::from_value::<Pod>(old).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(old).unwrap()).unwrap();
         fake.put(&agent()).unwrap();
         fake.fail_once("DELETE", "/pods/old", Failure::new(403, "Forbidden", "somebody wants to keep it"));
         started(&fake);
-        let made = |f: &FakeApi| f.list::<Pod>().iter().any(|pod| node_of(pod) == Some("b")).then_some(());
+        let made = |f: &FakeApi| f.list::<CachedPod>().iter().any(|pod| node_of(pod) == Some("b")).then_some(());
         fake.wait_for(made).await.expect("a pod for the other node");
         let writes = fake.writes();
         let before = writes.iter().take_while(|write| *write != "POST /api/v1/namespaces/ns/pods");
@@ -392,7 +396,7 @@ mod tests {
         started(&fake);
         put_node(&fake, "a");
         fake.put(&agent()).unwrap();
-        let mut pod = fake.wait_for(|f| f.list::<Pod>().pop()).await.expect("a pod");
+        let mut pod = fake.wait_for(|f| f.list::<CachedPod>().pop()).await.expect("a pod");
         // The state after `kubectl delete --cascade=orphan`.
         fake.delete::<DaemonSet>("ns", "agent").unwrap();
         let mut revision = fake.list::<ControllerRevision>().pop().unwrap();
@@ -402,7 +406,7 @@ mod tests {
         fake.put(&agent()).unwrap();
         let owned = |f: &FakeApi| {
             let uid = f.get::<DaemonSet>("ns", "agent")?.metadata.uid?;
-            let (pods, revisions) = (f.list::<Pod>(), f.list::<ControllerRevision>());
+            let (pods, revisions) = (f.list::<CachedPod>(), f.list::<ControllerRevision>());
             let mut all =
                 pods.iter().map(|pod| &pod.metadata).chain(revisions.iter().map(|revision| &revision.metadata));
             all.all(|meta| is_controlled_by(meta, &uid)).then_some((pods.len(), revisions.len()))
@@ -416,7 +420,7 @@ mod tests {
         let pod = |namespace: &str| {
             let labels = json!({"controller-revision-hash": "h"});
             let meta = json!({"namespace": namespace, "labels": labels, "ownerReferences": [owner]});
-            Pod { metadata: serde_json::from_value(meta).unwrap(), ..Default::default() }
+            CachedPod { metadata: serde_json::from_value(meta).unwrap(), ..Default::default() }
         };
         let value = super::revision_value(&pod("own").metadata, "u", "h");
         assert_eq!(

@@ -14,8 +14,8 @@ use client::retry::{is_already_exists, is_namespace_terminating};
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use crate::context::{Context, synced};
@@ -31,7 +31,7 @@ struct Controller {
     context: Context,
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     expectations: Expectations,
     status_writes: Expectations,
     events: EventRecorder,
@@ -39,7 +39,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     let (deployments, sets) = (context.informers.of::<Deployment>(), context.informers.of::<ReplicaSet>());
-    let pods = context.informers.of::<Pod>();
+    let pods = context.informers.of::<CachedPod>();
     let queue = context.queue("deployment");
     context.feed_own_batched(&deployments, &queue);
     let (adopters, later) = (deployments.clone(), queue.clone());
@@ -79,7 +79,11 @@ fn set_urgency(change: &Change<ReplicaSet>) -> Urgency {
 }
 
 /// A terminated pod's Deployment, if it has the Recreate strategy, which waits for old pods.
-fn recreating(change: &Change<Pod>, sets: &Informer<ReplicaSet>, all: &Informer<Deployment>) -> Option<ObjectKey> {
+fn recreating(
+    change: &Change<CachedPod>,
+    sets: &Informer<ReplicaSet>,
+    all: &Informer<Deployment>,
+) -> Option<ObjectKey> {
     let pod = change.object();
     if !matches!(change, Change::Deleted(_)) && !pods::is_terminal(pod) {
         return None;
@@ -312,8 +316,8 @@ mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
     use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-    use k8s_openapi::api::core::v1::Pod;
     use kube::api::{Patch, PatchParams};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -322,9 +326,9 @@ mod tests {
 
     /// Makes every new pod ready.
     fn run_pods(fake: &FakeApi, informers: &Informers) {
-        let (fake, mut changes) = (fake.clone(), informers.of::<Pod>().subscribe());
+        let (fake, mut changes) = (fake.clone(), informers.of::<CachedPod>().subscribe());
         tokio::spawn(async move {
-            let api = |ns: &str| Api::<Pod>::namespaced(fake.client(), ns);
+            let api = |ns: &str| Api::<CachedPod>::namespaced(fake.client(), ns);
             while let Some(change) = changes.next().await {
                 let pod = change.object();
                 if matches!(change, client::Change::Added(_)) && pod.status.is_none() {

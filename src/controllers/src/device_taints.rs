@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use client::{EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim, ResourceClaimConsumerReference, ResourceSlice,
 };
 use objects::devices::{consumers, is_group, is_tainted_by, tolerates};
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 
 use self::rules::EvictionCounts;
@@ -90,7 +90,7 @@ fn toleration_period(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> O
 
 struct Controller {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<ResourceClaim>,
     slices: Informer<ResourceSlice>,
     rules: Informer<DeviceTaintRule>,
@@ -103,7 +103,7 @@ struct Controller {
 }
 
 pub(crate) fn start(context: &Context) {
-    let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<ResourceClaim>());
+    let (pods, claims) = (context.informers.of::<CachedPod>(), context.informers.of::<ResourceClaim>());
     let slices = context.informers.of::<ResourceSlice>();
     let queue = context.queue("device-taint-eviction");
     context.feed_own(&claims, &queue);
@@ -139,7 +139,7 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// The pods of one consumer: a pod or a PodGroup's members.
-fn pods_of(pods: &Informer<Pod>, key: &ObjectKey, user: &ResourceClaimConsumerReference) -> Vec<Arc<Pod>> {
+fn pods_of(pods: &Informer<CachedPod>, key: &ObjectKey, user: &ResourceClaimConsumerReference) -> Vec<Arc<CachedPod>> {
     if is_group(user) {
         return resource_claims::members(pods, key, &user.name);
     }
@@ -182,13 +182,13 @@ impl Controller {
     }
 
     /// The active pods that use the claim.
-    fn users(&self, key: &ObjectKey, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
+    fn users(&self, key: &ObjectKey, claim: &ResourceClaim) -> Vec<Arc<CachedPod>> {
         let users = consumers(claim).iter().flat_map(|user| pods_of(&self.pods, key, user));
         users.filter(|pod| pods::is_active(pod)).collect()
     }
 
     async fn evict(&self, key: &ObjectKey, claim: &ResourceClaim, now: Timestamp) -> Result<(), ReconcileError> {
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         for pod in self.users(key, claim) {
             self.events.event(&*pod, EventType::Normal, "DeviceTaintManagerEviction", "Marking for deletion");
             if disruption_target::mark(&api, &pod, Some(TAINTED), false, now).await? {
@@ -244,7 +244,7 @@ mod tests {
         let claim = json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": {}, "status": status});
         fake.put(&serde_json::from_value::<ResourceClaim>(claim).unwrap()).unwrap();
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": {"containers": []}});
-        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(pod).unwrap()).unwrap();
         let spec = json!({"deviceSelector": {"driver": "v.com"}, "taint": {"key": "ill", "effect": "NoExecute"}});
         let rule = json!({"metadata": {"name": "ill", "uid": "r"}, "spec": spec});
         fake.put(&serde_json::from_value::<DeviceTaintRule>(rule).unwrap()).unwrap();
@@ -253,7 +253,7 @@ mod tests {
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         let context = Context::new(fake.client(), informers.clone(), config, CancellationToken::new());
         let (pods, claims, rules) =
-            (informers.of::<Pod>(), informers.of::<ResourceClaim>(), informers.of::<DeviceTaintRule>());
+            (informers.of::<CachedPod>(), informers.of::<ResourceClaim>(), informers.of::<DeviceTaintRule>());
         assert!(pods.until("ns", "p", |_| true).await && claims.until("ns", "c", |_| true).await);
         assert!(rules.until("", "ill", |_| true).await);
         let mut changes = rules.subscribe();

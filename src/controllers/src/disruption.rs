@@ -14,10 +14,11 @@ use client::retry::optional;
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::PostParams;
-use objects::pods::is_selectable;
+use objects::pods::AnyPod;
+use objects::pods::CachedPod;
 
 use self::plan::ExpectedPods;
 use self::scale::ScaleFinder;
@@ -32,7 +33,7 @@ use crate::{controller_ref, pods, selector_index};
 struct Controller {
     context: Context,
     budgets: Informer<PodDisruptionBudget>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     scales: ScaleFinder,
     status_writes: Expectations,
     events: EventRecorder,
@@ -40,7 +41,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     stale_conditions::start(context);
-    let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<Pod>());
+    let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<CachedPod>());
     let scales = ScaleFinder::new(context);
     let queue = context.queue("disruption");
     context.feed_own_batched(&budgets, &queue);
@@ -65,7 +66,7 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// The Eviction API relies on the status, so a change that may lower the number of healthy pods is immediate.
-fn pod_urgency(change: &Change<Pod>) -> Urgency {
+fn pod_urgency(change: &Change<CachedPod>) -> Urgency {
     match change {
         Change::Added(_) => Urgency::Batched,
         Change::Modified { old, new } => urgency::of_pod_update(old, new),
@@ -81,7 +82,8 @@ fn feed_owner<K: Observed>(
     queue: &Queue,
     replicas: fn(&K) -> Option<i32>,
 ) {
-    let (budgets, pods, sets) = (budgets.clone(), context.informers.of::<Pod>(), context.informers.of::<ReplicaSet>());
+    let (budgets, pods, sets) =
+        (budgets.clone(), context.informers.of::<CachedPod>(), context.informers.of::<ReplicaSet>());
     context.feed(owners, queue, move |change| {
         let meta = change.object().meta();
         if change.old().is_some_and(|old| replicas(old) == replicas(change.object()))
@@ -103,16 +105,20 @@ fn feed_owner<K: Observed>(
 
 /// A budget without a selector covers nothing, one with an empty selector everything in its namespace. An invalid
 /// selector covers nothing.
-fn covered_pods(budget: &PodDisruptionBudget, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
+fn covered_pods(budget: &PodDisruptionBudget, pods: &Informer<CachedPod>) -> Vec<Arc<CachedPod>> {
     let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return Vec::new() };
     let namespace = budget.metadata.namespace.as_deref().unwrap_or_default();
     let mut covered = pods.by_label(Some(namespace), selector).unwrap_or_default();
-    covered.retain(|pod| is_selectable(pod));
+    covered.retain(|pod| pod.is_selectable());
     covered
 }
 
 impl Controller {
-    async fn expected(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<ExpectedPods, ReconcileError> {
+    async fn expected(
+        &self,
+        budget: &PodDisruptionBudget,
+        pods: &[Arc<CachedPod>],
+    ) -> Result<ExpectedPods, ReconcileError> {
         let spec = budget.spec.clone().unwrap_or_default();
         if !plan::needs_scale(&spec) {
             return Ok(plan::expected(&spec, pods.len(), 0));
@@ -232,7 +238,7 @@ mod tests {
         }
     }
 
-    fn owned(name: &str) -> Pod {
+    fn owned(name: &str) -> CachedPod {
         let mut pod = labelled(ready(name, "n", 0), &[("app", "a")]);
         pod.metadata.owner_references = Some(vec![OwnerReference {
             api_version: "apps/v1".into(),
@@ -288,7 +294,7 @@ mod tests {
         fake.put(&mirror).unwrap();
         fake.put(&owned("a")).unwrap();
         let informers = Informers::new(fake.client());
-        let all = informers.of::<Pod>();
+        let all = informers.of::<CachedPod>();
         all.synced().await;
         let covered = covered_pods(&budget(), &all);
         assert_eq!(covered.iter().map(|pod| pods::name(pod)).collect::<Vec<_>>(), ["a"]);

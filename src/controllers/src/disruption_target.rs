@@ -4,8 +4,9 @@
 use client::Api;
 use client::retry::optional;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 
 use crate::{conditions, pods};
 
@@ -18,7 +19,7 @@ pub(crate) struct Disruption {
 
 /// Returns `pod` with the condition and, if `fail` is set, phase `Failed`. A pod that terminated by itself is not
 /// marked. `None` if nothing changes.
-pub(crate) fn marked(pod: &Pod, disruption: Option<Disruption>, fail: bool, now: Timestamp) -> Option<Pod> {
+pub(crate) fn marked(pod: &CachedPod, disruption: Option<Disruption>, fail: bool, now: Timestamp) -> Option<CachedPod> {
     if fail && pods::is_terminal(pod) {
         return None;
     }
@@ -45,8 +46,8 @@ pub(crate) fn marked(pod: &Pod, disruption: Option<Disruption>, fail: bool, now:
 
 /// Writes the pod status that [`marked`] returns. Returns false if the pod no longer exists.
 pub(crate) async fn mark(
-    api: &Api<Pod>,
-    pod: &Pod,
+    api: &Api<CachedPod>,
+    pod: &CachedPod,
     disruption: Option<Disruption>,
     fail: bool,
     now: Timestamp,

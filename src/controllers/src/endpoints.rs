@@ -16,11 +16,12 @@ use std::sync::Arc;
 
 use client::retry::optional;
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::api::{DeleteParams, PostParams};
-use objects::pods::is_selectable;
+use objects::pods::AnyPod;
+use objects::pods::CachedPod;
 
 use self::backend::{Backend, PortResolver};
 use self::hint_events::HintEvents;
@@ -56,7 +57,7 @@ fn service_of(meta: &ObjectMeta) -> Option<ObjectKey> {
 struct Controller {
     context: Context,
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
     events: EventRecorder,
@@ -67,7 +68,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     mirror::start(context);
-    let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<Pod>());
+    let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<CachedPod>());
     let (slices, nodes) = (context.informers.of::<EndpointSlice>(), context.informers.of::<Node>());
     let queue = context.queue("endpoint-slice");
     context.feed_own(&services, &queue);
@@ -100,8 +101,8 @@ pub(crate) fn start(context: &Context) {
     runner.run(queue, controller, ready);
 }
 
-fn selects(service: &Service, pod: &Pod) -> bool {
-    service.selector_ref().is_some_and(|selector| selector.matches(&pod.metadata)) && is_selectable(pod)
+fn selects(service: &Service, pod: &CachedPod) -> bool {
+    service.selector_ref().is_some_and(|selector| selector.matches(&pod.metadata)) && pod.is_selectable()
 }
 
 /// Whether the controllers write the Service's EndpointSlices and Endpoints.
@@ -111,11 +112,11 @@ fn is_managed(service: &Service) -> bool {
 }
 
 /// The pods of a Service that has a selector.
-fn selected_pods(pods: &Informer<Pod>, service: &Service) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+fn selected_pods(pods: &Informer<CachedPod>, service: &Service) -> Result<Vec<Arc<CachedPod>>, ReconcileError> {
     let match_labels = service.spec.as_ref().and_then(|spec| spec.selector.clone());
     let selector = LabelSelector { match_labels, match_expressions: None };
     let mut selected = pods.by_label(Some(service.metadata.namespace.as_deref().unwrap_or_default()), &selector)?;
-    selected.retain(|pod| is_selectable(pod));
+    selected.retain(|pod| pod.is_selectable());
     Ok(selected)
 }
 
@@ -124,12 +125,12 @@ fn selected_pods(pods: &Informer<Pod>, service: &Service) -> Result<Vec<Arc<Pod>
 fn services_affected_by_node(
     change: &Change<Node>,
     services: &Informer<Service>,
-    pods: &Informer<Pod>,
+    pods: &Informer<CachedPod>,
 ) -> Vec<ObjectKey> {
     let (node, old) = (change.object(), change.old());
     let mut near = Vec::new();
     if old.and_then(|old| hints::zone_of(old)) != hints::zone_of(node) {
-        for pod in pods.on_node(node.metadata.name.as_deref().unwrap_or_default()) {
+        for pod in pods.bound_to(node.metadata.name.as_deref().unwrap_or_default()) {
             near.extend(selector_index::selecting(services, &pod.metadata));
         }
     }
@@ -206,7 +207,7 @@ impl Reconcile for Controller {
         let selected = selected_pods(&self.pods, &service)?;
         let (mut targets, mut backends) = (PortResolver::new(&service), Vec::new());
         for family in &families {
-            let on_pod = |pod: &Arc<Pod>| Some((*family, backend::backend(&mut targets, pod, *family)?));
+            let on_pod = |pod: &Arc<CachedPod>| Some((*family, backend::backend(&mut targets, pod, *family)?));
             backends.extend(selected.iter().filter_map(on_pod));
         }
         drop(targets);
@@ -229,8 +230,9 @@ impl Reconcile for Controller {
 mod tests {
     use client::testing::{Failure, FakeApi};
     use client::{Informers, ObjectKey};
-    use k8s_openapi::api::core::v1::{Endpoints, Event, Node, Pod, Service};
+    use k8s_openapi::api::core::v1::{Endpoints, Event, Node, Service};
     use k8s_openapi::api::discovery::v1::EndpointSlice;
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -249,7 +251,7 @@ mod tests {
         .unwrap()
     }
 
-    pub(super) fn pod(name: &str, address: &str, ready: bool) -> Pod {
+    pub(super) fn pod(name: &str, address: &str, ready: bool) -> CachedPod {
         let pod = if ready { fixture::ready(name, "n1", 0) } else { fixture::pod(name, "Running") };
         let mut pod = fixture::labelled(pod, &[("app", "web")]);
         pod.status.as_mut().unwrap().pod_ip = Some(address.into());
@@ -277,7 +279,7 @@ mod tests {
         fake.wait_for(|f| (slice_addresses(f) == ["10.0.0.1"]).then_some(())).await.expect("first pod");
         fake.put(&pod("b", "10.0.0.2", true)).unwrap();
         fake.wait_for(|f| (slice_addresses(f).len() == 2).then_some(())).await.expect("second pod");
-        fake.delete::<Pod>("ns", "a").unwrap();
+        fake.delete::<CachedPod>("ns", "a").unwrap();
         fake.put(&{
             let mut gone = pod("a", "10.0.0.1", true);
             gone.status.as_mut().unwrap().phase = Some("Succeeded".into());

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use client::ObjectKey;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::ContainerStatus;
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 
 use crate::pods;
@@ -51,7 +52,7 @@ pub(crate) struct FailureBackoff {
 
 impl FailureBackoff {
     /// How long to wait before replacing the terminated pod.
-    pub(crate) fn delay(&self, owner: &ObjectKey, slot: &str, ended: &Pod, now: Timestamp) -> Option<Duration> {
+    pub(crate) fn delay(&self, owner: &ObjectKey, slot: &str, ended: &CachedPod, now: Timestamp) -> Option<Duration> {
         if !failed_at_once(ended) {
             return None;
         }
@@ -71,7 +72,7 @@ impl FailureBackoff {
     pub(crate) fn creation_budget(
         &self,
         owner: &ObjectKey,
-        owned: &[Arc<Pod>],
+        owned: &[Arc<CachedPod>],
         now: Timestamp,
     ) -> (usize, Option<Duration>) {
         match probe_state(owned, now) {
@@ -89,13 +90,13 @@ impl FailureBackoff {
     }
 }
 
-fn created_at(pod: &Pod) -> Option<Timestamp> {
+fn created_at(pod: &CachedPod) -> Option<Timestamp> {
     pod.metadata.creation_timestamp.as_ref().map(|time| time.0)
 }
 
 /// Excludes terminating pods, and pods with running containers, which another component marked as failed and the node
 /// may report as healthy again.
-fn failed_at_once(pod: &Pod) -> bool {
+fn failed_at_once(pod: &CachedPod) -> bool {
     let runs = |container: &ContainerStatus| container.state.as_ref().is_some_and(|state| state.running.is_some());
     let life = created_at(pod).zip(pods::ended_at(pod)).map(|(made, ended)| ended.duration_since(made));
     pods::is_failed(pod)
@@ -109,18 +110,18 @@ fn failed_at_once(pod: &Pod) -> bool {
 enum ProbeState<'a> {
     Healthy,
     /// This pod failed immediately and none has started since, so allow only one probe pod.
-    Failing(&'a Pod),
+    Failing(&'a CachedPod),
     /// A probe pod is starting.
     Probing,
 }
 
-fn probe_state(owned: &[Arc<Pod>], now: Timestamp) -> ProbeState<'_> {
+fn probe_state(owned: &[Arc<CachedPod>], now: Timestamp) -> ProbeState<'_> {
     let Some(last) = owned.iter().filter(|pod| failed_at_once(pod)).max_by_key(|pod| created_at(pod)) else {
         return ProbeState::Healthy;
     };
     let is_recent = created_at(last).is_some_and(|at| now.duration_since(at) < RESET_AFTER);
     let since = || owned.iter().filter(|pod| created_at(pod) > created_at(last) && !pods::is_failed(pod));
-    let is_taken = |pod: &Arc<Pod>| {
+    let is_taken = |pod: &Arc<CachedPod>| {
         pods::phase(pod) != "Pending" || created_at(pod).is_some_and(|made| now.duration_since(made) >= PROBE_PERIOD)
     };
     if !is_recent || since().any(is_taken) {
@@ -137,7 +138,7 @@ mod tests {
     use super::*;
     use crate::pods::fixture::{at, pod};
 
-    fn made_at(second: i64, phase: &str) -> Arc<Pod> {
+    fn made_at(second: i64, phase: &str) -> Arc<CachedPod> {
         let mut pod = pod(&format!("p-{second}"), phase);
         pod.metadata.creation_timestamp.as_mut().unwrap().0 = at(second);
         Arc::new(pod)

@@ -30,10 +30,10 @@ impl FairQueue {
 
     /// Returns the next key, which occupies a worker until [`FairQueue::done`].
     pub(crate) fn take(&mut self) -> Option<ObjectKey> {
-        let has_room = |namespace: &String| {
+        let has_capacity = |namespace: &String| {
             namespace.is_empty() || self.busy.get(namespace).is_none_or(|workers| *workers < MAX_WORKERS_PER_NAMESPACE)
         };
-        let place = self.turns.iter().position(has_room)?;
+        let place = self.turns.iter().position(has_capacity)?;
         let namespace = self.turns.remove(place)?;
         let line = self.waiting.get_mut(&namespace)?;
         let key = line.pop_front()?;

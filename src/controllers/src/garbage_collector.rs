@@ -15,13 +15,14 @@ use client::informer::Observed;
 use client::retry::{is_conflict, optional};
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Endpoints, Node, ObjectReference, Pod, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Node, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Api;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
 use kube::discovery::ApiResource;
 use objects::crd_summary::Definition;
+use objects::pods::CachedPod;
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -92,7 +93,7 @@ impl ResourceMonitor {
     fn watch(&self, kind: &discovery::ServedResource) -> Subscribe {
         let (informers, stop) = (&self.context.informers, self.context.stop.child_token());
         match (kind.resource.api_version.as_str(), kind.resource.plural.as_str()) {
-            ("v1", "pods") => self.insert(informers.of::<Pod>(), kind, stop),
+            ("v1", "pods") => self.insert(informers.of::<CachedPod>(), kind, stop),
             ("v1", "nodes") => self.insert(informers.of::<Node>(), kind, stop),
             ("v1", "services") => self.insert(informers.of::<Service>(), kind, stop),
             ("v1", "endpoints") => self.insert(informers.of::<Endpoints>(), kind, stop),
@@ -453,9 +454,10 @@ mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
     use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-    use k8s_openapi::api::core::v1::{Event, Node, Pod};
+    use k8s_openapi::api::core::v1::{Event, Node};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
     use kube::api::DeleteParams;
+    use objects::pods::CachedPod;
     use objects::status::Status;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
@@ -480,7 +482,7 @@ mod tests {
         let set = json!({"metadata": meta("r", owner("Deployment", "d"))});
         fake.put(&serde_json::from_value::<ReplicaSet>(set).unwrap()).unwrap();
         let pod = json!({"metadata": meta("p", owner("ReplicaSet", "r"))});
-        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(pod).unwrap()).unwrap();
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
         super::start(&context);
@@ -496,7 +498,7 @@ mod tests {
         let (fake, _stop) = family().await;
         delete(&fake, DeleteParams::background()).await;
         assert!(fake.get::<Deployment>("ns", "web").is_none());
-        let gone = |f: &FakeApi| (f.list::<ReplicaSet>().is_empty() && f.list::<Pod>().is_empty()).then_some(());
+        let gone = |f: &FakeApi| (f.list::<ReplicaSet>().is_empty() && f.list::<CachedPod>().is_empty()).then_some(());
         fake.wait_for(gone).await.expect("dependents gone");
     }
 
@@ -506,7 +508,7 @@ mod tests {
         fake.fail_once("GET", "/apis/discovery.k8s.io/v1", Failure::new(503, "ServiceUnavailable", "nobody answers"));
         let (fake, _stop) = family_in(fake);
         delete(&fake, DeleteParams::background()).await;
-        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("dependents gone");
+        fake.wait_for(|f| f.list::<CachedPod>().is_empty().then_some(())).await.expect("dependents gone");
     }
 
     #[tokio::test]
@@ -515,7 +517,7 @@ mod tests {
         delete(&fake, DeleteParams::foreground()).await;
         assert!(fake.get::<Deployment>("ns", "web").is_some());
         fake.wait_for(|f| f.list::<Deployment>().is_empty().then_some(())).await.expect("owner gone");
-        assert!(fake.list::<ReplicaSet>().is_empty() && fake.list::<Pod>().is_empty());
+        assert!(fake.list::<ReplicaSet>().is_empty() && fake.list::<CachedPod>().is_empty());
     }
 
     #[tokio::test]
@@ -523,7 +525,7 @@ mod tests {
         let (fake, _stop) = family().await;
         let stranger = json!({"metadata": {"name": "stranger", "namespace": "other", "uid": "s", "finalizers": ["example.com/never"],
         "ownerReferences": [{"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "d", "blockOwnerDeletion": true}]}});
-        fake.put(&serde_json::from_value::<Pod>(stranger).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(stranger).unwrap()).unwrap();
         delete(&fake, DeleteParams::foreground()).await;
         fake.wait_for(|f| f.list::<Deployment>().is_empty().then_some(())).await.expect("owner gone");
     }
@@ -535,13 +537,13 @@ mod tests {
         fake.wait_for(|f| f.list::<Deployment>().is_empty().then_some(())).await.expect("owner gone");
         let set = fake.get::<ReplicaSet>("ns", "web").expect("orphan stays");
         assert_eq!(set.metadata.owner_references, None::<Vec<OwnerReference>>);
-        assert!(fake.get::<Pod>("ns", "web").is_some());
+        assert!(fake.get::<CachedPod>("ns", "web").is_some());
     }
 
     #[tokio::test]
     async fn collects_missing_owner_but_not_unknown_kind() {
         let (fake, _stop) = family().await;
-        let stray = |name: &str, kind: &str, group: &str| -> Pod {
+        let stray = |name: &str, kind: &str, group: &str| -> CachedPod {
             serde_json::from_value(json!({"metadata": {"name": name, "namespace": "ns", "ownerReferences":
             [{"apiVersion": format!("{group}/v1"), "kind": kind, "name": "x", "uid": "none"}]}}))
             .unwrap()
@@ -553,8 +555,8 @@ mod tests {
         }
         fake.put(&stray("moved", "Deployment", "apps")).unwrap();
         fake.put(&stray("stray", "ReplicaSet", "apps")).unwrap();
-        fake.wait_for(|f| f.get::<Pod>("ns", "stray").is_none().then_some(())).await.expect("collected");
-        assert!(fake.get::<Pod>("ns", "unknown").is_some() && fake.get::<Pod>("ns", "moved").is_some());
+        fake.wait_for(|f| f.get::<CachedPod>("ns", "stray").is_none().then_some(())).await.expect("collected");
+        assert!(fake.get::<CachedPod>("ns", "unknown").is_some() && fake.get::<CachedPod>("ns", "moved").is_some());
     }
 
     #[tokio::test]
@@ -562,14 +564,14 @@ mod tests {
         let (fake, _stop) = family().await;
         let lost = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "none"}]);
         let lost = json!({"metadata": {"name": "lost", "namespace": "ns", "ownerReferences": lost}});
-        fake.put(&serde_json::from_value::<Pod>(lost).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(lost).unwrap()).unwrap();
         // Nothing is collected before all kinds are known.
-        fake.wait_for(|f| f.get::<Pod>("ns", "lost").is_none().then_some(())).await.expect("collected");
+        fake.wait_for(|f| f.get::<CachedPod>("ns", "lost").is_none().then_some(())).await.expect("collected");
         for _ in 0..1000 {
             fake.fail_once("GET", "/deployments/web", Failure::new(404, "NotFound", Status::unknown_path().message()));
         }
         fake.delete::<Deployment>("ns", "web").unwrap();
-        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("dependents gone");
+        fake.wait_for(|f| f.list::<CachedPod>().is_empty().then_some(())).await.expect("dependents gone");
     }
 
     #[tokio::test]
@@ -597,7 +599,7 @@ mod tests {
         let told = fake.wait_for(|f| f.list::<Event>().into_iter().find(is_it)).await.expect("its owner hears of it");
         assert_eq!(told.involved_object.name.as_deref(), Some("n"));
         delete(&fake, DeleteParams::background()).await;
-        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("dependents gone");
+        fake.wait_for(|f| f.list::<CachedPod>().is_empty().then_some(())).await.expect("dependents gone");
         assert!(fake.get::<Node>("", "n").is_some());
     }
 }

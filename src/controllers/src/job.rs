@@ -16,8 +16,8 @@ use client::retry::{is_conflict, optional};
 use client::{EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams, PostParams};
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use crate::context::{Context, synced};
@@ -28,7 +28,7 @@ use crate::urgency::{self, Urgency};
 use crate::{controller_ref, pod_control, pods};
 
 /// Pods with the tracking finalizer, by the `namespace/name` of their Job.
-const TRACKED_BY_JOB: Index<Pod> = Index {
+const TRACKED_BY_JOB: Index<CachedPod> = Index {
     name: "tracked pods by job",
     values: |pod| {
         let job =
@@ -41,7 +41,7 @@ const TRACKED_BY_JOB: Index<Pod> = Index {
 struct Controller {
     context: Context,
     jobs: Informer<Job>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     expectations: Expectations,
     status_writes: Expectations,
     events: EventRecorder,
@@ -50,7 +50,7 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     ttl::start(context);
     orphans::start(context);
-    let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<Pod>());
+    let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<CachedPod>());
     let queue = context.queue("job");
     context.feed_own_batched(&jobs, &queue);
     // No pod update is ignored: the plan also reads finalizers, conditions and restart counts.
@@ -72,7 +72,7 @@ pub(crate) fn start(context: &Context) {
 }
 
 impl Controller {
-    async fn claimed(&self, job: &Job) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    async fn claimed(&self, job: &Job) -> Result<Vec<Arc<CachedPod>>, ReconcileError> {
         let meta = &job.metadata;
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
@@ -90,7 +90,7 @@ impl Controller {
     }
 
     /// Does nothing if the pod was deleted or replaced.
-    async fn remove_tracking_finalizer(&self, api: &Api<Pod>, pod: &Pod) -> Result<(), ReconcileError> {
+    async fn remove_tracking_finalizer(&self, api: &Api<CachedPod>, pod: &CachedPod) -> Result<(), ReconcileError> {
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
         finalizers.retain(|finalizer| finalizer != accessors::FINALIZER);
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version,
@@ -99,7 +99,13 @@ impl Controller {
         Ok(())
     }
 
-    async fn delete(&self, api: &Api<Pod>, key: &ObjectKey, job: &Job, pod: &Pod) -> Result<(), ReconcileError> {
+    async fn delete(
+        &self,
+        api: &Api<CachedPod>,
+        key: &ObjectKey,
+        job: &Job,
+        pod: &CachedPod,
+    ) -> Result<(), ReconcileError> {
         self.remove_tracking_finalizer(api, pod).await?;
         pod_control::delete_own_pod(api, (key, &self.expectations), pod).await?;
         self.events.event(job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pods::name(pod)));
@@ -110,7 +116,7 @@ impl Controller {
     async fn release_pods_of_deleted_job(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         self.expectations.forget(key);
         self.status_writes.forget(key);
-        let (api, mut refused) = (self.context.api::<Pod>(&key.namespace), None);
+        let (api, mut refused) = (self.context.api::<CachedPod>(&key.namespace), None);
         for pod in self.pods.by_index(&TRACKED_BY_JOB, &key.to_string()) {
             refused = self.remove_tracking_finalizer(&api, &pod).await.err().or(refused);
         }
@@ -119,7 +125,7 @@ impl Controller {
 
     /// Removes finalizers only from pods that the stored status accounts for.
     async fn apply_plan(&self, key: &ObjectKey, job: &Job, plan: &plan::Plan) -> Result<(), ReconcileError> {
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         for pod in &plan.release {
             match self.remove_tracking_finalizer(&api, pod).await {
                 // The pod changed, and its update event enqueues the Job again.
@@ -180,8 +186,8 @@ mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
     use k8s_openapi::api::batch::v1::Job;
-    use k8s_openapi::api::core::v1::Pod;
     use kube::api::{Patch, PatchParams};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -201,21 +207,21 @@ mod tests {
         "template": {"metadata": {"labels": {"job": "j"}},
                      "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
         fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
-        let pods = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|p| p.len() == 2)).await.expect("pods");
+        let pods = fake.wait_for(|f| Some(f.list::<CachedPod>()).filter(|p| p.len() == 2)).await.expect("pods");
         assert!(pods.iter().all(accessors::has_finalizer));
-        let api: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        let api: Api<CachedPod> = Api::namespaced(fake.client(), "ns");
         for pod in &pods {
             let done = Patch::Merge(json!({"status": {"phase": "Succeeded"}}));
             api.patch_status(pod.metadata.name.as_deref().unwrap(), &PatchParams::default(), &done).await.unwrap();
         }
-        fake.wait_for(|f| f.list::<Pod>().iter().all(|p| !accessors::has_finalizer(p)).then_some(()))
+        fake.wait_for(|f| f.list::<CachedPod>().iter().all(|p| !accessors::has_finalizer(p)).then_some(()))
             .await
             .expect("released");
         // The time to live of zero deletes it, in the foreground, once it is complete.
         let ending = |f: &FakeApi| f.get::<Job>("ns", "j").filter(|j| j.metadata.deletion_timestamp.is_some());
         let job = fake.wait_for(ending).await.expect("deleted after it finished");
         assert_eq!(job.status.unwrap().succeeded, Some(2));
-        assert_eq!(fake.list::<Pod>().len(), 2);
+        assert_eq!(fake.list::<CachedPod>().len(), 2);
     }
 
     #[tokio::test]
@@ -229,12 +235,12 @@ mod tests {
         "template": {"metadata": {"labels": {"job": "j"}},
                      "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
         fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
-        fake.wait_for(|f| f.list::<Pod>().pop()).await.expect("a pod");
+        fake.wait_for(|f| f.list::<CachedPod>().pop()).await.expect("a pod");
         fake.fail_once("DELETE", "/pods/", Failure::new(500, "InternalError", "a webhook does not answer"));
         let api: Api<Job> = Api::namespaced(fake.client(), "ns");
         let suspended = Patch::Merge(json!({"spec": {"suspend": true}}));
         api.patch("j", &PatchParams::default(), &suspended).await.unwrap();
-        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
+        fake.wait_for(|f| f.list::<CachedPod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
     }
 
     #[tokio::test]
@@ -248,7 +254,7 @@ mod tests {
         "template": {"metadata": {"labels": {"job": "j"}},
                      "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
         fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
-        let three = |f: &FakeApi| Some(f.list::<Pod>()).filter(|pods| pods.len() == 3);
+        let three = |f: &FakeApi| Some(f.list::<CachedPod>()).filter(|pods| pods.len() == 3);
         for pod in fake.wait_for(three).await.expect("three pods") {
             let path = format!("/pods/{}", pod.metadata.name.unwrap());
             fake.fail_once("DELETE", &path, Failure::new(403, "Forbidden", "not yet"));
@@ -256,7 +262,7 @@ mod tests {
         let api: Api<Job> = Api::namespaced(fake.client(), "ns");
         let suspended = Patch::Merge(json!({"spec": {"suspend": true}}));
         api.patch("j", &PatchParams::default(), &suspended).await.unwrap();
-        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
+        fake.wait_for(|f| f.list::<CachedPod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
         let mut tried = fake.writes();
         tried.retain(|write| write.starts_with("DELETE "));
         tried.truncate(3);
@@ -273,8 +279,8 @@ mod tests {
         super::start(&context);
         let pod = json!({"metadata": {"name": "left", "namespace": "ns", "labels": {"job": "gone"},
         "finalizers": [accessors::FINALIZER, "example.com/kept"]}, "status": {"phase": "Succeeded"}});
-        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
-        let kept = |f: &FakeApi| f.get::<Pod>("ns", "left")?.metadata.finalizers.filter(|list| list.len() == 1);
+        fake.put(&serde_json::from_value::<CachedPod>(pod).unwrap()).unwrap();
+        let kept = |f: &FakeApi| f.get::<CachedPod>("ns", "left")?.metadata.finalizers.filter(|list| list.len() == 1);
         let finalizers = fake.wait_for(kept).await.expect("the finalizer taken off");
         assert_eq!(finalizers, ["example.com/kept"]);
     }

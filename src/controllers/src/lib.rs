@@ -174,7 +174,8 @@ mod tests {
     use client::Informers;
     use client::testing::FakeApi;
     use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-    use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ServiceAccount};
+    use k8s_openapi::api::core::v1::{Namespace, Node, ServiceAccount};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio::runtime::Handle;
     use tokio::time::{Instant, sleep, timeout};
@@ -195,8 +196,9 @@ mod tests {
     }
 
     fn pods_of(fake: &FakeApi, app: &str) -> Option<()> {
-        let of_app = |pod: &Pod| pod.metadata.labels.as_ref().is_some_and(|l| l.get("app").is_some_and(|a| a == app));
-        (fake.list::<Pod>().iter().filter(|pod| of_app(pod)).count() == 2).then_some(())
+        let of_app =
+            |pod: &CachedPod| pod.metadata.labels.as_ref().is_some_and(|l| l.get("app").is_some_and(|a| a == app));
+        (fake.list::<CachedPod>().iter().filter(|pod| of_app(pod)).count() == 2).then_some(())
     }
 
     /// Tasks of the process, once their number no longer changes.

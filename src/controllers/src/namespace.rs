@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use client::{Change, Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus, Pod};
+use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 
 use self::content::RemainingContent;
 use crate::context::{Context, synced};
@@ -28,7 +29,7 @@ pub(crate) fn is_terminating(namespaces: &Informer<Namespace>, name: &str) -> bo
 }
 
 /// Terminating pods by namespace.
-const TERMINATING_PODS: Index<Pod> = Index {
+const TERMINATING_PODS: Index<CachedPod> = Index {
     name: "terminating pods by namespace",
     values: |pod| pod.metadata.namespace.iter().filter(|_| crate::pods::is_terminating(pod)).cloned().collect(),
 };
@@ -49,7 +50,7 @@ pub(crate) fn start(context: &Context) {
         });
         if is_same { Vec::new() } else { vec![ObjectKey::of(&**new)] }
     });
-    let (known, pods) = (namespaces.clone(), context.informers.of::<Pod>());
+    let (known, pods) = (namespaces.clone(), context.informers.of::<CachedPod>());
     context.feed_pods(&queue, move |change| {
         let name = change.object().metadata.namespace.as_deref().unwrap_or_default();
         let was_last = matches!(change, Change::Deleted(_))
@@ -124,9 +125,10 @@ mod tests {
     use client::Api;
     use client::Informers;
     use client::testing::{Failure, FakeApi};
-    use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, Secret, ServiceAccount};
+    use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, ServiceAccount};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -183,8 +185,8 @@ mod tests {
         let namespaces: Api<Namespace> = Api::all(fake.client());
         let namespace = Namespace { metadata: meta("team"), ..Namespace::default() };
         namespaces.create(&PostParams::default(), &namespace).await.unwrap();
-        let pods: Api<Pod> = Api::namespaced(fake.client(), "team");
-        let mut held = Pod { metadata: meta("held"), ..Pod::default() };
+        let pods: Api<CachedPod> = Api::namespaced(fake.client(), "team");
+        let mut held = CachedPod { metadata: meta("held"), ..CachedPod::default() };
         held.metadata.finalizers = Some(vec!["example.com/hold".into()]);
         pods.create(&PostParams::default(), &held).await.unwrap();
         let maps: Api<ConfigMap> = Api::namespaced(fake.client(), "team");
@@ -198,7 +200,7 @@ mod tests {
         };
         let left = fake.wait_for(told).await.expect("condition");
         assert_eq!(left.message.as_deref(), Some("Some resources are remaining: pods. has 1 resource instances"));
-        assert!(fake.get::<Pod>("team", "held").unwrap().metadata.deletion_timestamp.is_some());
+        assert!(fake.get::<CachedPod>("team", "held").unwrap().metadata.deletion_timestamp.is_some());
         assert!(fake.get::<ConfigMap>("team", "map").is_some(), "deleted before the pod was gone");
         let patch = Patch::Merge(json!({"metadata": {"finalizers": null}}));
         pods.patch("held", &PatchParams::default(), &patch).await.unwrap();
@@ -249,9 +251,9 @@ mod tests {
             let namespaces: Api<Namespace> = Api::all(fake.client());
             let namespace = Namespace { metadata: meta("team"), ..Namespace::default() };
             namespaces.create(&PostParams::default(), &namespace).await.unwrap();
-            let pods: Api<Pod> = Api::namespaced(fake.client(), "team");
+            let pods: Api<CachedPod> = Api::namespaced(fake.client(), "team");
             for number in 0..size {
-                let mut held = Pod { metadata: meta(&format!("p{number}")), ..Pod::default() };
+                let mut held = CachedPod { metadata: meta(&format!("p{number}")), ..CachedPod::default() };
                 held.metadata.finalizers = Some(vec!["example.com/hold".into()]);
                 pods.create(&PostParams::default(), &held).await.unwrap();
             }

@@ -19,9 +19,10 @@ use client::retry::optional;
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey, Scope};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use objects::nodes::is_ready;
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -46,7 +47,7 @@ struct Controller {
     context: Context,
     nodes: Informer<Node>,
     leases: Informer<Lease>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     health: Arc<Mutex<NodeHealthMap>>,
     zones: Mutex<ZoneRateLimiter>,
     queue: Queue,
@@ -55,7 +56,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     eviction::start(context);
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<CachedPod>());
     let leases = context.informers.scoped::<Lease>(Scope::namespace(LEASE_NAMESPACE));
     let queue = context.queue("node-lifecycle");
     let health = Arc::new(Mutex::new(NodeHealthMap::new(context.config.node_grace)));
@@ -174,9 +175,9 @@ impl Controller {
 
     async fn mark_pods_not_ready(&self, node: &str, now: Timestamp) -> Result<(), ReconcileError> {
         let mut refused = None;
-        for pod in self.pods.on_node(node) {
+        for pod in self.pods.bound_to(node) {
             let Some(marked) = health::not_ready(&pod, now) else { continue };
-            let api = self.context.api::<Pod>(pod.metadata.namespace.as_deref().unwrap_or_default());
+            let api = self.context.api::<CachedPod>(pod.metadata.namespace.as_deref().unwrap_or_default());
             match optional(api.replace_status(pods::name(&pod), &PostParams::default(), &marked).await) {
                 Ok(Some(_)) => self.events.event(&*pod, EventType::Warning, "NodeNotReady", "Node is not ready"),
                 Ok(None) => {}
@@ -303,7 +304,7 @@ mod tests {
         }));
         let deadline = Duration::from_secs(120);
         let gone = async {
-            while !fake.get::<Pod>("ns", "victim").is_some_and(|pod| pods::is_terminating(&pod)) {
+            while !fake.get::<CachedPod>("ns", "victim").is_some_and(|pod| pods::is_terminating(&pod)) {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
@@ -312,10 +313,10 @@ mod tests {
         assert!(health::is_unknown(&dead));
         assert_eq!(taints(&fake, "dead"), ["unreachable:NoSchedule", "unreachable:NoExecute"]);
         assert!(taints(&fake, "alive").is_empty());
-        let victim = fake.get::<Pod>("ns", "victim").unwrap();
+        let victim = fake.get::<CachedPod>("ns", "victim").unwrap();
         let told = conditions::find(pods::conditions(&victim), "DisruptionTarget").unwrap();
         assert_eq!(told.reason.as_deref(), Some("DeletionByTaintManager"));
-        let patient = fake.get::<Pod>("ns", "patient").unwrap();
+        let patient = fake.get::<CachedPod>("ns", "patient").unwrap();
         assert!(!pods::is_terminating(&patient) && !pods::is_ready(&patient));
         let reasons = |f: &FakeApi| f.list::<Event>().into_iter().filter_map(|e| e.reason).collect::<Vec<_>>();
         for reason in ["RegisteredNode", "NodeNotReady", "TaintManagerEviction"] {
@@ -335,7 +336,7 @@ mod tests {
         fake.wait_for(known).await.expect("the node is known");
         fake.fail_once("PUT", "/pods/", Failure::new(409, "Conflict", "the node has written it"));
         fake.put(&node("n", "False")).unwrap();
-        let marked = |f: &FakeApi| f.list::<Pod>().iter().all(|pod| !pods::is_ready(pod)).then_some(());
+        let marked = |f: &FakeApi| f.list::<CachedPod>().iter().all(|pod| !pods::is_ready(pod)).then_some(());
         fake.wait_for(marked).await.expect("all of them");
     }
 
@@ -347,7 +348,7 @@ mod tests {
         let _stop = started(&fake);
         tokio::time::sleep(Duration::from_secs(90)).await;
         assert_eq!(taints(&fake, "lone"), ["unreachable:NoSchedule"]);
-        let pod = fake.get::<Pod>("ns", "pod").unwrap();
+        let pod = fake.get::<CachedPod>("ns", "pod").unwrap();
         assert!(!pods::is_terminating(&pod) && !pods::is_ready(&pod));
     }
 
@@ -387,7 +388,7 @@ mod tests {
     }
 
     fn evicted(fake: &FakeApi) -> Vec<String> {
-        fake.list::<Pod>().into_iter().filter(pods::is_terminating).filter_map(|pod| pod.metadata.name).collect()
+        fake.list::<CachedPod>().into_iter().filter(pods::is_terminating).filter_map(|pod| pod.metadata.name).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -424,7 +425,7 @@ mod tests {
         tokio::time::sleep(almost).await;
         connect(&fake, "agent");
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(evicted(&fake).is_empty() && pods::is_ready(&fake.get::<Pod>("ns", "web").unwrap()));
+        assert!(evicted(&fake).is_empty() && pods::is_ready(&fake.get::<CachedPod>("ns", "web").unwrap()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,17 +4,18 @@ use client::Api;
 use client::retry::is_namespace_terminating;
 use client::{EventRecorder, EventType, ObjectKey};
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Resource;
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use objects::pods::CachedPod;
 
 use crate::expectations::Expectations;
 
 /// A pod of `template`, named by the server after `prefix`.
-pub(crate) fn pod(template: &PodTemplateSpec, prefix: &str, namespace: &str, owner: OwnerReference) -> Pod {
+pub(crate) fn pod(template: &PodTemplateSpec, prefix: &str, namespace: &str, owner: OwnerReference) -> CachedPod {
     let meta = template.metadata.clone().unwrap_or_default();
-    Pod {
+    CachedPod {
         metadata: ObjectMeta {
             generate_name: Some(generate_name(prefix)),
             namespace: Some(namespace.to_owned()),
@@ -24,7 +25,7 @@ pub(crate) fn pod(template: &PodTemplateSpec, prefix: &str, namespace: &str, own
             owner_references: Some(vec![owner]),
             ..ObjectMeta::default()
         },
-        spec: template.spec.clone(),
+        spec: template.spec.clone().map(Into::into),
         status: None,
     }
 }
@@ -44,11 +45,11 @@ pub(crate) const MAX_BATCH_SIZE: usize = 64;
 /// each pod, which is recorded in `expectations` and as an event. Stops after a batch with an error and returns the
 /// first error.
 pub(crate) async fn slow_start_create<K>(
-    api: &Api<Pod>,
+    api: &Api<CachedPod>,
     owner: &K,
     (expectations, events): (&Expectations, &EventRecorder),
     count: usize,
-    make: &(dyn Fn(usize) -> Pod + Sync),
+    make: &(dyn Fn(usize) -> CachedPod + Sync),
 ) -> Option<kube::Error>
 where
     K: Resource<DynamicType = ()>,
@@ -57,7 +58,7 @@ where
     let (mut done, mut batch) = (0, 1);
     while done < count {
         let end = count.min(done + batch);
-        let pods: Vec<Pod> = (done..end).map(make).collect();
+        let pods: Vec<CachedPod> = (done..end).map(make).collect();
         let mut failure = None;
         for result in join_all(pods.iter().map(|pod| api.create_meta(&params, pod))).await {
             match result {
@@ -97,9 +98,9 @@ pub(crate) fn message(error: &kube::Error) -> String {
 
 /// Deletes a pod and, only on success, records the deletion in the owner's expectations.
 pub(crate) async fn delete_own_pod(
-    api: &Api<Pod>,
+    api: &Api<CachedPod>,
     (owner, expectations): (&ObjectKey, &Expectations),
-    pod: &Pod,
+    pod: &CachedPod,
 ) -> kube::Result<bool> {
     let found = delete_pod(api, pod).await?;
     expectations.expect_deletion(owner, pod);
@@ -107,7 +108,7 @@ pub(crate) async fn delete_own_pod(
 }
 
 /// Deletes this very pod: not a successor of the same name. True if it was there.
-pub(crate) async fn delete_pod(api: &Api<Pod>, pod: &Pod) -> kube::Result<bool> {
+pub(crate) async fn delete_pod(api: &Api<CachedPod>, pod: &CachedPod) -> kube::Result<bool> {
     let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
     let params = DeleteParams { preconditions: Some(preconditions), ..DeleteParams::default() };
     let name = pod.metadata.name.as_deref().unwrap_or_default();

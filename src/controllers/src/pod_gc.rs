@@ -14,8 +14,9 @@ use client::informer::Observed;
 use client::retry::{is_conflict, optional};
 use client::{Change, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Preconditions};
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -36,7 +37,7 @@ const NODE_GONE: Disruption = Disruption { reason: "DeletionByPodGC", message: "
 struct Controller {
     context: Context,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     missing: Missing,
     terminated: Arc<Mutex<TerminatedPods>>,
 }
@@ -50,7 +51,7 @@ fn count_key() -> ObjectKey {
 }
 
 pub(crate) fn start(context: &Context) {
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<CachedPod>());
     let queue = context.queue("pod-garbage-collector");
     let missing = Missing::default();
     let terminated = track_terminated(context, &queue);
@@ -59,7 +60,7 @@ pub(crate) fn start(context: &Context) {
     context.feed(&nodes, &queue, move |change| {
         let node = change.object();
         if matches!(change, Change::Added(_)) {
-            let pods = on.on_node(node.metadata.name.as_deref().unwrap_or_default());
+            let pods = on.bound_to(node.metadata.name.as_deref().unwrap_or_default());
             let mut missing = returned.lock();
             for key in keys(&pods) {
                 missing.remove(&key);
@@ -67,7 +68,7 @@ pub(crate) fn start(context: &Context) {
         }
         let concerned = matches!(change, Change::Deleted(_)) || plan::is_out_of_service(node);
         let name = node.metadata.name.as_deref().filter(|_| concerned);
-        name.map(|name| keys(&on.on_node(name))).unwrap_or_default()
+        name.map(|name| keys(&on.bound_to(name))).unwrap_or_default()
     });
     let ready = vec![synced(&nodes), synced(&pods)];
     context.run(queue, Controller { context: context.clone(), nodes, pods, missing, terminated }, ready);
@@ -83,7 +84,7 @@ fn track_terminated(context: &Context, queue: &Queue) -> Arc<Mutex<TerminatedPod
     let tracked = Arc::clone(&terminated);
     if context.config.terminated_pod_threshold > 0 {
         context.feed_pods(queue, move |change| {
-            let pod: &Pod = change.object();
+            let pod: &CachedPod = change.object();
             if matches!(change, Change::Deleted(_)) || !pods::is_terminal(pod) {
                 tracked.lock().remove(&ObjectKey::of(pod));
                 return Vec::new();
@@ -134,9 +135,9 @@ impl Controller {
     }
 
     /// Fails the pod, if it has not ended, and removes it at once.
-    async fn remove(&self, pod: &Pod, why: Option<Disruption>) -> Result<(), ReconcileError> {
+    async fn remove(&self, pod: &CachedPod, why: Option<Disruption>) -> Result<(), ReconcileError> {
         let key = ObjectKey::of(pod);
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         if !disruption_target::mark(&api, pod, why, true, Timestamp::now()).await? {
             return Ok(());
         }
@@ -220,12 +221,12 @@ mod tests {
         fake.put(&fixture::ready("goes", "removed", 0)).unwrap();
         let _stop = started(&fake, 100);
         tokio::time::sleep(Duration::from_secs(100)).await;
-        assert_eq!(fake.list::<Pod>().len(), 2);
+        assert_eq!(fake.list::<CachedPod>().len(), 2);
         fake.delete::<Node>("", "removed").unwrap();
         tokio::time::sleep(QUARANTINE - Duration::from_secs(1)).await;
-        assert_eq!(fake.list::<Pod>().len(), 2);
+        assert_eq!(fake.list::<CachedPod>().len(), 2);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let left: Vec<String> = fake.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect();
+        let left: Vec<String> = fake.list::<CachedPod>().iter().map(|pod| pods::name(pod).to_owned()).collect();
         assert_eq!(left, ["stays"]);
         let status = "PUT /api/v1/namespaces/ns/pods/goes/status";
         assert!(fake.writes().iter().any(|write| write == status), "{:?}", fake.writes());
@@ -240,7 +241,8 @@ mod tests {
             pod.metadata.creation_timestamp = Some(Time(fixture::at(second)));
             fake.put(&pod).unwrap();
         }
-        let names = |f: &FakeApi| f.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect::<Vec<_>>();
+        let names =
+            |f: &FakeApi| f.list::<CachedPod>().iter().map(|pod| pods::name(pod).to_owned()).collect::<Vec<_>>();
         let left = fake.wait_for(|f| Some(names(f)).filter(|names| names.len() == 2)).await;
         assert_eq!(left, Some(vec!["p2".to_owned(), "p3".to_owned()]));
     }

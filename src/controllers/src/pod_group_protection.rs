@@ -3,10 +3,10 @@
 
 use client::retry::optional;
 use client::{Index, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::api::{Patch, PatchParams};
-use objects::devices::group_name;
+use objects::devices::pod_claims::group_name;
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use crate::context::{Context, synced};
@@ -18,25 +18,25 @@ use crate::runner::{Next, Reconcile};
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
 
 /// Pods that have not ended by their group, as `namespace/group`.
-const BY_GROUP: Index<Pod> = Index {
+const BY_GROUP: Index<CachedPod> = Index {
     name: "groups",
     values: |pod| {
         group_of(pod).filter(|_| !pods::is_terminal(pod)).map(|group| group.to_string()).into_iter().collect()
     },
 };
 
-fn group_of(pod: &Pod) -> Option<ObjectKey> {
+fn group_of(pod: &CachedPod) -> Option<ObjectKey> {
     group_name(pod).map(|name| ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), name))
 }
 
 struct Controller {
     context: Context,
     groups: Informer<PodGroup>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
 }
 
 pub(crate) fn start(context: &Context) {
-    let (groups, pods) = (context.informers.of::<PodGroup>(), context.informers.of::<Pod>());
+    let (groups, pods) = (context.informers.of::<PodGroup>(), context.informers.of::<CachedPod>());
     let queue = context.queue("podgroup-protection");
     context.feed_own(&groups, &queue);
     context.feed_pods(&queue, |change| group_of(change.object()).into_iter().collect());
@@ -81,13 +81,13 @@ mod tests {
         fake.put(&serde_json::from_value::<PodGroup>(group).unwrap()).unwrap();
         let spec = json!({"containers": [], "schedulingGroup": {"podGroupName": "g"}});
         let pod = json!({"metadata": {"name": "p", "namespace": "ns"}, "spec": spec});
-        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(pod).unwrap()).unwrap();
         start(&context);
         let held = |fake: &FakeApi| fake.get::<PodGroup>("ns", "g")?.metadata.finalizers.filter(|all| !all.is_empty());
         assert_eq!(fake.wait_for(held).await.expect("a finalizer"), [FINALIZER]);
         fake.delete::<PodGroup>("ns", "g").unwrap();
         assert!(fake.get::<PodGroup>("ns", "g").is_some());
-        fake.delete::<Pod>("ns", "p").unwrap();
+        fake.delete::<CachedPod>("ns", "p").unwrap();
         let gone = |fake: &FakeApi| fake.get::<PodGroup>("ns", "g").is_none().then_some(());
         fake.wait_for(gone).await.expect("the group goes with its pod");
         stop.cancel();

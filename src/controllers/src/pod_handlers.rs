@@ -4,14 +4,14 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use client::{Change, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::consume_budget;
 
-type Handler = Box<dyn FnMut(&Change<Pod>) + Send>;
+type Handler = Box<dyn FnMut(&Change<CachedPod>) + Send>;
 
 /// A panic in one handler must not stop the pod changes of all controllers.
-fn call(handler: &mut Handler, change: &Change<Pod>) {
+fn call(handler: &mut Handler, change: &Change<CachedPod>) {
     if catch_unwind(AssertUnwindSafe(|| handler(change))).is_err() {
         tracing::error!(pod = %ObjectKey::of(&**change.object()), "internal error: pod event handler panicked");
     }
@@ -21,7 +21,7 @@ pub(crate) struct PodHandlers(UnboundedSender<Handler>);
 
 impl PodHandlers {
     /// Also returns the task that calls the handlers. It ends when the informer stops.
-    pub(crate) fn new(pods: Informer<Pod>) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn new(pods: Informer<CachedPod>) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (sender, mut added) = unbounded_channel::<Handler>();
         let mut changes = pods.subscribe();
         // Each handler gets the existing pods when it is added.
@@ -72,14 +72,14 @@ mod tests {
         let fake = FakeApi::new();
         fake.put(&fixture::pod("a", "Running")).unwrap();
         let informers = Informers::new(fake.client());
-        informers.of::<Pod>().synced().await;
+        informers.of::<CachedPod>().synced().await;
         let (handlers, task) = PodHandlers::new(informers.of());
         tokio::spawn(task);
-        handlers.add(Box::new(|_: &Change<Pod>| panic!("this must not affect the other handlers")));
+        handlers.add(Box::new(|_: &Change<CachedPod>| panic!("this must not affect the other handlers")));
         let mut receivers = Vec::new();
         for _ in 0..2 {
             let (sender, mut names) = unbounded_channel();
-            handlers.add(Box::new(move |change: &Change<Pod>| {
+            handlers.add(Box::new(move |change: &Change<CachedPod>| {
                 sender.send(pods::name(change.object()).to_owned()).unwrap()
             }));
             assert_eq!(names.recv().await.unwrap(), "a");

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-pub(crate) use objects::pods::{is_ready, is_terminal};
+use k8s_openapi::api::core::v1::ContainerStatus;
+use objects::pods::AnyPod;
+use objects::pods::CachedPod;
 
 use crate::conditions::{self, Conditional};
 
@@ -15,47 +16,55 @@ pub(crate) const BURST: usize = 500;
 /// of every component.
 const MAX_UNSCHEDULED: usize = 1_000;
 
-pub(crate) fn phase(pod: &Pod) -> &str {
+pub(crate) fn phase(pod: &CachedPod) -> &str {
     pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or("Pending")
 }
 
-pub(crate) fn is_succeeded(pod: &Pod) -> bool {
+pub(crate) fn is_ready(pod: &CachedPod) -> bool {
+    pod.is_ready()
+}
+
+pub(crate) fn is_terminal(pod: &CachedPod) -> bool {
+    pod.is_terminal()
+}
+
+pub(crate) fn is_succeeded(pod: &CachedPod) -> bool {
     phase(pod) == "Succeeded"
 }
 
-pub(crate) fn is_failed(pod: &Pod) -> bool {
+pub(crate) fn is_failed(pod: &CachedPod) -> bool {
     phase(pod) == "Failed"
 }
 
-pub(crate) fn is_terminating(pod: &Pod) -> bool {
+pub(crate) fn is_terminating(pod: &CachedPod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
 /// Neither terminal nor terminating.
-pub(crate) fn is_active(pod: &Pod) -> bool {
+pub(crate) fn is_active(pod: &CachedPod) -> bool {
     !is_terminal(pod) && !is_terminating(pod)
 }
 
-pub(crate) fn conditions(pod: &Pod) -> &[k8s_openapi::api::core::v1::PodCondition] {
+pub(crate) fn conditions(pod: &CachedPod) -> &[k8s_openapi::api::core::v1::PodCondition] {
     pod.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default()
 }
 
-pub(crate) fn ready_transition_time(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn ready_transition_time(pod: &CachedPod) -> Option<Timestamp> {
     conditions::find(conditions(pod), "Ready").and_then(Conditional::transition)
 }
 
 /// When the pod last became ready, if it is.
-pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn ready_since(pod: &CachedPod) -> Option<Timestamp> {
     conditions::find(conditions(pod), "Ready").filter(|c| c.status == "True").and_then(Conditional::transition)
 }
 
 /// Whether the pod has been ready for `min_ready` seconds.
-pub(crate) fn is_available(pod: &Pod, min_ready: i32, now: Timestamp) -> bool {
+pub(crate) fn is_available(pod: &CachedPod, min_ready: i32, now: Timestamp) -> bool {
     is_ready(pod) && available_in(pod, min_ready, now).is_none()
 }
 
 /// How long until a ready pod counts as available; `None` if it is now, or is not ready.
-pub(crate) fn available_in(pod: &Pod, min_ready: i32, now: Timestamp) -> Option<Duration> {
+pub(crate) fn available_in(pod: &CachedPod, min_ready: i32, now: Timestamp) -> Option<Duration> {
     if min_ready <= 0 {
         return None;
     }
@@ -65,21 +74,21 @@ pub(crate) fn available_in(pod: &Pod, min_ready: i32, now: Timestamp) -> Option<
 }
 
 /// How many more pods the owner may create now. The budget recovers as pods are scheduled.
-pub(crate) fn creation_budget<'a>(owned: impl IntoIterator<Item = &'a Arc<Pod>>) -> usize {
+pub(crate) fn creation_budget<'a>(owned: impl IntoIterator<Item = &'a Arc<CachedPod>>) -> usize {
     let waiting = owned.into_iter().filter(|pod| is_active(pod) && node_name(pod).is_none()).count();
     MAX_UNSCHEDULED.saturating_sub(waiting).min(BURST)
 }
 
-pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
+pub(crate) fn node_name(pod: &CachedPod) -> Option<&str> {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).filter(|name| !name.is_empty())
 }
 
-pub(crate) fn container_statuses(pod: &Pod) -> &[ContainerStatus] {
+pub(crate) fn container_statuses(pod: &CachedPod) -> &[ContainerStatus] {
     pod.status.as_ref().and_then(|s| s.container_statuses.as_deref()).unwrap_or_default()
 }
 
 /// When a pod's last container terminated. If no container ever ran, the pod's creation or deletion time.
-pub(crate) fn ended_at(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn ended_at(pod: &CachedPod) -> Option<Timestamp> {
     let ended = container_statuses(pod)
         .iter()
         .filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref().map(|t| t.0));
@@ -88,22 +97,22 @@ pub(crate) fn ended_at(pod: &Pod) -> Option<Timestamp> {
         .or_else(|| pod.metadata.deletion_timestamp.as_ref().or(pod.metadata.creation_timestamp.as_ref()).map(|t| t.0))
 }
 
-pub(crate) fn restarts(pod: &Pod) -> i32 {
+pub(crate) fn restarts(pod: &CachedPod) -> i32 {
     container_statuses(pod).iter().map(|c| c.restart_count).max().unwrap_or(0)
 }
 
 /// The IP addresses of a pod, primary IP family first.
-pub(crate) fn addresses(pod: &Pod) -> Vec<&str> {
+pub(crate) fn addresses(pod: &CachedPod) -> Vec<&str> {
     let Some(status) = &pod.status else { return Vec::new() };
     let listed: Vec<&str> = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str()).collect();
     if listed.is_empty() { status.pod_ip.as_deref().into_iter().filter(|ip| !ip.is_empty()).collect() } else { listed }
 }
 
-pub(crate) fn name(pod: &Pod) -> &str {
+pub(crate) fn name(pod: &CachedPod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }
 
-pub(crate) fn label<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+pub(crate) fn label<'a>(pod: &'a CachedPod, name: &str) -> Option<&'a str> {
     pod.metadata.labels.as_ref()?.get(name).map(String::as_str)
 }
 
@@ -119,8 +128,8 @@ pub(crate) mod fixture {
         Timestamp::from_second(second).unwrap()
     }
 
-    pub(crate) fn pod(name: &str, phase: &str) -> Pod {
-        Pod {
+    pub(crate) fn pod(name: &str, phase: &str) -> CachedPod {
+        CachedPod {
             metadata: ObjectMeta {
                 name: Some(name.into()),
                 namespace: Some("ns".into()),
@@ -128,13 +137,13 @@ pub(crate) mod fixture {
                 creation_timestamp: Some(Time(at(0))),
                 ..ObjectMeta::default()
             },
-            spec: Some(PodSpec::default()),
+            spec: Some(PodSpec::default().into()),
             status: Some(PodStatus { phase: Some(phase.into()), ..PodStatus::default() }),
         }
     }
 
     /// A running pod on a node, ready since second `since`.
-    pub(crate) fn ready(name: &str, node: &str, since: i64) -> Pod {
+    pub(crate) fn ready(name: &str, node: &str, since: i64) -> CachedPod {
         let mut pod = pod(name, "Running");
         pod.spec.as_mut().unwrap().node_name = Some(node.into());
         pod.status.as_mut().unwrap().conditions = Some(vec![PodCondition {
@@ -147,13 +156,13 @@ pub(crate) mod fixture {
     }
 
     /// A running pod that has not been ready since second `since`.
-    pub(crate) fn unready(name: &str, since: i64) -> Pod {
+    pub(crate) fn unready(name: &str, since: i64) -> CachedPod {
         let mut pod = ready(name, "n", since);
         pod.status.as_mut().unwrap().conditions.as_mut().unwrap()[0].status = "False".into();
         pod
     }
 
-    pub(crate) fn labelled(mut pod: Pod, labels: &[(&str, &str)]) -> Pod {
+    pub(crate) fn labelled(mut pod: CachedPod, labels: &[(&str, &str)]) -> CachedPod {
         pod.metadata.labels = Some(labels.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect());
         pod
     }

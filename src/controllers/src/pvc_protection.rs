@@ -3,9 +3,10 @@
 
 use client::{Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{ListParams, Patch, PatchParams};
+use objects::pods::CachedPod;
 use serde_json::{Value, json};
 
 use crate::context::{Context, synced};
@@ -21,16 +22,16 @@ const VOLUME: &str = "kubernetes.io/pv-protection";
 const UNUSED: &str = "Unused";
 
 /// Non-terminal pods, scheduled or not, by the PVCs they reference (`namespace/name`).
-pub(crate) const BY_CLAIM: Index<Pod> = Index { name: "claims of pods", values: claims_named };
+pub(crate) const BY_CLAIM: Index<CachedPod> = Index { name: "claims of pods", values: claims_named };
 
 struct Controller {
     context: Context,
     claims: Informer<PersistentVolumeClaim>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
 }
 
 pub(crate) fn start(context: &Context) {
-    let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
+    let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<CachedPod>());
     let queue = context.queue("pvc-protection");
     context.feed_own(&claims, &queue);
     context.feed_pods(&queue, |change| {
@@ -72,7 +73,7 @@ impl Reconcile for PvProtectionController {
 }
 
 /// The names of a pod's PVCs, including those of generic ephemeral volumes.
-pub(crate) fn claims_of(pod: &Pod) -> Vec<String> {
+pub(crate) fn claims_of(pod: &CachedPod) -> Vec<String> {
     let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
     volumes
         .filter_map(|volume| {
@@ -116,7 +117,7 @@ fn usage(claim: &PersistentVolumeClaim, named: bool, now: Timestamp) -> Option<V
     Some(json!({"metadata": {"uid": claim.metadata.uid}, "status": {"conditions": [condition]}}))
 }
 
-fn claims_named(pod: &Pod) -> Vec<String> {
+fn claims_named(pod: &CachedPod) -> Vec<String> {
     if pods::is_terminal(pod) {
         return Vec::new();
     }
@@ -125,11 +126,11 @@ fn claims_named(pod: &Pod) -> Vec<String> {
 }
 
 /// Whether the pod uses this PVC. An ephemeral volume's PVC must be owned by the pod.
-fn is_referenced(claim: &ObjectMeta, pod: &Pod) -> bool {
+fn is_referenced(claim: &ObjectMeta, pod: &CachedPod) -> bool {
     is_by_name(claim, pod) || is_controlled_by(claim, pod.metadata.uid.as_deref().unwrap_or_default())
 }
 
-fn is_by_name(claim: &ObjectMeta, pod: &Pod) -> bool {
+fn is_by_name(claim: &ObjectMeta, pod: &CachedPod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.any(|volume| {
         let source = volume.persistent_volume_claim.as_ref();
@@ -139,7 +140,7 @@ fn is_by_name(claim: &ObjectMeta, pod: &Pod) -> bool {
 
 /// Whether the pod blocks deletion of the PVC. A deleted pod that has stopped may have a finalizer that waits for its
 /// dependents, so it does not block its own ephemeral PVCs.
-fn blocks_deletion(claim: &ObjectMeta, pod: &Pod) -> bool {
+fn blocks_deletion(claim: &ObjectMeta, pod: &CachedPod) -> bool {
     let meta = &pod.metadata;
     let is_done = meta.deletion_timestamp.is_some() && meta.deletion_grace_period_seconds == Some(0);
     pods::node_name(pod).is_some() && (is_by_name(claim, pod) || (!is_done && is_referenced(claim, pod)))
@@ -153,7 +154,7 @@ impl Controller {
         if deleted.is_some_and(|deleted: u64| observed >= deleted) {
             return Ok(false);
         }
-        let pods = self.context.api::<Pod>(&key.namespace).list(&ListParams::default()).await?;
+        let pods = self.context.api::<CachedPod>(&key.namespace).list(&ListParams::default()).await?;
         let name = key.to_string();
         Ok(pods.iter().any(|pod| claims_named(pod).contains(&name) && blocks_deletion(claim, pod)))
     }

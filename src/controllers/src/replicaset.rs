@@ -12,7 +12,8 @@ use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Namespace, ReplicationController};
+use objects::pods::CachedPod;
 
 use self::kind::Replicated;
 use crate::context::{Context, synced};
@@ -32,7 +33,7 @@ pub(crate) fn start(context: &Context) {
 struct Controller<K: Replicated> {
     context: Context,
     owners: Informer<K>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     namespaces: Informer<Namespace>,
     expectations: Expectations,
     status_writes: Expectations,
@@ -41,7 +42,7 @@ struct Controller<K: Replicated> {
 }
 
 /// A terminating pod has already been replaced. Its later changes affect only `terminatingReplicas`.
-fn pod_urgency(change: &Change<Pod>, all: &Informer<Pod>) -> Urgency {
+fn pod_urgency(change: &Change<CachedPod>, all: &Informer<CachedPod>) -> Urgency {
     let was_terminating = pods::is_terminating(change.old().unwrap_or(change.object()));
     let urgency = urgency::of_owned_pod(change, all);
     if was_terminating { urgency.min(Urgency::Batched) } else { urgency }
@@ -49,7 +50,7 @@ fn pod_urgency(change: &Change<Pod>, all: &Informer<Pod>) -> Urgency {
 
 impl<K: Replicated> Controller<K> {
     fn start(context: &Context, name: &'static str) {
-        let (owners, pods) = (context.informers.of::<K>(), context.informers.of::<Pod>());
+        let (owners, pods) = (context.informers.of::<K>(), context.informers.of::<CachedPod>());
         let queue: Queue = context.queue(name);
         context.feed_own_batched(&owners, &queue);
         let namespaces = context.informers.of::<Namespace>();
@@ -81,7 +82,7 @@ impl<K: Replicated> Controller<K> {
         context.run(queue, controller, ready);
     }
 
-    async fn claimed(&self, owner: &K) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    async fn claimed(&self, owner: &K) -> Result<Vec<Arc<CachedPod>>, ReconcileError> {
         let meta = owner.meta();
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
@@ -91,7 +92,7 @@ impl<K: Replicated> Controller<K> {
         let claims = controller_ref::classify(candidates, &controller_ref::selector(&selector)?, uid, deleted);
         controller_ref::adopt_and_release(
             &self.context.api::<K>(namespace),
-            &self.context.api::<Pod>(namespace),
+            &self.context.api::<CachedPod>(namespace),
             owner,
             claims,
         )
@@ -99,7 +100,7 @@ impl<K: Replicated> Controller<K> {
     }
 
     /// The pods of `owner` and of its siblings under the same parent, such as one deployment's replica sets.
-    fn related_pods(&self, owner: &K) -> Vec<Arc<Pod>> {
+    fn related_pods(&self, owner: &K) -> Vec<Arc<CachedPod>> {
         let namespace = owner.meta().namespace.as_deref().unwrap_or_default();
         let pods = |of: &K| controller_ref::owned(&self.pods, namespace, of.meta().uid.as_deref().unwrap_or_default());
         let Some(parent) = controller_ref::controller_of(owner.meta()) else { return pods(owner) };
@@ -108,7 +109,7 @@ impl<K: Replicated> Controller<K> {
 
     /// Applies the plan. Returns the API error to show in the status, if any.
     async fn scale(&self, owner: &K, key: &ObjectKey, plan: &plan::Plan) -> Option<kube::Error> {
-        let api: Api<Pod> = self.context.api(&key.namespace);
+        let api: Api<CachedPod> = self.context.api(&key.namespace);
         let mut refused = None;
         if plan.throttled {
             pod_control::report_throttled(&self.events, owner);
@@ -206,9 +207,10 @@ mod tests {
     use client::Informers;
     use client::testing::{Failure, FakeApi};
     use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
-    use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec};
+    use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
     use kube::api::{DeleteParams, Patch, PatchParams};
+    use objects::pods::CachedPod;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
 
@@ -249,14 +251,14 @@ mod tests {
         let (fake, _stop) = started();
         fake.put(&replica_set(5)).unwrap();
         fake.wait_for(|f| status(f).filter(|s| s.replicas == 5)).await.expect("five pods");
-        let pod = fake.list::<Pod>()[0].clone();
-        fake.delete::<Pod>("ns", pods::name(&pod)).unwrap();
-        fake.wait_for(|f| (f.list::<Pod>().len() == 5).then_some(())).await.expect("replaced");
+        let pod = fake.list::<CachedPod>()[0].clone();
+        fake.delete::<CachedPod>("ns", pods::name(&pod)).unwrap();
+        fake.wait_for(|f| (f.list::<CachedPod>().len() == 5).then_some(())).await.expect("replaced");
         let api: Api<ReplicaSet> = Api::namespaced(fake.client(), "ns");
         let patch = Patch::Merge(json!({"spec": {"replicas": 2}}));
         api.patch("web", &PatchParams::default(), &patch).await.unwrap();
         fake.wait_for(|f| status(f).filter(|s| s.replicas == 2)).await.expect("scaled down");
-        assert_eq!(fake.list::<Pod>().len(), 2);
+        assert_eq!(fake.list::<CachedPod>().len(), 2);
         let created = fake.writes().iter().filter(|w| *w == "POST /api/v1/namespaces/ns/pods").count();
         assert_eq!(created, 6);
         api.delete("web", &DeleteParams::default()).await.unwrap();
@@ -309,11 +311,11 @@ mod tests {
         let orphan = pods::fixture::labelled(pods::fixture::ready("orphan", "n", 0), &[("app", "a")]);
         fake.put(&orphan).unwrap();
         fake.put(&replica_set(1)).unwrap();
-        let adopted = |f: &FakeApi| f.get::<Pod>("ns", "orphan")?.metadata.owner_references;
+        let adopted = |f: &FakeApi| f.get::<CachedPod>("ns", "orphan")?.metadata.owner_references;
         let owners = fake.wait_for(adopted).await.expect("adopted");
         assert_eq!((owners[0].kind.as_str(), owners[0].controller), ("ReplicaSet", Some(true)));
         fake.wait_for(|f| status(f).filter(|s| s.available_replicas == Some(1))).await.expect("counted");
-        assert_eq!(fake.list::<Pod>().len(), 1);
+        assert_eq!(fake.list::<CachedPod>().len(), 1);
     }
 
     #[tokio::test]
@@ -335,19 +337,21 @@ mod tests {
     async fn immediate_pod_failures_back_off_to_one_probe_pod() {
         let (fake, _stop) = started();
         fake.put(&replica_set(5)).unwrap();
-        let made = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|pods| pods.len() == 5)).await.expect("five pods");
+        let made =
+            fake.wait_for(|f| Some(f.list::<CachedPod>()).filter(|pods| pods.len() == 5)).await.expect("five pods");
         let refused = std::time::Instant::now();
         for mut pod in made {
             pod.status.get_or_insert_default().phase = Some("Failed".into());
             fake.put(&pod).unwrap();
         }
-        let pods = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|pods| pods.len() > 5)).await.expect("another try");
+        let pods =
+            fake.wait_for(|f| Some(f.list::<CachedPod>()).filter(|pods| pods.len() > 5)).await.expect("another try");
         assert!(refused.elapsed().as_millis() >= 900, "{:?}", refused.elapsed());
         let trying = pods.iter().find(|pod| pods::is_active(pod)).unwrap().clone();
         let up = pods::fixture::ready("any", "n", 0).status;
-        fake.put(&Pod { status: up, ..trying }).unwrap();
+        fake.put(&CachedPod { status: up, ..trying }).unwrap();
         fake.wait_for(|f| status(f).filter(|s| s.replicas == 5)).await.expect("the others follow");
-        assert_eq!(fake.list::<Pod>().len(), 10);
+        assert_eq!(fake.list::<CachedPod>().len(), 10);
     }
 
     #[tokio::test(start_paused = true)]
@@ -356,9 +360,9 @@ mod tests {
         fake.put(&replica_set(120)).unwrap();
         fake.wait_for(|f| status(f).filter(|s| s.replicas == 120)).await.expect("all pods");
         let mut ticks = tokio::time::interval(std::time::Duration::from_millis(5));
-        for pod in fake.list::<Pod>() {
+        for pod in fake.list::<CachedPod>() {
             ticks.tick().await;
-            fake.put(&Pod { status: pods::fixture::ready("any", "n", 0).status, ..pod }).unwrap();
+            fake.put(&CachedPod { status: pods::fixture::ready("any", "n", 0).status, ..pod }).unwrap();
         }
         let last_ready = tokio::time::Instant::now();
         fake.wait_for(|f| status(f).filter(|s| s.ready_replicas == Some(120))).await.expect("all ready");
@@ -382,6 +386,6 @@ mod tests {
         set.metadata.generation = Some(1);
         fake.put(&set).unwrap();
         fake.wait_for(status).await.expect("a sync");
-        assert!(fake.list::<Pod>().is_empty());
+        assert!(fake.list::<CachedPod>().is_empty());
     }
 }

@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use client::retry::{is_not_found, optional};
 use client::{Api, EventRecorder, EventType, Index, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
+use k8s_openapi::api::core::v1::PodResourceClaimStatus;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceClaimTemplate};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::Resource;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use objects::devices::{consumers, group_name, is_allocated, is_group, is_shared, may_use, reference, user};
+use objects::devices::pod_claims::{group_name, may_use, reference, user};
+use objects::devices::{consumers, is_allocated, is_group, is_shared};
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use crate::context::{Context, synced};
@@ -30,9 +32,9 @@ use plan::Step;
 const BY_USER: Index<ResourceClaim> =
     Index { name: "users", values: |claim| consumers(claim).iter().map(|user| user.uid.clone()).collect() };
 /// Pods by the templates of their claims, as `namespace/template`.
-const BY_TEMPLATE: Index<Pod> = Index { name: "claim templates", values: templates };
+const BY_TEMPLATE: Index<CachedPod> = Index { name: "claim templates", values: templates };
 
-fn templates(pod: &Pod) -> Vec<String> {
+fn templates(pod: &CachedPod) -> Vec<String> {
     let claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let names = claims.filter_map(|claim| claim.resource_claim_template_name.as_deref());
@@ -40,20 +42,20 @@ fn templates(pod: &Pod) -> Vec<String> {
 }
 
 /// Pods with claims by their group, as `namespace/group`.
-const BY_GROUP: Index<Pod> = Index { name: "groups with claims", values: group };
+const BY_GROUP: Index<CachedPod> = Index { name: "groups with claims", values: group };
 
-fn group(pod: &Pod) -> Vec<String> {
+fn group(pod: &CachedPod) -> Vec<String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = group_name(pod).filter(|_| wants_claims(pod));
     name.map(|name| ObjectKey::new(namespace, name).to_string()).into_iter().collect()
 }
 
-fn wants_claims(pod: &Pod) -> bool {
+fn wants_claims(pod: &CachedPod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_ref()).is_some_and(|all| !all.is_empty())
 }
 
 pub(crate) fn start(context: &Context) {
-    let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<ResourceClaim>());
+    let (pods, claims) = (context.informers.of::<CachedPod>(), context.informers.of::<ResourceClaim>());
     let (templates, groups) = (context.informers.of::<ResourceClaimTemplate>(), context.informers.of::<PodGroup>());
     start_consumer_controller(context, &pods, &claims, &groups);
     groups::start(context, &groups, &claims, &templates);
@@ -92,7 +94,7 @@ pub(crate) fn start(context: &Context) {
 
 fn start_consumer_controller(
     context: &Context,
-    pods: &Informer<Pod>,
+    pods: &Informer<CachedPod>,
     claims: &Informer<ResourceClaim>,
     groups: &Informer<PodGroup>,
 ) {
@@ -129,13 +131,13 @@ fn used_by(claims: &Informer<ResourceClaim>, uid: &str) -> Vec<ObjectKey> {
 }
 
 /// The names of a pod's ResourceClaims that have been created.
-pub(crate) fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
+pub(crate) fn claim_names(pod: &CachedPod) -> impl Iterator<Item = String> {
     let claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     claims.filter_map(move |claim| Some(reference(pod, claim).ok()??.name))
 }
 
 /// The group's pods that use the claim. `reservedFor` lists only the group.
-pub(crate) fn members(pods: &Informer<Pod>, claim: &ObjectKey, group: &str) -> Vec<Arc<Pod>> {
+pub(crate) fn members(pods: &Informer<CachedPod>, claim: &ObjectKey, group: &str) -> Vec<Arc<CachedPod>> {
     let mut found = pods.by_index(&BY_GROUP, &ObjectKey::new(claim.namespace.clone(), group).to_string());
     found.retain(|pod| claim_names(pod).any(|name| name == claim.name));
     found
@@ -192,7 +194,7 @@ impl ClaimCreator {
 /// Creates the ResourceClaims of pods.
 struct PodClaimController {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     groups: Informer<PodGroup>,
     creator: ClaimCreator,
 }
@@ -233,7 +235,7 @@ impl Reconcile for PodClaimController {
         }
         if named {
             let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"resourceClaimStatuses": statuses}});
-            let api = self.context.api::<Pod>(&key.namespace);
+            let api = self.context.api::<CachedPod>(&key.namespace);
             optional(api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(patch)).await)?;
         }
         if pods::node_name(&pod).is_some() {
@@ -245,7 +247,7 @@ impl Reconcile for PodClaimController {
 
 impl PodClaimController {
     /// Adds a pod that bypassed the scheduler, or its group, to `reservedFor`.
-    async fn reserve(&self, pod: &Pod, group: Option<&PodGroup>) -> Result<(), ReconcileError> {
+    async fn reserve(&self, pod: &CachedPod, group: Option<&PodGroup>) -> Result<(), ReconcileError> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         for claim in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
             let Ok(Some(reference)) = reference(pod, claim) else { continue };
@@ -267,7 +269,7 @@ impl PodClaimController {
 /// Removes stale consumers from `reservedFor`.
 struct ConsumerController {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<ResourceClaim>,
     groups: Informer<PodGroup>,
 }
@@ -287,7 +289,7 @@ impl ConsumerController {
             return Ok(pod.metadata.uid.as_ref() == Some(&user.uid) && !plan::is_done(&pod));
         }
         // The scheduler's cache may be ahead of this informer.
-        let pod = self.context.api::<Pod>(namespace).get_opt(&user.name).await?;
+        let pod = self.context.api::<CachedPod>(namespace).get_opt(&user.name).await?;
         Ok(pod.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&user.uid)))
     }
 
@@ -387,7 +389,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    fn pod(name: &str, more: Value) -> Pod {
+    fn pod(name: &str, more: Value) -> CachedPod {
         let mut pod = json!({
         "metadata": {"name": name, "namespace": "ns", "uid": name},
         "spec": {"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}});
@@ -402,7 +404,7 @@ mod tests {
         read(json!({"metadata": {"name": "t", "namespace": "ns"}, "spec": spec}))
     }
 
-    fn steps(pod: &Pod, own: &[Arc<ResourceClaim>]) -> Step {
+    fn steps(pod: &CachedPod, own: &[Arc<ResourceClaim>]) -> Step {
         let claim: PodResourceClaim = pod.spec.as_ref().unwrap().resource_claims.as_ref().unwrap()[0].clone();
         step(pod, &claim, own, |_| Some(Arc::new(template())))
     }
@@ -480,7 +482,7 @@ mod tests {
             .unwrap();
         let named = |pod: &'static str| {
             move |fake: &FakeApi| {
-                let status = fake.get::<Pod>("ns", pod)?.status?;
+                let status = fake.get::<CachedPod>("ns", pod)?.status?;
                 status.resource_claim_statuses?.first()?.resource_claim_name.clone()
             }
         };
@@ -496,11 +498,11 @@ mod tests {
         fake.put(&claim).unwrap();
         fake.delete::<PodGroup>("ns", "g").unwrap();
         fake.delete::<ResourceClaim>("ns", &name).unwrap();
-        fake.delete::<Pod>("ns", "a").unwrap();
-        let gone = |fake: &FakeApi| fake.get::<Pod>("ns", "a").is_none().then_some(());
+        fake.delete::<CachedPod>("ns", "a").unwrap();
+        let gone = |fake: &FakeApi| fake.get::<CachedPod>("ns", "a").is_none().then_some(());
         fake.wait_for(gone).await.expect("one pod goes");
         assert!(fake.get::<ResourceClaim>("ns", &name).is_some_and(|claim| is_allocated(&claim)), "the other one runs");
-        fake.delete::<Pod>("ns", "b").unwrap();
+        fake.delete::<CachedPod>("ns", "b").unwrap();
         let gone = |fake: &FakeApi| fake.get::<ResourceClaim>("ns", &name).is_none().then_some(());
         fake.wait_for(gone).await.expect("the claim goes with the last pod");
         stop.cancel();
@@ -516,7 +518,7 @@ mod tests {
         start(&context);
         fake.put(&template()).unwrap();
         let named = |fake: &FakeApi| {
-            let status = fake.get::<Pod>("ns", "p")?.status?;
+            let status = fake.get::<CachedPod>("ns", "p")?.status?;
             status.resource_claim_statuses?.first()?.resource_claim_name.clone()
         };
         let name = fake.wait_for(named).await.expect("the pod's status names its claim");

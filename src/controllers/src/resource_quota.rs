@@ -11,9 +11,10 @@ use client::informer::Observed;
 use client::retry::optional;
 use client::{Change, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, ResourceQuotaStatus, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 use objects::quantity::Quantity;
 use objects::quota::{self, Scopes, Source};
 use objects::resources::{Amounts, add};
@@ -32,7 +33,7 @@ use crate::urgency::Urgency;
 struct Controller {
     context: Context,
     quotas: Informer<ResourceQuota>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
     object_counter: ObjectCounter,
@@ -42,7 +43,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     let quotas = context.informers.of::<ResourceQuota>();
-    let pods = context.informers.of::<Pod>();
+    let pods = context.informers.of::<CachedPod>();
     let services = context.informers.of::<Service>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let queue = context.queue("resourcequota");
@@ -57,9 +58,9 @@ pub(crate) fn start(context: &Context) {
         let is_new_spec = change.old().is_none_or(|old| old.spec != change.object().spec);
         later.add_with(Urgency::immediate_if(is_new_spec), ObjectKey::of(&**change.object()));
     });
-    context.on_pod_change(handler(quotas.clone(), queue.clone(), |old: &Pod, new: &Pod| {
+    context.on_pod_change(handler(quotas.clone(), queue.clone(), |old: &CachedPod, new: &CachedPod| {
         // Usage also depends on the pod's status: its phase, and its actual resources during a resize.
-        let used = |pod: &Pod| quota::of_pod(pod, Timestamp::UNIX_EPOCH);
+        let used = |pod: &CachedPod| quota::of_pod(&pod.to_pod(), Timestamp::UNIX_EPOCH);
         old.spec != new.spec
             || used(old) != used(new)
             || old.metadata.deletion_timestamp != new.metadata.deletion_timestamp
@@ -123,7 +124,7 @@ struct QuotaUsage {
 /// Also returns the number of pods that it has read.
 fn count_pods(
     quota: &ResourceQuota,
-    all: &Informer<Pod>,
+    all: &Informer<CachedPod>,
     known: Option<(PodUsage, BTreeSet<String>)>,
     now: Timestamp,
 ) -> (PodUsage, usize) {
@@ -251,9 +252,10 @@ mod tests {
     use client::Api;
     use client::Informers;
     use client::testing::{Failure, FakeApi};
-    use k8s_openapi::api::core::v1::{ConfigMap, Pod, ResourceQuota};
+    use k8s_openapi::api::core::v1::{ConfigMap, ResourceQuota};
     use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
     use objects::crd_summary::Definition;
+    use objects::pods::CachedPod;
     use objects::quota::Source;
     use serde_json::{Value, json};
     use tokio_util::sync::CancellationToken;
@@ -328,8 +330,8 @@ mod tests {
         let hard = fake.get::<ResourceQuota>("team", "q").unwrap().status.unwrap().hard;
         assert_eq!(hard, quota.spec.unwrap().hard);
 
-        let pods: Api<Pod> = Api::namespaced(fake.client(), "team");
-        let pod: Pod = read(json!({"metadata": {"name": "p"},
+        let pods: Api<CachedPod> = Api::namespaced(fake.client(), "team");
+        let pod: CachedPod = read(json!({"metadata": {"name": "p"},
         "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "300m"}}}]}}));
         pods.create(&PostParams::default(), &pod).await.unwrap();
         let maps: Api<ConfigMap> = Api::namespaced(fake.client(), "team");
@@ -360,7 +362,7 @@ mod tests {
             let fake = FakeApi::new();
             (0..size).for_each(|n| fake.put(&crate::pods::fixture::pod(&format!("p{n}"), "Running")).unwrap());
             let informers = Informers::new(fake.client());
-            let (pods, now) = (informers.of::<Pod>(), jiff::Timestamp::now());
+            let (pods, now) = (informers.of::<CachedPod>(), jiff::Timestamp::now());
             pods.synced().await;
             let quota: ResourceQuota = read(json!({"metadata": {"namespace": "ns"}, "spec": {"hard": {"pods": "2"}}}));
             let (usage, first) = super::count_pods(&quota, &pods, None, now);

@@ -16,8 +16,9 @@ use client::retry::{is_already_exists, optional};
 use client::{EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PodTemplateSpec};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use self::plan::{StatefulSetState, Step, TemplateRevision};
@@ -31,7 +32,7 @@ use crate::{controller_ref, pod_control, pods, revisions, urgency};
 struct Controller {
     context: Context,
     sets: Informer<StatefulSet>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<PersistentVolumeClaim>,
     revisions: Informer<ControllerRevision>,
     expectations: Expectations,
@@ -41,7 +42,7 @@ struct Controller {
 }
 
 pub(crate) fn start(context: &Context) {
-    let (sets, pods) = (context.informers.of::<StatefulSet>(), context.informers.of::<Pod>());
+    let (sets, pods) = (context.informers.of::<StatefulSet>(), context.informers.of::<CachedPod>());
     let (claims, revisions) = (context.informers.of(), context.informers.of());
     let queue = context.queue("statefulset");
     context.feed_own_batched(&sets, &queue);
@@ -77,7 +78,7 @@ fn uid(set: &StatefulSet) -> &str {
 }
 
 impl Controller {
-    async fn owned_pods(&self, key: &ObjectKey, set: &StatefulSet) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+    async fn owned_pods(&self, key: &ObjectKey, set: &StatefulSet) -> Result<Vec<Arc<CachedPod>>, ReconcileError> {
         let selector = controller_ref::selector(&set.spec.selector)?;
         let mut candidates = controller_ref::candidates(&self.pods, &key.namespace, uid(set), &set.spec.selector)?;
         candidates.retain(|pod| identity::ordinal(set, pods::name(pod)).is_some());
@@ -199,7 +200,7 @@ impl Controller {
                 Step::Repair { ordinal, pod } => {
                     let mut repaired = (*pod).clone();
                     identity::give_identity(view.set, ordinal, &mut repaired);
-                    let api = self.context.api::<Pod>(&key.namespace);
+                    let api = self.context.api::<CachedPod>(&key.namespace);
                     let done = optional(api.replace(pods::name(&pod), &PostParams::default(), &repaired).await);
                     self.record_pod_event(view.set, "Update", pods::name(&pod), done.as_ref().err());
                     done?;
@@ -218,7 +219,7 @@ impl Controller {
     ) -> Result<(), ReconcileError> {
         let pod = identity::pod(set, &version.template, &version.name, ordinal);
         self.ensure_claims(key, set, ordinal, pods::name(&pod)).await?;
-        let created = self.context.api::<Pod>(&key.namespace).create_meta(&PostParams::default(), &pod).await;
+        let created = self.context.api::<CachedPod>(&key.namespace).create_meta(&PostParams::default(), &pod).await;
         match created {
             Ok(written) => {
                 self.expectations.expect_revision(key, written.revision);
@@ -270,8 +271,8 @@ impl Controller {
         Ok(())
     }
 
-    async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &Pod) -> Result<(), ReconcileError> {
-        let api = self.context.api::<Pod>(&key.namespace);
+    async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &CachedPod) -> Result<(), ReconcileError> {
+        let api = self.context.api::<CachedPod>(&key.namespace);
         let deleted = pod_control::delete_own_pod(&api, (key, &self.expectations), pod).await;
         self.record_pod_event(set, "Delete", pods::name(pod), deleted.as_ref().err());
         deleted?;
@@ -296,7 +297,7 @@ impl Controller {
     async fn trim_history(
         &self,
         view: &StatefulSetState<'_>,
-        owned: &[Arc<Pod>],
+        owned: &[Arc<CachedPod>],
         existing: &[Arc<ControllerRevision>],
     ) -> Result<(), ReconcileError> {
         let mut in_use: HashSet<&str> = owned.iter().map(|pod| plan::revision_of(pod)).collect();
@@ -361,9 +362,10 @@ mod tests {
     }
 
     /// Waits for a pod that is not ready yet and makes it ready.
-    async fn run_pod(fake: &FakeApi, name: &str) -> Pod {
-        let fresh =
-            |f: &FakeApi| f.get::<Pod>("ns", name).filter(|pod| !pods::is_terminating(pod) && !pods::is_ready(pod));
+    async fn run_pod(fake: &FakeApi, name: &str) -> CachedPod {
+        let fresh = |f: &FakeApi| {
+            f.get::<CachedPod>("ns", name).filter(|pod| !pods::is_terminating(pod) && !pods::is_ready(pod))
+        };
         let mut pod = fake.wait_for(fresh).await.unwrap_or_else(|| panic!("{name} is made"));
         pod.status = ready(name, "n", 0).status;
         fake.put(&pod).unwrap();
@@ -371,7 +373,7 @@ mod tests {
     }
 
     fn names(fake: &FakeApi) -> Vec<String> {
-        fake.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect()
+        fake.list::<CachedPod>().iter().map(|pod| pods::name(pod).to_owned()).collect()
     }
 
     fn status(fake: &FakeApi) -> Option<StatefulSetStatus> {
@@ -432,11 +434,11 @@ mod tests {
         let fake = FakeApi::new();
         let _stop = started(&fake);
         fake.put(&set(1)).unwrap();
-        let mut pod = fake.wait_for(|f| f.get::<Pod>("ns", "db-0")).await.expect("the pod");
+        let mut pod = fake.wait_for(|f| f.get::<CachedPod>("ns", "db-0")).await.expect("the pod");
         pod.status.get_or_insert_default().phase = Some("Failed".into());
         let failed = std::time::Instant::now();
         fake.put(&pod).unwrap();
-        let other = |f: &FakeApi| f.get::<Pod>("ns", "db-0").filter(|now| now.metadata.uid != pod.metadata.uid);
+        let other = |f: &FakeApi| f.get::<CachedPod>("ns", "db-0").filter(|now| now.metadata.uid != pod.metadata.uid);
         fake.wait_for(other).await.expect("another");
         assert!(failed.elapsed().as_millis() >= 900, "{:?}", failed.elapsed());
     }

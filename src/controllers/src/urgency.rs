@@ -4,8 +4,9 @@
 //! The watch event of a controller's own status write is not, because each write would then trigger the next one.
 
 use client::{Change, Index, Informer};
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::core::v1::Namespace;
 use kube::Resource;
+use objects::pods::CachedPod;
 
 use crate::controller_ref::controller_of;
 use crate::pods;
@@ -26,7 +27,7 @@ impl Urgency {
     }
 
     /// Lowers the urgency in a terminating namespace, where every pod is being deleted and none can be replaced.
-    pub(crate) fn unless_terminating(self, namespaces: &Informer<Namespace>, pod: &Pod) -> Self {
+    pub(crate) fn unless_terminating(self, namespaces: &Informer<Namespace>, pod: &CachedPod) -> Self {
         let is_terminating = || {
             let namespace = namespaces.get("", pod.metadata.namespace.as_deref().unwrap_or_default());
             namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
@@ -36,7 +37,7 @@ impl Urgency {
 }
 
 /// Active pods that are not ready, by the UID of their controller.
-const UNREADY_BY_CONTROLLER: Index<Pod> = Index {
+const UNREADY_BY_CONTROLLER: Index<CachedPod> = Index {
     name: "unready pods by controller",
     values: |pod| {
         let owner = controller_of(&pod.metadata).filter(|_| pods::is_active(pod) && !pods::is_ready(pod));
@@ -54,7 +55,7 @@ pub(crate) fn of_own_object<K: Resource>(change: &Change<K>) -> Urgency {
 
 /// The urgency of a pod change for the pod's controller. The last pod that becomes ready is immediate, so that a
 /// rollout does not wait between its steps.
-pub(crate) fn of_owned_pod(change: &Change<Pod>, all: &Informer<Pod>) -> Urgency {
+pub(crate) fn of_owned_pod(change: &Change<CachedPod>, all: &Informer<CachedPod>) -> Urgency {
     let (pod, owner) = (change.object(), controller_of(&change.object().metadata));
     let urgency = match change {
         Change::Added(_) => Urgency::immediate_if(owner.is_none() || !pods::is_active(pod)),
@@ -68,8 +69,8 @@ pub(crate) fn of_owned_pod(change: &Change<Pod>, all: &Informer<Pod>) -> Urgency
 }
 
 /// The urgency of a pod update for controllers that count pods.
-pub(crate) fn of_pod_update(old: &Pod, new: &Pod) -> Urgency {
-    let lifecycle = |pod: &Pod| (pods::is_terminating(pod), pods::is_terminal(pod));
+pub(crate) fn of_pod_update(old: &CachedPod, new: &CachedPod) -> Urgency {
+    let lifecycle = |pod: &CachedPod| (pods::is_terminating(pod), pods::is_terminal(pod));
     if lifecycle(old) != lifecycle(new)
         || (pods::is_ready(old) && !pods::is_ready(new))
         || old.metadata.labels != new.metadata.labels
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
     use crate::pods::fixture::{at, labelled, pod, ready};
 
-    fn owned_by(mut pod: Pod, uid: &str) -> Pod {
+    fn owned_by(mut pod: CachedPod, uid: &str) -> CachedPod {
         let reference = OwnerReference { uid: uid.into(), controller: Some(true), ..Default::default() };
         pod.metadata.owner_references = Some(vec![reference]);
         pod
@@ -124,7 +125,7 @@ mod tests {
         let fake = FakeApi::new();
         fake.put(&owned_by(pod("slow", "Pending"), "waiting")).unwrap();
         let informers = Informers::new(fake.client());
-        let all = informers.of::<Pod>();
+        let all = informers.of::<CachedPod>();
         all.synced().await;
         let becomes_ready = |owner: &str| Change::Modified {
             old: Arc::new(owned_by(pod("a", "Pending"), owner)),

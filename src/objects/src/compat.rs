@@ -36,12 +36,53 @@ pub(crate) mod in_defaults_pod {
 
 /// Former items of [`crate::devices`].
 pub(crate) mod in_devices {
+    use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+    use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
+    use k8s_openapi::api::scheduling::v1beta1::PodGroup;
+
+    use crate::devices::{ClaimError, Reference, pod_claims};
+
     #[deprecated(note = "use `objects::devices::EXTENDED_RESOURCES_ANNOTATION`")]
     pub use crate::devices::EXTENDED_RESOURCES_ANNOTATION as UNITS_OF;
     #[deprecated(note = "use `objects::devices::blocks_allocation`")]
     pub use crate::devices::blocks_allocation as repels;
     #[deprecated(note = "use `objects::devices::device_requests`")]
     pub use crate::devices::device_requests as wanted;
+
+    #[deprecated(note = "use `objects::devices::pod_claims::reference`")]
+    pub fn reference(pod: &Pod, claim: &PodResourceClaim) -> Result<Option<Reference>, ClaimError> {
+        pod_claims::reference(pod, claim)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::awaits_claims`")]
+    pub fn awaits_claims(pod: &Pod) -> bool {
+        pod_claims::awaits_claims(pod)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::check_owner`")]
+    pub fn check_owner(pod: &Pod, claim: &ResourceClaim) -> Result<(), ClaimError> {
+        pod_claims::check_owner(pod, claim)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::group_name`")]
+    pub fn group_name(pod: &Pod) -> Option<&str> {
+        pod_claims::group_name(pod)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::may_use`")]
+    pub fn may_use(pod: &Pod, claim: &ResourceClaim) -> bool {
+        pod_claims::may_use(pod, claim)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::user`")]
+    pub fn user(pod: &Pod, group: Option<&PodGroup>, claim: &str) -> ResourceClaimConsumerReference {
+        pod_claims::user(pod, group, claim)
+    }
+
+    #[deprecated(note = "use `objects::devices::pod_claims::consumer`")]
+    pub fn consumer(pod: &Pod) -> ResourceClaimConsumerReference {
+        pod_claims::consumer(pod)
+    }
 }
 
 /// Former items of [`crate::gateway`].

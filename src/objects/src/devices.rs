@@ -2,10 +2,12 @@
 //!
 //! Shared by the scheduler, the ResourceClaim controller and the node. [`selector`] evaluates CEL device selectors.
 
+#[doc(hidden)]
+pub mod pod_claims;
 pub mod selector;
 
 pub use crate::compat::in_devices::*;
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::PodResourceClaim;
 use k8s_openapi::api::resource::v1::{
     Device, DeviceAttribute, DeviceClaim, DeviceClass, DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim,
     ResourceClaimConsumerReference,
@@ -50,56 +52,6 @@ pub enum ClaimError {
     ForeignToGroup { claim: String, pod: String, group: String },
 }
 
-fn full_name(meta: &k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta) -> String {
-    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
-}
-
-/// The ResourceClaim for a pod's claim, or `None` if none is needed.
-///
-/// # Errors
-/// If the ResourceClaim is not created yet, or no supported field is set.
-pub fn reference(pod: &Pod, claim: &PodResourceClaim) -> Result<Option<Reference>, ClaimError> {
-    if let Some(name) = &claim.resource_claim_name {
-        return Ok(Some(Reference { name: name.clone(), made: false }));
-    }
-    if claim.resource_claim_template_name.is_none() {
-        return Err(ClaimError::Unsupported(full_name(&pod.metadata), claim.name.clone()));
-    }
-    let statuses = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
-    let made = statuses.into_iter().find(|status| status.name == claim.name);
-    let made = made.ok_or_else(|| ClaimError::NotCreated(full_name(&pod.metadata)))?;
-    Ok(made.resource_claim_name.clone().map(|name| Reference { name, made: true }))
-}
-
-/// Whether ResourceClaims still have to be generated from the pod's templates.
-pub fn awaits_claims(pod: &Pod) -> bool {
-    let mut claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
-    claims.any(|claim| matches!(reference(pod, claim), Err(ClaimError::NotCreated(_))))
-}
-
-/// Checks that a claim created from a template is owned by this pod or its PodGroup, which is matched by name only.
-///
-/// # Errors
-/// If neither is the owner.
-pub fn check_owner(pod: &Pod, claim: &ResourceClaim) -> Result<(), ClaimError> {
-    let owned = owner(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
-    let group = group_name(pod);
-    let shared = || group.is_some() && group_owner(claim).map(|owner| owner.name.as_str()) == group;
-    if claim.metadata.namespace == pod.metadata.namespace && (owned || shared()) {
-        return Ok(());
-    }
-    let (claim, pod) = (full_name(&claim.metadata), full_name(&pod.metadata));
-    Err(match group {
-        Some(group) => ClaimError::ForeignToGroup { claim, pod, group: group.to_owned() },
-        None => ClaimError::Foreign { claim, pod },
-    })
-}
-
-/// The name of the pod's PodGroup.
-pub fn group_name(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.scheduling_group.as_ref()?.pod_group_name.as_deref()
-}
-
 /// Whether a pod's claim is shared with its PodGroup: both must declare it identically.
 pub fn is_shared(group: &PodGroup, claim: &PodResourceClaim) -> bool {
     group.spec.resource_claims.iter().flatten().any(|shared| {
@@ -135,13 +87,6 @@ pub fn is_reserved_for(claim: &ResourceClaim, uid: &str) -> bool {
     consumers(claim).iter().any(|consumer| consumer.uid == uid)
 }
 
-/// Whether the pod may use the claim: it is reserved for the pod, or for its group.
-pub fn may_use(pod: &Pod, claim: &ResourceClaim) -> bool {
-    let (uid, group) = (pod.metadata.uid.as_deref(), group_name(pod));
-    let is_its_group = |user: &ResourceClaimConsumerReference| is_group(user) && Some(user.name.as_str()) == group;
-    consumers(claim).iter().any(|user| Some(user.uid.as_str()) == uid || is_its_group(user))
-}
-
 /// Whether the consumer is a PodGroup, which reserves the claim for all of its pods.
 pub fn is_group(user: &ResourceClaimConsumerReference) -> bool {
     user.api_group.as_deref() == Some(SCHEDULING) && user.resource == "podgroups"
@@ -154,27 +99,6 @@ pub fn group_consumer(group: &PodGroup) -> ResourceClaimConsumerReference {
         resource: "podgroups".to_owned(),
         name: group.metadata.name.clone().unwrap_or_default(),
         uid: group.metadata.uid.clone().unwrap_or_default(),
-    }
-}
-
-/// The `reservedFor` entry for a pod that uses the named claim: the PodGroup's entry if the claim is shared, else the
-/// pod's own.
-pub fn user(pod: &Pod, group: Option<&PodGroup>, claim: &str) -> ResourceClaimConsumerReference {
-    let names = |one: &PodResourceClaim| reference(pod, one).ok().flatten().is_some_and(|found| found.name == claim);
-    let shares = |group: &&PodGroup| {
-        let mut claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
-        claims.any(|one| is_shared(group, one) && names(one))
-    };
-    group.filter(shares).map_or_else(|| consumer(pod), group_consumer)
-}
-
-/// The `reservedFor` entry for a pod.
-pub fn consumer(pod: &Pod) -> ResourceClaimConsumerReference {
-    ResourceClaimConsumerReference {
-        api_group: None,
-        resource: "pods".to_owned(),
-        name: pod.metadata.name.clone().unwrap_or_default(),
-        uid: pod.metadata.uid.clone().unwrap_or_default(),
     }
 }
 
@@ -243,7 +167,9 @@ pub fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::pod_claims::{check_owner, may_use, reference};
     use super::*;
+    use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
     fn pod(claims: &Value, statuses: &Value) -> Pod {

@@ -1,7 +1,12 @@
 //! Pod status and mirror pod predicates, shared by servers and nodes.
 
+mod cached;
+
+#[doc(hidden)]
+pub use self::cached::{CachedPod, CachedSpec, SharedSpecs, TOKEN_VOLUME_PREFIX};
 pub use crate::compat::in_pods::*;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// Annotation on mirror pods. The value identifies the version of the static pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -14,28 +19,84 @@ pub fn is_static_pod_uid(uid: &str) -> bool {
     uid.len() == STATIC_POD_UID_LENGTH && uid.bytes().all(|letter| letter.is_ascii_hexdigit())
 }
 
+/// A [`Pod`] or a [`CachedPod`].
+#[doc(hidden)]
+pub trait AnyPod {
+    fn pod_metadata(&self) -> &ObjectMeta;
+
+    /// The spec. That of a [`CachedPod`] has no node name.
+    fn pod_spec(&self) -> Option<&PodSpec>;
+
+    fn pod_status(&self) -> Option<&PodStatus>;
+
+    fn is_mirror(&self) -> bool {
+        self.pod_metadata().annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
+    }
+
+    fn is_terminal(&self) -> bool {
+        matches!(self.pod_status().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
+    }
+
+    fn is_ready(&self) -> bool {
+        let mut conditions = self.pod_status().into_iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    }
+
+    /// See [`is_selectable`].
+    fn is_selectable(&self) -> bool {
+        let metadata = self.pod_metadata();
+        let is_of_node = self.is_mirror() || metadata.uid.as_deref().is_some_and(is_static_pod_uid);
+        !is_of_node || metadata.namespace.as_deref() == Some("kube-system")
+    }
+}
+
+impl AnyPod for Pod {
+    fn pod_metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn pod_spec(&self) -> Option<&PodSpec> {
+        self.spec.as_ref()
+    }
+
+    fn pod_status(&self) -> Option<&PodStatus> {
+        self.status.as_ref()
+    }
+}
+
+impl<P: AnyPod> AnyPod for std::sync::Arc<P> {
+    fn pod_metadata(&self) -> &ObjectMeta {
+        P::pod_metadata(self)
+    }
+
+    fn pod_spec(&self) -> Option<&PodSpec> {
+        P::pod_spec(self)
+    }
+
+    fn pod_status(&self) -> Option<&PodStatus> {
+        P::pod_status(self)
+    }
+}
+
 /// Whether this is a mirror pod.
 pub fn is_mirror(pod: &Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
+    pod.is_mirror()
 }
 
 /// Whether the pod is in a terminal phase.
 pub fn is_terminal(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
+    pod.is_terminal()
 }
 
 pub fn is_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    pod.is_ready()
 }
 
 /// Whether selectors of Services, PodDisruptionBudgets and NetworkPolicies may match the pod. A compromised node could
 /// create mirror pods with any namespace and labels to capture traffic, so mirror pods match only in the system
 /// namespace.
 pub fn is_selectable(pod: &Pod) -> bool {
-    let is_of_node = is_mirror(pod) || pod.metadata.uid.as_deref().is_some_and(is_static_pod_uid);
-    !is_of_node || pod.metadata.namespace.as_deref() == Some("kube-system")
+    pod.is_selectable()
 }
 
 /// Upstream's name for an annotation that is immutable on pods, because changing it would escape a restriction.

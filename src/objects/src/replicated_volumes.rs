@@ -7,7 +7,7 @@ mod record;
 
 use std::ops::RangeInclusive;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PodSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
@@ -83,14 +83,14 @@ pub fn free_port(records: &[Replication]) -> Option<u16> {
 }
 
 /// Why a node cannot get a new replica, if so. `pods` use the volume, and must be able to run there.
-pub fn obstacle(node: &Node, pods: &[&Pod], class: Option<&StorageClass>) -> Option<String> {
+pub fn obstacle(node: &Node, pods: &[&PodSpec], class: Option<&StorageClass>) -> Option<String> {
     let terms = class.and_then(|class| class.allowed_topologies.as_deref()).unwrap_or_default();
     let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
     let is_in_topology = terms.iter().any(|term| {
         let mut required = term.match_label_expressions.iter().flatten();
         required.all(|one| label(&one.key).is_some_and(|value| one.values.contains(value)))
     });
-    let specs = || pods.iter().filter_map(|pod| pod.spec.as_ref());
+    let specs = || pods.iter();
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut blocking = taints.filter(|taint| taint.effect != "PreferNoSchedule").filter(|taint| {
         pods.is_empty() || specs().any(|spec| !spec.tolerations.iter().flatten().any(|one| tolerates(one, taint)))
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_replica_needs_drbd_and_a_node_that_can_run_the_pod() {
-        let pod = |spec: Value| -> Pod { from_value(json!({"spec": spec})).unwrap() };
+        let pod = |spec: Value| -> PodSpec { from_value(spec).unwrap() };
         let tolerant = pod(json!({"containers": [], "tolerations": [{"key": "gpu", "operator": "Exists"}]}));
         let selective = pod(json!({"containers": [], "nodeSelector": {"disk": "ssd"}}));
         let tainted = node(json!({"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}}));

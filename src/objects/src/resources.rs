@@ -16,6 +16,8 @@ use crate::decode::decode_ref;
 use crate::quantity::Quantity;
 
 pub use effective_requests::effective_spec;
+#[doc(hidden)]
+pub use effective_requests::effective_spec_of;
 
 /// Amounts by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;

@@ -3,10 +3,9 @@
 use crate::label_index::{Property, Token, TokenLists};
 use crate::pod_index::PodQuery;
 use crate::state::{NodeInfo, PodInfo};
-use k8s_openapi::api::core::v1::{
-    Namespace, NodeSelector, Pod, PodAffinityTerm, PodSpec, PreferredSchedulingTerm, Taint,
-};
+use k8s_openapi::api::core::v1::{Namespace, NodeSelector, PodAffinityTerm, PodSpec, PreferredSchedulingTerm, Taint};
 use objects::nodes;
+use objects::pods::CachedPod;
 use objects::selector::{Operator, Requirement, Selector};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{Hash, Hasher};
@@ -139,7 +138,7 @@ pub(crate) struct AffinityTerm {
 
 impl AffinityTerm {
     /// `owner` is the pod that carries the term. A selector that cannot be read matches nothing.
-    fn new(term: &PodAffinityTerm, owner: &Pod) -> Self {
+    fn new(term: &PodAffinityTerm, owner: &CachedPod) -> Self {
         let read = |selector| Selector::from_label_selector(selector).unwrap_or_else(|_| Selector::nothing());
         let mut selector = read(term.label_selector.as_ref());
         let label = |key: &String| owner.metadata.labels.as_ref().and_then(|labels| labels.get(key)).cloned();
@@ -190,7 +189,7 @@ pub(crate) struct AffinityTerms {
 static NO_TERMS: LazyLock<Arc<AffinityTerms>> = LazyLock::new(Arc::default);
 
 impl AffinityTerms {
-    pub(crate) fn from_pod(pod: &Pod) -> Arc<Self> {
+    pub(crate) fn from_pod(pod: &CachedPod) -> Arc<Self> {
         let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
         let affinity = affinity.filter(|one| one.pod_affinity.is_some() || one.pod_anti_affinity.is_some());
         let Some(affinity) = affinity else { return Arc::clone(&NO_TERMS) };

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 use objects::quantity::{Format, Quantity};
-use objects::resources::{Amounts, effective_spec, pod_requests, pod_requests_or};
+use objects::resources::{Amounts, effective_spec_of, pod_requests, pod_requests_or};
 
 /// Upstream's default requests for scoring containers that have none.
 static SCORING_DEFAULTS: LazyLock<Amounts> = LazyLock::new(|| {
@@ -46,8 +46,8 @@ impl Resources {
 }
 
 /// The effective requests, and the CPU and memory requests with the scoring defaults applied.
-pub(crate) fn requests_and_scored(pod: &Pod) -> (Resources, Compute) {
-    let Some(spec) = effective_spec(pod) else { return Default::default() };
+pub(crate) fn requests_and_scored(pod: &CachedPod) -> (Resources, Compute) {
+    let Some(spec) = effective_spec_of(pod) else { return Default::default() };
     let requests = Resources::from(pod_requests(&spec));
     let needs_no_default = spec.containers.iter().chain(spec.init_containers.iter().flatten()).all(|container| {
         let own = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());

@@ -8,7 +8,7 @@ use crate::plugins::CycleState;
 use crate::pod_groups::GroupKey;
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use objects::pods::is_selectable;
+use objects::pods::AnyPod;
 use objects::selector::Selector;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -99,7 +99,7 @@ impl Budget {
     fn counts(&self, pod: &PodInfo) -> bool {
         self.namespace == pod.namespace()
             && !self.disrupted.contains(pod.name())
-            && is_selectable(&pod.pod)
+            && pod.pod.is_selectable()
             && self.selector.matches_labels(pod.labels())
     }
 }

@@ -21,13 +21,14 @@ use client::{Change, EventRecorder, Informer, Informers, ObjectKey, Subscription
 use devices::DeviceChanges;
 use gangs::DomainSearches;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::{Client, ResourceExt};
-use objects::devices::awaits_claims;
-use objects::pods::is_terminal;
+use objects::devices::pod_claims::awaits_claims;
+use objects::pods::AnyPod;
+use objects::pods::CachedPod;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -53,7 +54,7 @@ struct Scheduler {
     queue: SchedulingQueue,
     /// Pods that have a node and wait for their volumes.
     bindings: PendingBindings,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     budgets: Informer<PodDisruptionBudget>,
     device_claims: Informer<ResourceClaim>,
     writer: ApiWriter,
@@ -71,7 +72,7 @@ struct AssumedPod {
 
 /// The informer subscriptions and the results of API writes.
 struct EventSources {
-    pods: Subscription<Pod>,
+    pods: Subscription<CachedPod>,
     nodes: Subscription<Node>,
     namespaces: Subscription<Namespace>,
     services: Subscription<Service>,
@@ -187,10 +188,10 @@ impl Scheduler {
         }
     }
 
-    fn pod_changed(&mut self, change: &Change<Pod>) {
+    fn pod_changed(&mut self, change: &Change<CachedPod>) {
         let pod = change.object();
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let ended = is_terminal(pod) || matches!(change, Change::Deleted(_));
+        let ended = pod.is_terminal() || matches!(change, Change::Deleted(_));
         let spec = pod.spec.as_ref();
         let node = spec.and_then(|spec| spec.node_name.as_deref()).filter(|node| !node.is_empty());
         if ended {
@@ -227,7 +228,7 @@ impl Scheduler {
         }
     }
 
-    fn bound_pod_changed(&mut self, change: &Change<Pod>, node: &str) {
+    fn bound_pod_changed(&mut self, change: &Change<CachedPod>, node: &str) {
         let pod = Arc::new(self.cluster.index().share_terms(PodInfo::new(change.object().clone())));
         let uid = pod.uid();
         let was_bound = change.old().and_then(|old| old.spec.as_ref()?.node_name.as_deref()) == Some(node);
@@ -247,7 +248,7 @@ impl Scheduler {
     }
 
     /// Syncs the pod's `nominatedNodeName`. A nomination that is not written yet is kept.
-    fn take_nomination(&mut self, change: &Change<Pod>, pod: &Arc<PodInfo>) {
+    fn take_nomination(&mut self, change: &Change<CachedPod>, pod: &Arc<PodInfo>) {
         let before = change.old().and_then(|old| old.status.as_ref()?.nominated_node_name.as_deref());
         let reserved = self.cluster.nomination(pod.uid()).map(str::to_owned);
         match pod.nominated_node() {
@@ -472,7 +473,7 @@ mod tests {
     }
 
     pub(super) fn node_of(fake: &FakeApi, pod: &str) -> Option<String> {
-        fake.get::<Pod>("ns", pod)?.spec?.node_name
+        fake.get::<CachedPod>("ns", pod)?.spec?.node_name
     }
 
     #[tokio::test]
@@ -491,21 +492,21 @@ mod tests {
                            "spec": {"storageClassName": "local", "accessModes": ["ReadWriteOnce"],
                                     "resources": {"requests": {"storage": "1Gi"}}}});
         put::<PersistentVolumeClaim>(&fake, claim.clone());
-        put::<Pod>(&fake, pod("web", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
+        put::<CachedPod>(&fake, pod("web", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
         let selected = |f: &FakeApi| {
             let claim = f.get::<PersistentVolumeClaim>("ns", "data")?;
             annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned)
         };
         assert_eq!(fake.wait_for(selected).await.expect("a node for the claim"), "n1");
 
-        put::<Pod>(&fake, pod("other", json!([])));
+        put::<CachedPod>(&fake, pod("other", json!([])));
         assert_eq!(fake.wait_for(|f| node_of(f, "other")).await.expect("a node for the other pod"), "n1");
         assert_eq!(node_of(&fake, "web"), None, "its volume is not there yet");
 
         // A provisioner removes the selected node if it cannot provision there.
         put::<PersistentVolumeClaim>(&fake, claim.clone());
         let broken = |f: &FakeApi| {
-            let conditions = f.get::<Pod>("ns", "web")?.status?.conditions?;
+            let conditions = f.get::<CachedPod>("ns", "web")?.status?.conditions?;
             conditions.into_iter().find(|condition| condition.reason.as_deref() == Some("SchedulerError"))
         };
         let told = fake.wait_for(broken).await.expect("the pod says why it has no node").message.unwrap();
@@ -538,7 +539,7 @@ mod tests {
         for name in MEMBERS {
             let mut member = pod(name, json!([]));
             member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
-            put::<Pod>(&fake, member);
+            put::<CachedPod>(&fake, member);
         }
         let said = |fake: &FakeApi, status: &str| -> Option<Condition> {
             let conditions = fake.get::<PodGroup>("ns", "train")?.status?.conditions?;
@@ -567,7 +568,7 @@ mod tests {
         for name in ["a", "b", "c"] {
             let mut member = pod(name, json!([]));
             member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
-            put::<Pod>(&fake, member);
+            put::<CachedPod>(&fake, member);
         }
         let informers = Informers::new(fake.client());
         let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
@@ -576,7 +577,7 @@ mod tests {
         let member = scheduler.queue.pop().expect("the first of the group");
         let mut urgent = pod("urgent", json!([]));
         urgent["spec"]["priority"] = 9.into();
-        put::<Pod>(&fake, urgent);
+        put::<CachedPod>(&fake, urgent);
         assert!(scheduler.pods.until("ns", "urgent", |_| true).await);
         scheduler.schedule_one(&member, &mut sources).await;
         assert!(scheduler.cluster.is_placed("urgent"));
@@ -600,7 +601,7 @@ mod tests {
         "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "3"}}});
         node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
         put::<Node>(&fake, node.clone());
-        put::<Pod>(&fake, pod("web", json!([])));
+        put::<CachedPod>(&fake, pod("web", json!([])));
         let informers = Informers::new(fake.client());
         let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
         let mut sources = EventSources::synced(&informers, outcomes).await;
@@ -627,7 +628,7 @@ mod tests {
             member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
             member
         };
-        put::<Pod>(&fake, member("a"));
+        put::<CachedPod>(&fake, member("a"));
         let informers = Informers::new(fake.client());
         let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
         let mut sources = EventSources::synced(&informers, outcomes).await;
@@ -637,7 +638,7 @@ mod tests {
         assert!(scheduler.queue.pop().is_none(), "it waits for another");
         let mut placed = member("b");
         placed["spec"]["nodeName"] = "n1".into();
-        put::<Pod>(&fake, placed);
+        put::<CachedPod>(&fake, placed);
         assert!(scheduler.pods.until("ns", "b", |_| true).await);
         scheduler.catch_up(&mut sources);
         let again = scheduler.queue.pop().expect("its turn has come");
@@ -654,11 +655,11 @@ mod tests {
         let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "db"}}});
         follower["spec"]["affinity"] =
             json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
-        put::<Pod>(&fake, follower);
+        put::<CachedPod>(&fake, follower);
         let mut peer = pod("peer", json!([]));
         peer["metadata"]["labels"] = json!({"app": "db"});
         peer["spec"]["schedulerName"] = "other".into();
-        put::<Pod>(&fake, peer.clone());
+        put::<CachedPod>(&fake, peer.clone());
         let informers = Informers::new(fake.client());
         let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
         let mut sources = EventSources::synced(&informers, outcomes).await;
@@ -667,8 +668,8 @@ mod tests {
         scheduler.schedule_one(&follower, &mut sources).await;
         assert_eq!(scheduler.queue.pending().unschedulable, 1);
         peer["spec"]["nodeName"] = "n1".into();
-        put::<Pod>(&fake, peer);
-        let is_bound = |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
+        put::<CachedPod>(&fake, peer);
+        let is_bound = |pod: &CachedPod| pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
         assert!(scheduler.pods.until("ns", "peer", is_bound).await);
         scheduler.catch_up(&mut sources);
         assert_eq!(scheduler.queue.pending().unschedulable, 0);
@@ -687,13 +688,13 @@ mod tests {
         };
         let mut large = asking("large", "2");
         large["spec"]["nodeName"] = "n1".into();
-        put::<Pod>(&fake, large.clone());
-        put::<Pod>(&fake, asking("small", "1"));
-        fake.wait_for(|f| f.get::<Pod>("ns", "small")?.status?.conditions)
+        put::<CachedPod>(&fake, large.clone());
+        put::<CachedPod>(&fake, asking("small", "1"));
+        fake.wait_for(|f| f.get::<CachedPod>("ns", "small")?.status?.conditions)
             .await
             .expect("it is told that it does not fit");
         large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
-        put::<Pod>(&fake, large);
+        put::<CachedPod>(&fake, large);
         assert_eq!(fake.wait_for(|f| node_of(f, "small")).await.expect("a node"), "n1");
         stop.cancel();
         running.await.unwrap();

@@ -12,10 +12,11 @@ use crate::pod_requests::{self, Compute, Resources};
 use crate::volume_binding::AssumedVolumes;
 use crate::volumes::VolumeCache;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod, PodSpec, Service, Volume};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, PodSpec, Service, Volume};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment};
 use objects::devices::is_extended_resource;
+use objects::pods::CachedPod;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ pub(crate) use node_info::NodeInfo;
 /// A pod with precomputed scheduling data.
 #[derive(Debug, Clone)]
 pub(crate) struct PodInfo {
-    pub(crate) pod: Arc<Pod>,
+    pub(crate) pod: Arc<CachedPod>,
     pub(crate) requests: Resources,
     /// Requests for scoring, with upstream's defaults (100m, 200Mi) for containers that have none.
     pub(crate) scored: Compute,
@@ -40,7 +41,7 @@ pub(crate) struct ClaimName {
     pub(crate) ephemeral: bool,
 }
 
-fn claims_of(pod: &Pod) -> Vec<ClaimName> {
+fn claims_of(pod: &CachedPod) -> Vec<ClaimName> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claim = |volume: &Volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => Some(ClaimName { name: source.claim_name.clone(), ephemeral: false }),
@@ -56,7 +57,7 @@ fn claims_of(pod: &Pod) -> Vec<ClaimName> {
 }
 
 impl PodInfo {
-    pub(crate) fn new(pod: Arc<Pod>) -> Self {
+    pub(crate) fn new(pod: Arc<CachedPod>) -> Self {
         let (requests, scored) = pod_requests::requests_and_scored(&pod);
         let terms = AffinityTerms::from_pod(&pod);
         let claims = claims_of(&pod);
@@ -90,8 +91,9 @@ impl PodInfo {
         self.pod.metadata.labels.as_ref()
     }
 
+    /// The spec without the node name.
     pub(crate) fn spec(&self) -> Option<&PodSpec> {
-        self.pod.spec.as_ref()
+        self.pod.spec.as_deref()
     }
 
     /// The UID of the pod's controller.

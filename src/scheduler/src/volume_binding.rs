@@ -203,9 +203,9 @@ impl AssumedVolumes {
     pub(crate) fn revert(&mut self, volume_bindings: &[VolumeBinding], node: &str) {
         for volume_binding in volume_bindings {
             let (table, what, _) = self.table(volume_binding, node);
-            if let Some(promise) = table.get_mut(&what) {
-                promise.1 = promise.1.saturating_sub(1);
-                if promise.1 == 0 {
+            if let Some(reservation) = table.get_mut(&what) {
+                reservation.1 = reservation.1.saturating_sub(1);
+                if reservation.1 == 0 {
                     table.remove(&what);
                 }
             }

@@ -154,6 +154,16 @@ fn the_shared_context_of_the_node_imports_no_subsystem() {
     assert!(!source.contains("super::"));
 }
 
+#[test]
+fn the_control_plane_caches_each_pod_once() {
+    for directory in ["src/controllers/src", "src/scheduler/src", "src/rk/src/supervisor"] {
+        assert!(!files_that_mention(directory, "Informer<CachedPod>").is_empty(), "{directory} watches no pods");
+        for text in ["Informer<Pod>", "Subscription<Pod>", "of::<Pod>"] {
+            assert_eq!(files_that_mention(directory, text), [""; 0], "use CachedPod in {directory}");
+        }
+    }
+}
+
 /// The files below `directory` whose code contains `text`, sorted and relative to `directory`. Comment lines are
 /// ignored.
 fn files_that_mention(directory: &str, text: &str) -> Vec<String> {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
     ObjectFieldSelector, ObjectReference, Pod, ProjectedVolumeSource, ServiceAccountTokenProjection, Volume,
     VolumeMount, VolumeProjection,
 };
+use objects::pods::TOKEN_VOLUME_PREFIX;
 use objects::{boolean, decode::decode_ref, names, pods::is_mirror, references, status::Status};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -157,7 +158,8 @@ async fn account<T: DeserializeOwned>(review: &AdmissionContext<'_>, name: &str)
 fn mount_token(pod: &mut Pod) {
     let Some(spec) = pod.spec.as_mut() else { return };
     let existing = spec.volumes.iter().flatten().find(|volume| is_token_volume(volume)).map(|v| v.name.clone());
-    let volume_name = existing.clone().unwrap_or_else(|| format!("kube-api-access-{}", names::suffix(rand::random())));
+    let volume_name =
+        existing.clone().unwrap_or_else(|| format!("{TOKEN_VOLUME_PREFIX}{}", names::suffix(rand::random())));
     let mut used = false;
     let containers = spec.init_containers.iter_mut().flatten().chain(spec.containers.iter_mut());
     for container in containers {
@@ -169,7 +171,7 @@ fn mount_token(pod: &mut Pod) {
 }
 
 fn is_token_volume(volume: &Volume) -> bool {
-    volume.name.starts_with("kube-api-access-")
+    volume.name.starts_with(TOKEN_VOLUME_PREFIX)
         && volume
             .projected
             .as_ref()

@@ -274,7 +274,7 @@ impl Cluster {
 
 fn check_target(node: Option<&Node>, name: &str, pods: &[Pod], class: Option<&StorageClass>) -> anyhow::Result<()> {
     let node = node.with_context(|| format!("node {name} does not exist"))?;
-    match shared::obstacle(node, &pods.iter().collect::<Vec<_>>(), class) {
+    match shared::obstacle(node, &pods.iter().filter_map(|pod| pod.spec.as_ref()).collect::<Vec<_>>(), class) {
         Some(reason) => bail!("node {name} cannot hold a replica: {reason}"),
         None => Ok(()),
     }

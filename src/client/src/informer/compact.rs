@@ -1,4 +1,4 @@
-//! Frees the spare capacity of pods and pod templates before they are cached.
+//! Frees the spare capacity of pods and pod templates before they are cached, and shares equal pod specs.
 //!
 //! The JSON decoder allocates at least four elements for each list. A `Container` takes more than 2 KiB and a `Volume`
 //! more than 3 KiB, so without this step most of a typical cached pod is unused capacity.
@@ -8,10 +8,15 @@ use std::any::Any;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus, PodTemplateSpec};
+use objects::pods::{CachedPod, SharedSpecs};
 
 /// Compacts `object` if it is a pod or a workload with a pod template.
-pub(super) fn compact(object: &mut dyn Any) {
-    if let Some(pod) = object.downcast_mut::<Pod>() {
+pub(super) fn compact(object: &mut dyn Any, specs: &mut SharedSpecs) {
+    if let Some(pod) = object.downcast_mut::<CachedPod>() {
+        shrink(&mut pod.metadata.owner_references);
+        specs.share(pod, compact_spec);
+        pod.status.iter_mut().for_each(compact_status);
+    } else if let Some(pod) = object.downcast_mut::<Pod>() {
         shrink(&mut pod.metadata.owner_references);
         pod.spec.iter_mut().for_each(compact_spec);
         pod.status.iter_mut().for_each(compact_status);
@@ -94,11 +99,11 @@ mod tests {
         };
         let mut pod: Pod = decode(json!({"spec": spec}).to_string()).unwrap();
         let before = pod.clone();
-        compact(&mut pod);
+        compact(&mut pod, &mut SharedSpecs::default());
         assert_eq!(pod, before);
         assert_eq!(capacities(pod.spec.as_ref().unwrap()), [1, 1, 1]);
         let mut job: Job = decode(json!({"spec": {"template": {"spec": spec}}}).to_string()).unwrap();
-        compact(&mut job);
+        compact(&mut job, &mut SharedSpecs::default());
         assert_eq!(capacities(&job.spec.unwrap().template.spec.unwrap()), [1, 1, 1]);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
+use objects::pods::SharedSpecs;
 use parking_lot::Mutex;
 
 use super::Observed;
@@ -26,7 +27,8 @@ pub(super) struct StoreWriter {
     pub(super) store: Arc<Store>,
     group: StoreGroup,
     /// The only type-specific code.
-    read: fn(&[u8]) -> kube::Result<Shared>,
+    read: fn(&[u8], &mut SharedSpecs) -> kube::Result<Shared>,
+    specs: Mutex<SharedSpecs>,
     metadata_only: bool,
 }
 
@@ -37,9 +39,9 @@ pub(super) struct Pages {
     unreadable: Vec<ObjectKey>,
 }
 
-fn read<K: Observed>(json: &[u8]) -> kube::Result<Shared> {
+fn read<K: Observed>(json: &[u8], specs: &mut SharedSpecs) -> kube::Result<Shared> {
     let mut object: K = decode(json)?;
-    compact(&mut object);
+    compact(&mut object, specs);
     Ok(Arc::new(object))
 }
 
@@ -58,7 +60,7 @@ impl StoreWriter {
         members.retain(|member| member.strong_count() > 0);
         members.push(Arc::downgrade(&store));
         drop(members);
-        Self { store, group, read: read::<K>, metadata_only }
+        Self { store, group, read: read::<K>, specs: Mutex::default(), metadata_only }
     }
 
     /// The other stores of the group. Objects from the offline cache are never shared.
@@ -69,7 +71,7 @@ impl StoreWriter {
 
     /// Decodes an object, or logs why it cannot be decoded.
     fn read(&self, object: &Encoded<'_>) -> Option<Shared> {
-        let decoded = (self.read)(&object.trimmed(self.metadata_only));
+        let decoded = (self.read)(&object.trimmed(self.metadata_only), &mut self.specs.lock());
         decoded.inspect_err(|error| log_undecodable(&object.kind, &object.key, error)).ok()
     }
 
@@ -163,9 +165,9 @@ mod tests {
 
     fn writer(group: &StoreGroup) -> StoreWriter {
         let mut writer = StoreWriter::new::<ControllerRevision>(Arc::new(Store::new()), group.clone(), false);
-        writer.read = |json| {
+        writer.read = |json, specs| {
             DECODED.set(DECODED.get() + 1);
-            read::<ControllerRevision>(json)
+            read::<ControllerRevision>(json, specs)
         };
         writer
     }

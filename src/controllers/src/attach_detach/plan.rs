@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use client::EventType;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use objects::nodes::is_ready;
+use objects::pods::CachedPod;
 use objects::volumes::{attachment_name, attachment_of, unique_name};
 
 use crate::{pod_gc, pods};
@@ -27,7 +28,7 @@ pub(super) struct DesiredAttachment {
     pub(super) volume: String,
     /// The volume can be attached to only one node at a time.
     pub(super) exclusive: bool,
-    pub(super) pods: Vec<Arc<Pod>>,
+    pub(super) pods: Vec<Arc<CachedPod>>,
     /// Other nodes that the volume is attached to, if it is exclusive.
     pub(super) elsewhere: Vec<String>,
 }
@@ -205,7 +206,11 @@ fn wait(view: &NodeSnapshot<'_>, name: &str) -> DetachWait {
 
 impl AttachOutcome {
     /// The event for the pods that use the volume; `others` have it on other nodes.
-    pub(super) fn event(&self, need: &DesiredAttachment, others: &[Arc<Pod>]) -> (EventType, &'static str, String) {
+    pub(super) fn event(
+        &self,
+        need: &DesiredAttachment,
+        others: &[Arc<CachedPod>],
+    ) -> (EventType, &'static str, String) {
         let volume = &need.volume;
         let failed = |text: String| (EventType::Warning, "FailedAttachVolume", text);
         match self {

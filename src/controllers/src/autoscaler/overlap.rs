@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use client::ObjectKey;
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 use objects::selector::Selector;
 
 /// A namespace, and a label that a selector requires. `None` is for selectors that require no exact value.
@@ -46,7 +46,7 @@ impl Selectors {
     }
 
     /// The HPAs in `namespace` that select any of `pods`, in order.
-    pub(super) fn selecting(&self, namespace: &str, pods: &[Arc<Pod>]) -> Vec<ObjectKey> {
+    pub(super) fn selecting(&self, namespace: &str, pods: &[Arc<CachedPod>]) -> Vec<ObjectKey> {
         let distinct: BTreeSet<_> = pods.iter().map(|pod| pod.metadata.labels.as_ref()).collect();
         let mut found: BTreeSet<&ObjectKey> = BTreeSet::new();
         for labels in distinct {

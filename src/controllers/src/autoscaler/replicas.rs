@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
+use objects::pods::CachedPod;
 use objects::resources;
 
 use crate::pods;
@@ -43,7 +44,7 @@ impl Tolerances {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CurrentScale<'p> {
     pub(super) replicas: i32,
-    pub(super) pods: &'p [Arc<Pod>],
+    pub(super) pods: &'p [Arc<CachedPod>],
     pub(super) tolerances: Tolerances,
     pub(super) now: Timestamp,
 }
@@ -156,9 +157,9 @@ fn average(values: &[i64]) -> i64 {
 }
 
 /// The pod's request in milli-units: the pod-level request if set, else the sum over containers and sidecars.
-fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, CalculationError> {
+fn request(pod: &CachedPod, resource: &str, container: Option<&str>) -> Result<i64, CalculationError> {
     let empty = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&empty);
+    let spec = pod.spec.as_deref().unwrap_or(&empty);
     let own = |name: &str| CalculationError::Request {
         resource: resource.to_owned(),
         container: name.to_owned(),
@@ -258,7 +259,7 @@ impl PodGroups {
 }
 
 /// Whether the pod's CPU usage is not representative yet.
-fn is_unready(pod: &Pod, metric: &PodMetric, now: Timestamp) -> bool {
+fn is_unready(pod: &CachedPod, metric: &PodMetric, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
     let condition = pods::conditions(pod).iter().find(|condition| condition.type_ == "Ready");
     let (Some(started), Some(condition)) = (started, condition) else { return true };
@@ -290,7 +291,7 @@ mod tests {
         PodCondition { type_: "Ready".into(), status: status.into(), last_transition_time, ..PodCondition::default() }
     }
 
-    fn pods_of(letters: &str, requests: &[i64]) -> Vec<Arc<Pod>> {
+    fn pods_of(letters: &str, requests: &[i64]) -> Vec<Arc<CachedPod>> {
         let one = |(n, letter): (usize, char)| {
             let (phase, ready, started) = match letter {
                 'u' => ("Running", "False", NOW - 3600),
@@ -321,7 +322,7 @@ mod tests {
         levels.iter().enumerate().map(|(n, value)| (format!("p{n}"), metric(value))).collect()
     }
 
-    fn present(replicas: i32, pods: &[Arc<Pod>]) -> CurrentScale<'_> {
+    fn present(replicas: i32, pods: &[Arc<CachedPod>]) -> CurrentScale<'_> {
         CurrentScale { replicas, pods, tolerances: TOLERANCES, now: at(NOW) }
     }
 
@@ -374,8 +375,9 @@ mod tests {
 
     #[test]
     fn utilization_needs_requests_pods_and_metrics() {
-        let found =
-            |pods: &[Arc<Pod>], metrics| by_utilization(&present(1, pods), metrics, "cpu", None, 100).unwrap_err();
+        let found = |pods: &[Arc<CachedPod>], metrics| {
+            by_utilization(&present(1, pods), metrics, "cpu", None, 100).unwrap_err()
+        };
         assert_eq!(found(&[], metrics(&[100])), CalculationError::Pods);
         assert_eq!(found(&pods_of("u", CORES), metrics(&[100])), CalculationError::ReadyPods);
         let message = found(&pods_of("r", &[]), metrics(&[200])).to_string();

@@ -1,7 +1,8 @@
 //! Builds daemon pods. A daemon pod selects its node with node affinity, and the scheduler binds it. No I/O.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Toleration};
+use objects::pods::CachedPod;
 
 use crate::controller_ref::controller_reference;
 use crate::{pod_control, pods, revisions};
@@ -9,7 +10,7 @@ use crate::{pod_control, pods, revisions};
 const NAME: &str = "metadata.name";
 
 /// The node that the pod is bound to or targets.
-pub(super) fn node_of(pod: &Pod) -> Option<&str> {
+pub(super) fn node_of(pod: &CachedPod) -> Option<&str> {
     pods::node_name(pod).or_else(|| {
         let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
         let terms = &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
@@ -45,7 +46,7 @@ pub(super) fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
 }
 
 /// Builds the DaemonSet's pod for one node.
-pub(super) fn pod_for(set: &DaemonSet, node: &str, hash: &str) -> Pod {
+pub(super) fn pod_for(set: &DaemonSet, node: &str, hash: &str) -> CachedPod {
     let meta = &set.metadata;
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let name = meta.name.as_deref().unwrap_or_default();
@@ -82,7 +83,7 @@ mod tests {
         assert_eq!(pods::label(&pod, revisions::HASH), Some("h"));
         pod.spec.as_mut().unwrap().node_name = Some("n2".into());
         assert_eq!(node_of(&pod), Some("n2"));
-        assert_eq!(pod.spec.unwrap().tolerations.unwrap().len(), 6);
+        assert_eq!(pod.spec.unwrap().tolerations.as_ref().unwrap().len(), 6);
     }
 
     #[test]

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, PodSpec, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::nodes::tolerates;
+use objects::pods::CachedPod;
 
 use super::daemon_pod;
 use crate::intstr::{Round, resolve};
@@ -22,12 +23,12 @@ pub(super) struct DaemonSetState<'a> {
     pub(super) set: &'a DaemonSet,
     pub(super) nodes: &'a [Arc<Node>],
     /// The pods it owns, except on the omitted nodes.
-    pub(super) pods: &'a [Arc<Pod>],
+    pub(super) pods: &'a [Arc<CachedPod>],
     pub(super) omitted: OmittedNodes,
     /// The hash of the present template.
     pub(super) hash: &'a str,
     /// The remaining back-off before a terminated pod is replaced.
-    pub(super) backoff: &'a dyn Fn(&Pod) -> Option<Duration>,
+    pub(super) backoff: &'a dyn Fn(&CachedPod) -> Option<Duration>,
     pub(super) now: Timestamp,
 }
 
@@ -43,9 +44,9 @@ pub(super) struct OmittedNodes {
 pub(super) struct Plan {
     /// Nodes to create a pod for.
     pub(super) create: Vec<String>,
-    pub(super) delete: Vec<Arc<Pod>>,
+    pub(super) delete: Vec<Arc<CachedPod>>,
     /// Pods among `delete` that failed, for events.
-    pub(super) failed: Vec<Arc<Pod>>,
+    pub(super) failed: Vec<Arc<CachedPod>>,
     pub(super) status: DaemonSetStatus,
     pub(super) requeue_after: Option<Duration>,
 }
@@ -110,11 +111,11 @@ struct NodePods<'a> {
     should_run: bool,
     /// Whether a pod that already runs on the node may keep running.
     may_stay: bool,
-    pods: Vec<Arc<Pod>>,
+    pods: Vec<Arc<CachedPod>>,
 }
 
 pub(super) fn plan(state: &DaemonSetState<'_>) -> Plan {
-    let mut by_node: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
+    let mut by_node: BTreeMap<&str, Vec<Arc<CachedPod>>> = BTreeMap::new();
     // Ignore deleted terminal pods, which a finalizer may keep for a long time.
     for pod in state.pods.iter().filter(|pod| !(pods::is_terminating(pod) && pods::is_terminal(pod))) {
         if let Some(node) = daemon_pod::node_of(pod) {
@@ -147,7 +148,7 @@ pub(super) fn plan(state: &DaemonSetState<'_>) -> Plan {
 }
 
 fn manage(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, local: &NodePods<'_>) {
-    let terminating = |pod: &Arc<Pod>| pods::is_terminating(pod);
+    let terminating = |pod: &Arc<CachedPod>| pods::is_terminating(pod);
     if !local.may_stay {
         plan.delete.extend(local.pods.iter().filter(|p| !terminating(p)).cloned());
         return;
@@ -181,7 +182,7 @@ fn manage(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, lo
     }
 }
 
-pub(super) fn is_new(pod: &Pod, hash: &str) -> bool {
+pub(super) fn is_new(pod: &CachedPod, hash: &str) -> bool {
     pods::label(pod, revisions::HASH) == Some(hash)
 }
 
@@ -193,7 +194,7 @@ pub(super) fn min_ready(set: &DaemonSet) -> i32 {
 /// get a replacement, for example because of a new taint.
 fn roll(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, locals: &[NodePods<'_>]) {
     let available =
-        |pod: &Arc<Pod>| !pods::is_terminating(pod) && pods::is_available(pod, min_ready(state.set), state.now);
+        |pod: &Arc<CachedPod>| !pods::is_terminating(pod) && pods::is_available(pod, min_ready(state.set), state.now);
     let (mut unavailable, mut surging) = (0, 0);
     let (mut at_once, mut candidates, mut leaving) = (Vec::new(), Vec::new(), Vec::new());
     for local in locals.iter().filter(|local| local.should_run || (local.may_stay && !local.pods.is_empty())) {
@@ -288,11 +289,11 @@ mod tests {
         Arc::new(serde_json::from_value(node).unwrap())
     }
 
-    fn pod(name: &str, node: &str, hash: &str) -> Arc<Pod> {
+    fn pod(name: &str, node: &str, hash: &str) -> Arc<CachedPod> {
         Arc::new(labelled(ready(name, node, 0), &[(revisions::HASH, hash)]))
     }
 
-    fn run(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Plan {
+    fn run(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<CachedPod>]) -> Plan {
         plan(&DaemonSetState {
             set,
             nodes,
@@ -304,7 +305,7 @@ mod tests {
         })
     }
 
-    fn names(pods: &[Arc<Pod>]) -> Vec<&str> {
+    fn names(pods: &[Arc<CachedPod>]) -> Vec<&str> {
         pods.iter().map(|p| pods::name(p)).collect()
     }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 
 use super::daemon_pod::node_of;
 use super::plan::{self, DaemonSetState, OmittedNodes, Plan, PodPlacement};
@@ -56,7 +56,7 @@ impl NodeSummary {
     /// Adds the planned nodes. A node that the plan changes is in progress, because the next sync may run before the
     /// event handlers have seen the change.
     pub(super) fn record(&mut self, state: &DaemonSetState<'_>, plan: &Plan) {
-        let mut by_node: HashMap<&str, Vec<&Pod>> = HashMap::new();
+        let mut by_node: HashMap<&str, Vec<&CachedPod>> = HashMap::new();
         for pod in state.pods {
             if let Some(node) = node_of(pod) {
                 by_node.entry(node).or_default().push(&**pod);
@@ -66,7 +66,7 @@ impl NodeSummary {
         self.in_progress.extend(plan.delete.iter().filter_map(|pod| node_of(pod)).map(str::to_owned));
         let placement = PodPlacement::from_set(state.set);
         let is_available =
-            |pod: &Pod| pods::is_active(pod) && pods::is_available(pod, plan::min_ready(state.set), state.now);
+            |pod: &CachedPod| pods::is_active(pod) && pods::is_available(pod, plan::min_ready(state.set), state.now);
         for node in state.nodes.iter().filter(|node| plan::fits(&placement, node).0) {
             let name = node.metadata.name.clone().unwrap_or_default();
             let on_node = by_node.remove(name.as_str()).unwrap_or_default();
@@ -107,7 +107,7 @@ mod tests {
     #[derive(Default)]
     struct Cluster {
         nodes: BTreeMap<String, Arc<Node>>,
-        pods: BTreeMap<String, Vec<Arc<Pod>>>,
+        pods: BTreeMap<String, Vec<Arc<CachedPod>>>,
     }
 
     impl Cluster {

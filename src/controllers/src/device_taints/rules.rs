@@ -8,11 +8,11 @@ use std::time::Duration;
 use client::retry::optional;
 use client::{Change, Informer, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use objects::devices::{consumers, is_tainted_by};
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -116,7 +116,7 @@ struct Controller {
     rules: Informer<DeviceTaintRule>,
     claims: Informer<ResourceClaim>,
     slices: Informer<ResourceSlice>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     evictions: EvictionCounts,
 }
 
@@ -128,7 +128,7 @@ fn rules_of(rules: &Informer<DeviceTaintRule>, claims: &[Arc<ResourceClaim>]) ->
 }
 
 /// The ResourceClaims of a pod that became active or inactive.
-fn claims_of(claims: &Informer<ResourceClaim>, change: &Change<Pod>) -> Vec<Arc<ResourceClaim>> {
+fn claims_of(claims: &Informer<ResourceClaim>, change: &Change<CachedPod>) -> Vec<Arc<ResourceClaim>> {
     let pod = change.object();
     if change.old().is_some_and(|old| pods::is_active(old) == pods::is_active(pod)) {
         return Vec::new();
@@ -140,7 +140,7 @@ fn claims_of(claims: &Informer<ResourceClaim>, change: &Change<Pod>) -> Vec<Arc<
 pub(super) fn start(context: &Context) -> EvictionCounts {
     let rules = context.informers.of::<DeviceTaintRule>();
     let (claims, slices) = (context.informers.of::<ResourceClaim>(), context.informers.of::<ResourceSlice>());
-    let pods = context.informers.of::<Pod>();
+    let pods = context.informers.of::<CachedPod>();
     let queue = context.queue("device-taint-rule");
     let gone = EvictionCounts::new(queue.clone());
     let counts = gone.clone();
@@ -284,21 +284,21 @@ mod tests {
         fake.put(&serde_json::from_value::<ResourceClaim>(claim).unwrap()).unwrap();
         let spec = json!({"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]});
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": spec});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: CachedPod = serde_json::from_value(pod).unwrap();
         fake.put(&pod).unwrap();
         let spec = json!({"deviceSelector": {"driver": "v.com"}, "taint": {"key": "ill", "effect": EVICTS}});
         let rule = json!({"metadata": {"name": "ill", "uid": "r", "generation": 1}, "spec": spec});
         fake.put(&serde_json::from_value::<DeviceTaintRule>(rule).unwrap()).unwrap();
         let (informers, evictions) = (context.informers.clone(), EvictionCounts::new(context.queue("test")));
         let (rules, claims) = (informers.of::<DeviceTaintRule>(), informers.of::<ResourceClaim>());
-        let (slices, pods) = (informers.of(), informers.of::<Pod>());
+        let (slices, pods) = (informers.of(), informers.of::<CachedPod>());
         assert!(rules.until("", "ill", |_| true).await && claims.until("ns", "c", |_| true).await);
         assert!(pods.until("ns", "p", |_| true).await);
 
         let (running, mut ending) = (Arc::new(pod.clone()), pod);
         ending.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-        let concerned = |change: &Change<Pod>| rules_of(&rules, &claims_of(&claims, change));
-        let to = |new: &Arc<Pod>| Change::Modified { old: running.clone(), new: new.clone() };
+        let concerned = |change: &Change<CachedPod>| rules_of(&rules, &claims_of(&claims, change));
+        let to = |new: &Arc<CachedPod>| Change::Modified { old: running.clone(), new: new.clone() };
         assert_eq!(concerned(&to(&Arc::new(ending))), [ObjectKey::cluster("ill")]);
         assert!(concerned(&to(&running)).is_empty(), "it goes on");
 
@@ -323,7 +323,7 @@ mod tests {
         let claim = json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": {}, "status": status});
         fake.put(&serde_json::from_value::<ResourceClaim>(claim).unwrap()).unwrap();
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": {"containers": []}});
-        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        fake.put(&serde_json::from_value::<CachedPod>(pod).unwrap()).unwrap();
         let rule = |name: &str, effect: &str| {
             let spec = json!({"deviceSelector": {"driver": "v.com"}, "taint": {"key": "ill", "effect": effect}});
             let meta = json!({"name": name, "uid": name, "generation": 1});
@@ -338,9 +338,9 @@ mod tests {
         let dry = fake.wait_for(|fake| existing(fake, "dry")).await.expect("a condition");
         assert_eq!((dry.status.as_str(), dry.reason.as_str()), ("False", "NoEffect"));
         assert!(dry.message.contains("1 allocated device selected. 1 pod would be evicted"), "{}", dry.message);
-        assert!(fake.get::<Pod>("ns", "p").is_some(), "the rule has no effect");
+        assert!(fake.get::<CachedPod>("ns", "p").is_some(), "the rule has no effect");
         fake.put(&rule("real", "NoExecute")).unwrap();
-        fake.wait_for(|fake| fake.get::<Pod>("ns", "p").is_none().then_some(())).await.expect("no pod");
+        fake.wait_for(|fake| fake.get::<CachedPod>("ns", "p").is_none().then_some(())).await.expect("no pod");
         fake.wait_for(|fake| existing(fake, "real")).await.expect("a condition");
     }
 }

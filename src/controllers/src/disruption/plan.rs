@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::pods::CachedPod;
 
 use crate::error::ReconcileError;
 use crate::intstr::{Round, resolve};
@@ -29,7 +29,7 @@ pub(super) struct Outcome {
     /// When the next deletion timeout expires.
     pub(super) recheck: Option<Duration>,
     /// Pods that were not deleted within the timeout.
-    pub(super) not_deleted: Vec<Arc<Pod>>,
+    pub(super) not_deleted: Vec<Arc<CachedPod>>,
 }
 
 /// Whether the budget depends on the owners' desired replica counts.
@@ -55,10 +55,10 @@ pub(super) fn expected(spec: &PodDisruptionBudgetSpec, pods: usize, scale: i32) 
 struct Disrupted {
     kept: BTreeMap<String, Time>,
     next: Option<Duration>,
-    not_deleted: Vec<Arc<Pod>>,
+    not_deleted: Vec<Arc<CachedPod>>,
 }
 
-fn disrupted(budget: &PodDisruptionBudget, pods: &[Arc<Pod>], now: Timestamp) -> Disrupted {
+fn disrupted(budget: &PodDisruptionBudget, pods: &[Arc<CachedPod>], now: Timestamp) -> Disrupted {
     let mut found = Disrupted { kept: BTreeMap::new(), next: None, not_deleted: Vec::new() };
     let Some(noted) = budget.status.as_ref().and_then(|s| s.disrupted_pods.as_ref()) else { return found };
     for pod in pods.iter().filter(|pod| !pods::is_terminating(pod)) {
@@ -76,10 +76,16 @@ fn disrupted(budget: &PodDisruptionBudget, pods: &[Arc<Pod>], now: Timestamp) ->
     found
 }
 
-pub(super) fn plan(budget: &PodDisruptionBudget, all: &[Arc<Pod>], expected: ExpectedPods, now: Timestamp) -> Outcome {
+pub(super) fn plan(
+    budget: &PodDisruptionBudget,
+    all: &[Arc<CachedPod>],
+    expected: ExpectedPods,
+    now: Timestamp,
+) -> Outcome {
     let disrupted = disrupted(budget, all, now);
-    let counts =
-        |pod: &Pod| !pods::is_terminating(pod) && !disrupted.kept.contains_key(pods::name(pod)) && pods::is_ready(pod);
+    let counts = |pod: &CachedPod| {
+        !pods::is_terminating(pod) && !disrupted.kept.contains_key(pods::name(pod)) && pods::is_ready(pod)
+    };
     let healthy = i32::try_from(all.iter().filter(|pod| counts(pod)).count()).unwrap_or(i32::MAX);
     let allowed = if expected.pods <= 0 { 0 } else { healthy.saturating_sub(expected.healthy).max(0) };
     let (status, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };

@@ -5,8 +5,9 @@ use std::time::Duration;
 use client::retry::optional;
 use client::{Change, Informer, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
@@ -18,11 +19,11 @@ const TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
 struct Controller {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
 }
 
 pub(super) fn start(context: &Context) {
-    let pods = context.informers.of::<Pod>();
+    let pods = context.informers.of::<CachedPod>();
     let queue = context.queue("stale-pod-disruption");
     context.feed_pods(&queue, |change| {
         let pod = change.object();
@@ -34,19 +35,19 @@ pub(super) fn start(context: &Context) {
 }
 
 /// The condition, unless the kubelet set it: the kubelet terminates the pod however long that takes.
-fn target(pod: &Pod) -> Option<&PodCondition> {
+fn target(pod: &CachedPod) -> Option<&PodCondition> {
     let condition = conditions::find(pods::conditions(pod), TYPE)?;
     let is_by_node = condition.reason.as_deref() == Some("TerminationByKubelet");
     (pods::is_active(pod) && condition.status == "True" && !is_by_node).then_some(condition)
 }
 
 /// How long the condition still holds; `None` if there is none.
-fn left(pod: &Pod, now: Timestamp) -> Option<Duration> {
+fn left(pod: &CachedPod, now: Timestamp) -> Option<Duration> {
     let since = target(pod)?.last_transition_time.as_ref().map_or(Timestamp::MIN, |t| t.0);
     Some(Duration::try_from(TIMEOUT - now.duration_since(since)).unwrap_or(Duration::ZERO))
 }
 
-fn with_condition_reset(pod: &Pod, now: Timestamp) -> Pod {
+fn with_condition_reset(pod: &CachedPod, now: Timestamp) -> CachedPod {
     let mut pod = pod.clone();
     let all = pod.status.get_or_insert_default().conditions.get_or_insert_default();
     let condition = PodCondition { type_: TYPE.into(), status: "False".into(), ..PodCondition::default() };
@@ -63,7 +64,7 @@ impl Reconcile for Controller {
             Some(left) if !left.is_zero() => return Ok(Next::After(left)),
             Some(_) => {}
         }
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         optional(api.replace_status(&key.name, &PostParams::default(), &with_condition_reset(&pod, now)).await)?;
         Ok(Next::Done)
     }

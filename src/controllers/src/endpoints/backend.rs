@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::pods::CachedPod;
 
 use crate::pods;
 
@@ -116,7 +117,7 @@ pub(super) fn publishes_not_ready(service: &Service) -> bool {
 }
 
 /// The backend that `pod` is in `family`; `None` if it has ended or has no address yet.
-pub(super) fn backend(targets: &mut PortResolver<'_>, pod: &Pod, family: Family) -> Option<Backend> {
+pub(super) fn backend(targets: &mut PortResolver<'_>, pod: &CachedPod, family: Family) -> Option<Backend> {
     if pods::is_terminal(pod) {
         return None;
     }
@@ -141,7 +142,7 @@ pub(super) fn backend(targets: &mut PortResolver<'_>, pod: &Pod, family: Family)
     })
 }
 
-fn hostname(service: &Service, pod: &Pod) -> Option<String> {
+fn hostname(service: &Service, pod: &CachedPod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let ours = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname.clone().filter(|name| ours && !name.is_empty())
@@ -183,7 +184,7 @@ impl<'a> PortResolver<'a> {
         Self { service, named, cache: HashMap::new() }
     }
 
-    fn resolve(&mut self, pod: &Pod) -> Ports {
+    fn resolve(&mut self, pod: &CachedPod) -> Ports {
         let numbers = if self.named.is_empty() { HashMap::new() } else { names(pod) };
         let numbers: Vec<Option<i32>> = self.named.iter().map(|name| numbers.get(name).copied()).collect();
         if let Some(known) = self.cache.get(&numbers) {
@@ -208,7 +209,7 @@ impl<'a> PortResolver<'a> {
 }
 
 /// The numbers of a pod's ports by name and protocol; restartable init containers have ports too.
-fn names(pod: &Pod) -> HashMap<(&str, &str), i32> {
+fn names(pod: &CachedPod) -> HashMap<(&str, &str), i32> {
     let Some(spec) = pod.spec.as_ref() else { return HashMap::new() };
     let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
     let mut numbers = HashMap::new();

@@ -3,8 +3,9 @@
 
 use client::retry::optional;
 use client::{Change, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, PostParams};
+use objects::pods::CachedPod;
 
 use super::backend::{self, PortResolver};
 use super::{endpoints_object, is_managed, selected_pods};
@@ -18,7 +19,7 @@ use crate::urgency::Urgency;
 struct Controller {
     context: Context,
     services: Informer<Service>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     endpoints: Informer<Endpoints>,
     expectations: Expectations,
 }
@@ -26,7 +27,8 @@ struct Controller {
 /// Returns the queue, to which the caller adds the Services of changed pods.
 pub(super) fn start(context: &Context) -> Queue {
     let informers = &context.informers;
-    let (services, pods, endpoints) = (informers.of::<Service>(), informers.of::<Pod>(), informers.of::<Endpoints>());
+    let (services, pods, endpoints) =
+        (informers.of::<Service>(), informers.of::<CachedPod>(), informers.of::<Endpoints>());
     let queue = context.queue("endpoint");
     context.feed_own(&services, &queue);
     let later = queue.clone();

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use client::{Change, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Endpoints, Namespace, Pod, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use objects::pods::CachedPod;
 
 use super::backend::publishes_not_ready;
 use super::{BY_SERVICE, selects};
@@ -32,7 +33,7 @@ pub(super) fn feed(context: &Context, slice_queue: &Queue, endpoints_queue: &Que
 }
 
 /// The pod before and after the change.
-fn states(change: &Change<Pod>) -> (Option<&Pod>, Option<&Pod>) {
+fn states(change: &Change<CachedPod>) -> (Option<&CachedPod>, Option<&CachedPod>) {
     match change {
         Change::Added(new) => (None, Some(&**new)),
         Change::Modified { old, new } => (Some(&**old), Some(&**new)),
@@ -41,10 +42,10 @@ fn states(change: &Change<Pod>) -> (Option<&Pod>, Option<&Pod>) {
 }
 
 /// The Services that select, or selected, a changed pod.
-fn affected_services(change: &Change<Pod>, services: &Informer<Service>) -> Vec<Arc<Service>> {
+fn affected_services(change: &Change<CachedPod>, services: &Informer<Service>) -> Vec<Arc<Service>> {
     let (pod, old) = (change.object(), change.old());
     // Changes are coalesced, so a sync may have read a state that is not delivered.
-    let has_started = |pod: &Pod| pods::is_terminal(pod) || !pods::addresses(pod).is_empty();
+    let has_started = |pod: &CachedPod| pods::is_terminal(pod) || !pods::addresses(pod).is_empty();
     let is_relevant = match change {
         Change::Added(pod) => has_started(pod),
         Change::Modified { old, new } => (has_endpoint(old) || has_started(new)) && affects_endpoints(old, new),
@@ -60,13 +61,13 @@ fn affected_services(change: &Change<Pod>, services: &Informer<Service>) -> Vec<
     found
 }
 
-fn has_endpoint(pod: &Pod) -> bool {
+fn has_endpoint(pod: &CachedPod) -> bool {
     !pods::is_terminal(pod) && !pods::addresses(pod).is_empty()
 }
 
 /// Whether a pod update can change the endpoints of a Service.
-fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
-    let state = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
+fn affects_endpoints(old: &CachedPod, new: &CachedPod) -> bool {
+    let state = |pod: &CachedPod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
     state(old) != state(new)
         || pods::ready_transition_time(old) != pods::ready_transition_time(new)
         || pods::addresses(old) != pods::addresses(new)
@@ -74,7 +75,7 @@ fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
         || old.metadata.labels != new.metadata.labels
 }
 
-fn is_ready_endpoint(service: &Service, pod: &Pod) -> bool {
+fn is_ready_endpoint(service: &Service, pod: &CachedPod) -> bool {
     let is_ready = publishes_not_ready(service) || (pods::is_ready(pod) && !pods::is_terminating(pod));
     is_ready && has_endpoint(pod) && selects(service, pod)
 }
@@ -94,10 +95,11 @@ fn has_local_traffic_policy(service: &Service) -> bool {
 }
 
 /// A change is immediate if a delay could lose requests. `has_ready` is whether the Service has a ready endpoint.
-fn slice_urgency(change: &Change<Pod>, service: &Service, has_ready: impl FnOnce() -> bool) -> Urgency {
+fn slice_urgency(change: &Change<CachedPod>, service: &Service, has_ready: impl FnOnce() -> bool) -> Urgency {
     let (old, new) = states(change);
-    let ready_addresses =
-        |pod: Option<&Pod>| pod.filter(|pod| is_ready_endpoint(service, pod)).map(|pod| pods::addresses(pod).join(","));
+    let ready_addresses = |pod: Option<&CachedPod>| {
+        pod.filter(|pod| is_ready_endpoint(service, pod)).map(|pod| pods::addresses(pod).join(","))
+    };
     let (before, after) = (ready_addresses(old), ready_addresses(new));
     // The EndpointSlice may list the pod as ready even if that state was never delivered.
     let has_stopped = old.is_none_or(pods::is_active) && !new.is_some_and(pods::is_active);
@@ -118,11 +120,11 @@ mod tests {
     use super::*;
     use crate::pods::fixture::{at, labelled};
 
-    fn update(old: &Pod, new: &Pod) -> Change<Pod> {
+    fn update(old: &CachedPod, new: &CachedPod) -> Change<CachedPod> {
         Change::Modified { old: Arc::new(old.clone()), new: Arc::new(new.clone()) }
     }
 
-    fn terminating() -> Pod {
+    fn terminating() -> CachedPod {
         let mut pod = pod("a", "10.0.0.1", true);
         pod.metadata.deletion_timestamp = Some(Time(at(1)));
         pod

@@ -235,7 +235,7 @@ mod tests {
     use super::super::tests::{pod, service};
     use super::*;
 
-    fn run(service: &Service, pods: &[k8s_openapi::api::core::v1::Pod], existing: &[Arc<EndpointSlice>]) -> Plan {
+    fn run(service: &Service, pods: &[objects::pods::CachedPod], existing: &[Arc<EndpointSlice>]) -> Plan {
         let mut targets = backend::PortResolver::new(service);
         let backends: Vec<_> = pods
             .iter()

@@ -5,8 +5,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use objects::pods::CachedPod;
 
 use super::slices::Plan;
 use crate::pods;
@@ -22,7 +23,7 @@ fn state(endpoint: &Endpoint) -> Option<(&str, bool)> {
 /// Annotates the planned slices with the earliest readiness transition among the changed pods, or with the Service's
 /// creation time for its first slice. Other changes, such as a terminating pod or a new hint, get no time, because the
 /// last transition may be months old.
-pub(super) fn annotate(plan: &mut Plan, service: &Service, behind: &[Arc<Pod>], existing: &[Arc<EndpointSlice>]) {
+pub(super) fn annotate(plan: &mut Plan, service: &Service, behind: &[Arc<CachedPod>], existing: &[Arc<EndpointSlice>]) {
     if plan.create.is_empty() && plan.update.is_empty() {
         return;
     }
@@ -52,7 +53,7 @@ mod tests {
     use super::super::tests::{pod, service};
     use super::*;
 
-    fn planned(pods: &[Arc<Pod>], existing: &[Arc<EndpointSlice>]) -> Plan {
+    fn planned(pods: &[Arc<CachedPod>], existing: &[Arc<EndpointSlice>]) -> Plan {
         let service = service();
         let mut targets = backend::PortResolver::new(&service);
         let backends: Vec<_> = pods
@@ -82,7 +83,7 @@ mod tests {
         assert_eq!(trigger_annotation(&slice), Some("2026-01-01T00:00:01Z"));
         slice.metadata.name = Some("web-0".to_owned());
         let existing = [Arc::new(slice)];
-        let mut ending = Pod::clone(&first);
+        let mut ending = CachedPod::clone(&first);
         ending.metadata.deletion_timestamp = serde_json::from_value("2026-01-01T00:00:30Z".into()).unwrap();
         let left = planned(&[Arc::new(ending)], &existing).update.remove(0);
         assert_eq!(trigger_annotation(&left), None, "it was ready all along");

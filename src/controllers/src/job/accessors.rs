@@ -2,7 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec};
-use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector};
+use objects::pods::CachedPod;
 
 use super::per_index::{self, IndexFailureCount};
 use crate::controller_ref::{self, controller_reference};
@@ -42,26 +43,26 @@ pub(super) fn replaces_failed_only(job: &Job) -> bool {
         .map_or_else(|| spec.is_some_and(|s| s.pod_failure_policy.is_some()), |policy| policy == "Failed")
 }
 
-pub(super) fn has_finalizer(pod: &Pod) -> bool {
+pub(super) fn has_finalizer(pod: &CachedPod) -> bool {
     controller_ref::has_finalizer(&pod.metadata, FINALIZER)
 }
 
 /// Whether the pod counts as failed. One being deleted does, unless only ended pods are replaced.
-pub(super) fn has_failed(job: &Job, pod: &Pod) -> bool {
+pub(super) fn has_failed(job: &Job, pod: &CachedPod) -> bool {
     pods::is_failed(pod) || (!replaces_failed_only(job) && pods::is_terminating(pod) && !pods::is_succeeded(pod))
 }
 
-pub(super) fn index(pod: &Pod) -> Option<i32> {
+pub(super) fn index(pod: &CachedPod) -> Option<i32> {
     pod.metadata.annotations.as_ref()?.get(INDEX)?.parse().ok().filter(|index: &i32| *index >= 0)
 }
 
 /// Whether the pod counts for the Job. In an indexed Job, its index must be in range.
-pub(super) fn is_of_job(job: &Job, spec: &JobSpec, pod: &Pod) -> bool {
+pub(super) fn is_of_job(job: &Job, spec: &JobSpec, pod: &CachedPod) -> bool {
     !is_indexed(job) || index(pod).is_some_and(|index| spec.completions.is_none_or(|completions| index < completions))
 }
 
 /// The remaining back-off, based on the failures since the last success.
-pub(super) fn backoff(failed: &[&Pod], succeeded: &[&Pod], now: Timestamp) -> Option<SignedDuration> {
+pub(super) fn backoff(failed: &[&CachedPod], succeeded: &[&CachedPod], now: Timestamp) -> Option<SignedDuration> {
     let last_success = succeeded.iter().filter_map(|pod| pods::ended_at(pod)).max();
     let since =
         failed.iter().filter_map(|pod| pods::ended_at(pod)).filter(|at| last_success.is_none_or(|last| *at > last));
@@ -81,7 +82,7 @@ pub(super) fn wait_after(last: Timestamp, failures: i32, now: Timestamp) -> Opti
 
 /// Builds a pod for the Job. `index` is the completion index of an Indexed Job, and `count` is that index's failure
 /// count if `backoffLimitPerIndex` is set.
-pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount>) -> Pod {
+pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount>) -> CachedPod {
     let (name, namespace) = (job.metadata.name.as_deref().unwrap_or_default(), job.metadata.namespace.as_deref());
     let template = job.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
     let prefix = index.map_or_else(|| name.to_owned(), |index| with_index(name, index));
@@ -101,7 +102,7 @@ pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount
         }
     }
     pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), value);
-    let spec = pod.spec.get_or_insert_default();
+    let spec = &mut **pod.spec.get_or_insert_default();
     spec.hostname = Some(format!("{name}-{index}"));
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
         let env = container.env.get_or_insert_default();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use client::{Informer, ObjectKey};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
+use objects::pods::CachedPod;
 use serde_json::json;
 
 use super::accessors;
@@ -19,11 +19,11 @@ use crate::selector_index::selecting;
 struct Controller {
     context: Context,
     jobs: Informer<Job>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
 }
 
 pub(super) fn start(context: &Context) {
-    let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<Pod>());
+    let (jobs, pods) = (context.informers.of::<Job>(), context.informers.of::<CachedPod>());
     let queue = context.queue("job-orphans");
     context.feed_pods(&queue, |change| {
         let pod = change.object();
@@ -35,7 +35,7 @@ pub(super) fn start(context: &Context) {
 }
 
 /// Whether some job of the namespace may still adopt the pod.
-fn is_adoptable(pod: &Pod, jobs: &[Arc<Job>]) -> bool {
+fn is_adoptable(pod: &CachedPod, jobs: &[Arc<Job>]) -> bool {
     pod.metadata.deletion_timestamp.is_none()
         && jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).any(|job| {
             let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -54,7 +54,7 @@ impl Reconcile for Controller {
         finalizers.retain(|finalizer| finalizer != accessors::FINALIZER);
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version,
                                         "finalizers": finalizers}});
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         client::retry::optional(api.patch(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await)?;
         Ok(Next::Done)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 
 use super::accessors;
 use super::policy::{self, FailureAction};
@@ -27,7 +27,7 @@ pub(super) struct IndexFailureCount {
 }
 
 impl IndexFailureCount {
-    fn before(pod: &Pod) -> IndexFailureCount {
+    fn before(pod: &CachedPod) -> IndexFailureCount {
         let read = |name: &str| pod.metadata.annotations.as_ref().and_then(|a| a.get(name)?.parse().ok());
         let read = |name: &str| read(name).filter(|count: &i32| *count > 0).unwrap_or(0);
         IndexFailureCount { failures: read(FAILURES), ignored: read(IGNORED) }
@@ -40,7 +40,7 @@ impl IndexFailureCount {
 
 /// The latest pod of an index, which has failed.
 pub(super) struct IndexFailure<'a> {
-    pub(super) pod: &'a Arc<Pod>,
+    pub(super) pod: &'a Arc<CachedPod>,
     /// The count including this failure.
     pub(super) count: IndexFailureCount,
 }
@@ -53,7 +53,7 @@ impl IndexFailure<'_> {
 }
 
 /// Whether this failure exhausts the index's retries.
-pub(super) fn is_last(spec: &JobSpec, pod: &Pod, action: &FailureAction) -> bool {
+pub(super) fn is_last(spec: &JobSpec, pod: &CachedPod, action: &FailureAction) -> bool {
     match action {
         FailureAction::FailIndex => true,
         FailureAction::Count => {
@@ -64,21 +64,21 @@ pub(super) fn is_last(spec: &JobSpec, pod: &Pod, action: &FailureAction) -> bool
 }
 
 /// The failed pods that have no replacement yet, by index. Empty without `backoffLimitPerIndex`.
-pub(super) fn latest<'a>(job: &Job, spec: &JobSpec, pods: &'a [Arc<Pod>]) -> BTreeMap<i32, IndexFailure<'a>> {
-    let mut newest: BTreeMap<i32, &Arc<Pod>> = BTreeMap::new();
+pub(super) fn latest<'a>(job: &Job, spec: &JobSpec, pods: &'a [Arc<CachedPod>]) -> BTreeMap<i32, IndexFailure<'a>> {
+    let mut newest: BTreeMap<i32, &Arc<CachedPod>> = BTreeMap::new();
     if spec.backoff_limit_per_index.is_none() {
         return BTreeMap::new();
     }
     for pod in pods {
         let Some(index) = accessors::index(pod) else { continue };
-        let rank = |pod: &Pod| (IndexFailureCount::before(pod).total(), !accessors::has_failed(job, pod));
+        let rank = |pod: &CachedPod| (IndexFailureCount::before(pod).total(), !accessors::has_failed(job, pod));
         let held = newest.entry(index).or_insert(pod);
         if rank(pod) > rank(held) {
             *held = pod;
         }
     }
     newest.retain(|_, pod| accessors::has_failed(job, pod));
-    let count = |pod: &Pod| {
+    let count = |pod: &CachedPod| {
         let mut count = IndexFailureCount::before(pod);
         match policy::failure_action(spec, pod) {
             FailureAction::Ignore => count.ignored = count.ignored.saturating_add(1),

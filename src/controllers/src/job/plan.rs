@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus, UncountedTerminatedPods};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use objects::pods::CachedPod;
 
 use super::accessors;
 use super::indexes::IndexSet;
@@ -25,7 +25,7 @@ use crate::{conditions, pods};
 pub(super) struct JobState<'a> {
     pub(super) job: &'a Job,
     /// All pods it owns.
-    pub(super) pods: &'a [Arc<Pod>],
+    pub(super) pods: &'a [Arc<CachedPod>],
     pub(super) now: Timestamp,
 }
 
@@ -38,9 +38,9 @@ pub(super) struct Plan {
     /// The failure counts of the indexes in `create`, if `backoffLimitPerIndex` is set.
     counts: Option<BTreeMap<i32, IndexFailureCount>>,
     /// Excess pods. Their finalizer is removed, and then they are deleted.
-    pub(super) delete: Vec<Arc<Pod>>,
+    pub(super) delete: Vec<Arc<CachedPod>>,
     /// Pods that are accounted for once `status` is written.
-    pub(super) release: Vec<Arc<Pod>>,
+    pub(super) release: Vec<Arc<CachedPod>>,
     pub(super) status: JobStatus,
     /// Reason and message of a condition worth an event.
     pub(super) event: Option<(bool, String, String)>,
@@ -92,7 +92,7 @@ impl Uncounted {
     }
 }
 
-fn uid(pod: &Pod) -> String {
+fn uid(pod: &CachedPod) -> String {
     pod.metadata.uid.clone().unwrap_or_default()
 }
 
@@ -106,7 +106,7 @@ pub(super) fn plan(state: &JobState<'_>) -> Plan {
         return plan;
     }
     let mut tally = tally(job, &spec, pods);
-    let active: Vec<Arc<Pod>> = pods.iter().filter(|pod| is_active(job, pod)).cloned().collect();
+    let active: Vec<Arc<CachedPod>> = pods.iter().filter(|pod| is_active(job, pod)).cloned().collect();
     let terminating = pods.iter().filter(|pod| pods::is_terminating(pod) && !pods::is_terminal(pod)).count();
     let suspended = accessors::is_suspended(job);
     if plan.status.start_time.is_none() && !suspended {
@@ -118,8 +118,8 @@ pub(super) fn plan(state: &JobState<'_>) -> Plan {
         Some(_) => BTreeMap::new(),
     };
     // Active pods lose their finalizer when they are deleted.
-    let has_ended = |p: &Arc<Pod>| accessors::has_finalizer(p) && !is_active(job, p);
-    let due = |p: &&Arc<Pod>| has_ended(p) && is_accounted(job, p, &tally) && !is_pending(&latest, &tally, p);
+    let has_ended = |p: &Arc<CachedPod>| accessors::has_finalizer(p) && !is_active(job, p);
+    let due = |p: &&Arc<CachedPod>| has_ended(p) && is_accounted(job, p, &tally) && !is_pending(&latest, &tally, p);
     plan.release = pods.iter().filter(due).take(BURST).cloned().collect();
     let mut conditions = old.conditions.clone().unwrap_or_default();
     if let Some(result) = &result {
@@ -140,11 +140,11 @@ pub(super) fn plan(state: &JobState<'_>) -> Plan {
     plan
 }
 
-fn is_active(job: &Job, pod: &Pod) -> bool {
+fn is_active(job: &Job, pod: &CachedPod) -> bool {
     pods::is_active(pod) && !accessors::has_failed(job, pod)
 }
 
-fn is_accounted(job: &Job, pod: &Pod, tally: &PodCounts) -> bool {
+fn is_accounted(job: &Job, pod: &CachedPod, tally: &PodCounts) -> bool {
     let uid = uid(pod);
     let indexed = accessors::is_indexed(job) && pods::is_succeeded(pod);
     let listed = |uncounted: &Uncounted| uncounted.listed.contains(&uid);
@@ -152,13 +152,13 @@ fn is_accounted(job: &Job, pod: &Pod, tally: &PodCounts) -> bool {
 }
 
 /// Whether the pod is the latest failure of an index that will be retried, and so carries the index's count.
-fn is_pending(latest: &BTreeMap<i32, IndexFailure<'_>>, tally: &PodCounts, pod: &Arc<Pod>) -> bool {
+fn is_pending(latest: &BTreeMap<i32, IndexFailure<'_>>, tally: &PodCounts, pod: &Arc<CachedPod>) -> bool {
     let index = accessors::index(pod).filter(|i| !tally.failed_indexes.contains(*i) && !tally.completed.contains(*i));
     index.and_then(|index| latest.get(&index)).is_some_and(|failure| Arc::ptr_eq(failure.pod, pod))
 }
 
 /// Whether a failed pod is not counted, because of the pod failure policy or because its index is out of range.
-fn is_ignored(job: &Job, pod: &Pod) -> bool {
+fn is_ignored(job: &Job, pod: &CachedPod) -> bool {
     let by = |spec: &JobSpec| {
         policy::failure_action(spec, pod) == FailureAction::Ignore || !accessors::is_of_job(job, spec, pod)
     };
@@ -169,7 +169,7 @@ fn has_uncounted(tally: &PodCounts) -> bool {
     tally.uncounted_succeeded.len() > 0 || tally.uncounted_failed.len() > 0
 }
 
-fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> PodCounts {
+fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>]) -> PodCounts {
     let old = job.status.clone().unwrap_or_default();
     let completions = spec.completions.unwrap_or(i32::MAX);
     let uncounted = old.uncounted_terminated_pods.unwrap_or_default();
@@ -184,7 +184,7 @@ fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> PodCounts {
     let completed = IndexSet::parse(old.completed_indexes.as_deref().unwrap_or_default(), completions);
     let failed_indexes = IndexSet::parse(old.failed_indexes.as_deref().unwrap_or_default(), completions);
     let (mut newly_completed, mut newly_given_up) = (Vec::new(), Vec::new());
-    let index = |pod: &Pod| accessors::index(pod).filter(|index| *index < completions);
+    let index = |pod: &CachedPod| accessors::index(pod).filter(|index| *index < completions);
     let mut fail_job = None;
     for pod in pods.iter().filter(|pod| accessors::has_finalizer(pod)) {
         if pods::is_succeeded(pod) {
@@ -194,14 +194,14 @@ fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> PodCounts {
                 uncounted_succeeded.add(uid(pod));
             }
         } else if accessors::has_failed(job, pod) {
-            let ruling = policy::failure_action(spec, pod);
-            if per_index::is_last(spec, pod, &ruling) {
+            let matched_rule = policy::failure_action(spec, pod);
+            if per_index::is_last(spec, pod, &matched_rule) {
                 newly_given_up.extend(index(pod));
             }
-            if let FailureAction::FailJob(message) = &ruling {
+            if let FailureAction::FailJob(message) = &matched_rule {
                 fail_job.get_or_insert(message.clone());
             }
-            if ruling != FailureAction::Ignore && accessors::is_of_job(job, spec, pod) {
+            if matched_rule != FailureAction::Ignore && accessors::is_of_job(job, spec, pod) {
                 uncounted_failed.add(uid(pod));
             }
         }
@@ -221,7 +221,7 @@ impl PodCounts {
     }
 
     /// Counts the active pods of a failed Job as failed. Returns those that are accounted for and may be deleted.
-    fn count_active_as_failed(&mut self, spec: &JobSpec, active: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    fn count_active_as_failed(&mut self, spec: &JobSpec, active: &[Arc<CachedPod>]) -> Vec<Arc<CachedPod>> {
         let mut going = active.to_vec();
         going.retain(|pod| {
             let counts = accessors::has_finalizer(pod) && policy::failure_action(spec, pod) != FailureAction::Ignore;
@@ -258,7 +258,7 @@ fn outcome(
     job: &Job,
     spec: &JobSpec,
     tally: &PodCounts,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<CachedPod>],
     active: usize,
     started: Option<&Time>,
     now: Timestamp,
@@ -304,7 +304,7 @@ fn outcome(
 }
 
 /// With the restart policy OnFailure the containers' restarts are the failures, those of init containers too.
-fn restarts_exceed(spec: &JobSpec, pods: &[Arc<Pod>], limit: i32) -> bool {
+fn restarts_exceed(spec: &JobSpec, pods: &[Arc<CachedPod>], limit: i32) -> bool {
     let on_failure = spec.template.spec.as_ref().and_then(|s| s.restart_policy.as_deref()) == Some("OnFailure");
     let live = pods.iter().filter(|pod| matches!(pods::phase(pod), "Running" | "Pending"));
     let statuses = live.filter_map(|pod| pod.status.as_ref()).flat_map(|status| {
@@ -370,7 +370,7 @@ fn manage(
     state: &JobState<'_>,
     spec: &JobSpec,
     tally: &PodCounts,
-    (active, latest): (&[Arc<Pod>], &BTreeMap<i32, IndexFailure<'_>>),
+    (active, latest): (&[Arc<CachedPod>], &BTreeMap<i32, IndexFailure<'_>>),
 ) {
     let parallelism = spec.parallelism.unwrap_or(1).max(0);
     let wanted = match spec.completions {
@@ -380,7 +380,7 @@ fn manage(
     };
     let wanted = usize::try_from(wanted).unwrap_or(0);
     let indexed = accessors::is_indexed(state.job);
-    let mut keep: Vec<&Arc<Pod>> = active.iter().collect();
+    let mut keep: Vec<&Arc<CachedPod>> = active.iter().collect();
     keep.sort_by_key(|pod| {
         (!pods::is_ready(pod), pods::node_name(pod).is_none(), pod.metadata.creation_timestamp.clone())
     });
@@ -402,7 +402,7 @@ fn manage(
         return;
     }
     // Pods that are not replaced before they have ended.
-    let leaving = |pod: &&Arc<Pod>| pods::is_terminating(pod) && !pods::is_terminal(pod);
+    let leaving = |pod: &&Arc<CachedPod>| pods::is_terminating(pod) && !pods::is_terminal(pod);
     let leaving: Vec<_> =
         state.pods.iter().filter(|_| accessors::replaces_failed_only(state.job)).filter(leaving).collect();
     let (missing, remaining) = (wanted.saturating_sub(keep.len() + leaving.len()), pods::creation_budget(active));
@@ -443,8 +443,8 @@ fn manage(
 /// The Job-wide back-off. Failures that the policy ignores also extend it.
 fn backoff(state: &JobState<'_>) -> Option<SignedDuration> {
     let pods = || state.pods.iter().map(|pod| &**pod);
-    let failed: Vec<&Pod> = pods().filter(|pod| accessors::has_failed(state.job, pod)).collect();
-    let succeeded: Vec<&Pod> = pods().filter(|pod| pods::is_succeeded(pod)).collect();
+    let failed: Vec<&CachedPod> = pods().filter(|pod| accessors::has_failed(state.job, pod)).collect();
+    let succeeded: Vec<&CachedPod> = pods().filter(|pod| pods::is_succeeded(pod)).collect();
     accessors::backoff(&failed, &succeeded, state.now)
 }
 
@@ -463,7 +463,7 @@ fn write_counts(
     job: &Job,
     tally: PodCounts,
     running: usize,
-    active: &[Arc<Pod>],
+    active: &[Arc<CachedPod>],
     terminating: usize,
 ) {
     let count = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
@@ -499,20 +499,20 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"name": "j", "namespace": "ns"}, "spec": spec})).unwrap()
     }
 
-    fn pod(name: &str, phase: &str) -> Arc<Pod> {
+    fn pod(name: &str, phase: &str) -> Arc<CachedPod> {
         let mut pod = plain(name, phase);
         pod.metadata.finalizers = Some(vec![accessors::FINALIZER.into()]);
         Arc::new(pod)
     }
 
-    fn released(pod: &Arc<Pod>) -> Arc<Pod> {
+    fn released(pod: &Arc<CachedPod>) -> Arc<CachedPod> {
         let mut pod = (**pod).clone();
         pod.metadata.finalizers = None;
         Arc::new(pod)
     }
 
     /// Runs the plan and stores its status in the job.
-    fn step(job: &mut Job, pods: &[Arc<Pod>], second: i64) -> Plan {
+    fn step(job: &mut Job, pods: &[Arc<CachedPod>], second: i64) -> Plan {
         let plan = plan(&JobState { job, pods, now: at(second) });
         job.status = Some(plan.status.clone());
         plan
@@ -665,7 +665,7 @@ mod tests {
     }
 
     /// A pod as the plan would have it made.
-    fn made(job: &Job, plan: &Plan, name: &str, phase: &str, index: i32) -> Arc<Pod> {
+    fn made(job: &Job, plan: &Plan, name: &str, phase: &str, index: i32) -> Arc<CachedPod> {
         let mut made = accessors::pod(job, Some(index), plan.count_before(Some(index)));
         made.metadata.name = Some(name.into());
         made.metadata.uid = Some(name.into());

@@ -3,7 +3,8 @@
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern,
 };
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::ContainerStatus;
+use objects::pods::CachedPod;
 
 use super::indexes::IndexSet;
 use crate::pods;
@@ -34,7 +35,7 @@ pub(super) enum FailureAction {
     FailIndex,
 }
 
-pub(super) fn failure_action(spec: &JobSpec, pod: &Pod) -> FailureAction {
+pub(super) fn failure_action(spec: &JobSpec, pod: &CachedPod) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (position, rule) in rules.enumerate() {
         let by_code = rule.on_exit_codes.as_ref().and_then(|requirement| by_exit_code(requirement, pod));
@@ -50,7 +51,7 @@ pub(super) fn failure_action(spec: &JobSpec, pod: &Pod) -> FailureAction {
     FailureAction::Count
 }
 
-fn by_exit_code(requirement: &PodFailurePolicyOnExitCodesRequirement, pod: &Pod) -> Option<String> {
+fn by_exit_code(requirement: &PodFailurePolicyOnExitCodesRequirement, pod: &CachedPod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let all = pods::container_statuses(pod).iter().chain(status.init_container_statuses.iter().flatten());
     let named =
@@ -66,7 +67,7 @@ fn by_exit_code(requirement: &PodFailurePolicyOnExitCodesRequirement, pod: &Pod)
     Some(format!("Container {name} for pod {namespace}/{} failed with exit code {code}", pods::name(pod)))
 }
 
-fn by_condition(pattern: &PodFailurePolicyOnPodConditionsPattern, pod: &Pod) -> Option<String> {
+fn by_condition(pattern: &PodFailurePolicyOnPodConditionsPattern, pod: &CachedPod) -> Option<String> {
     let wanted = pattern.status.as_deref().unwrap_or("True");
     let found = pods::conditions(pod).iter().any(|c| c.type_ == pattern.type_ && c.status == wanted);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
     use crate::pods::fixture::pod;
 
-    fn failed(code: i32) -> Pod {
+    fn failed(code: i32) -> CachedPod {
         let mut pod = pod("p", "Failed");
         let statuses = json!([{"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
                                "state": {"terminated": {"exitCode": code}}}]);

@@ -121,8 +121,11 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
         let ours = services.iter().filter(|service| shared::is_ours(service));
         // Reserve only the first requested address per family, so that a long list cannot exhaust the pool.
         let requested = ours.flat_map(|service| {
-            let wishes = requested_addresses(service);
-            FAMILIES.map(|is_ipv4| wishes.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4)).into_iter().flatten()
+            let requested_ips = requested_addresses(service);
+            FAMILIES
+                .map(|is_ipv4| requested_ips.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4))
+                .into_iter()
+                .flatten()
         });
         let mut nodes: Vec<&'a Node> = view.nodes.iter().map(|node| &**node).collect();
         // A host that was reinstalled under another name leaves a NotReady Node with the same address.
@@ -210,8 +213,9 @@ fn unreachable_services<'a>(view: &ClusterSnapshot<'a>) -> Vec<(&'a Arc<Service>
     if !view.services.iter().any(|service| shared::is_ours(service) && shared::is_local(service)) {
         return Vec::new();
     }
-    let doors = AnnouncerCandidates::new(view.services, view.nodes, &EndpointNodes::new(view.services, view.slices));
-    doors.apart.into_iter().map(|(service, ip)| (service, AssignmentProblem::NoCommonNode(ip))).collect()
+    let announcers =
+        AnnouncerCandidates::new(view.services, view.nodes, &EndpointNodes::new(view.services, view.slices));
+    announcers.apart.into_iter().map(|(service, ip)| (service, AssignmentProblem::NoCommonNode(ip))).collect()
 }
 
 /// Warnings for Services that have an address: it is unreachable, or they requested another one.

@@ -6,11 +6,12 @@ mod colocation;
 use std::sync::Arc;
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey, Scope};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use objects::local_volumes::{DIRECTORY, NODE, PROVISIONER, capacity, is_local, is_shared, non_empty_value, path};
 use objects::nodes::is_ready;
+use objects::pods::CachedPod;
 use objects::quantity::Quantity;
 use objects::snapshots::{self, VolumeSnapshot, VolumeSnapshotContent};
 use objects::volumes::{VolumeMatcher, are_bound, awaits_consumer, is_copy, waits_for_consumer};
@@ -36,7 +37,7 @@ struct ClaimProvisioner {
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     config: Informer<ConfigMap>,
     /// The volume directory if the configuration names none.
     default_dir: String,

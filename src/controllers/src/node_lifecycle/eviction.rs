@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
+use objects::pods::CachedPod;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -24,14 +25,14 @@ const BY_TAINT: Disruption =
 struct Controller {
     context: Context,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     defaults: Option<DefaultTolerations>,
     pending_evictions: Arc<Mutex<HashMap<ObjectKey, PendingEviction>>>,
     events: EventRecorder,
 }
 
 pub(super) fn start(context: &Context) {
-    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
+    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<CachedPod>());
     let queue = context.queue("taint-eviction");
     let pending_evictions: Arc<Mutex<HashMap<ObjectKey, PendingEviction>>> = Arc::default();
     let (at, pending) = (nodes.clone(), pending_evictions.clone());
@@ -52,7 +53,7 @@ pub(super) fn start(context: &Context) {
         if evicting(node) == before {
             return Vec::new();
         }
-        on.on_node(node.metadata.name.as_deref().unwrap_or_default()).iter().map(|pod| ObjectKey::of(&**pod)).collect()
+        on.bound_to(node.metadata.name.as_deref().unwrap_or_default()).iter().map(|pod| ObjectKey::of(&**pod)).collect()
     });
     let defaults = DefaultTolerations::new(context);
     let mut ready = vec![synced(&nodes), synced(&pods)];
@@ -67,7 +68,7 @@ fn evicting(node: &Node) -> Vec<&Taint> {
 }
 
 impl Controller {
-    fn decide(&self, key: &ObjectKey, pod: &Pod) -> EvictionDecision {
+    fn decide(&self, key: &ObjectKey, pod: &CachedPod) -> EvictionDecision {
         let node = pods::node_name(pod).and_then(|node| self.nodes.get("", node));
         let taints = node.as_deref().map(evicting).unwrap_or_default();
         let updated = self.defaults.as_ref().and_then(|defaults| defaults.apply(pod));
@@ -86,10 +87,10 @@ impl Controller {
         fate
     }
 
-    async fn evict(&self, key: &ObjectKey, pod: &Pod) -> Result<(), ReconcileError> {
+    async fn evict(&self, key: &ObjectKey, pod: &CachedPod) -> Result<(), ReconcileError> {
         tracing::info!(pod = %key, "deleting pod from tainted node");
         self.events.event(pod, EventType::Normal, "TaintManagerEviction", format!("Marking for deletion Pod {key}"));
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         if disruption_target::mark(&api, pod, Some(BY_TAINT), false, Timestamp::now()).await? {
             pod_control::delete_pod(&api, pod).await?;
         }

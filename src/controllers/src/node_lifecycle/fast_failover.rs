@@ -9,7 +9,8 @@ use std::time::Duration;
 use client::Informer;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Pod, Toleration};
+use k8s_openapi::api::core::v1::Toleration;
+use objects::pods::CachedPod;
 
 use super::taints::{NO_EXECUTE, NOT_READY, UNREACHABLE};
 use crate::context::Context;
@@ -52,7 +53,7 @@ impl DefaultTolerations {
     }
 
     /// The pod with the current default tolerations. `None` if its template is unknown.
-    pub(super) fn apply(&self, pod: &Pod) -> Option<Pod> {
+    pub(super) fn apply(&self, pod: &CachedPod) -> Option<CachedPod> {
         let (owner, namespace) = (controller_of(&pod.metadata)?, pod.metadata.namespace.as_deref()?);
         let (uid, template) = match owner.kind.as_str() {
             "ReplicaSet" => {
@@ -71,7 +72,7 @@ impl DefaultTolerations {
 }
 
 /// Replaces the time of each upstream default toleration that is not among the `written` tolerations.
-fn with_defaults(pod: &Pod, written: &[Toleration], settings: FastFailover) -> Pod {
+fn with_defaults(pod: &CachedPod, written: &[Toleration], settings: FastFailover) -> CachedPod {
     let mut pod = pod.clone();
     for toleration in pod.spec.iter_mut().flat_map(|spec| spec.tolerations.iter_mut().flatten()) {
         let seconds = match toleration.key.as_deref() {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use objects::nodes::is_ready;
+use objects::pods::CachedPod;
 use tokio::time::Instant;
 
 use crate::conditions;
@@ -163,7 +164,7 @@ pub(super) fn unknown(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>>
 }
 
 /// The pod with its Ready condition False; `None` if it is not True.
-pub(super) fn not_ready(pod: &Pod, now: Timestamp) -> Option<Pod> {
+pub(super) fn not_ready(pod: &CachedPod, now: Timestamp) -> Option<CachedPod> {
     let mut pod = pod.clone();
     let all = pod.status.as_mut()?.conditions.as_mut()?;
     let mut ready = conditions::find(all, "Ready").filter(|c| c.status == "True")?.clone();

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, Taint};
+use k8s_openapi::api::core::v1::Taint;
 use objects::nodes::tolerates;
+use objects::pods::CachedPod;
 use tokio::time::Instant;
 
 /// How long the pod tolerates the taints; `None` means indefinitely.
-pub(super) fn toleration_period(pod: &Pod, taints: &[&Taint]) -> Option<Duration> {
+pub(super) fn toleration_period(pod: &CachedPod, taints: &[&Taint]) -> Option<Duration> {
     let tolerations = pod.spec.as_ref().and_then(|s| s.tolerations.as_deref()).unwrap_or_default();
     let mut shortest = None;
     for taint in taints {
@@ -38,7 +39,7 @@ pub(super) enum EvictionDecision {
 
 /// Decides whether to evict the pod, and updates its `pending` eviction.
 pub(super) fn decide(
-    pod: &Pod,
+    pod: &CachedPod,
     taints: &[&Taint],
     pending: &mut Option<PendingEviction>,
     now: Instant,
@@ -65,7 +66,7 @@ mod tests {
         Taint { key: key.into(), effect: "NoExecute".into(), ..Taint::default() }
     }
 
-    fn tolerating(key: &str, seconds: Option<i64>) -> Pod {
+    fn tolerating(key: &str, seconds: Option<i64>) -> CachedPod {
         let mut pod = ready("a", "n", 0);
         pod.spec.as_mut().unwrap().tolerations = Some(vec![Toleration {
             key: Some(key.into()),
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn the_least_tolerant_toleration_in_use_decides() {
         let mut pod = tolerating("a", Some(300));
-        let mut more = tolerating("b", Some(5)).spec.unwrap().tolerations.unwrap();
+        let mut more = tolerating("b", Some(5)).spec.unwrap().tolerations.take().unwrap();
         pod.spec.as_mut().unwrap().tolerations.as_mut().unwrap().append(&mut more);
         assert_eq!(toleration_period(&pod, &[&taint("a"), &taint("b")]), Some(Duration::from_secs(5)));
         assert_eq!(toleration_period(&pod, &[&taint("a")]), Some(Duration::from_secs(300)));

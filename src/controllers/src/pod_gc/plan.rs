@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use client::ObjectKey;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use objects::nodes::is_ready;
+use objects::pods::CachedPod;
 
 use crate::pods;
 
@@ -29,7 +30,7 @@ pub(super) enum GcAction<'a> {
 
 /// `missing` is how long the pod's node has been missing.
 pub(super) fn decide<'a>(
-    pod: &'a Pod,
+    pod: &'a CachedPod,
     node: Option<&Node>,
     missing: Option<Duration>,
     quarantine: Duration,
@@ -57,7 +58,7 @@ pub(super) struct TerminatedPods {
 }
 
 impl TerminatedPods {
-    pub(super) fn insert(&mut self, pod: &Pod) {
+    pub(super) fn insert(&mut self, pod: &CachedPod) {
         let key = ObjectKey::of(pod);
         self.remove(&key);
         let is_evicted = pod.status.as_ref().and_then(|s| s.reason.as_deref()) == Some("Evicted");
@@ -89,7 +90,7 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn terminating(mut pod: Pod) -> Pod {
+    fn terminating(mut pod: CachedPod) -> CachedPod {
         pod.metadata.deletion_timestamp = Some(Time(at(1)));
         pod
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use objects::pods::CachedPod;
 
 use crate::pods::{self, BURST};
 
@@ -17,12 +18,17 @@ pub(super) struct Plan {
     pub(super) create: usize,
     /// More pods are needed, but must wait until pending ones are scheduled.
     pub(super) throttled: bool,
-    pub(super) delete: Vec<Arc<Pod>>,
+    pub(super) delete: Vec<Arc<CachedPod>>,
 }
 
 /// `related` returns the pods of this owner and its siblings. Scale-down prefers nodes with many of them.
-pub(super) fn plan(replicas: i32, owned: &[Arc<Pod>], related: impl FnOnce() -> Vec<Arc<Pod>>, now: Timestamp) -> Plan {
-    let mut active: Vec<Arc<Pod>> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
+pub(super) fn plan(
+    replicas: i32,
+    owned: &[Arc<CachedPod>],
+    related: impl FnOnce() -> Vec<Arc<CachedPod>>,
+    now: Timestamp,
+) -> Plan {
+    let mut active: Vec<Arc<CachedPod>> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     let wanted = usize::try_from(replicas).unwrap_or(0);
     if active.len() <= wanted {
         let (missing, remaining) = (wanted - active.len(), pods::creation_budget(&active));
@@ -38,7 +44,7 @@ pub(super) fn plan(replicas: i32, owned: &[Arc<Pod>], related: impl FnOnce() -> 
 }
 
 /// How many active pods each node has.
-fn pods_per_node(related: &[Arc<Pod>]) -> HashMap<String, usize> {
+fn pods_per_node(related: &[Arc<CachedPod>]) -> HashMap<String, usize> {
     let mut crowds = HashMap::new();
     for node in related.iter().filter(|pod| pods::is_active(pod)).filter_map(|pod| pods::node_name(pod)) {
         *crowds.entry(node.to_owned()).or_default() += 1;
@@ -50,7 +56,7 @@ type Rank = (bool, u8, bool, i64, Reverse<usize>, u32, Reverse<i32>, Reverse<Tim
 
 /// Lower ranks are deleted first: unscheduled, not running, not ready, low deletion cost, on crowded nodes, recently
 /// ready (in powers of ten), often restarted, newest.
-fn rank(pod: &Pod, crowds: &HashMap<String, usize>, now: Timestamp) -> Rank {
+fn rank(pod: &CachedPod, crowds: &HashMap<String, usize>, now: Timestamp) -> Rank {
     let node = pods::node_name(pod);
     let phase = match pods::phase(pod) {
         "Pending" => 0,
@@ -90,7 +96,7 @@ pub(super) struct ReplicaCounts {
 }
 
 pub(super) fn count(
-    owned: &[Arc<Pod>],
+    owned: &[Arc<CachedPod>],
     template: Option<&PodTemplateSpec>,
     min_ready: i32,
     now: Timestamp,
@@ -122,7 +128,7 @@ mod tests {
     use super::*;
     use crate::pods::fixture::{at, pod, ready};
 
-    fn names(pods: &[Arc<Pod>]) -> Vec<&str> {
+    fn names(pods: &[Arc<CachedPod>]) -> Vec<&str> {
         pods.iter().map(|p| pods::name(p)).collect()
     }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use objects::pods::CachedPod;
 use objects::replicated_volumes::{
     self as shared, DEGRADED, FINALIZER, NODE_LABELS, Replica, ReplicaState, Replication,
 };
@@ -50,7 +51,7 @@ struct Lifecycle {
     claims: Informer<PersistentVolumeClaim>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     events: EventRecorder,
     /// Since when each volume has had a replica without a Node.
     orphaned_since: Mutex<HashMap<ObjectKey, Instant>>,
@@ -89,7 +90,7 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
     });
     let (known, bound) = (volumes.clone(), claims.clone());
     context.feed_pods(&queue, move |change| {
-        let node = |pod: &Arc<Pod>| pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+        let node = |pod: &Arc<CachedPod>| pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
         let (pod, namespace) = (change.object(), change.object().metadata.namespace.as_deref().unwrap_or_default());
         if known.count_by_index(&BY_NODE, "") == 0 || change.old().is_some_and(|old| node(old) == node(pod)) {
             return Vec::new();
@@ -115,7 +116,7 @@ impl Reconcile for Lifecycle {
         }
         let claim = owner(&volume).and_then(|key| self.claims.get_key(&key)).filter(|claim| are_bound(&volume, claim));
         let pods = claim.as_ref().map(|claim| self.pods.by_index(&BY_CLAIM, &ObjectKey::of(&**claim).to_string()));
-        let pods: Vec<&Pod> = pods.iter().flatten().map(Arc::as_ref).collect();
+        let pods: Vec<&CachedPod> = pods.iter().flatten().map(Arc::as_ref).collect();
         let mut degradation = shared::degradation(&record, |node| self.is_ready(node));
         if shared::is_replicated(&volume) {
             for pod in &pods {
@@ -200,7 +201,7 @@ impl Lifecycle {
     }
 
     /// A lost node cannot confirm the deletion. Skipping that is safe only if the pod can write to no other storage.
-    async fn evict(&self, pod: &Pod, reason: Stranded) -> Result<(), ReconcileError> {
+    async fn evict(&self, pod: &CachedPod, reason: Stranded) -> Result<(), ReconcileError> {
         let key = ObjectKey::of(pod);
         let is_replicated = |claim: String| {
             let volume = self.claims.get(&key.namespace, &claim).and_then(|one| self.volumes.get("", volume_of(&one)?));
@@ -213,7 +214,7 @@ impl Lifecycle {
         if pod.metadata.deletion_timestamp.is_some() && !is_fenced {
             return Ok(());
         }
-        let api = self.context.api::<Pod>(&key.namespace);
+        let api = self.context.api::<CachedPod>(&key.namespace);
         if disruption_target::mark(&api, pod, Some(FAILOVER), false, Timestamp::now()).await? {
             let preconditions = Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None });
             let params =
@@ -235,7 +236,7 @@ impl Lifecycle {
         volume: &PersistentVolume,
         record: &Replication,
         index: usize,
-        pods: &[&Pod],
+        pods: &[&CachedPod],
     ) -> Result<Value, String> {
         let records: Vec<_> =
             self.volumes.by_index(&BY_NODE, "").iter().filter_map(|one| shared::record(one)).collect();

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::StorageClass;
+use objects::pods::CachedPod;
 use objects::replicated_volumes::{Replication, allocated_bytes, obstacle};
 
 /// An event names the reasons of at most this many nodes.
@@ -12,7 +13,7 @@ const MAX_REASONS: usize = 5;
 pub(super) struct Placement<'a> {
     pub(super) nodes: &'a [Arc<Node>],
     /// The pods that use the volume.
-    pub(super) pods: &'a [&'a Pod],
+    pub(super) pods: &'a [&'a CachedPod],
     pub(super) class: Option<&'a StorageClass>,
     /// The records of all volumes.
     pub(super) records: &'a [Replication],
@@ -23,10 +24,11 @@ pub(super) struct Placement<'a> {
 impl<'a> Placement<'a> {
     /// The best `N` nodes other than `except`, or why there are not enough.
     pub(super) fn choose<const N: usize>(&self, except: &str) -> Result<[&'a str; N], String> {
+        let specs: Vec<_> = self.pods.iter().filter_map(|pod| pod.spec.as_deref()).collect();
         let (mut fit, mut reasons) = (Vec::new(), Vec::new());
         for node in self.nodes {
             let Some(name) = node.metadata.name.as_deref().filter(|name| *name != except) else { continue };
-            match obstacle(node, self.pods, self.class) {
+            match obstacle(node, &specs, self.class) {
                 None => fit.push(name),
                 Some(reason) => reasons.push(format!("node {name}: {reason}")),
             }

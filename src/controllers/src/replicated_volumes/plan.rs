@@ -1,6 +1,6 @@
 //! Decides which pods must leave a node, and which replica must be replaced. Pure.
 
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 use objects::replicated_volumes::{Replica, ReplicaState, Replication};
 
 /// Why a pod cannot use the volume on its node.
@@ -13,7 +13,7 @@ pub(super) enum Stranded {
 }
 
 /// `None` if the pod can use the volume, or would have to wait on the other node too.
-pub(super) fn stranded(record: &Replication, pod: &Pod, is_ready: impl Fn(&str) -> bool) -> Option<Stranded> {
+pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(&str) -> bool) -> Option<Stranded> {
     let node = pod.spec.as_ref()?.node_name.as_deref().filter(|node| !record.is_primary(node))?;
     let ([own, peer], status) = (record.pair(node)?, pod.status.as_ref()?);
     // The replacement of a pod with `nodeName` would return at once. It has no such condition until its node reports it.
@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn a_pod_leaves_only_a_node_that_cannot_write() {
         let status = json!({"conditions": [{"type": "PodScheduled", "status": "True"}]});
-        let pod: Pod = from_value(json!({"spec": {"nodeName": "a", "containers": []}, "status": status})).unwrap();
+        let pod: CachedPod =
+            from_value(json!({"spec": {"nodeName": "a", "containers": []}, "status": status})).unwrap();
         for (primary, states, is_a_ready, expected) in [
             (Some("b"), [Fenced, Current], true, true),
             (Some("a"), [Current, Current], false, false),
@@ -74,7 +75,10 @@ mod tests {
         assert_eq!(stranded(&broken, &pod, |_| true), None, "it waits for a resync");
         broken.replicas[0].problem = Some("the disk is full".to_owned());
         assert_eq!(stranded(&broken, &pod, |_| true), Some(Stranded::ReplicaIsUnusable));
-        assert_eq!(stranded(&record(Some("b"), [Fenced, Current]), &Pod { status: None, ..pod }, |_| false), None);
+        assert_eq!(
+            stranded(&record(Some("b"), [Fenced, Current]), &CachedPod { status: None, ..pod }, |_| false),
+            None
+        );
     }
 
     #[test]

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use client::{EventRecorder, EventType, Index, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
+use objects::pods::CachedPod;
 use objects::replicated_volumes::{self as shared, FINALIZER, NODE_LABELS, PORTS, PROVISIONER, Replication};
 use objects::volumes::{SELECTED_NODE, annotation, class_of, requested, volume_of};
 use serde_json::json;
@@ -38,7 +39,7 @@ struct Provisioner {
     claims: Informer<PersistentVolumeClaim>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     events: EventRecorder,
     /// Ports are allocated one at a time.
     allocation: Mutex<()>,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::PodResourceClaim;
 use k8s_openapi::api::resource::v1::{
     ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus, ResourceClaimTemplate,
     ResourceClaimTemplateSpec,
@@ -11,7 +11,9 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::api::scheduling::v1beta1::{PodGroup, PodGroupResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
-use objects::devices::{FINALIZER, POD_CLAIM, consumers, is_allocated, reference};
+use objects::devices::pod_claims::reference;
+use objects::devices::{FINALIZER, POD_CLAIM, consumers, is_allocated};
+use objects::pods::CachedPod;
 
 use crate::controller_ref::controller_reference;
 use crate::pods;
@@ -31,7 +33,7 @@ pub(super) enum Step {
 
 /// The next step for one resource claim of a pod. `own` are the ResourceClaims that the pod owns.
 pub(super) fn step(
-    pod: &Pod,
+    pod: &CachedPod,
     claim: &PodResourceClaim,
     own: &[Arc<ResourceClaim>],
     template: impl FnOnce(&str) -> Option<Arc<ResourceClaimTemplate>>,
@@ -47,7 +49,7 @@ pub(super) fn step(
 }
 
 /// The step for a pod's claim that belongs to its group. The group's plan creates the claim.
-pub(super) fn shared_step(pod: &Pod, claim: &PodResourceClaim, group: &PodGroup) -> Step {
+pub(super) fn shared_step(pod: &CachedPod, claim: &PodResourceClaim, group: &PodGroup) -> Step {
     if claim.resource_claim_template_name.is_none() {
         return Step::Nothing;
     }
@@ -125,7 +127,7 @@ fn base(owner: &str, claim: &str) -> String {
 }
 
 /// Whether the pod has finished or will never run.
-pub(super) fn is_done(pod: &Pod) -> bool {
+pub(super) fn is_done(pod: &CachedPod) -> bool {
     pods::is_terminal(pod) || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
 }
 

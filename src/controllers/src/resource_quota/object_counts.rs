@@ -8,11 +8,12 @@ use std::time::Duration;
 use client::informer::Observed;
 use client::{Change, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
+use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kube::core::DynamicObject;
 use kube::core::metadata::PartialObjectMeta;
 use objects::crd_summary::Definition;
+use objects::pods::CachedPod;
 use objects::quota::{self, Source};
 use objects::resources::{Amounts, add};
 use parking_lot::Mutex;
@@ -110,8 +111,9 @@ impl ObjectCounter {
         check_listed(classes, "deviceclasses")?;
         let (claims, classes) = (claims.in_namespace(namespace), classes.list());
         let classes: Vec<&DeviceClass> = classes.iter().map(AsRef::as_ref).collect();
-        let (pods, now) = (self.context.informers.of::<Pod>(), Timestamp::now());
-        let pod_usage = |name: &str| pods.get(namespace, name).map(|pod| quota::of_pod(&pod, now)).unwrap_or_default();
+        let (pods, now) = (self.context.informers.of::<CachedPod>(), Timestamp::now());
+        let pod_usage =
+            |name: &str| pods.get(namespace, name).map(|pod| quota::of_pod(&pod.to_pod(), now)).unwrap_or_default();
         let mut used = quota::extended::of_claims(claims.iter().map(AsRef::as_ref), &classes, pod_usage);
         claims.iter().for_each(|claim| add(&mut used, &quota::of_device_claim(claim)));
         Ok(used)

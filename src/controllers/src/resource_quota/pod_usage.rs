@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaSpec};
+use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaSpec};
+use objects::pods::CachedPod;
 use objects::quantity::Quantity;
 use objects::quota::{self, Scopes, Source};
 use objects::resources::Amounts;
@@ -53,14 +54,14 @@ impl PodUsage {
     }
 
     /// Replaces the usage of one pod. `None` means that the pod was deleted.
-    pub(super) fn update(&mut self, name: &str, pod: Option<&Pod>, now: Timestamp) {
+    pub(super) fn update(&mut self, name: &str, pod: Option<&CachedPod>, now: Timestamp) {
         if let Some(old) = self.pods.remove(name) {
             self.totals.values_mut().zip(old.amounts).for_each(|(total, amount)| *total -= amount);
             if let Some(at) = old.expires {
                 self.expiries.remove(&(at, name.to_owned()));
             }
         }
-        let Some(pod) = pod.filter(|pod| self.scopes.cover_pod(pod)) else { return };
+        let Some(pod) = &pod.map(CachedPod::to_pod).filter(|pod| self.scopes.cover_pod(pod)) else { return };
         let used = quota::of_pod(pod, now);
         let amounts: Vec<Quantity> = self.totals.keys().map(|key| used.get(key).copied().unwrap_or_default()).collect();
         self.totals.values_mut().zip(&amounts).for_each(|(total, amount)| *total += *amount);
@@ -82,14 +83,14 @@ mod tests {
     fn running_total_equals_a_scan() {
         let spec = json!({"hard": {"pods": "9", "count/pods": "9", "requests.cpu": "9"}, "scopes": ["NotTerminating"]});
         let quota: ResourceQuota = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
-        let (mut usage, mut pods) = (PodUsage::new(&quota), HashMap::<String, Pod>::new());
+        let (mut usage, mut pods) = (PodUsage::new(&quota), HashMap::<String, CachedPod>::new());
         let mut random = crate::incremental::random(7);
         for second in 0..400 {
             let (name, now) = (random(10).to_string(), at(second));
             let mut pod = fixture::pod(&name, ["Running", "Running", "Failed"][random(3)]);
             let container = json!({"name": "c", "resources": {"requests": {"cpu": format!("{}m", random(900))}}});
             let spec = json!({"containers": [container], "activeDeadlineSeconds": (random(5) == 0).then_some(9)});
-            pod.spec = serde_json::from_value(spec).unwrap();
+            pod.spec = Some(serde_json::from_value::<k8s_openapi::api::core::v1::PodSpec>(spec).unwrap().into());
             if random(3) == 0 {
                 (pod.metadata.deletion_timestamp, pod.metadata.deletion_grace_period_seconds) =
                     (Some(Time(now)), Some(3));
@@ -102,8 +103,8 @@ mod tests {
                 usage.update(&name, pods.get(&name), now);
             }
             let mut expected = Amounts::new();
-            for pod in pods.values().filter(|pod| usage.scopes.cover_pod(pod)) {
-                objects::resources::add(&mut expected, &quota::of_pod(pod, now));
+            for pod in pods.values().map(CachedPod::to_pod).filter(|pod| usage.scopes.cover_pod(pod)) {
+                objects::resources::add(&mut expected, &quota::of_pod(&pod, now));
             }
             for name in ["pods", "count/pods", "requests.cpu"] {
                 assert_eq!(usage.totals()[name], expected.get(name).copied().unwrap_or_default(), "{name}");

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use client::{Change, Index, Informer, ObjectKey};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 use objects::snapshots::GROUP;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -28,13 +28,13 @@ pub(crate) type ExternalControllerActive = watch::Receiver<bool>;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Ready pods with a snapshot-controller image, by ServiceAccount.
-const BY_ACCOUNT: Index<Pod> = Index {
+const BY_ACCOUNT: Index<CachedPod> = Index {
     name: "snapshot-controllers",
     values: |pod| account(pod).map(|account| account.to_string()).into_iter().collect(),
 };
 
 /// The ServiceAccount of a pod that appears to be an external snapshot-controller.
-fn account(pod: &Pod) -> Option<ObjectKey> {
+fn account(pod: &CachedPod) -> Option<ObjectKey> {
     let spec = pod.spec.as_ref()?;
     let mut images = spec.containers.iter().filter_map(|container| container.image.as_deref());
     if !pods::is_active(pod) || !pods::is_ready(pod) || !images.any(is_snapshot_controller_image) {
@@ -52,14 +52,14 @@ fn is_snapshot_controller_image(image: &str) -> bool {
 }
 
 /// The ServiceAccounts whose snapshot-controller pod appeared or disappeared.
-fn concerned(change: &Change<Pod>) -> Vec<ObjectKey> {
+fn concerned(change: &Change<CachedPod>) -> Vec<ObjectKey> {
     let (before, now) = (change.old().and_then(|old| account(old)), account(change.object()));
     if change.old().is_some() && before == now { Vec::new() } else { before.into_iter().chain(now).collect() }
 }
 
 struct ExternalDetector {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     /// The ServiceAccounts of running external snapshot-controllers.
     active_accounts: Mutex<BTreeSet<ObjectKey>>,
     active: watch::Sender<bool>,
@@ -142,7 +142,7 @@ mod tests {
     use crate::Config;
     use crate::pods::fixture::ready;
 
-    fn pod(image: &str) -> Pod {
+    fn pod(image: &str) -> CachedPod {
         let mut pod = ready("other", "n", 0);
         let spec = pod.spec.as_mut().unwrap();
         spec.containers = serde_json::from_value(json!([{"name": "c", "image": image}])).unwrap();
@@ -175,7 +175,9 @@ mod tests {
     #[test]
     fn enqueues_account_when_pods_change() {
         let other = Arc::new(pod("a/csi-snapshot-controller@sha256:00"));
-        let of = |old: &Arc<Pod>, new: &Arc<Pod>| concerned(&Change::Modified { old: old.clone(), new: new.clone() });
+        let of = |old: &Arc<CachedPod>, new: &Arc<CachedPod>| {
+            concerned(&Change::Modified { old: old.clone(), new: new.clone() })
+        };
         let driver = [ObjectKey::new("ns", "driver")];
         assert_eq!(concerned(&Change::Added(other.clone())), driver);
         assert!(of(&other, &other).is_empty(), "its status alone has changed");

@@ -261,24 +261,24 @@ fn remove(view: &SnapshotState<'_>) -> Step {
 fn status_update(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
     let (known, found) = (snapshot.status.clone().unwrap_or_default(), content.status.clone().unwrap_or_default());
     let (mut news, is_ready) = (Map::new(), found.ready_to_use == Some(true));
-    let mut tell = |field: &str, value: Value| drop(news.insert(field.to_owned(), value));
+    let mut set_field = |field: &str, value: Value| drop(news.insert(field.to_owned(), value));
     if known.bound_volume_snapshot_content_name.is_none() {
-        tell("boundVolumeSnapshotContentName", json!(content.metadata.name));
+        set_field("boundVolumeSnapshotContentName", json!(content.metadata.name));
     }
     if known.ready_to_use != Some(is_ready) {
-        tell("readyToUse", json!(is_ready));
+        set_field("readyToUse", json!(is_ready));
     }
     let made = found.creation_time.filter(|_| known.creation_time.is_none());
     if let Some(made) = made.and_then(|time| Timestamp::from_nanosecond(time.into()).ok()) {
-        tell("creationTime", json!(made.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()));
+        set_field("creationTime", json!(made.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()));
     }
     let lacks_size = known.restore_size.is_none_or(|size| size == "0" || size == 0);
     if let Some(size) = found.restore_size.filter(|size| lacks_size && *size > 0) {
-        tell("restoreSize", json!(Quantity::new(size, Format::BinarySi).to_string()));
+        set_field("restoreSize", json!(Quantity::new(size, Format::BinarySi).to_string()));
     }
     let error = found.error.filter(|_| !is_ready);
     if known.error.as_ref().map(|error| &error.message) != error.as_ref().map(|error| &error.message) {
-        tell("error", json!(error));
+        set_field("error", json!(error));
     }
     (!news.is_empty()).then_some(Value::Object(news))
 }

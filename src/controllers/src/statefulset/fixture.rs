@@ -1,8 +1,9 @@
 //! Stateful sets and their pods for the tests.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodSpec, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use objects::pods::CachedPod;
 
 use crate::pods::fixture::{labelled, pod, ready};
 
@@ -42,7 +43,7 @@ pub(super) fn claimed(mut set: StatefulSet) -> StatefulSet {
     set
 }
 
-pub(super) fn of_revision(name: &str, revision: &str, is_ready: bool) -> Pod {
+pub(super) fn of_revision(name: &str, revision: &str, is_ready: bool) -> CachedPod {
     let pod = if is_ready { ready(name, "n", 0) } else { pod(name, "Running") };
     let index = name.rsplit('-').next().unwrap();
     let labels = [

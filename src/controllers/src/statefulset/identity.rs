@@ -3,10 +3,9 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{
-    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
-};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::pods::CachedPod;
 
 use crate::controller_ref::controller_reference;
 use crate::{pods, revisions};
@@ -67,17 +66,17 @@ fn own_labels(set: &StatefulSet, ordinal: i32) -> [(&'static str, String); 2] {
     [(POD_NAME, pod_name(set, ordinal)), (POD_INDEX, ordinal.to_string())]
 }
 
-pub(super) fn has_identity(set: &StatefulSet, ordinal: i32, pod: &Pod) -> bool {
+pub(super) fn has_identity(set: &StatefulSet, ordinal: i32, pod: &CachedPod) -> bool {
     own_labels(set, ordinal).iter().all(|(label, value)| pods::label(pod, label) == Some(value))
 }
 
-pub(super) fn give_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
+pub(super) fn give_identity(set: &StatefulSet, ordinal: i32, pod: &mut CachedPod) {
     let own = own_labels(set, ordinal).map(|(label, value)| (label.to_owned(), value));
     pod.metadata.labels.get_or_insert_default().extend(own);
 }
 
 /// The pod of this ordinal, of the revision called `revision`.
-pub(super) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
+pub(super) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> CachedPod {
     let meta = template.metadata.clone().unwrap_or_default();
     let pod_name = pod_name(set, ordinal);
     let mut spec = template.spec.clone().unwrap_or_default();
@@ -89,7 +88,7 @@ pub(super) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
     volumes.retain(|volume| !names.contains(volume.name.as_str()));
     volumes.extend(claimed.iter().cloned());
     spec.volumes = Some(volumes).filter(|volumes| !volumes.is_empty());
-    let mut pod = Pod {
+    let mut pod = CachedPod {
         metadata: ObjectMeta {
             name: Some(pod_name),
             namespace: set.metadata.namespace.clone(),
@@ -99,7 +98,7 @@ pub(super) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
             owner_references: Some(vec![controller_reference(set)]),
             ..ObjectMeta::default()
         },
-        spec: Some(spec),
+        spec: Some(spec.into()),
         status: None,
     };
     give_identity(set, ordinal, &mut pod);
@@ -145,7 +144,7 @@ mod tests {
         assert_eq!(labels["controller-revision-hash"], "db-abc");
         let spec = pod.spec.unwrap();
         assert_eq!((spec.hostname.as_deref(), spec.subdomain.as_deref()), (Some("db-2"), Some("db-headless")));
-        let volumes = spec.volumes.unwrap();
+        let volumes = spec.volumes.as_ref().unwrap();
         assert_eq!(volumes.len(), 1);
         assert_eq!(volumes[0].persistent_volume_claim.as_ref().unwrap().claim_name, "data-db-2");
         assert_eq!(claims(&set, 2)[0].metadata.labels.as_ref().unwrap()["app"], "db");

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{ContainerState, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{ContainerState, PodTemplateSpec};
+use objects::pods::CachedPod;
 
 use super::identity::{self, first_ordinal, replicas};
 use crate::intstr::{Round, resolve};
@@ -31,22 +32,22 @@ pub(super) enum Step<'a> {
         version: &'a TemplateRevision,
     },
     /// Delete a terminated pod so that it is recreated.
-    Replace(Arc<Pod>),
+    Replace(Arc<CachedPod>),
     ScaleDown {
         ordinal: i32,
-        pod: Arc<Pod>,
+        pod: Arc<CachedPod>,
     },
     /// The pod has an outdated revision.
-    Update(Arc<Pod>),
+    Update(Arc<CachedPod>),
     /// Its labels were changed.
     Repair {
         ordinal: i32,
-        pod: Arc<Pod>,
+        pod: Arc<CachedPod>,
     },
     /// Recreate the PVCs of a pending pod, which may have been deleted.
     Claims {
         ordinal: i32,
-        pod: Arc<Pod>,
+        pod: Arc<CachedPod>,
     },
 }
 
@@ -57,13 +58,13 @@ pub(super) struct StatefulSetState<'a> {
     /// The wanted ordinals.
     range: Range<i32>,
     /// The existing pods within that range, by ordinal.
-    pub(super) in_range: BTreeMap<i32, Arc<Pod>>,
+    pub(super) in_range: BTreeMap<i32, Arc<CachedPod>>,
     /// Pods beyond it, the highest ordinal first.
-    pub(super) condemned: Vec<(i32, Arc<Pod>)>,
+    pub(super) condemned: Vec<(i32, Arc<CachedPod>)>,
     pub(super) now: Timestamp,
 }
 
-pub(super) fn revision_of(pod: &Pod) -> &str {
+pub(super) fn revision_of(pod: &CachedPod) -> &str {
     pods::label(pod, revisions::HASH).unwrap_or_default()
 }
 
@@ -71,12 +72,12 @@ pub(super) fn min_ready(set: &StatefulSet) -> i32 {
     set.spec.min_ready_seconds.unwrap_or(0)
 }
 
-pub(super) fn is_running_and_ready(pod: &Pod) -> bool {
+pub(super) fn is_running_and_ready(pod: &CachedPod) -> bool {
     pods::phase(pod) == "Running" && pods::is_ready(pod)
 }
 
 /// Whether no container runs, because one failed or none has started. Deleting such a pod disrupts nothing.
-fn is_stuck(pod: &Pod) -> bool {
+fn is_stuck(pod: &CachedPod) -> bool {
     const BEGINNING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
     let has_failed = |state: &ContainerState| {
         let reason = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref());
@@ -114,7 +115,7 @@ impl<'a> StatefulSetState<'a> {
     pub(super) fn new(
         set: &'a StatefulSet,
         (current, update): (&'a TemplateRevision, &'a TemplateRevision),
-        all: &[Arc<Pod>],
+        all: &[Arc<CachedPod>],
         now: Timestamp,
     ) -> Self {
         let range = first_ordinal(set)..first_ordinal(set).saturating_add(replicas(set));
@@ -124,11 +125,11 @@ impl<'a> StatefulSetState<'a> {
         Self { set, current, update, range, in_range: wanted.into_iter().collect(), condemned, now }
     }
 
-    fn is_available(&self, pod: &Pod) -> bool {
+    fn is_available(&self, pod: &CachedPod) -> bool {
         is_running_and_ready(pod) && pods::is_available(pod, min_ready(self.set), self.now)
     }
 
-    fn is_healthy(&self, pod: &Pod) -> bool {
+    fn is_healthy(&self, pod: &CachedPod) -> bool {
         self.is_available(pod) && !pods::is_terminating(pod)
     }
 
@@ -173,7 +174,7 @@ impl<'a> StatefulSetState<'a> {
     fn sync_ordinal<'s>(
         &'s self,
         ordinal: i32,
-        pod: Option<&Arc<Pod>>,
+        pod: Option<&Arc<CachedPod>>,
         ordered: bool,
         steps: &mut Vec<Step<'s>>,
     ) -> bool {
@@ -216,14 +217,14 @@ impl<'a> StatefulSetState<'a> {
     }
 
     /// Whether the pod's successor would be of another revision.
-    pub(super) fn is_outdated(&self, pod: &Pod) -> bool {
+    pub(super) fn is_outdated(&self, pod: &CachedPod) -> bool {
         identity::ordinal(self.set, pods::name(pod)).is_some_and(|at| self.version_for(at).name != revision_of(pod))
     }
 
     /// Whether a stuck pod should be replaced with the newer template, which it would otherwise never get. Not if that
     /// template already fails on another pod, so that a stalled rollout does not spread.
-    fn may_replace_stuck(&self, pod: &Pod) -> bool {
-        let fails = |other: &Arc<Pod>| revision_of(other) == self.update.name && !self.is_healthy(other);
+    fn may_replace_stuck(&self, pod: &CachedPod) -> bool {
+        let fails = |other: &Arc<CachedPod>| revision_of(other) == self.update.name && !self.is_healthy(other);
         strategy(self.set) == "RollingUpdate"
             && self.is_outdated(pod)
             && is_stuck(pod)
@@ -252,7 +253,7 @@ impl<'a> StatefulSetState<'a> {
     }
 
     fn update(&self, steps: &mut Vec<Step<'_>>) {
-        let is_old = |pod: &Pod| revision_of(pod) != self.update.name;
+        let is_old = |pod: &CachedPod| revision_of(pod) != self.update.name;
         let unhealthy = self.in_range.values().filter(|pod| !self.is_healthy(pod)).count();
         let most = usize::try_from(max_unavailable(self.set)).unwrap_or(1);
         let mut left = most.saturating_sub(unhealthy).saturating_sub(self.missing());
@@ -299,7 +300,7 @@ mod tests {
         TemplateRevision { name: name.into(), template: PodTemplateSpec::default() }
     }
 
-    fn steps(set: &StatefulSet, pods: Vec<Pod>) -> Vec<String> {
+    fn steps(set: &StatefulSet, pods: Vec<CachedPod>) -> Vec<String> {
         let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
         let (current, update) = (version("old"), version("new"));
         let view = StatefulSetState::new(set, (&current, &update), &pods, at(100));
@@ -316,7 +317,7 @@ mod tests {
         view.steps().into_iter().map(told).collect()
     }
 
-    fn healthy(names: &[(&str, &str)]) -> Vec<Pod> {
+    fn healthy(names: &[(&str, &str)]) -> Vec<CachedPod> {
         names.iter().map(|(name, revision)| of_revision(name, revision, true)).collect()
     }
 

@@ -2,8 +2,9 @@
 //! each PVC. The garbage collector does the deletion. No I/O.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use objects::pods::CachedPod;
 
 use crate::controller_ref::controller_reference;
 
@@ -25,7 +26,7 @@ fn when_scaled(set: &StatefulSet) -> Option<&str> {
 /// same name, which is about to be garbage-collected.
 pub(super) fn references(
     set: &StatefulSet,
-    pod: &Pod,
+    pod: &CachedPod,
     condemned: bool,
     claim: &PersistentVolumeClaim,
 ) -> Option<Vec<OwnerReference>> {

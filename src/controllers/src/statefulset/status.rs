@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSetStatus;
-use k8s_openapi::api::core::v1::Pod;
+use objects::pods::CachedPod;
 
 use super::identity::replicas;
 use super::plan::{StatefulSetState, is_running_and_ready, min_ready, revision_of, strategy};
@@ -26,7 +26,7 @@ pub(super) fn status(view: &StatefulSetState<'_>, collisions: Option<i32>) -> (S
         observed_generation: set.metadata.generation,
         conditions: old.conditions,
     };
-    let all: Vec<&Arc<Pod>> = view.in_range.values().chain(view.condemned.iter().map(|(_, pod)| pod)).collect();
+    let all: Vec<&Arc<CachedPod>> = view.in_range.values().chain(view.condemned.iter().map(|(_, pod)| pod)).collect();
     let mut next = None;
     for pod in all {
         status.replicas += 1;
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use crate::pods::fixture::at;
 
-    fn status_for(replicas: i32, pods: Vec<Pod>) -> StatefulSetStatus {
+    fn status_for(replicas: i32, pods: Vec<CachedPod>) -> StatefulSetStatus {
         let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
         let version = |name: &str| TemplateRevision { name: name.into(), template: PodTemplateSpec::default() };
         let (set, current, update) = (set(replicas), version("old"), version("new"));

@@ -13,10 +13,11 @@ use std::sync::Arc;
 
 use client::{Change, EventRecorder, Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams};
 use objects::local_volumes::{PROVISIONER, is_local};
+use objects::pods::CachedPod;
 use objects::volumes::{
     BIND_COMPLETED, PROVISIONERS, SELECTED_NODE, VolumeMatcher, annotation, class_of, class_of_volume, default_class,
     requested_class, volume_of, waits_for_consumer,
@@ -36,14 +37,14 @@ use crate::pvc_protection::{self, claims_of};
 use crate::runner::{Next, Reconcile};
 
 /// Pods that wait for a node, by the claims they use.
-const CONSUMERS: Index<Pod> = Index { name: "consumers to come", values: consumers };
+const CONSUMERS: Index<CachedPod> = Index { name: "consumers to come", values: consumers };
 
 struct Binder {
     context: Context,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     recorder: EventRecorder,
     assumed: AssumeCache,
     event_dedup: EventDedup,
@@ -53,7 +54,7 @@ struct Binder {
 pub(super) fn start(context: &Context) {
     let (claims, volumes) =
         (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<PersistentVolume>());
-    let (classes, pods) = (context.informers.of::<StorageClass>(), context.informers.of::<Pod>());
+    let (classes, pods) = (context.informers.of::<StorageClass>(), context.informers.of::<CachedPod>());
     let queue = context.queue("persistentvolumeclaim-binder");
     context.feed_own(&claims, &queue);
     let of_volume = claims.clone();
@@ -79,7 +80,7 @@ pub(super) fn start(context: &Context) {
     context.run(queue, binder, ready);
 }
 
-fn consumers(pod: &Pod) -> Vec<String> {
+fn consumers(pod: &CachedPod) -> Vec<String> {
     if pods::node_name(pod).is_some() || !pods::is_active(pod) {
         return Vec::new();
     }
@@ -87,7 +88,7 @@ fn consumers(pod: &Pod) -> Vec<String> {
 }
 
 /// The claims that a pod uses.
-fn keys_of(pod: &Pod) -> Vec<ObjectKey> {
+fn keys_of(pod: &CachedPod) -> Vec<ObjectKey> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     claims_of(pod).into_iter().map(|claim| ObjectKey::new(namespace, claim)).collect()
 }
@@ -185,8 +186,8 @@ impl Binder {
         if class.is_some_and(waits_for_consumer) {
             return None;
         }
-        let (volume, promise) = self.assumed.best(claim, &self.volumes)?;
-        Some(MatchedVolume { volume, assumption: Some(promise) })
+        let (volume, reservation) = self.assumed.best(claim, &self.volumes)?;
+        Some(MatchedVolume { volume, assumption: Some(reservation) })
     }
 
     fn decide(
@@ -299,9 +300,9 @@ impl Binder {
         by: &str,
     ) -> Result<Next, ReconcileError> {
         if PROVISIONERS.iter().any(|name| annotation(&claim.metadata, name) != Some(by)) {
-            let asks = PROVISIONERS.map(|name| (name.to_owned(), Value::from(by)));
-            let asks: serde_json::Map<String, Value> = asks.into_iter().collect();
-            self.write(key, &json!({"metadata": {"uid": claim.metadata.uid, "annotations": asks}})).await?;
+            let provisioners = PROVISIONERS.map(|name| (name.to_owned(), Value::from(by)));
+            let provisioners: serde_json::Map<String, Value> = provisioners.into_iter().collect();
+            self.write(key, &json!({"metadata": {"uid": claim.metadata.uid, "annotations": provisioners}})).await?;
         }
         self.record_event(key, claim, &plan::provisioning(by));
         Ok(Next::After(REPEAT_INTERVAL))

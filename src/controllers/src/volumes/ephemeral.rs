@@ -2,9 +2,10 @@
 //! existing PVC of that name with another owner is never used; the pod gets an event and waits.
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use objects::pods::CachedPod;
 
 use crate::context::{Context, synced};
 use crate::controller_ref::controller_reference;
@@ -14,13 +15,13 @@ use crate::runner::{Next, Reconcile};
 
 struct EphemeralController {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<CachedPod>,
     claims: Informer<PersistentVolumeClaim>,
     recorder: EventRecorder,
 }
 
 pub(super) fn start(context: &Context) {
-    let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<PersistentVolumeClaim>());
+    let (pods, claims) = (context.informers.of::<CachedPod>(), context.informers.of::<PersistentVolumeClaim>());
     let queue = context.queue("ephemeral-volume");
     // A pod's volumes never change.
     context.feed_pods(&queue, |change| match change {
@@ -36,7 +37,7 @@ pub(super) fn start(context: &Context) {
     context.run(queue, EphemeralController { context: context.clone(), pods, claims, recorder }, ready);
 }
 
-fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+fn volumes(pod: &CachedPod) -> impl Iterator<Item = &Volume> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter(|volume| volume.ephemeral.is_some())
 }
@@ -54,7 +55,7 @@ fn pods_of(claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
 }
 
 /// The claim of a pod's volume.
-fn claim(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaim> {
+fn claim(pod: &CachedPod, volume: &Volume) -> Option<PersistentVolumeClaim> {
     let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
     let meta = template.metadata.clone().unwrap_or_default();
     let metadata = ObjectMeta {
@@ -69,7 +70,7 @@ fn claim(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaim> {
 }
 
 /// Why a claim that exists is not the pod's.
-fn ownership_error(pod: &Pod, claim: &PersistentVolumeClaim) -> Option<String> {
+fn ownership_error(pod: &CachedPod, claim: &PersistentVolumeClaim) -> Option<String> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()) {
         return None;
@@ -98,7 +99,12 @@ impl Reconcile for EphemeralController {
 }
 
 impl EphemeralController {
-    async fn create(&self, pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
+    async fn create(
+        &self,
+        pod: &CachedPod,
+        volume: &Volume,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<(), ReconcileError> {
         let api = self.context.api::<PersistentVolumeClaim>(pod.metadata.namespace.as_deref().unwrap_or_default());
         let Err(error) = api.create(&PostParams::default(), claim).await else { return Ok(()) };
         let (why, error) = (client::format_error(&error), ReconcileError::from(error));
@@ -110,7 +116,7 @@ impl EphemeralController {
         Err(error)
     }
 
-    fn report_failure(&self, pod: &Pod, volume: &Volume, why: &str) {
+    fn report_failure(&self, pod: &CachedPod, volume: &Volume, why: &str) {
         let text = format!("ephemeral volume {}: {why}", volume.name);
         self.recorder.event(pod, EventType::Warning, "FailedBinding", text);
     }
@@ -126,7 +132,7 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    fn pod() -> Pod {
+    fn pod() -> CachedPod {
         let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let volumes = json!([{"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}, {"name": "plain"}]);
         let metadata = json!({"name": "web", "namespace": "ns", "uid": "pod"});

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 
+use crate::pods::AnyPod;
 use crate::quantity::Quantity;
 
 type List = BTreeMap<String, Wire>;
@@ -43,8 +44,13 @@ impl<'p> StatusResources<'p> {
 
 /// The pod's spec with its current effective requests and limits.
 pub fn effective_spec(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
-    let spec = pod.spec.as_ref()?;
-    let Some(status) = &pod.status else { return Some(Cow::Borrowed(spec)) };
+    effective_spec_of(pod)
+}
+
+/// [`effective_spec`], also for a cached pod.
+pub fn effective_spec_of(pod: &impl AnyPod) -> Option<Cow<'_, PodSpec>> {
+    let spec = pod.pod_spec()?;
+    let Some(status) = pod.pod_status() else { return Some(Cow::Borrowed(spec)) };
     let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let known: HashMap<&str, &ContainerStatus> = all.map(|one| (one.name.as_str(), one)).collect();
     let whole = StatusResources::new(status.allocated_resources.as_ref(), status.resources.as_ref());

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use client::{Informer, Informers, Subscription};
 use futures::{Stream, stream};
-use k8s_openapi::api::core::v1::Pod;
 use node::network::policies::pod_index::PodIndexEvent;
+use objects::pods::CachedPod;
 use runtime::block_in_place;
 use serde::Serialize;
 
@@ -18,11 +18,11 @@ pub(crate) struct PodIndexServer {
 
 /// The state of one node's stream.
 enum StreamState {
-    Initial(Informer<Pod>),
-    Streaming(Subscription<Pod>),
-    Disabled(Informer<Pod>),
+    Initial(Informer<CachedPod>),
+    Streaming(Subscription<CachedPod>),
+    Disabled(Informer<CachedPod>),
     /// Nothing more is sent. The stream stays open until the server stops.
-    Idle(Subscription<Pod>),
+    Idle(Subscription<CachedPod>),
 }
 
 impl PodIndexServer {
@@ -62,7 +62,7 @@ async fn next(feed: StreamState) -> Option<(String, StreamState)> {
         }
         StreamState::Streaming(mut changes) => loop {
             let first = changes.next().await?;
-            let mut lines = PodIndexEvent::from_change(&first).map(|line| json_line(&line)).unwrap_or_default();
+            let mut lines = PodIndexEvent::from_any_change(&first).map(|line| json_line(&line)).unwrap_or_default();
             lines.push_str(&pending(&mut changes));
             if !lines.is_empty() {
                 return Some((lines, StreamState::Streaming(changes)));
@@ -71,10 +71,10 @@ async fn next(feed: StreamState) -> Option<(String, StreamState)> {
     }
 }
 
-fn pending(changes: &mut Subscription<Pod>) -> String {
+fn pending(changes: &mut Subscription<CachedPod>) -> String {
     let mut lines = String::new();
     while let Some(change) = changes.try_next() {
-        lines.extend(PodIndexEvent::from_change(&change).map(|line| json_line(&line)));
+        lines.extend(PodIndexEvent::from_any_change(&change).map(|line| json_line(&line)));
     }
     lines
 }

@@ -124,13 +124,13 @@ impl<'a> VolumeState<'a> {
 
 impl<'a> UnboundClaim<'a> {
     fn new(claim: &'a Arc<PersistentVolumeClaim>, class: &'a StorageClass, cluster: &'a Cluster) -> Self {
-        let (seeker, promises) = (VolumeMatcher::new(claim), &cluster.assumed_volumes);
+        let (seeker, assumed) = (VolumeMatcher::new(claim), &cluster.assumed_volumes);
         // Ignore a deleted node, so that the provisioner gets a new one.
-        let chosen = promises.node_for(claim).or_else(|| annotation(&claim.metadata, SELECTED_NODE));
+        let chosen = assumed.node_for(claim).or_else(|| annotation(&claim.metadata, SELECTED_NODE));
         let chosen = chosen.filter(|name| cluster.node(name).is_some());
         let (mut own, mut free): (_, Vec<(Fit, &Arc<PersistentVolume>)>) = (None, Vec::new());
         for volume in cluster.volumes.candidates_for(claim) {
-            match promises.claim_for(volume) {
+            match assumed.claim_for(volume) {
                 Some(uid) if claim.metadata.uid.as_deref() == Some(uid) => own = Some(volume),
                 Some(_) => {}
                 None if seeker.owns(volume) => own = Some(volume),

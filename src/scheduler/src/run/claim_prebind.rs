@@ -8,7 +8,7 @@ use crate::state::PodInfo;
 use client::retry::{is_conflict, optional, retry_on_conflict};
 use client::{Api, EventType, Informer};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
+use k8s_openapi::api::core::v1::PodExtendedResourceClaimStatus;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
 };
@@ -16,7 +16,9 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
-use objects::devices::{FINALIZER, consumers, is_allocated, is_reserved_for, user};
+use objects::devices::pod_claims::user;
+use objects::devices::{FINALIZER, consumers, is_allocated, is_reserved_for};
+use objects::pods::CachedPod;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +137,7 @@ impl ApiWriter {
         let status =
             PodExtendedResourceClaimStatus { request_mappings: mappings.clone(), resource_claim_name: name.to_owned() };
         let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"extendedResourceClaimStatus": status}});
-        let pods: Api<Pod> = Api::namespaced(self.client.clone(), pod.namespace());
+        let pods: Api<CachedPod> = Api::namespaced(self.client.clone(), pod.namespace());
         pods.patch_status(pod.name(), &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
     }
 

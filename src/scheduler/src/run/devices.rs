@@ -9,12 +9,12 @@ use crate::queue::Trigger;
 use crate::state::PodInfo;
 use client::{Change, Informers, Subscription};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimConsumerReference, ResourceSlice,
 };
 use kube::ResourceExt;
 use objects::devices::{consumers, is_allocated, is_group};
+use objects::pods::CachedPod;
 use std::sync::Arc;
 
 pub(super) enum DeviceChange {
@@ -135,8 +135,8 @@ impl Scheduler {
     }
 
     /// Releases a pod once its status names its generated claims.
-    pub(super) fn claims_named(&mut self, change: &Change<Pod>, uid: &str) {
-        let names = |pod: &Pod| pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
+    pub(super) fn claims_named(&mut self, change: &Change<CachedPod>, uid: &str) {
+        let names = |pod: &CachedPod| pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
         if change.old().is_some_and(|old| names(old) != names(change.object())) {
             self.queue.release_pod(uid);
         }
@@ -203,12 +203,13 @@ mod tests {
     use crate::Config;
     use client::Informers;
     use client::testing::FakeApi;
-    use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+    use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
     use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
     use k8s_openapi::api::scheduling::v1beta1::PodGroup;
     use k8s_openapi::api::storage::v1::StorageClass;
     use k8s_openapi::serde::{Serialize, de::DeserializeOwned};
     use objects::devices::{FINALIZER, consumers, is_allocated, is_extended_claim, is_group, is_reserved_for};
+    use objects::pods::CachedPod;
     use objects::volumes::{SELECTED_NODE, annotation};
     use serde_json::{Value, json};
     use tokio_util::sync::CancellationToken;
@@ -247,19 +248,20 @@ mod tests {
         put::<ResourceClaim>(&fake, json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": spec}));
         let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
         let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims});
-        put::<Pod>(&fake, json!({"metadata": {"name": "new", "namespace": "ns", "uid": "new"}, "spec": spec}));
-        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        put::<CachedPod>(&fake, json!({"metadata": {"name": "new", "namespace": "ns", "uid": "new"}, "spec": spec}));
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<CachedPod>("ns", name)?.spec?.node_name;
         assert_eq!(fake.wait_for(node("new")).await.expect("a node"), "n1");
         let claim: ResourceClaim = fake.get("ns", "c").unwrap();
         assert!(is_allocated(&claim) && is_reserved_for(&claim, "new"));
         assert_eq!(claim.metadata.finalizers.as_deref().unwrap_or_default(), [FINALIZER]);
 
         let spec = json!({"containers": [{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]});
-        put::<Pod>(&fake, json!({"metadata": {"name": "old", "namespace": "ns", "uid": "old"}, "spec": spec}));
+        put::<CachedPod>(&fake, json!({"metadata": {"name": "old", "namespace": "ns", "uid": "old"}, "spec": spec}));
         assert_eq!(fake.wait_for(node("old")).await.expect("a node"), "n1");
         let made = fake.list::<ResourceClaim>().into_iter().find(is_extended_claim).expect("a claim for the old pod");
         assert_ne!(device_of(&made), device_of(&claim), "each has its own");
-        let status = fake.get::<Pod>("ns", "old").unwrap().status.unwrap().extended_resource_claim_status.unwrap();
+        let status =
+            fake.get::<CachedPod>("ns", "old").unwrap().status.unwrap().extended_resource_claim_status.unwrap();
         assert_eq!(Some(status.resource_claim_name), made.metadata.name);
         assert_eq!(status.request_mappings[0].container_name, "c");
         stop.cancel();
@@ -273,16 +275,16 @@ mod tests {
         let claims = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
         let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims});
         let mut pod = json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec});
-        put::<Pod>(&fake, pod.clone());
+        put::<CachedPod>(&fake, pod.clone());
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
-        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<CachedPod>("ns", name)?.spec?.node_name;
         let spec = json!({"containers": [{"name": "c"}]});
-        put::<Pod>(&fake, json!({"metadata": {"name": "b", "namespace": "ns", "uid": "b"}, "spec": spec}));
+        put::<CachedPod>(&fake, json!({"metadata": {"name": "b", "namespace": "ns", "uid": "b"}, "spec": spec}));
         assert_eq!(fake.wait_for(node("b")).await.expect("a node"), "n1");
-        assert_eq!(fake.get::<Pod>("ns", "a").unwrap().status, None);
+        assert_eq!(fake.get::<CachedPod>("ns", "a").unwrap().status, None);
         pod["status"] = json!({"resourceClaimStatuses": [{"name": "gpu"}]});
-        put::<Pod>(&fake, pod);
+        put::<CachedPod>(&fake, pod);
         assert_eq!(fake.wait_for(node("a")).await.expect("a node"), "n1");
         stop.cancel();
         running.await.unwrap();
@@ -310,17 +312,17 @@ mod tests {
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
         // Its volume is never provisioned, so its devices stay assumed.
-        put::<Pod>(&fake, pod("first", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
+        put::<CachedPod>(&fake, pod("first", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
         let selected = |fake: &FakeApi| {
             let claim = fake.get::<PersistentVolumeClaim>("ns", "data")?;
             annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned)
         };
         assert_eq!(fake.wait_for(selected).await.expect("a node for the volume"), "n1");
-        put::<Pod>(&fake, pod("second", json!([])));
-        let refused = |fake: &FakeApi| fake.get::<Pod>("ns", "second")?.status?.conditions;
+        put::<CachedPod>(&fake, pod("second", json!([])));
+        let refused = |fake: &FakeApi| fake.get::<CachedPod>("ns", "second")?.status?.conditions;
         assert!(fake.wait_for(refused).await.is_some(), "it is told why it waits");
-        fake.delete::<Pod>("ns", "first").unwrap();
-        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "second")?.spec?.node_name;
+        fake.delete::<CachedPod>("ns", "first").unwrap();
+        let node = |fake: &FakeApi| fake.get::<CachedPod>("ns", "second")?.spec?.node_name;
         assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
         stop.cancel();
         running.await.unwrap();
@@ -336,15 +338,15 @@ mod tests {
         let group = json!({"podGroupName": "train"});
         let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
         let mut pod = json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec});
-        put::<Pod>(&fake, pod.clone());
+        put::<CachedPod>(&fake, pod.clone());
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
-        let refused = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.status?.conditions;
+        let refused = |fake: &FakeApi| fake.get::<CachedPod>("ns", "a")?.status?.conditions;
         let conditions = fake.wait_for(refused).await.expect("it is told that it waits");
         // Only the status changes: it lists the claim as not needing a ResourceClaim.
         pod["status"] = json!({"conditions": conditions, "resourceClaimStatuses": [{"name": "gpu"}]});
-        put::<Pod>(&fake, pod);
-        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.spec?.node_name;
+        put::<CachedPod>(&fake, pod);
+        let node = |fake: &FakeApi| fake.get::<CachedPod>("ns", "a")?.spec?.node_name;
         assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
         stop.cancel();
         running.await.unwrap();
@@ -364,11 +366,11 @@ mod tests {
             let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
             let group = json!({"podGroupName": "train"});
             let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
-            put::<Pod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
+            put::<CachedPod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
         }
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
-        let node = |fake: &FakeApi, name: &str| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        let node = |fake: &FakeApi, name: &str| fake.get::<CachedPod>("ns", name)?.spec?.node_name;
         let all = |fake: &FakeApi| MEMBERS.iter().map(|name| node(fake, name)).collect::<Option<Vec<_>>>();
         fake.wait_for(all).await.expect("nodes for all");
         let claim: ResourceClaim = fake.get("ns", "c").unwrap();
@@ -390,12 +392,12 @@ mod tests {
         let member = |name: &str| {
             let group = json!({"podGroupName": "train"});
             let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
-            put::<Pod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
+            put::<CachedPod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
         };
         ["a", "b"].into_iter().for_each(member);
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
-        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<CachedPod>("ns", name)?.spec?.node_name;
         for name in ["a", "b"] {
             fake.wait_for(node(name)).await.expect("a node");
         }
@@ -426,10 +428,10 @@ mod tests {
         put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns", "uid": "g"}, "spec": spec}));
         let group = json!({"podGroupName": "train"});
         let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
-        put::<Pod>(&fake, json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec}));
+        put::<CachedPod>(&fake, json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec}));
         let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
         let running = tokio::spawn(running);
-        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.spec?.node_name;
+        let node = |fake: &FakeApi| fake.get::<CachedPod>("ns", "a")?.spec?.node_name;
         assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
         stop.cancel();
         running.await.unwrap();

@@ -335,9 +335,10 @@ mod tests {
     use crate::{Config, run};
     use client::testing::FakeApi;
     use client::{Api, Informers};
-    use k8s_openapi::api::core::v1::{Node, Pod};
+    use k8s_openapi::api::core::v1::Node;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
     use kube::api::DeleteParams;
+    use objects::pods::CachedPod;
     use serde_json::{Value, json};
     use tokio_util::sync::CancellationToken;
 
@@ -352,7 +353,7 @@ mod tests {
         let mut member = pod(name, json!([]));
         member["spec"]["schedulingGroup"] = json!({"podGroupName": group});
         member["spec"]["priority"] = priority.into();
-        put::<Pod>(fake, member);
+        put::<CachedPod>(fake, member);
     }
 
     /// A gang of these pods.
@@ -449,7 +450,7 @@ mod tests {
             for number in ["a", "b"] {
                 let mut lesser = pod(&format!("{name}-{number}"), json!([]));
                 lesser["spec"]["nodeName"] = name.into();
-                put::<Pod>(&fake, lesser);
+                put::<CachedPod>(&fake, lesser);
             }
         }
         gang(&fake, "large", 5, &["l1", "l2", "l3", "l4", "l5"], json!(null));
@@ -459,7 +460,7 @@ mod tests {
             fake.wait_for(|fake| group_condition(fake, "large")).await.expect("it is told that it does not fit");
         assert!(condition.message.starts_with("only 0 of the 5 pods"), "{condition:?}");
         let ending = |fake: &FakeApi| {
-            let pods = fake.list::<Pod>().into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_some());
+            let pods = fake.list::<CachedPod>().into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_some());
             pods.map(|pod| pod.name_any()).collect::<Vec<_>>()
         };
         assert!(ending(&fake).is_empty(), "there are places for four");
@@ -470,7 +471,7 @@ mod tests {
             group_condition(fake, "train").filter(|told| told.message.contains("waiting for preemption"))
         };
         fake.wait_for(waits).await.expect("the group is told that it waits");
-        let api: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        let api: Api<CachedPod> = Api::namespaced(fake.client(), "ns");
         for victim in victims.expect("three have to go") {
             api.delete(&victim, &DeleteParams::default().grace_period(0)).await.unwrap();
         }
@@ -497,7 +498,7 @@ mod tests {
         }
         assert!(scheduler.cluster.is_placed("a") && !scheduler.cluster.is_placed("b"));
         let refused = |fake: &FakeApi| {
-            let conditions = fake.get::<Pod>("ns", "b")?.status?.conditions?;
+            let conditions = fake.get::<CachedPod>("ns", "b")?.status?.conditions?;
             conditions.into_iter().find_map(|condition| condition.message)
         };
         let why = fake.wait_for(refused).await.expect("it is told why");

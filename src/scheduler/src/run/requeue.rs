@@ -67,7 +67,8 @@ mod tests {
     use crate::work_count;
     use client::testing::FakeApi;
     use client::{Change, Informers, ObjectKey};
-    use k8s_openapi::api::core::v1::{Namespace, Pod};
+    use k8s_openapi::api::core::v1::Namespace;
+    use objects::pods::CachedPod;
     use serde_json::{Value, json};
     use std::sync::Arc;
 
@@ -94,7 +95,7 @@ mod tests {
         }
 
         /// Adds a pod and, if it is pending, runs its scheduling cycle.
-        async fn add(&mut self, name: &str, more: &Value) -> Arc<Pod> {
+        async fn add(&mut self, name: &str, more: &Value) -> Arc<CachedPod> {
             let added = pod(name, more).pod;
             self.scheduler.pod_changed(&Change::Added(added.clone()));
             if let Some(next) = self.scheduler.queue.pop() {
@@ -103,8 +104,8 @@ mod tests {
             added
         }
 
-        fn update(&mut self, old: Arc<Pod>, change: impl FnOnce(&mut Pod)) {
-            let mut new = Pod::clone(&old);
+        fn update(&mut self, old: Arc<CachedPod>, change: impl FnOnce(&mut CachedPod)) {
+            let mut new = CachedPod::clone(&old);
             change(&mut new);
             self.scheduler.pod_changed(&Change::Modified { old, new: Arc::new(new) });
         }

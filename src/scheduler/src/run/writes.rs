@@ -8,11 +8,12 @@ use client::Api;
 use client::retry::is_conflict;
 use client::{EventRecorder, EventType, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::serde::de::IgnoredAny;
 use kube::Client;
 use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
+use objects::pods::CachedPod;
 use objects::volumes::{SELECTED_NODE, annotation, binding};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -70,7 +71,7 @@ impl ApiWriter {
         Self { client, recorder, outcomes, claim_lock: Arc::new(Semaphore::new(1)), name: name.into() }
     }
 
-    fn pods(&self, pod: &PodInfo) -> Api<Pod> {
+    fn pods(&self, pod: &PodInfo) -> Api<CachedPod> {
         Api::namespaced(self.client.clone(), pod.namespace())
     }
 

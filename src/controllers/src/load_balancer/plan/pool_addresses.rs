@@ -40,9 +40,9 @@ impl<'a> AddressAllocator<'_, 'a> {
             return Assignment::Unassigned(why.unwrap_or(AssignmentProblem::PoolExhausted));
         }
         self.record_pool_addresses(service, &given);
-        if let Some(company) = sharing_group(service) {
+        if let Some(group) = sharing_group(service) {
             for ip in &given {
-                self.shared_addresses.entry((company.clone(), ip.is_ipv4())).or_insert(*ip);
+                self.shared_addresses.entry((group.clone(), ip.is_ipv4())).or_insert(*ip);
             }
         }
         Assignment::Addresses(given, REASON_POOL_ADDRESS, Vec::new())

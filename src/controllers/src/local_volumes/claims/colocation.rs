@@ -1,8 +1,9 @@
 //! Keeps a pod's new volumes on one node: the first is provisioned only where the others fit too.
 
 use client::ObjectKey;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use objects::local_volumes::{NODE, is_shared, non_empty_value};
+use objects::pods::CachedPod;
 use objects::quantity::Quantity;
 use objects::volumes::is_copy;
 
@@ -33,7 +34,7 @@ impl ClaimProvisioner {
     }
 
     /// Why another new PVC of the pod does not fit on the node.
-    fn other_claim_misfit(&self, claim: &PersistentVolumeClaim, pod: &Pod, node: &str) -> Option<String> {
+    fn other_claim_misfit(&self, claim: &PersistentVolumeClaim, pod: &CachedPod, node: &str) -> Option<String> {
         let disk = self.nodes.get("", node).and_then(|node| disk_of(&node))?;
         let namespace = pod.metadata.namespace.as_deref()?;
         claims_of(pod).iter().find_map(|name| {
@@ -70,7 +71,7 @@ mod tests {
         claim
     }
 
-    fn pod(name: &str, claims: &[&str]) -> Pod {
+    fn pod(name: &str, claims: &[&str]) -> CachedPod {
         let volume = |claim: &&str| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}});
         let volumes: Vec<_> = claims.iter().map(volume).collect();
         let spec = json!({"containers": [{"name": "c"}], "volumes": volumes});
@@ -96,7 +97,7 @@ mod tests {
         assert!(fake.list::<PersistentVolume>().is_empty());
 
         fake.put(&pod("alone", &["data"])).unwrap();
-        assert!(context.informers.of::<Pod>().until("shop", "alone", |_| true).await);
+        assert!(context.informers.of::<CachedPod>().until("shop", "alone", |_| true).await);
         fake.put(&chosen("data", "1Gi")).unwrap();
         fake.wait_for(|fake| fake.list::<PersistentVolume>().pop())
             .await

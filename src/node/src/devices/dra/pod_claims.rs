@@ -2,7 +2,8 @@
 //! through an extended resource that the scheduler has converted to a claim. Pure.
 
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, ResourceClaim};
-use objects::devices::{ClaimError, Reference, reference};
+use objects::devices::pod_claims::reference;
+use objects::devices::{ClaimError, Reference};
 
 fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()

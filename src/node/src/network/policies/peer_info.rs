@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use net::Protocol;
-use objects::pods::{is_selectable, is_terminal};
+use objects::pods::AnyPod;
 use serde::{Deserialize, Serialize};
 
 use super::model::Direction;
@@ -37,7 +37,7 @@ pub struct PodPeerInfo {
     /// The named ports of its containers.
     #[serde(default)]
     pub ports: Vec<NamedPort>,
-    /// The pod's labels and namespace never cause traffic to be allowed ([`is_selectable`]).
+    /// The pod's labels and namespace never cause traffic to be allowed ([`objects::pods::is_selectable`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stranger: bool,
 }
@@ -86,8 +86,12 @@ impl PodPeerInfo {
     /// Returns `None` for a pod without an address of its own: a finished pod, or a host-network pod, which counts as
     /// its node.
     pub fn from_pod(pod: &Pod) -> Option<Self> {
-        let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref());
-        if spec.host_network == Some(true) || is_terminal(pod) {
+        Self::from_any_pod(pod)
+    }
+
+    pub(super) fn from_any_pod(pod: &impl AnyPod) -> Option<Self> {
+        let (metadata, spec, status) = (pod.pod_metadata(), pod.pod_spec()?, pod.pod_status());
+        if spec.host_network == Some(true) || pod.is_terminal() {
             return None;
         }
         let first = status.and_then(|status| status.pod_ip.as_deref());
@@ -96,13 +100,13 @@ impl PodPeerInfo {
         let ips: Vec<IpAddr> = first.into_iter().chain(all).filter_map(|ip| ip.parse().ok()).collect();
         let sidecars = spec.init_containers.iter().flatten().filter(|c| c.restart_policy.as_deref() == Some("Always"));
         Some(Self {
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            namespace: metadata.namespace.clone().unwrap_or_default(),
+            name: metadata.name.clone().unwrap_or_default(),
+            labels: metadata.labels.clone().unwrap_or_default(),
             ip: ips.iter().copied().find_map(Ipv4Addr::from_ip),
             ip6: ips.iter().copied().find_map(Ipv6Addr::from_ip),
             ports: spec.containers.iter().chain(sidecars).flat_map(named_ports).collect(),
-            stranger: !is_selectable(pod),
+            stranger: !pod.is_selectable(),
         })
     }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use client::{Change, format_error};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
+use objects::pods::AnyPod;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -44,7 +45,13 @@ pub enum PodIndexEvent {
 impl PodIndexEvent {
     /// The event for a pod change. Most changes produce none.
     pub fn from_change(change: &Change<Pod>) -> Option<Self> {
-        let seen = |pod: &Pod| PodPeerInfo::from_pod(pod).filter(|facts| facts.has_address());
+        Self::from_any_change(change)
+    }
+
+    /// [`Self::from_change`], also for cached pods.
+    #[doc(hidden)]
+    pub fn from_any_change<P: AnyPod>(change: &Change<P>) -> Option<Self> {
+        let seen = |pod: &P| PodPeerInfo::from_any_pod(pod).filter(|facts| facts.has_address());
         let before = change.old().and_then(|pod| seen(pod));
         let now = match change {
             Change::Deleted(_) => None,
@@ -54,7 +61,7 @@ impl PodIndexEvent {
             Some(now) => (before.as_ref() != Some(&now)).then_some(Self::Pod(now)),
             None if before.is_none() && matches!(change, Change::Added(_) | Change::Modified { .. }) => None,
             None => {
-                let meta = &change.object().metadata;
+                let meta = change.object().pod_metadata();
                 Some(Self::Gone(meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default()))
             }
         }
@@ -205,9 +212,9 @@ impl StreamReader {
                 }
             }
         }
-        let tells = fresh.is_none() || state.disabled;
+        let is_visible = fresh.is_none() || state.disabled;
         drop(state);
-        if tells {
+        if is_visible {
             self.changes.send_modify(|count| *count += 1);
         }
     }
