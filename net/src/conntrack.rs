@@ -123,7 +123,7 @@ impl<A: Address> Stale<A> {
     fn covers_flow(&self, protocol: Protocol, flow: &Flow) -> bool {
         let Some((to, served_by)) = ends::<A>(flow) else { return false };
         // A flow with replies may be routed through this node to the same port on another machine.
-        let in_vain = !flow.is_answered || flow.original.from.0 == flow.original.to.0;
+        let in_vain = !flow.has_seen_reply || flow.original.from.0 == flow.original.to.0;
         self.covers(protocol, to, served_by) || to == served_by && in_vain && self.covers_node_port(protocol, to.1)
     }
 
@@ -147,7 +147,7 @@ pub(crate) async fn delete_stale<A: Address>(connection: &Conntrack, stale: &Sta
     let mut deleted = 0;
     for (wanted, filter) in stale.queries() {
         let is_wanted =
-            move |flow: &Flow| protocol(flow) == Some(wanted) && (wanted == Protocol::Udp || !flow.is_answered);
+            move |flow: &Flow| protocol(flow) == Some(wanted) && (wanted == Protocol::Udp || !flow.has_seen_reply);
         for flow in connection.flows(A::IS_IPV6, filter, is_wanted).await? {
             if !stale.covers_flow(wanted, &flow) {
                 continue;
@@ -286,11 +286,11 @@ mod tests {
     #[test]
     fn unreplied_node_port_flow_is_stale_but_routed_flow_is_not() {
         let served = stale(&Flows::default(), &flows((UDP, None, 30053), &[A]));
-        let flow = |port: u16, is_answered| {
+        let flow = |port: u16, has_seen_reply| {
             let (client, node) = (Ipv4Addr::new(192, 0, 2, 9).into(), Ipv4Addr::new(192, 0, 2, 2).into());
             let original = FlowTuple { from: (client, 40000), to: (node, port) };
             let reply = FlowTuple { from: original.to, to: original.from };
-            Flow { protocol: UDP.number(), original, reply, is_answered, name: Default::default() }
+            Flow { protocol: UDP.number(), original, reply, has_seen_reply, name: Default::default() }
         };
         assert!(served.covers_flow(UDP, &flow(30053, false)));
         assert!(!served.covers_flow(UDP, &flow(30053, true)));

@@ -64,7 +64,7 @@ impl HostFirewall {
         host: &Netns,
         uses_iptables: bool,
     ) -> netlink::Result<(Arc<Self>, DropGuard)> {
-        let passage = Arc::new(Self {
+        let firewall = Arc::new(Self {
             config: config.clone(),
             host: host.clone(),
             state: Mutex::new(State { connection: host.nftables()?, links: None, conflicts: Vec::new() }),
@@ -73,9 +73,9 @@ impl HostFirewall {
             uses_iptables,
         });
         let stop = CancellationToken::new();
-        let (own, stopped) = (Arc::clone(&passage), stop.clone());
+        let (own, stopped) = (Arc::clone(&firewall), stop.clone());
         tokio::spawn(async move { stopped.run_until_cancelled(own.watch_rulesets()).await });
-        Ok((passage, stop.drop_guard()))
+        Ok((firewall, stop.drop_guard()))
     }
 
     pub(crate) fn conflicts(&self) -> watch::Receiver<Vec<FirewallConflict>> {

@@ -206,8 +206,8 @@ impl Net {
                 _resync: stop.clone().drop_guard(),
             }),
         };
-        let upkeep = resync::run(Arc::downgrade(&net.inner), rulesets, interfaces);
-        let both = futures::future::join(upkeep, wireguard::watch(Arc::downgrade(&net.inner)));
+        let resync_task = resync::run(Arc::downgrade(&net.inner), rulesets, interfaces);
+        let both = futures::future::join(resync_task, wireguard::watch(Arc::downgrade(&net.inner)));
         tokio::spawn(async move { stop.run_until_cancelled(both).await });
         match net.inner.config.stand {
             Some(ip) => net.inner.ensure_dummy_interface(ip).await?,

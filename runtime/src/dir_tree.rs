@@ -66,7 +66,7 @@ fn copy_tree(top: File, disk: Option<u64>, to: &Path, budget: Option<&mut DiskBu
     walk(top, &mut copy)?;
     if copy.links.left_out > 0 {
         let names = copy.links.left_out;
-        tracing::warn!(folder = ?to, names, "too many hard links in a copied directory; some became separate files");
+        tracing::warn!(directory = ?to, names, "too many hard links in a copied directory; some became separate files");
     }
     copy_metadata(to, &metadata)
 }

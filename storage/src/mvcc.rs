@@ -231,7 +231,7 @@ impl Mvcc {
 
     /// Bytes of the newest versions in this directory.
     pub(crate) fn live_at(&self, directory: &[u8]) -> u64 {
-        self.live.of_folder(directory)
+        self.live.of_directory(directory)
     }
 
     /// The size of all retained versions, including superseded ones. This is the uncompressed size of a snapshot.

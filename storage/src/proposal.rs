@@ -219,7 +219,7 @@ impl Proposal {
     }
 
     /// Whether all callers have their replies.
-    pub(crate) fn is_answered(&self) -> bool {
+    pub(crate) fn has_responded(&self) -> bool {
         self.waiting().is_empty()
     }
 

@@ -96,7 +96,7 @@ struct Inner {
     cluster: Arc<Cluster>,
     closing: watch::Sender<bool>,
     writer: Mutex<Option<JoinHandle<()>>>,
-    upkeep: Vec<AbortHandle>,
+    background_tasks: Vec<AbortHandle>,
     dir: PathBuf,
     cluster_id: u64,
     node_id: u64,
@@ -107,7 +107,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.shared.close_watches();
         self.closing.send_replace(true);
-        self.upkeep.iter().for_each(AbortHandle::abort);
+        self.background_tasks.iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -154,7 +154,7 @@ impl Store {
         shared.serve(config.snapshot_after_bytes / snapshots_per_log);
         let snapshots =
             Snapshots { cluster: cluster.clone(), dir: snapshots, cluster_id, keep_bytes: config.snapshot_after_bytes };
-        let upkeep = vec![
+        let background_tasks = vec![
             tokio::spawn(background::flush_coalesced(files.clone(), config.coalesce_for)).abort_handle(),
             tokio::spawn(background::fill_files(files.clone())).abort_handle(),
             tokio::spawn(background::purge(shared.clone())).abort_handle(),
@@ -176,7 +176,7 @@ impl Store {
             cluster,
             closing,
             writer,
-            upkeep,
+            background_tasks,
             dir,
             cluster_id,
             node_id,
@@ -416,7 +416,7 @@ impl Store {
         let writer = self.inner.writer.lock().take();
         let Some(writer) = writer else { return };
         report("the writer", writer.await);
-        self.inner.upkeep.iter().for_each(AbortHandle::abort);
+        self.inner.background_tasks.iter().for_each(AbortHandle::abort);
         report("the raft core", self.inner.raft.shutdown().await);
         self.inner.shared.close_watches();
         let files = self.inner.files.clone();

@@ -108,7 +108,7 @@ impl Writer {
     async fn event(&mut self) -> Event {
         let due = self.last_entry + self.cluster.hold();
         loop {
-            while self.unanswered.pop_front_if(|(proposal, _)| proposal.is_answered()).is_some() {}
+            while self.unanswered.pop_front_if(|(proposal, _)| proposal.has_responded()).is_some() {}
             if !self.open.is_empty() || !self.unanswered.is_empty() {
                 self.arm_timeout_check();
             }
@@ -176,7 +176,7 @@ impl Writer {
     /// Handles the Raft core's result. The callers already have their replies if the batch was applied.
     fn written(&mut self, proposal: Proposal, proposed: Instant, outcome: Result<Outcome, RecvError>) {
         match outcome {
-            Ok(Ok(_)) if proposal.is_answered() => {}
+            Ok(Ok(_)) if proposal.has_responded() => {}
             Ok(Ok(_)) => self.unanswered.push_back((proposal, proposed)),
             // The batch had no effect, so retry it, possibly on another leader.
             Ok(Err(_)) => {

@@ -18,7 +18,7 @@ const FILTER: u16 = 25;
 const STATUS_MASK: u16 = 26;
 
 /// The status bit of a flow that has had a reply.
-const ANSWERED: u32 = 1 << 1;
+const SEEN_REPLY: u32 = 1 << 1;
 
 /// Selects flows in the kernel, so that the others are not copied. Kernels before 5.15 may return further flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl FlowFilter {
                 let flags = Attributes::new().bytes(1, &BY_PROTOCOL.to_ne_bytes());
                 Attributes::new().nest(ORIGINAL, &tuple).nest(FILTER, &flags)
             }
-            Self::Unanswered => Attributes::new().number(STATUS, 0).number(STATUS_MASK, ANSWERED),
+            Self::Unanswered => Attributes::new().number(STATUS, 0).number(STATUS_MASK, SEEN_REPLY),
         }
     }
 }
@@ -58,7 +58,7 @@ pub(crate) struct Flow {
     /// The original direction, as the client sent it. `reply` is the reverse direction.
     pub(crate) original: FlowTuple,
     pub(crate) reply: FlowTuple,
-    pub(crate) is_answered: bool,
+    pub(crate) has_seen_reply: bool,
     /// The address family and the attributes that identify the entry to the kernel.
     pub(crate) name: (u8, Attributes),
 }
@@ -72,7 +72,7 @@ impl Flow {
         let name = attributes::read(all).filter(|(kind, _)| matches!(*kind, ORIGINAL | ID | ZONE));
         let name = name.fold(Attributes::new(), |name, (kind, value)| name.bytes(kind, value));
         let status = attributes::number(all, STATUS).unwrap_or_default();
-        Some(Self { protocol, original, reply, is_answered: status & ANSWERED != 0, name: (*family, name) })
+        Some(Self { protocol, original, reply, has_seen_reply: status & SEEN_REPLY != 0, name: (*family, name) })
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         let all = all.number(STATUS, 0x18a).number(ID, 7);
         let body = [&[2, 0, 0, 0], all.encoded().unwrap()].concat();
         let flow = Flow::read(&body).unwrap();
-        assert_eq!((flow.protocol, flow.is_answered), (17, true));
+        assert_eq!((flow.protocol, flow.has_seen_reply), (17, true));
         assert_eq!((flow.original.to, flow.reply.from), ((service.0.into(), 53), (pod.0.into(), 5353)));
         let name = Attributes::new().bytes(ORIGINAL, original.encoded().unwrap()).number(ID, 7);
         assert_eq!(flow.name, (2, name));

@@ -155,13 +155,13 @@ fn read<T: DeserializeOwned>(request: &Map<String, Value>) -> Result<T, ExtraErr
 /// Rejects keys other than `own` and the common ones, unless their value is false, zero or empty.
 fn reject_unsupported_keys(request: &Map<String, Value>, kind: &'static str, own: &[&str]) -> Result<(), ExtraError> {
     let is_known = |key: &str| COMMON.contains(&key) || own.contains(&key);
-    let asks = |value: &Value| match value {
+    let is_requested = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::String(text) => !text.is_empty(),
         Value::Number(number) => number.as_f64() != Some(0.0),
         _ => true,
     };
-    let beyond = request.iter().find(|(key, value)| !is_known(key) && asks(value));
+    let beyond = request.iter().find(|(key, value)| !is_known(key) && is_requested(value));
     beyond.map_or(Ok(()), |(key, _)| Err(ExtraError::Key { kind, key: key.clone() }))
 }
 

@@ -12,14 +12,14 @@ pub fn open_archive(path: &Path) -> io::Result<File> {
         return Ok(file);
     }
     let (reader, writer) = io::pipe()?;
-    let folder = path.to_path_buf();
+    let directory = path.to_path_buf();
     // The thread ends when the reader is closed.
     std::thread::Builder::new().name("image-folder".to_owned()).spawn(move || {
-        if let Err(error) = write(&folder, writer)
+        if let Err(error) = write(&directory, writer)
             && error.kind() != io::ErrorKind::BrokenPipe
         {
             // The reader will see a truncated archive.
-            tracing::warn!(?folder, %error, "cannot read the whole image directory");
+            tracing::warn!(?directory, %error, "cannot read the whole image directory");
         }
     })?;
     Ok(File::from(OwnedFd::from(reader)))

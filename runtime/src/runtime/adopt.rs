@@ -16,16 +16,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) async fn all(inner: &Arc<Inner>) -> Result<()> {
-    let folder = inner.pods_dir();
-    for entry in fs::read_dir(&folder).map_err(io_error(&folder))?.flatten() {
+    let directory = inner.pods_dir();
+    for entry in fs::read_dir(&directory).map_err(io_error(&directory))?.flatten() {
         let dir = PodDir::new(entry.path());
         if let Err(error) = block_in_place::run(|| private_files::restrict_all(dir.path(), &dir.shm())) {
-            tracing::warn!(folder = ?dir.path(), %error, "cannot restrict the permissions of a pod's state directory");
+            tracing::warn!(directory = ?dir.path(), %error, "cannot restrict the permissions of a pod's state directory");
         }
         match records::read::<PodRecord>(&dir.record()) {
             Ok(record) => adopt_pod(inner, dir, record).await,
             Err(error) => {
-                tracing::warn!(folder = ?dir.path(), %error, "removing pod directory without a readable record");
+                tracing::warn!(directory = ?dir.path(), %error, "removing pod directory without a readable record");
                 block_in_place::run(|| discard(dir.path()));
             }
         }

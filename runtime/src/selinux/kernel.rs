@@ -13,7 +13,7 @@ fn read(name: &str) -> Option<String> {
 }
 
 /// Writes a question to a file of selinuxfs, and reads the answer from the same descriptor.
-fn ask(name: &str, question: &str) -> io::Result<String> {
+fn query(name: &str, question: &str) -> io::Result<String> {
     let mut file = File::options().read(true).write(true).open(Path::new(SELINUXFS).join(name))?;
     file.write_all(question.as_bytes())?;
     let mut response = String::new();
@@ -32,7 +32,7 @@ pub(super) fn is_enforcing() -> bool {
 }
 
 pub(super) fn is_valid(context: &str) -> bool {
-    ask("context", context).is_ok()
+    query("context", context).is_ok()
 }
 
 /// Whether `own` can start a container, and the container can open the pipes of its standard streams. This also excludes
@@ -45,7 +45,8 @@ pub(super) fn can_run(own: &str, container: &str) -> bool {
 
 fn allows(source: &str, target: &str, class: &str, permission: &str) -> bool {
     let decide = || {
-        let response = ask("access", &format!("{source} {target} {}", read(&format!("class/{class}/index"))?)).ok()?;
+        let response =
+            query("access", &format!("{source} {target} {}", read(&format!("class/{class}/index"))?)).ok()?;
         is_granted(&response, &read(&format!("class/{class}/perms/{permission}"))?)
     };
     decide() == Some(true)
@@ -53,7 +54,7 @@ fn allows(source: &str, target: &str, class: &str, permission: &str) -> bool {
 
 /// The label of a file that `process` creates in a directory with the label `dir`.
 pub(super) fn new_file_label(process: &str, dir: &str) -> Option<String> {
-    let response = ask("create", &format!("{process} {dir} {}", read("class/file/index")?)).ok()?;
+    let response = query("create", &format!("{process} {dir} {}", read("class/file/index")?)).ok()?;
     Some(response.trim_end_matches('\0').to_owned())
 }
 

@@ -299,10 +299,10 @@ fn reason(direction: Direction, pod: &PodPeerInfo, judgement: &PolicyDecision<'_
             let names: Vec<String> = policies.iter().map(|one| format!("{}/{}", one.namespace, one.name)).collect();
             format!("{pod}: restricted by {}, and no {word} rule there allows it", names.join(", "))
         }
-        PolicyDecision::Decreed(decree, clause) => {
+        PolicyDecision::Decreed(admin_policy, clause) => {
             let verdict = if judgement.is_allowed() { "allowed" } else { "denied" };
             let name = if clause.name.is_empty() { String::new() } else { format!(" ({})", clause.name) };
-            format!("{pod}: {verdict} by {}, {word} rule {}{name}", decree.title, clause.number + 1)
+            format!("{pod}: {verdict} by {}, {word} rule {}{name}", admin_policy.title, clause.number + 1)
         }
     }
 }
@@ -408,9 +408,9 @@ mod tests {
         assert!(!passes && reasons[1].contains("restricted by n/web"), "{reasons:?}");
         let rules = json!([{"name": "walls", "action": "Deny", "from": [{"namespaces": {}}]}]);
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
-        let decree: ClusterNetworkPolicy =
+        let admin_policy: ClusterNetworkPolicy =
             serde_json::from_value(json!({"metadata": {"name": "all"}, "spec": spec})).unwrap();
-        let world = world.with_admin_policies(&[ClusterPolicy::from_object(&decree)], &[]);
+        let world = world.with_admin_policies(&[ClusterPolicy::from_object(&admin_policy)], &[]);
         let (passes, reasons) = explain(&world, [10, 42, 0, 3].into(), [10, 42, 0, 2].into(), Protocol::Tcp, 80);
         assert!(
             !passes && reasons[1].ends_with("denied by ClusterNetworkPolicy all, ingress rule 1 (walls)"),

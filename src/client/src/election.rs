@@ -79,7 +79,7 @@ struct HeldLease {
     /// When that write was sent.
     since: Instant,
     /// When its response arrived. The datastore delays renewals by seconds, to write them together.
-    answered: Instant,
+    last_response: Instant,
 }
 
 /// The Lease as this candidate last observed it.
@@ -310,7 +310,7 @@ impl Election {
             }
         };
         match written {
-            Ok(lease) => Ok(Some(HeldLease { lease, since, answered: Instant::now() })),
+            Ok(lease) => Ok(Some(HeldLease { lease, since, last_response: Instant::now() })),
             Err(error) if is_conflict(&error) || is_already_exists(&error) => {
                 // The winner of the race gets its full lease duration.
                 if let Some(lease) = api.get_opt(&self.name).await? {
@@ -345,7 +345,7 @@ impl Election {
                 if self.alone.wait_for(|alone| !alone).await.is_err() {
                     return std::future::pending().await;
                 }
-                (held.since, held.answered) = (Instant::now(), Instant::now());
+                (held.since, held.last_response) = (Instant::now(), Instant::now());
             } else if !self.is_too_short(self.duration_of(held)) {
                 tokio::select! {
                     () = sleep(self.timing.retry) => {}
@@ -366,7 +366,7 @@ impl Election {
         let (duration, slowdown) = (self.duration_of(held), self.slowdown());
         let timeout = duration.saturating_sub(self.timing.retry);
         let give_up = (Instant::now() + self.timing.renew * slowdown).min(held.since + timeout);
-        let give_up_if_slow = held.answered + timeout.saturating_sub(self.timing.retry / 2);
+        let give_up_if_slow = held.last_response + timeout.saturating_sub(self.timing.retry / 2);
         let mut renewal = pin!(self.renew_until_done(held, slowdown));
         match timeout_at(give_up, &mut renewal).await {
             Err(_) if self.is_too_short(duration) => timeout_at(give_up_if_slow, renewal).await.unwrap_or(false),
@@ -391,7 +391,7 @@ impl Election {
             let since = Instant::now();
             match self.limit(Box::pin(self.renew(&mut held.lease, slowdown))).await {
                 Ok(Ok(())) => {
-                    (held.since, held.answered) = (since, Instant::now());
+                    (held.since, held.last_response) = (since, Instant::now());
                     return true;
                 }
                 Ok(Err(error @ RenewError::Lost(_))) => {

@@ -23,8 +23,8 @@ pub fn exit_on_broken_pipe() {
 /// flag `--yes`) is false, it then asks whether to continue, and fails unless the user agrees. Blocking.
 pub fn confirm(warning: &str, yes: bool) -> anyhow::Result<()> {
     let input = std::io::stdin();
-    let ask = !yes && input.is_terminal();
-    confirm_with(warning, ask.then(|| input.lock()), &mut std::io::stderr())
+    let should_prompt = !yes && input.is_terminal();
+    confirm_with(warning, should_prompt.then(|| input.lock()), &mut std::io::stderr())
 }
 
 fn confirm_with(warning: &str, input: Option<impl BufRead>, output: &mut impl Write) -> anyhow::Result<()> {

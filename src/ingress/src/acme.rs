@@ -48,10 +48,10 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maps a ConfigMap entry to what nodes serve: an HTTP path for `http-01`, or a host for `tls-alpn-01`, whose entries
 /// start with the host.
-pub(crate) fn challenge_entry((token, answer): (String, String)) -> (String, String) {
-    match answer.split_once(' ') {
+pub(crate) fn challenge_entry((token, key_authorization): (String, String)) -> (String, String) {
+    match key_authorization.split_once(' ') {
         Some((host, digest)) => (host.to_owned(), digest.to_owned()),
-        None => (format!("/.well-known/acme-challenge/{token}"), answer),
+        None => (format!("/.well-known/acme-challenge/{token}"), key_authorization),
     }
 }
 
@@ -107,7 +107,7 @@ impl CertificateRenewer {
     pub(crate) fn start_orders(
         &mut self,
         wanted: &[AcmeCertificate],
-        authority: &AcmeIssuer,
+        acme_issuer: &AcmeIssuer,
         ingresses: &[Arc<Ingress>],
     ) {
         let (now, clock) = (Instant::now(), Timestamp::now());
@@ -120,7 +120,7 @@ impl CertificateRenewer {
                 due.iter().filter_map(|one| one.chain.as_deref()).filter(|chain| !chain.is_empty()).collect();
             let chains = self.schedule.select(&chains, now);
             if !chains.is_empty() {
-                self.checks.push(Box::pin(renewal_info::check(dialer(), authority.directory.clone(), chains)));
+                self.checks.push(Box::pin(renewal_info::check(dialer(), acme_issuer.directory.clone(), chains)));
             }
         }
         due.retain(|one| {
@@ -138,10 +138,10 @@ impl CertificateRenewer {
                 let meta = &ingress.metadata;
                 meta.namespace.as_ref() == Some(&one.namespace) && meta.name.as_ref() == Some(&one.ingress)
             });
-            let (office, authority) = (Arc::clone(&self.context), authority.clone());
+            let (office, acme_issuer) = (Arc::clone(&self.context), acme_issuer.clone());
             let (wanted, ingress) = (one.clone(), ingress.cloned());
             self.orders.push(Box::pin(async move {
-                let outcome = office.issue(&wanted, catch_panic(Box::pin(office.order(&wanted, &authority)))).await;
+                let outcome = office.issue(&wanted, catch_panic(Box::pin(office.order(&wanted, &acme_issuer)))).await;
                 OrderResult { wanted, ingress, outcome }
             }));
         }

@@ -1,5 +1,6 @@
 //! Compiles API objects into the proxy's routing table, and reports problems with them. It does no I/O.
 
+mod acme_requests;
 mod conflicts;
 mod credentials;
 mod custom_responses;
@@ -31,6 +32,8 @@ use proxy::internal::{Options, Route};
 use proxy::{Conditions, PathRule, Protocol, Proxies, UrlRedirect, is_acme_challenge_path};
 use serde::Serialize;
 
+use self::acme_requests::{ACME_DIRECTORY, TLS_ACME, acme_issuer};
+pub use self::acme_requests::{AcmeCertificate, AcmeIssuer, ISSUED};
 use self::conflicts::PathOwners;
 use self::nginx::SharedHostSettings;
 use self::priorities::Priorities;
@@ -38,7 +41,7 @@ use self::refused_routes::WithdrawnHosts;
 pub(super) use self::services::{app_protocol, endpoints, find, parse_backend_key};
 use self::settings::Settings;
 use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor, foreign_annotations};
-use super::classes::{self, Flavor};
+use super::classes::Flavor;
 use super::hosts::Hosts;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
 use super::table_entries::{TableEntries, TableEntry};
@@ -48,16 +51,6 @@ use objects::endpoints::SlicesByService;
 pub use credentials::secrets;
 pub use custom_responses::config_maps;
 pub use settings::class_config_maps;
-
-/// IngressClass annotations with the ACME directory URL and the account's email address.
-const ACME_DIRECTORY: &str = "rk.io/acme-directory";
-const EMAIL: &str = "rk.io/acme-email";
-/// The ACME challenge type: `http-01` or `tls-alpn-01`. By default the second is tried if the first fails.
-const CHALLENGE: &str = "rk.io/acme-challenge";
-/// The Ingress annotation that requests ACME certificates.
-const TLS_ACME: &str = "kubernetes.io/tls-acme";
-/// The annotation of a Secret whose certificate was issued through ACME.
-pub const ISSUED: &str = "rk.io/acme-issued";
 
 /// The objects that Ingresses refer to.
 pub struct CompileInputs<'a> {
@@ -83,40 +76,12 @@ pub struct Problem {
     pub message: String,
 }
 
-/// A certificate that an Ingress requests through ACME.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AcmeCertificate {
-    pub namespace: String,
-    pub ingress: String,
-    pub secret: String,
-    pub hosts: Vec<String>,
-    /// The certificate issued earlier. It is empty if it was issued for other hosts.
-    pub chain: Option<String>,
-}
-
-/// The ACME issuer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AcmeIssuer {
-    pub directory: String,
-    pub email: Option<String>,
-    pub challenge: Option<String>,
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CompileOutput {
     pub(crate) entries: TableEntries,
     pub(crate) problems: BTreeSet<Problem>,
     pub(crate) acme_certificates: Vec<AcmeCertificate>,
     pub(crate) acme_issuer: Option<AcmeIssuer>,
-}
-
-/// The ACME issuer configured on an rk IngressClass.
-fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
-    classes.iter().filter(|class| classes::is_own(class)).find_map(|class| {
-        let annotations = class.metadata.annotations.as_ref()?;
-        let (email, challenge) = (annotations.get(EMAIL).cloned(), annotations.get(CHALLENGE).cloned());
-        Some(AcmeIssuer { directory: annotations.get(ACME_DIRECTORY)?.clone(), email, challenge })
-    })
 }
 
 /// `ingresses` must contain only the Ingresses that rk serves.

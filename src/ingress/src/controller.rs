@@ -181,8 +181,8 @@ impl IngressServer {
 async fn issue_certificates(mut issuer: CertificateRenewer, mut state_channel: StateReceiver) {
     loop {
         let world = state_channel.borrow_and_update().clone().unwrap_or_default();
-        if let Some(authority) = &world.compiled.acme_issuer {
-            issuer.start_orders(&world.compiled.acme_certificates, authority, &world.ingresses);
+        if let Some(acme_issuer) = &world.compiled.acme_issuer {
+            issuer.start_orders(&world.compiled.acme_certificates, acme_issuer, &world.ingresses);
         }
         tokio::select! {
             changed = state_channel.changed() => if changed.is_err() { return },

@@ -184,7 +184,7 @@ impl Gateways {
             sets.iter().map(|set| listener_sets::listener_set_status(set, &seats[set.at], &scene, &entered)).collect();
         let mut counts = vec![0; gateways.len()];
         let attached =
-            sets.iter().zip(&of_sets).filter(|(_, told)| is_condition_true(&told.status["conditions"], "Accepted"));
+            sets.iter().zip(&of_sets).filter(|(_, report)| is_condition_true(&report.status["conditions"], "Accepted"));
         attached.for_each(|(set, _)| counts[set.at] += 1);
         for ((gateway, binding), count) in gateways.iter().copied().zip(&seats).zip(counts) {
             let own = self.pool.then(|| binding.own.iter().map(ToString::to_string).collect());
@@ -556,25 +556,25 @@ mod tests {
             world.gateways = vec![object(json!({"metadata": {"namespace": "infra", "name": "main"}, "spec": spec}))];
             compiled(&world).1.into_iter().find(|finding| finding.kind == "Gateway").unwrap()
         };
-        let told = |status: &Value| {
+        let report = |status: &Value| {
             let text = |at: usize, key: &str| status["conditions"][at][key].as_str().unwrap().to_owned();
             [text(0, "status"), text(0, "reason"), text(1, "status"), text(1, "reason")]
         };
-        assert_eq!(told(&of(json!([odd]), json!({})).status), ["False", "ListenersNotValid", "False", "Invalid"]);
+        assert_eq!(report(&of(json!([odd]), json!({})).status), ["False", "ListenersNotValid", "False", "Invalid"]);
         let both = of(json!([http("All"), odd]), json!({"addresses": [{"value": "10.0.0.1"}]}));
-        assert_eq!(told(&both.status), ["True", "ListenersNotValid", "True", "Programmed"]);
+        assert_eq!(report(&both.status), ["True", "ListenersNotValid", "True", "Programmed"]);
         assert_eq!(
-            told(&both.with_unavailable_ports(&[80].into()).status),
+            report(&both.with_unavailable_ports(&[80].into()).status),
             ["False", "ListenersNotValid", "False", "Invalid"]
         );
         assert_eq!(
             both.status_with_addresses(&["10.0.0.1", "10.0.0.2"])["addresses"],
             json!([{"type": "IPAddress", "value": "10.0.0.1"}])
         );
-        assert_eq!(told(&both.status_with_addresses(&["10.0.0.2"]))[2..], ["False", "AddressNotUsable"]);
+        assert_eq!(report(&both.status_with_addresses(&["10.0.0.2"]))[2..], ["False", "AddressNotUsable"]);
         let parameters = json!({"infrastructure": {"parametersRef": {"group": "a.b", "kind": "C", "name": "d"}}});
         assert_eq!(
-            told(&of(json!([http("All")]), parameters).status),
+            report(&of(json!([http("All")]), parameters).status),
             ["False", "InvalidParameters", "False", "Invalid"]
         );
     }
@@ -646,12 +646,12 @@ mod tests {
 
     #[test]
     fn recreated_object_gets_a_new_status() {
-        let told = |uid: &str| {
+        let report = |uid: &str| {
             let mut world = world(http("All"), json!({"rules": [{}]}));
             Arc::make_mut(&mut world.routes[0]).metadata.uid = Some(uid.to_owned());
             compiled(&world).1
         };
-        assert_eq!(told("a"), told("a"));
-        assert_ne!(told("a"), told("b"));
+        assert_eq!(report("a"), report("a"));
+        assert_ne!(report("a"), report("b"));
     }
 }

@@ -236,8 +236,8 @@ impl Node {
     }
 
     /// Serves the kubelet port until the node stops. If the port is in use, the node runs without it.
-    pub fn serve_kubelet_port(&self, authority: ServingCertIssuer) {
-        crate::http::kubelet_port::spawn(&self.subsystems.kubelet_port, Api::for_node(self), authority);
+    pub fn serve_kubelet_port(&self, issuer: ServingCertIssuer) {
+        crate::http::kubelet_port::spawn(&self.subsystems.kubelet_port, Api::for_node(self), issuer);
     }
 
     /// Serves CRI on this socket until the node stops.

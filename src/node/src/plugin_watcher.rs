@@ -80,7 +80,7 @@ pub(crate) async fn run(handlers: PluginHandlers, registry: PathBuf) {
             Ok(seen) => seen,
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
-                    tracing::warn!(folder = %registry.display(), %error, "cannot watch the plugin registration directory; retrying");
+                    tracing::warn!(directory = %registry.display(), %error, "cannot watch the plugin registration directory; retrying");
                 }
                 sleep(WATCH_RETRY_DELAY).await;
                 continue;

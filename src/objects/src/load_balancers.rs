@@ -186,11 +186,11 @@ pub struct AnnouncerCandidates<'a> {
 
 impl<'a> AnnouncerCandidates<'a> {
     pub fn new(services: &'a [Arc<Service>], nodes: &'a [Arc<Node>], endpoint_nodes: &EndpointNodes<'_>) -> Self {
-        let mut doors = Self::default();
+        let mut announcers = Self::default();
         for service in services.iter().filter(|service| served_by(service) == Some(REASON_POOL_ADDRESS)) {
             let able = nodes_of(service, nodes, endpoint_nodes);
             for ip in all_published(service) {
-                let fit = doors.nodes.entry(ip).or_default();
+                let fit = announcers.nodes.entry(ip).or_default();
                 if fit.is_empty() {
                     // An earlier Service on this address has no ready pod and must not block the others.
                     fit.clone_from(&able);
@@ -201,11 +201,11 @@ impl<'a> AnnouncerCandidates<'a> {
                 if !both.is_empty() {
                     *fit = both;
                 } else if !able.is_empty() {
-                    doors.apart.push((service, ip));
+                    announcers.apart.push((service, ip));
                 }
             }
         }
-        doors
+        announcers
     }
 }
 

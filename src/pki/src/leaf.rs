@@ -135,10 +135,10 @@ pub(crate) fn is_of_key(der: &[u8], key: &[u8]) -> bool {
 
 /// Whether the issuer of the certificate (PEM) is the subject of the CA certificate (DER). The signature is not
 /// verified.
-pub fn is_signed_by(cert_pem: &str, authority: &[u8]) -> bool {
+pub fn is_signed_by(cert_pem: &str, ca: &[u8]) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(cert_pem.as_bytes()) else { return false };
-    let (Ok(leaf), Ok((_, authority))) = (pem.parse_x509(), X509Certificate::from_der(authority)) else { return false };
-    leaf.issuer().as_raw() == authority.subject().as_raw()
+    let (Ok(leaf), Ok((_, ca))) = (pem.parse_x509(), X509Certificate::from_der(ca)) else { return false };
+    leaf.issuer().as_raw() == ca.subject().as_raw()
 }
 
 /// A certificate's notBefore and notAfter. `None` if it cannot be parsed.

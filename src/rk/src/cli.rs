@@ -219,7 +219,7 @@ impl Command {
             Self::Net(args) => Box::pin(dispatch::net(args.command)).await?,
             Self::Gpu(args) => Box::pin(dispatch::gpu(args)).await?,
             Self::KillAll(args) => {
-                args.confirmation.ask(confirmation::KILL_ALL)?;
+                args.confirmation.confirm(confirmation::KILL_ALL)?;
                 Box::pin(admin::kill_all::run(args.into())).await?;
             }
             Self::Completion { shell } => print!("{}", shell.script()),

@@ -110,19 +110,19 @@ pub(crate) async fn apply_with_retry(client: Client, text: String, what: &'stati
     stop.run_until_cancelled(trying).await;
 }
 
-/// Applies the manifests in `folder` now and on every change, until `stop`. `node` is this machine's name. `disabled`
+/// Applies the manifests in `directory` now and on every change, until `stop`. `node` is this machine's name. `disabled`
 /// holds the values of `--disable`, which may name files.
 pub(crate) async fn watch_directory(
     informers: Informers,
     client: Client,
-    folder: PathBuf,
+    directory: PathBuf,
     node: String,
     disabled: Vec<String>,
     stop: CancellationToken,
 ) {
-    let followed = stop.run_until_cancelled(run(&informers, &client, &folder, &node, &disabled)).await;
+    let followed = stop.run_until_cancelled(run(&informers, &client, &directory, &node, &disabled)).await;
     if let Some(Err(error)) = followed {
-        tracing::error!(folder = %folder.display(), error = format!("{error:#}"), "cannot watch the manifests directory; its files are not applied until rk restarts");
+        tracing::error!(directory = %directory.display(), error = format!("{error:#}"), "cannot watch the manifests directory; its files are not applied until rk restarts");
     }
 }
 
@@ -260,8 +260,8 @@ impl FailureReporter {
     /// Loads the failures reported before this start, so that their recovery is reported too.
     async fn new(client: &Client, node: &str) -> Self {
         let params = ListParams::default().fields(&format!("involvedObject.name={node},reason={NOT_APPLIED}"));
-        let told = Api::<Event>::namespaced(client.clone(), "default").list(&params).await.unwrap_or_default();
-        let files = told.iter().filter_map(|event| file_of(event.message.as_deref()?));
+        let existing = Api::<Event>::namespaced(client.clone(), "default").list(&params).await.unwrap_or_default();
+        let files = existing.iter().filter_map(|event| file_of(event.message.as_deref()?));
         let failing = files.map(|(file, _)| (PathBuf::from(file), false)).collect();
         Self {
             events: EventRecorder::without_aggregation(client.clone(), EVENT_SOURCE, node),
@@ -319,14 +319,14 @@ mod tests {
 
     #[tokio::test]
     async fn failure_is_reported_until_the_file_applies() {
-        let folder = std::env::temp_dir().join(format!("rk-herald-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let (file, api) = (folder.join("a.yaml"), FakeApi::new());
+        let directory = std::env::temp_dir().join(format!("rk-herald-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let (file, api) = (directory.join("a.yaml"), FakeApi::new());
         let mut reporter = FailureReporter::new(&api.client(), "one").await;
         let mut queue = ApplyQueue::default();
         let read = |text: &str, queue: &mut ApplyQueue, reporter: &mut FailureReporter| {
             std::fs::write(&file, text).unwrap();
-            load_files(&folder, vec![(file.clone(), Ok(()))], queue, reporter);
+            load_files(&directory, vec![(file.clone(), Ok(()))], queue, reporter);
             reporter.report_recoveries(queue);
             reporter.failing.contains_key(&file)
         };
@@ -336,12 +336,12 @@ mod tests {
         assert!(read(map, &mut queue, &mut reporter), "it is still to be made");
         reporter.report_recoveries(&ApplyQueue::default());
         assert!(reporter.failing.is_empty(), "all of it is there");
-        let packaged = folder.join("rolebindings.yaml");
+        let packaged = directory.join("rolebindings.yaml");
         std::fs::write(&packaged, map.replace("name: a", "name: kube-apiserver-kubelet-admin")).unwrap();
-        load_files(&folder, vec![(packaged.clone(), Ok(()))], &mut queue, &mut reporter);
+        load_files(&directory, vec![(packaged.clone(), Ok(()))], &mut queue, &mut reporter);
         assert!(!queue.waits_for(&packaged), "rk has that itself");
         reporter.report(&ApplyFailure { file: file.clone(), text: "refused".to_owned() });
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&directory).unwrap();
         reporter.report_recoveries(&queue);
         assert!(reporter.failing.is_empty(), "nobody wants it any more");
     }

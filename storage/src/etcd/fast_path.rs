@@ -128,12 +128,14 @@ impl Writes {
             };
             let outcome =
                 endpoint.record_write_result(outcome.map_err(|_| StoreError::Closed).flatten().and_then(Reply::txn));
-            let mut reply = Answer { streams: &mut streams, to, limits, id: write.id };
+            let mut reply = Responder { streams: &mut streams, to, limits, id: write.id };
             match &write.form {
-                ResponseKind::Put => reply.send_response(outcome.and_then(|done| kv::put_answer(done, endpoint))),
-                ResponseKind::Delete => reply.send_response(outcome.and_then(|done| kv::delete_answer(done, endpoint))),
+                ResponseKind::Put => reply.send_response(outcome.and_then(|done| kv::put_response(done, endpoint))),
+                ResponseKind::Delete => {
+                    reply.send_response(outcome.and_then(|done| kv::delete_response(done, endpoint)))
+                }
                 ResponseKind::Txn(forms) => {
-                    reply.send_response(outcome.map(|done| kv::txn_answer(done, forms, endpoint)))
+                    reply.send_response(outcome.map(|done| kv::txn_response(done, forms, endpoint)))
                 }
             }
             false
@@ -170,14 +172,14 @@ impl Writes {
 }
 
 /// The destination of a write's response.
-struct Answer<'a> {
+struct Responder<'a> {
     streams: &'a mut Streams,
     to: &'a Shared,
     limits: &'a Arc<Limits>,
     id: u32,
 }
 
-impl Answer<'_> {
+impl Responder<'_> {
     /// Sends a small response directly, and a large one from a separate task.
     fn send_response<A: Message + 'static>(&mut self, outcome: Result<A, Status>) {
         match outcome {

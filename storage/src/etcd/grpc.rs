@@ -152,7 +152,7 @@ pub(super) async fn answer<M: Message + 'static>(respond: Respond, outcome: Resu
     if size <= SMALL {
         return respond.answer(&message);
     }
-    let _room = limits.outgoing(size).await;
+    let _permit = limits.outgoing(size).await;
     let framed = if size <= LONG { frame(&message) } else { offload(move || frame(&message)).await };
     let framed = match framed {
         Ok(framed) => framed,

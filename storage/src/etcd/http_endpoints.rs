@@ -163,13 +163,13 @@ impl Endpoint {
     {
         let exchange = async {
             let head = head(&mut io).await?;
-            io.write_all(self.answer_http1(&head).as_bytes()).await?;
+            io.write_all(self.respond_http1(&head).as_bytes()).await?;
             io.shutdown().await
         };
         tokio::time::timeout(HTTP1_TIMEOUT, exchange).await?
     }
 
-    fn answer_http1(&self, head: &str) -> String {
+    fn respond_http1(&self, head: &str) -> String {
         let mut words = head.lines().next().unwrap_or_default().split(' ');
         let (method, target, version) = (words.next(), words.next(), words.next());
         let path = target.map(|target| target.split('?').next().unwrap_or_default());

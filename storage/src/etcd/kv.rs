@@ -16,20 +16,20 @@ fn only(response: TxnResponse) -> Result<OpResult, Status> {
     response.results.into_iter().next().ok_or_else(|| Status::new(Code::Internal, "an operation without a result"))
 }
 
-pub(super) fn put_answer(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::PutResponse, Status> {
+pub(super) fn put_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::PutResponse, Status> {
     let header = endpoint.header(response.revision);
     let prev = if let OpResult::Put { prev } = only(response)? { prev } else { None };
     Ok(txn::put_response(prev, header))
 }
 
-pub(super) fn delete_answer(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::DeleteRangeResponse, Status> {
+pub(super) fn delete_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::DeleteRangeResponse, Status> {
     let header = endpoint.header(response.revision);
     let (deleted, prev) =
         if let OpResult::Delete { deleted, prev } = only(response)? { (deleted, prev) } else { (0, Vec::new()) };
     Ok(txn::delete_response(deleted, prev, header))
 }
 
-pub(super) fn txn_answer(response: TxnResponse, forms: &txn::TxnFormat, endpoint: &Endpoint) -> wire::TxnResponse {
+pub(super) fn txn_response(response: TxnResponse, forms: &txn::TxnFormat, endpoint: &Endpoint) -> wire::TxnResponse {
     let header = endpoint.header(response.revision);
     forms.write(response, header)
 }
@@ -68,16 +68,16 @@ impl Endpoint {
     }
 
     async fn put(&self, request: wire::PutRequest) -> Result<wire::PutResponse, Status> {
-        put_answer(self.run_single_op(txn::put(request)?).await?, self)
+        put_response(self.run_single_op(txn::put(request)?).await?, self)
     }
 
     async fn delete_range(&self, request: wire::DeleteRangeRequest) -> Result<wire::DeleteRangeResponse, Status> {
-        delete_answer(self.run_single_op(txn::delete(request)?).await?, self)
+        delete_response(self.run_single_op(txn::delete(request)?).await?, self)
     }
 
     async fn txn(&self, request: wire::TxnRequest) -> Result<wire::TxnResponse, Status> {
         let (txn, forms) = txn::split(request)?;
-        Ok(txn_answer(self.record_write_result(self.store().txn(txn).await)?, &forms, self))
+        Ok(txn_response(self.record_write_result(self.store().txn(txn).await)?, &forms, self))
     }
 
     async fn compact(&self, request: wire::CompactionRequest) -> Result<wire::HeaderOnly, Status> {

@@ -49,7 +49,7 @@ pub(super) async fn track_leader(inner: Weak<Inner>, mut metrics: watch::Receive
                 None => Some(lost.unwrap_or_else(Instant::now)),
             };
             let leaderless = lost.is_some_and(|since| since.elapsed() >= timing.election.1);
-            inner.leaderless.send_if_modified(|told| std::mem::replace(told, leaderless) != leaderless);
+            inner.leaderless.send_if_modified(|published| std::mem::replace(published, leaderless) != leaderless);
             (lost.is_some() || inner.store.has_peers()).then_some(timing.heartbeat)
         };
         let changed = metrics.changed();

@@ -131,7 +131,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
                 tokio::task::yield_now().await;
             }
             poll_fn(|cx| {
-                self.answer_writes(cx);
+                self.respond_to_writes(cx);
                 // If the socket is not writable, `poll_events` is woken when it is.
                 match self.send(cx) {
                     Poll::Ready(sent) => Poll::Ready(sent),
@@ -146,7 +146,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
     /// Waits for input, a completed write or handler output, and sends pending output meanwhile. Returns false when the
     /// client has closed the connection.
     fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
-        let responded = self.answer_writes(cx);
+        let responded = self.respond_to_writes(cx);
         let full = self.streams.lock().is_full();
         if !full && let Poll::Ready(more) = self.read(cx)? {
             return Poll::Ready(Ok(more));
@@ -161,7 +161,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
         if full && !self.streams.lock().is_full() { Poll::Ready(Ok(true)) } else { Poll::Pending }
     }
 
-    fn answer_writes(&mut self, cx: &mut Context<'_>) -> bool {
+    fn respond_to_writes(&mut self, cx: &mut Context<'_>) -> bool {
         self.writes.answer(self.endpoint, &self.limits, &self.streams, cx)
     }
 
@@ -222,9 +222,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
                 let mut streams = self.streams.lock();
                 match early {
                     EarlyResponse::Page(Page { content_type, body }) => {
-                        streams.answer_http(id, 200, content_type, body)
+                        streams.respond_http(id, 200, content_type, body)
                     }
-                    EarlyResponse::Http(code) => streams.answer_http(id, code, "", String::new()),
+                    EarlyResponse::Http(code) => streams.respond_http(id, code, "", String::new()),
                     EarlyResponse::Grpc(status) => streams.refuse(id, &status),
                 }
                 return Ok(());

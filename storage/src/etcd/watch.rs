@@ -198,7 +198,7 @@ impl Endpoint {
             let (ready, due) = (stream.ready.clone(), stream.due.peek().map(|Reverse((due, ..))| *due));
             let rest = stream.paused_until;
             tokio::select! {
-                asked = inbound.next::<wire::WatchRequest>(), if listening => match asked {
+                received = inbound.next::<wire::WatchRequest>(), if listening => match received {
                     Ok(Some(request)) => stream.handle_request(request).await?,
                     Ok(None) => listening = false,
                     Err(status) => end = Some(status),

@@ -17,7 +17,7 @@ pub(crate) const MEMBERSHIP: u8 = 2;
 const MAGIC: u32 = 0x6b72_01e9;
 const END: [u8; TRAILER] = [0xa5, 0x5a, 0xc3, 0x3c];
 /// The payload of one sector, which is written atomically.
-const SECTOR: usize = sectors::ROOM;
+const SECTOR: usize = sectors::PAYLOAD;
 /// The number of bits for the length. The higher bits count all-zero sectors.
 const LENGTH_BITS: u32 = 24;
 const LENGTH: u32 = (1 << LENGTH_BITS) - 1;

@@ -10,28 +10,28 @@ use crate::disk::SECTOR;
 
 const STAMP: usize = 8;
 /// Payload bytes per sector.
-pub(crate) const ROOM: usize = SECTOR - STAMP;
+pub(crate) const PAYLOAD: usize = SECTOR - STAMP;
 /// A stamp with at most this many wrong bits is corrupt rather than foreign: two random stamps differ in about 32 of 64
 /// bits.
 const MAX_FLIPPED_BITS: u32 = 8;
 
 /// The payload capacity of a file of `length` bytes.
 pub(crate) fn room(length: u64) -> u64 {
-    length / SECTOR as u64 * ROOM as u64
+    length / SECTOR as u64 * PAYLOAD as u64
 }
 
 /// The file length needed for `bytes` of payload.
 pub(crate) fn length(bytes: u64) -> u64 {
-    bytes.div_ceil(ROOM as u64) * SECTOR as u64
+    bytes.div_ceil(PAYLOAD as u64) * SECTOR as u64
 }
 
 fn within(at: u64) -> usize {
-    usize::try_from(at % ROOM as u64).unwrap_or(0)
+    usize::try_from(at % PAYLOAD as u64).unwrap_or(0)
 }
 
 /// The file offset of payload position `at`.
 pub(crate) fn file_offset(at: u64) -> u64 {
-    at / ROOM as u64 * SECTOR as u64 + (STAMP + within(at)) as u64
+    at / PAYLOAD as u64 * SECTOR as u64 + (STAMP + within(at)) as u64
 }
 
 /// The file offset of the byte after the first `bytes` of a segment, including its sector's stamp.
@@ -53,7 +53,7 @@ pub(crate) fn span(from: u64, to: u64) -> Span {
 
 /// Removes the stamps from data that was read at payload position `from`.
 pub(crate) fn strip(read: &mut Vec<u8>, from: u64) {
-    let mut end = (ROOM - within(from)).min(read.len());
+    let mut end = (PAYLOAD - within(from)).min(read.len());
     let mut sector = end;
     while sector < read.len() {
         let next = (sector + SECTOR).min(read.len());
@@ -74,16 +74,16 @@ impl Stamp {
     pub(crate) fn insert_into(self, bytes: &mut Vec<u8>, at: u64) -> u64 {
         let (within, length) = (within(at), bytes.len());
         // This sector has its stamp already.
-        let head = if within == 0 { 0 } else { ROOM - within };
+        let head = if within == 0 { 0 } else { PAYLOAD - within };
         if length <= head {
             bytes.resize(head, 0);
             return file_offset(at);
         }
-        let sectors = (length - head).div_ceil(ROOM);
+        let sectors = (length - head).div_ceil(PAYLOAD);
         bytes.resize(head + sectors * SECTOR, 0);
         for sector in (0..sectors).rev() {
-            let (from, to) = (head + sector * ROOM, head + sector * SECTOR);
-            bytes.copy_within(from..(from + ROOM).min(length), to + STAMP);
+            let (from, to) = (head + sector * PAYLOAD, head + sector * SECTOR);
+            bytes.copy_within(from..(from + PAYLOAD).min(length), to + STAMP);
             bytes[to..to + STAMP].copy_from_slice(&self.0.to_le_bytes());
         }
         upto(at)
@@ -93,14 +93,14 @@ impl Stamp {
     pub(crate) fn select(self, mut file: Vec<u8>) -> Vec<u8> {
         let sectors = file.len() / SECTOR;
         for sector in 0..sectors {
-            let (from, to) = (sector * SECTOR, sector * ROOM);
+            let (from, to) = (sector * SECTOR, sector * PAYLOAD);
             if self.is_on(&file[from..]) {
                 file.copy_within(from + STAMP..from + SECTOR, to);
             } else {
-                file[to..to + ROOM].fill(0);
+                file[to..to + PAYLOAD].fill(0);
             }
         }
-        file.truncate(sectors * ROOM);
+        file.truncate(sectors * PAYLOAD);
         file
     }
 
@@ -130,9 +130,9 @@ mod tests {
 
     #[test]
     fn appended_data_is_readable_and_followed_by_zeros() {
-        for step in [1, 7, 100, ROOM - 1, ROOM, ROOM + 1, 3 * ROOM, 3000] {
+        for step in [1, 7, 100, PAYLOAD - 1, PAYLOAD, PAYLOAD + 1, 3 * PAYLOAD, 3000] {
             let mut file = vec![0; 16 * SECTOR];
-            write(&mut file, THEIRS, 0, &noise(16 * ROOM));
+            write(&mut file, THEIRS, 0, &noise(16 * PAYLOAD));
             let bytes = noise(3001);
             for (number, piece) in bytes.chunks(step).enumerate() {
                 write(&mut file, OURS, number * step, piece);
@@ -147,10 +147,10 @@ mod tests {
     #[test]
     fn any_range_round_trips() {
         let mut file = vec![0; 8 * SECTOR];
-        let bytes = noise(8 * ROOM);
+        let bytes = noise(8 * PAYLOAD);
         write(&mut file, OURS, 0, &bytes);
-        for from in [0, 1, ROOM - 1, ROOM, ROOM + 1, 1000] {
-            for length in [0, 1, ROOM - 1, ROOM, ROOM + 1, 2 * ROOM, 2500] {
+        for from in [0, 1, PAYLOAD - 1, PAYLOAD, PAYLOAD + 1, 1000] {
+            for length in [0, 1, PAYLOAD - 1, PAYLOAD, PAYLOAD + 1, 2 * PAYLOAD, 2500] {
                 let Span { offset, length: wanted } = span(from as u64, (from + length) as u64);
                 let offset = usize::try_from(offset).unwrap();
                 let mut read = file[offset..offset + wanted].to_vec();

@@ -49,16 +49,16 @@ impl SizeStats {
         let bytes = size(key, version);
         self.keys += 1;
         self.bytes += bytes;
-        self.dirs.add(folder(key), bytes);
-        self.names.add(name(folder(key)), bytes);
+        self.dirs.add(directory_of(key), bytes);
+        self.names.add(name(directory_of(key)), bytes);
     }
 
     pub(super) fn remove(&mut self, key: &[u8], version: &Version) {
         let bytes = size(key, version);
         self.keys -= 1;
         self.bytes -= bytes;
-        self.dirs.remove(folder(key), bytes);
-        self.names.remove(name(folder(key)), bytes);
+        self.dirs.remove(directory_of(key), bytes);
+        self.names.remove(name(directory_of(key)), bytes);
     }
 
     /// Bytes in all directories with this last component.
@@ -67,17 +67,17 @@ impl SizeStats {
     }
 
     /// Bytes in this directory.
-    pub(super) fn of_folder(&self, folder: &[u8]) -> u64 {
-        self.dirs.get(folder)
+    pub(super) fn of_directory(&self, directory: &[u8]) -> u64 {
+        self.dirs.get(directory)
     }
 }
 
-fn folder(key: &[u8]) -> &[u8] {
+fn directory_of(key: &[u8]) -> &[u8] {
     key.iter().rposition(|byte| *byte == b'/').map(|end| &key[..end]).unwrap_or_default()
 }
 
-fn name(folder: &[u8]) -> &[u8] {
-    folder.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+fn name(directory: &[u8]) -> &[u8] {
+    directory.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -100,7 +100,8 @@ mod tests {
             live.add(key.as_bytes(), &version("12345"));
         }
         let held = |live: &SizeStats| ["blue", "red", "", "pods"].map(|name| live.of_name(name.as_bytes()));
-        let of_pods = |live: &SizeStats| ["/r/pods/blue", "/r/pods"].map(|folder| live.of_folder(folder.as_bytes()));
+        let of_pods =
+            |live: &SizeStats| ["/r/pods/blue", "/r/pods"].map(|directory| live.of_directory(directory.as_bytes()));
         assert_eq!(held(&live), [14 + 19 + 10, 13 + 5, 5 + 5, 0]);
         assert_eq!(of_pods(&live), [14 + 5, 0]);
         live.remove(b"/r/pods/red/a", &version("12345"));

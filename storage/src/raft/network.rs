@@ -34,7 +34,7 @@ const MAX_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
 #[error("member {0:016x} sent a response that does not match the request")]
-struct WrongAnswer(u64);
+struct UnexpectedResponse(u64);
 
 #[derive(Debug, thiserror::Error)]
 #[error("member {0:016x} received a damaged snapshot; resending it from the start")]
@@ -82,9 +82,9 @@ impl Peer {
         self.network.link.call(self.id, &self.member, request, limit).await
     }
 
-    fn wrong(&self) -> WrongAnswer {
+    fn wrong(&self) -> UnexpectedResponse {
         tracing::info!(member = self.id, "rejected Raft response: it does not match the request");
-        WrongAnswer(self.id)
+        UnexpectedResponse(self.id)
     }
 
     /// Backs off after a failure. The Raft core would either retry immediately, thousands of times per second, or use
@@ -147,7 +147,7 @@ impl Peer {
                 Response::Have { offset, .. } if offset < size => offset,
                 Response::Have { .. } => break,
                 Response::Restart => return Err(NetworkError::new(&Damaged(self.id)).into()),
-                _ => return Err(NetworkError::new(&WrongAnswer(self.id)).into()),
+                _ => return Err(NetworkError::new(&UnexpectedResponse(self.id)).into()),
             };
             let from = file.clone();
             let data = match &empty {
@@ -159,7 +159,7 @@ impl Peer {
         match self.call_with_retry(&Request::Install { crc }, limit).await? {
             Response::Installed(vote) => Ok(SnapshotResponse::new(vote)),
             Response::Restart => Err(NetworkError::new(&Damaged(self.id)).into()),
-            _ => Err(NetworkError::new(&WrongAnswer(self.id)).into()),
+            _ => Err(NetworkError::new(&UnexpectedResponse(self.id)).into()),
         }
     }
 

@@ -119,7 +119,7 @@ impl StateMachine {
         let find = move || {
             let disk = &*this.files.disk;
             // A received snapshot is in the directory before it is installed.
-            let (mut upto, mut anew) = (this.shared.applied(), false);
+            let (mut upto, mut has_retried) = (this.shared.applied(), false);
             loop {
                 let Some(path) = snapshot::newest_upto(disk, &this.snapshots, upto)? else { return Ok(None) };
                 let opened = look(disk, &path).and_then(|meta| {
@@ -129,7 +129,7 @@ impl StateMachine {
                 match opened {
                     // A newer snapshot has replaced it meanwhile.
                     Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
-                    Err(error @ SnapshotError::Corrupt { .. }) if !std::mem::replace(&mut anew, true) => {
+                    Err(error @ SnapshotError::Corrupt { .. }) if !std::mem::replace(&mut has_retried, true) => {
                         tracing::error!(%error, "the Raft snapshot is damaged; writing a new one");
                         upto = this.write_snapshot()?.last.map_or(upto, |last| last.index);
                     }

@@ -81,8 +81,8 @@ impl ProxyState {
             }
         }
         match &options.external_auth {
-            Some(inquiry) => {
-                let grant = self.check_external_auth(live, entry, inquiry, request, in_flight).await?;
+            Some(auth_config) => {
+                let grant = self.check_external_auth(live, entry, auth_config, request, in_flight).await?;
                 in_flight.release(MAX_BODY_BYTES);
                 Ok(Some(grant))
             }

@@ -16,7 +16,8 @@ const MAX_PADDED_BYTES: usize = MAX_SOURCE_BYTES - 16;
 /// A cheap path pattern that matches every path that `pattern` could match. `pattern` need not be valid.
 pub fn blocking_pattern(pattern: &str) -> String {
     let start = format!("{}(?:", literal(&literal_prefix(&format!("^(?:{pattern})"))));
-    let padding = super::length(pattern).min(MAX_PADDED_BYTES).saturating_sub(start.len() + PADDING_END.len());
+    let padding =
+        super::compiled_route::length(pattern).min(MAX_PADDED_BYTES).saturating_sub(start.len() + PADDING_END.len());
     format!("{start}{}{PADDING_END}", "_".repeat(padding))
 }
 

@@ -66,8 +66,8 @@ impl Target {
         let password = password::read(password_file.as_deref())?;
         let store = match &address {
             Address::Directory(path) => Store::Directory(path.clone()),
-            Address::S3 { bucket, folder } => {
-                let settings = Box::pin(s3_config::for_bucket(s3, &kubeconfig, bucket, folder)).await?;
+            Address::S3 { bucket, key_prefix } => {
+                let settings = Box::pin(s3_config::for_bucket(s3, &kubeconfig, bucket, key_prefix)).await?;
                 Store::S3(Box::new(S3Bucket::new(&settings)?), tokio::runtime::Handle::current())
             }
         };

@@ -33,7 +33,7 @@ const ID_LENGTH: usize = 64;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Address {
     Directory(PathBuf),
-    S3 { bucket: String, folder: String },
+    S3 { bucket: String, key_prefix: String },
 }
 
 impl Address {
@@ -41,7 +41,7 @@ impl Address {
         const EXPECTED: &str = "the repository must be a directory or s3://BUCKET/FOLDER";
         if let Some(rest) = text.strip_prefix("s3://") {
             let rest = rest.trim_end_matches('/');
-            let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
+            let (bucket, key_prefix) = rest.split_once('/').unwrap_or((rest, ""));
             // The text is not repeated in the error, because it may contain credentials.
             let is_name = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '.' | '_');
             ensure!(
@@ -52,7 +52,7 @@ impl Address {
                 rest.split('/').all(|part| !matches!(part, "" | "." | "..")),
                 "the repository URL must not contain empty, \".\" or \"..\" path segments"
             );
-            return Ok(Self::S3 { bucket: bucket.to_owned(), folder: folder.to_owned() });
+            return Ok(Self::S3 { bucket: bucket.to_owned(), key_prefix: key_prefix.to_owned() });
         }
         let has_scheme = text.split('/').next().is_some_and(|first| first.contains(':'));
         ensure!(!text.is_empty() && !has_scheme, EXPECTED);
@@ -64,8 +64,8 @@ impl std::fmt::Display for Address {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Directory(path) => write!(f, "{}", path.display()),
-            Self::S3 { bucket, folder } if folder.is_empty() => write!(f, "s3://{bucket}"),
-            Self::S3 { bucket, folder } => write!(f, "s3://{bucket}/{folder}"),
+            Self::S3 { bucket, key_prefix } if key_prefix.is_empty() => write!(f, "s3://{bucket}"),
+            Self::S3 { bucket, key_prefix } => write!(f, "s3://{bucket}/{key_prefix}"),
         }
     }
 }
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(parsed("/mnt/usb//backups/"), "/mnt/usb/backups");
         assert_eq!(parsed("/mnt/a:b"), "/mnt/a:b");
         assert_eq!(parsed("s3://bucket/"), "s3://bucket");
-        let expected = Address::S3 { bucket: "bucket".into(), folder: "a/b".into() };
+        let expected = Address::S3 { bucket: "bucket".into(), key_prefix: "a/b".into() };
         assert_eq!(Address::parse("s3://bucket/a/b/").unwrap(), expected);
     }
 

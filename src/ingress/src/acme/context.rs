@@ -43,14 +43,14 @@ pub(super) struct IssuedCertificate {
 pub(super) struct OrderContext {
     client: Client,
     /// Challenge responses, by the namespace of the order.
-    answers: Mutex<HashMap<String, BTreeMap<String, String>>>,
+    responses: Mutex<HashMap<String, BTreeMap<String, String>>>,
     /// Certificates whose Secret could not be written, by the namespace and name of the Secret.
     unsaved: Mutex<HashMap<(String, String), IssuedCertificate>>,
 }
 
 impl OrderContext {
     pub(super) fn new(client: Client) -> Self {
-        Self { client, answers: Mutex::default(), unsaved: Mutex::default() }
+        Self { client, responses: Mutex::default(), unsaved: Mutex::default() }
     }
 
     pub(super) fn unsaved(&self) -> MutexGuard<'_, HashMap<(String, String), IssuedCertificate>> {
@@ -87,19 +87,19 @@ impl OrderContext {
     pub(super) async fn order(
         &self,
         wanted: &AcmeCertificate,
-        authority: &AcmeIssuer,
+        acme_issuer: &AcmeIssuer,
     ) -> anyhow::Result<(String, String)> {
         ensure!(!wanted.hosts.is_empty(), "spec.tls of the Ingress lists no hosts");
         let is_wild = wanted.hosts.iter().any(|host| host.starts_with("*."));
         ensure!(!is_wild, "wildcard hosts need a dns-01 challenge, which is not supported; list each host by name");
         let key = self.account_key().await.context("cannot load the ACME account key")?;
-        let external_account = self.external_account(&authority.directory).await?;
-        let (dialer, registration) = (dialer()?, Registration { email: authority.email.clone(), external_account });
-        let mut account = Account::open(dialer, &authority.directory, key, registration, POLL_INTERVAL).await?;
+        let external_account = self.external_account(&acme_issuer.directory).await?;
+        let (dialer, registration) = (dialer()?, Registration { email: acme_issuer.email.clone(), external_account });
+        let mut account = Account::open(dialer, &acme_issuer.directory, key, registration, POLL_INTERVAL).await?;
         let namespace = wanted.namespace.as_str();
-        let publish = move |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+        let publish = move |responses: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
             Box::pin(async move {
-                self.answers.lock().insert(namespace.to_owned(), answers.into_iter().collect());
+                self.responses.lock().insert(namespace.to_owned(), responses.into_iter().collect());
                 self.publish().await?;
                 tokio::time::sleep(PROPAGATION_DELAY).await;
                 Ok(())
@@ -107,14 +107,14 @@ impl OrderContext {
         };
         let ways = CHALLENGE_TYPES
             .into_iter()
-            .filter(|way| authority.challenge.as_ref().is_none_or(|only| only == way.name()));
+            .filter(|way| acme_issuer.challenge.as_ref().is_none_or(|only| only == way.name()));
         let ways: Vec<ChallengeKind> = ways.collect();
         ensure!(!ways.is_empty(), "unsupported ACME challenge type; use http-01 or tls-alpn-01");
         let replaces = wanted.chain.as_deref().and_then(certificate_id);
         let obtained =
             tokio::time::timeout(ORDER_TIMEOUT, account.obtain(&wanted.hosts, replaces.as_ref(), &ways, &publish))
                 .await;
-        let was_present = self.answers.lock().remove(namespace).is_some();
+        let was_present = self.responses.lock().remove(namespace).is_some();
         if was_present && let Err(error) = self.publish().await {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -169,7 +169,12 @@ impl OrderContext {
         loop {
             let kept = maps.get_opt(CHALLENGES).await?;
             let data = Some(
-                self.answers.lock().values().flatten().map(|(token, answer)| (token.clone(), answer.clone())).collect(),
+                self.responses
+                    .lock()
+                    .values()
+                    .flatten()
+                    .map(|(token, key_authorization)| (token.clone(), key_authorization.clone()))
+                    .collect(),
             );
             let written = match kept {
                 Some(kept) => maps.replace(CHALLENGES, &PostParams::default(), &ConfigMap { data, ..kept }).await,

@@ -168,7 +168,7 @@ impl Account {
 
     /// Completes the order's authorizations.
     async fn authorize(&self, order: &mut Order, way: ChallengeKind, publish: Publish<'_>) -> anyhow::Result<()> {
-        let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
+        let (mut responses, mut authorizations) = (Vec::new(), order.authorizations());
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status == AuthorizationStatus::Valid {
                 continue;
@@ -176,18 +176,18 @@ impl Account {
             let challenge =
                 authorization.challenge(way.challenge_type()).ok_or(ChallengeError::NotOffered(way.name()))?;
             let proof = challenge.key_authorization();
-            let answer = match way {
+            let key_authorization = match way {
                 ChallengeKind::Http => proof.as_str().to_owned(),
                 ChallengeKind::Tls => {
                     format!("{} {}", challenge.identifier(), BASE64_URL_SAFE_NO_PAD.encode(proof.digest()))
                 }
             };
-            answers.push((challenge.token.clone(), answer));
+            responses.push((challenge.token.clone(), key_authorization));
         }
-        if answers.is_empty() {
+        if responses.is_empty() {
             return Ok(());
         }
-        publish(answers).await.context("cannot publish the challenge responses to the nodes")?;
+        publish(responses).await.context("cannot publish the challenge responses to the nodes")?;
         let mut authorizations = order.authorizations();
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status != AuthorizationStatus::Valid
@@ -300,7 +300,7 @@ mod tests {
         }
 
         /// Returns the status, `Location` and body.
-        fn answer(&mut self, path: &str, body: &[u8]) -> (u16, &'static str, Value) {
+        fn key_authorization(&mut self, path: &str, body: &[u8]) -> (u16, &'static str, Value) {
             if path == "/directory" {
                 let at = |path: &str| format!("{}{path}", self.base);
                 let all = json!({"newNonce": at(self.nonce_path.unwrap_or("/nonce")), "newAccount": at("/account"),
@@ -447,7 +447,7 @@ mod tests {
                             authority.lock().shown = shown;
                         }
                         let mut authority = authority.lock();
-                        let (status, location, body) = authority.answer(&path, &body);
+                        let (status, location, body) = authority.key_authorization(&path, &body);
                         let response =
                             http::Response::builder().status(status).header("replay-nonce", authority.nonce());
                         let mut response = response.header("location", format!("{}{location}", authority.base));
@@ -471,8 +471,8 @@ mod tests {
     async fn issue(server: FakeAcmeServer, replaces: Option<&str>, count: usize) -> anyhow::Result<()> {
         let host = Arc::clone(&server.host);
         let mut account = account(&start(server).await).await;
-        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            host.lock().extend(answers);
+        let publish = |responses: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            host.lock().extend(responses);
             Box::pin(async { Ok(()) })
         };
         let (hosts, replaces) = (["shop.example".to_owned()], replaces.and_then(certificate_id));
@@ -566,8 +566,8 @@ mod tests {
     async fn issues_a_certificate_with_http_01() {
         let host: Arc<Mutex<BTreeMap<String, String>>> = Arc::default();
         let base = start(FakeAcmeServer { host: host.clone(), ..FakeAcmeServer::default() }).await;
-        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            host.lock().extend(answers);
+        let publish = |responses: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            host.lock().extend(responses);
             Box::pin(async { Ok(()) })
         };
         let (chain, key) =
@@ -595,8 +595,9 @@ mod tests {
         let authority =
             FakeAcmeServer { host: host.clone(), proxy_address: Some(listener.address()), ..FakeAcmeServer::default() };
         let base = start(authority).await;
-        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
-            let (by_tls, by_http): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, answer)| answer.contains(' '));
+        let publish = |responses: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            let (by_tls, by_http): (Vec<_>, Vec<_>) =
+                responses.into_iter().partition(|(_, key_authorization)| key_authorization.contains(' '));
             assert_ne!(by_tls.is_empty(), by_http.is_empty());
             // Port 80 is unreachable.
             host.lock().extend(by_tls.clone());

@@ -55,10 +55,10 @@ impl Gateways {
         let own: Vec<Vec<IpAddr>> = gateways.iter().map(own).collect();
         let taken: BTreeSet<IpAddr> = own.iter().flatten().copied().collect();
         let seat = |(gateway, own): (&&Arc<Gateway>, Vec<IpAddr>)| {
-            let mut asked = requested_addresses(gateway);
-            asked.retain(|ip| own.contains(ip) || !taken.contains(ip));
+            let mut requested = requested_addresses(gateway);
+            requested.retain(|ip| own.contains(ip) || !taken.contains(ip));
             let is_anywhere = gateway_spec::addresses(gateway).is_empty();
-            let addresses = if is_anywhere { self.pool.then(|| own.clone()) } else { Some(asked) };
+            let addresses = if is_anywhere { self.pool.then(|| own.clone()) } else { Some(requested) };
             let (identity, problem) = match self.identity(gateway, inputs) {
                 None => (None, None),
                 Some(Ok(certificate)) => {

@@ -223,10 +223,10 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     let target =
         target.ok_or_else(|| local_error("NAME or filename is required for debug: specify one pod or node/NAME"))?;
     let object = session.api.json(ApiRequest::get(target.path())).await?;
-    let tell = |text: String| if args.on("quiet") { Ok(()) } else { print_line(text) };
+    let notify = |text: String| if args.on("quiet") { Ok(()) } else { print_line(text) };
     if let Some(seen) = args.non_empty("target") {
         let hint = "If you don't see processes from this container it may be because the container runtime doesn't support this feature.";
-        tell(format!("Targeting container {seen:?}. {hint}"))?;
+        notify(format!("Targeting container {seen:?}. {hint}"))?;
     }
     if Profile::from_args(args)? == Profile::Legacy {
         eprintln!(
@@ -239,7 +239,7 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
             let (name, debug_container) =
                 (format!("node-debugger-{}-{}", target.name, suffix(rand::random())), args.text("container"));
             let debug_container = debug_container.unwrap_or("debugger");
-            tell(format!("Creating debugging pod {name} with container {debug_container} on node {}.", target.name))?;
+            notify(format!("Creating debugging pod {name} with container {debug_container} on node {}.", target.name))?;
             let pod = session.target(session.built_in_resource("pods")?, &name);
             create(session, &pod, &node_debug_pod(args, &target.name, &name, command)?).await?;
             (pod, Some(debug_container.to_owned()))
@@ -247,7 +247,7 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
         "Pod" => {
             let new = format!("debugger-{}", suffix(rand::random()));
             if !args.has("container") && args.has("image") {
-                tell(format!("Defaulting debug container name to {new}."))?;
+                notify(format!("Defaulting debug container name to {new}."))?;
             }
             if args.has("copy-to") {
                 create_copy(session, &target, &object, &new, command).await?

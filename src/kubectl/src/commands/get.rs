@@ -387,8 +387,8 @@ impl<'s> WatchPrinter<'s> {
             &made
         };
         let mut rows = Vec::new();
-        let rows_of_answer = response["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
-        if self.header.is_none() && !rows_of_answer.is_empty() {
+        let response_rows = response["rows"].as_array().map(Vec::as_slice).unwrap_or_default();
+        if self.header.is_none() && !response_rows.is_empty() {
             let header = Header::from_table(response, self.table_options.wide).unwrap_or_default();
             if !self.table_options.no_headers {
                 rows.push(event("EVENT", header.line(&self.table_options)));
@@ -396,7 +396,7 @@ impl<'s> WatchPrinter<'s> {
             self.header = Some(header);
         }
         let Some(header) = &self.header else { return Ok(()) };
-        rows.extend(rows_of_answer.iter().map(|row| event(kind, header.row(row, &self.table_options))));
+        rows.extend(response_rows.iter().map(|row| event(kind, header.row(row, &self.table_options))));
         print_text(&self.columns.lines(&rows))
     }
 }

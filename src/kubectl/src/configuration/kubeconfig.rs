@@ -181,8 +181,8 @@ impl RestConfig {
         let mut spec = json!({"interactive": interactive});
         if exec["provideClusterInfo"] == true {
             let mut about = json!({"server": self.server});
-            if let Some(authority) = &self.ca {
-                about["certificate-authority-data"] = STANDARD.encode(authority).into();
+            if let Some(ca_pem) = &self.ca {
+                about["certificate-authority-data"] = STANDARD.encode(ca_pem).into();
             }
             if let Some(name) = &self.server_name {
                 about["tls-server-name"] = name.as_str().into();

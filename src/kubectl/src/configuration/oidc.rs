@@ -48,12 +48,12 @@ async fn renewed(known: &Value) -> Result<Value> {
     if text("refresh-token").is_empty() {
         return Err(local_error("No valid id-token, and cannot refresh without refresh-token"));
     }
-    let authority = provider_ca(known)?;
+    let ca_pem = provider_ca(known)?;
     let discovery = format!("{}/.well-known/openid-configuration", text("idp-issuer-url").trim_end_matches('/'));
-    let discovery: Value = serde_json::from_slice(&call(&discovery, authority.as_deref(), None).await?)?;
+    let discovery: Value = serde_json::from_slice(&call(&discovery, ca_pem.as_deref(), None).await?)?;
     let endpoint = discovery["token_endpoint"].as_str();
     let endpoint = endpoint.ok_or_else(|| local_error("oidc: discovery object doesn't contain a token_endpoint"))?;
-    let response = call(endpoint, authority.as_deref(), Some(&refresh_request(&discovery, known))).await;
+    let response = call(endpoint, ca_pem.as_deref(), Some(&refresh_request(&discovery, known))).await;
     let response: Value = serde_json::from_slice(&response.map_err(|error| error.context("failed to refresh token"))?)?;
     let Some(token) = response["id_token"].as_str() else {
         return Err(local_error(

@@ -38,7 +38,7 @@ pub(super) struct Build {
 
 /// A kustomization that is being built.
 struct BuildTarget<'w> {
-    folder: &'w KustomizationDir<'w>,
+    directory: &'w KustomizationDir<'w>,
     file: &'w Kustomization,
     /// The path of the kustomization file, for messages.
     shown: String,
@@ -55,15 +55,15 @@ impl Build {
     /// `accumulator`.
     pub(super) fn run(
         &self,
-        folder: &KustomizationDir<'_>,
+        directory: &KustomizationDir<'_>,
         file: &Kustomization,
         name: &str,
         place: &str,
         mut accumulator: Accumulator,
     ) -> Result<Accumulator> {
-        let work = BuildTarget { folder, file, shown: folder.shown(name), origin: joined(place, name) };
+        let work = BuildTarget { directory, file, shown: directory.shown(name), origin: joined(place, name) };
         if let Some(path) = file.openapi.get("path") {
-            let values = read::values(&folder.load(path)?, &folder.shown(path))?;
+            let values = read::values(&directory.load(path)?, &directory.shown(path))?;
             *self.schemas.borrow_mut() = values.into_iter().next().map(Rc::new);
         }
         for path in &file.resources {
@@ -72,24 +72,25 @@ impl Build {
         check(&accumulator.resources).map_err(|error| error.context(&work.shown))?;
         let mut configured = TransformerConfig::default();
         for path in &file.configurations {
-            let wrong = |error: yaml::Error| local_error(format!("{}: {error}", folder.shown(path)));
+            let wrong = |error: yaml::Error| local_error(format!("{}: {error}", directory.shown(path)));
             let mut more: TransformerConfig =
-                yaml::configuration(&yaml::text(&folder.load(path)?).map_err(wrong)?).map_err(wrong)?;
+                yaml::configuration(&yaml::text(&directory.load(path)?).map_err(wrong)?).map_err(wrong)?;
             more.sort();
-            configured.merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
+            configured.merge(&more).map_err(|error| error.context(&directory.shown(path)))?;
         }
         // The order of these merges decides which field specs remain: see `TransformerConfig::sort`.
         let mut rules = TransformerConfig::built_in();
         rules.merge(&configured).map_err(|error| error.context(&work.shown))?;
         accumulator.rules.merge(&rules).map_err(|error| error.context(&work.shown))?;
         for path in &file.crds {
-            for definitions in read::values(&folder.load(path)?, &folder.shown(path))? {
+            for definitions in read::values(&directory.load(path)?, &directory.shown(path))? {
                 accumulator.rules.merge(&crds::rules(&definitions))?;
             }
         }
         self.generate(&work, &mut accumulator.resources)?;
         for plugin in self.plugins(&work, &file.generators, place)? {
-            let mut generated = builtins::run_generator(&plugin, folder).map_err(|error| error.context(&work.shown))?;
+            let mut generated =
+                builtins::run_generator(&plugin, directory).map_err(|error| error.context(&work.shown))?;
             if self.track_origin {
                 generated.origin = origin_entry(&work.origin, builtins::kind(&plugin)?);
             }
@@ -101,7 +102,7 @@ impl Build {
         self.transform(&work, &mut accumulator).map_err(|error| error.context(&work.shown))?;
         for plugin in self.plugins(&work, &file.transformers, place)? {
             let schemas = self.schemas.borrow().clone();
-            let context = PatchContext { folder, schemas: schemas.as_deref() };
+            let context = PatchContext { directory, schemas: schemas.as_deref() };
             builtins::run_transformer(&plugin, &mut accumulator.resources, &context)
                 .map_err(|error| error.context(&work.shown))?;
             self.record_transformer(&mut accumulator.resources, &work.origin, builtins::kind(&plugin)?);
@@ -111,13 +112,13 @@ impl Build {
     }
 
     fn resource(&self, work: &BuildTarget<'_>, path: &str, place: &str, accumulator: &mut Accumulator) -> Result<()> {
-        if work.folder.has_dir(path) {
+        if work.directory.has_dir(path) {
             let mut below = self.build_nested(work, path, place, false, Accumulator::empty())?;
             accumulator.resources.append(&mut below.resources);
             accumulator.rules.merge(&below.rules)?;
             return variables::add(&mut accumulator.variables, below.variables);
         }
-        for object in read::objects(&work.folder.load(path)?, &work.folder.shown(path))? {
+        for object in read::objects(&work.directory.load(path)?, &work.directory.shown(path))? {
             let mut resource = Resource::new(object);
             if self.track_origin {
                 resource.origin = format!("path: {}\n", joined(place, path));
@@ -150,10 +151,10 @@ impl Build {
         is_component: bool,
         accumulator: Accumulator,
     ) -> Result<Accumulator> {
-        if !work.folder.has_dir(path) && is_remote(path) {
+        if !work.directory.has_dir(path) && is_remote(path) {
             return Err(remote_error(path));
         }
-        let directory = work.folder.enter(path).map_err(|error| error.context(&work.shown))?;
+        let directory = work.directory.enter(path).map_err(|error| error.context(&work.shown))?;
         let (text, name) = directory.kustomization()?;
         let file = Kustomization::read(&text, &directory.shown(name))?;
         match (is_component, file.is_component()) {
@@ -170,7 +171,7 @@ impl Build {
         let Kustomization { config_map_generator, secret_generator, generator_options, .. } = work.file;
         for (kind, generators) in [("ConfigMap", config_map_generator), ("Secret", secret_generator)] {
             for generator in generators {
-                let mut made = generate::make(kind, generator, generator_options, work.folder)
+                let mut made = generate::make(kind, generator, generator_options, work.directory)
                     .map_err(|error| error.context(&work.shown))?;
                 if self.track_origin {
                     made.origin = origin_entry(&work.origin, &format!("{kind}Generator"));
@@ -185,7 +186,7 @@ impl Build {
         let Accumulator { resources, rules, .. } = accumulator;
         let file = work.file;
         let schemas = self.schemas.borrow().clone();
-        let setting = PatchContext { folder: work.folder, schemas: schemas.as_deref() };
+        let setting = PatchContext { directory: work.directory, schemas: schemas.as_deref() };
         let done = |resources: &mut [Resource], transformer: &str| {
             self.record_transformer(resources, &work.origin, transformer)
         };
@@ -250,7 +251,7 @@ impl Build {
             done(resources, "ImageTagTransformer");
         }
         for replacement in &work.file.replacements {
-            replacements::apply(resources, replacement, work.folder)?;
+            replacements::apply(resources, replacement, work.directory)?;
         }
         if !work.file.replacements.is_empty() {
             done(resources, "ReplacementTransformer");

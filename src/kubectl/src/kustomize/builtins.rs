@@ -119,7 +119,7 @@ pub(super) fn run_transformer(
         "ImageTagTransformer" => images::change(resources, &config.image_tag, specs),
         "ReplicaCountTransformer" => scale(resources, &config.replica, specs),
         "ReplacementTransformer" => {
-            config.replacements.iter().try_for_each(|entry| replacements::apply(resources, entry, context.folder))
+            config.replacements.iter().try_for_each(|entry| replacements::apply(resources, entry, context.directory))
         }
         "PatchTransformer" => patches::apply(resources, &decode::<Patch>(plugin)?, context),
         "PatchJson6902Transformer" => {

@@ -14,7 +14,7 @@ use crate::error::{Result, local_error};
 
 /// The build state that patches need.
 pub(super) struct PatchContext<'s> {
-    pub(super) folder: &'s KustomizationDir<'s>,
+    pub(super) directory: &'s KustomizationDir<'s>,
     /// The OpenAPI schemas of custom resources.
     pub(super) schemas: Option<&'s Value>,
 }
@@ -62,7 +62,7 @@ pub(super) fn apply_merge(resources: &mut Vec<Resource>, patch: &str, setting: &
     let (body, source) = if is_patch {
         (patch.into(), "patchesStrategicMerge".to_owned())
     } else {
-        (setting.folder.load(patch)?, setting.folder.shown(patch))
+        (setting.directory.load(patch)?, setting.directory.shown(patch))
     };
     let mut patches = read::objects(&body, &source)?.into_iter();
     patches.try_for_each(|one| merge(resources, one, PatchOptions::default(), &source, setting))
@@ -72,7 +72,7 @@ pub(super) fn apply_merge(resources: &mut Vec<Resource>, patch: &str, setting: &
 fn body(patch: &Patch, setting: &PatchContext<'_>) -> Result<(Vec<u8>, String)> {
     match (patch.patch.trim(), patch.path.as_str()) {
         ("", "") => Err(local_error("must specify one of patch and path")),
-        ("", path) => Ok((setting.folder.load(path)?, setting.folder.shown(path))),
+        ("", path) => Ok((setting.directory.load(path)?, setting.directory.shown(path))),
         (text, "") => Ok((text.into(), "patch".to_owned())),
         _ => Err(local_error("patch and path can't be set at the same time")),
     }

@@ -111,9 +111,9 @@ impl Session {
             Ok(()) => None,
         };
         match (aggregate(failures), status) {
-            (told, None) => told,
-            (told, Some(status)) => {
-                if let Err(error @ (Error::Local(_) | Error::Server { .. })) = told {
+            (result, None) => result,
+            (result, Some(status)) => {
+                if let Err(error @ (Error::Local(_) | Error::Server { .. })) = result {
                     eprintln!("{error}");
                 }
                 Err(Error::Exit(status))
@@ -132,14 +132,14 @@ impl Session {
 
     /// All resources from discovery.
     pub(crate) async fn all_resources(&self) -> Result<&[Resource]> {
-        let ask = async {
+        let send_request = async {
             let mut found = Vec::new();
             for path in ["/api", "/apis"] {
                 found.extend(resources::discovered(&self.api.json(ApiRequest::get(path).accept(DISCOVERY)).await?));
             }
             Ok::<_, Error>(found)
         };
-        self.all.get_or_try_init(|| Box::pin(ask)).await.map(Vec::as_slice)
+        self.all.get_or_try_init(|| Box::pin(send_request)).await.map(Vec::as_slice)
     }
 
     pub(crate) async fn resource(&self, name: &str) -> Result<Resource> {

@@ -26,12 +26,9 @@ pub(crate) struct FormPost {
     pub(crate) authorization: Option<String>,
 }
 
-/// Calls an external service. `authority` is an optional CA certificate in PEM format.
-pub(crate) async fn call(url: &str, authority: Option<&[u8]>, form: Option<&FormPost>) -> Result<Bytes> {
-    match request_once(url, authority, form)
-        .await
-        .map_err(|error| error.context(&format!("request to {url} failed")))?
-    {
+/// Calls an external service. `ca_pem` is an optional CA certificate in PEM format.
+pub(crate) async fn call(url: &str, ca_pem: Option<&[u8]>, form: Option<&FormPost>) -> Result<Bytes> {
+    match request_once(url, ca_pem, form).await.map_err(|error| error.context(&format!("request to {url} failed")))? {
         FetchResponse::Body(text) => Ok(text),
         FetchResponse::Redirect(next) => Err(local_error(format!("unexpected redirect from {url} to {next}"))),
     }
@@ -48,9 +45,9 @@ pub(crate) async fn fetch(url: &str) -> Result<Bytes> {
     Err(local_error(format!("read {url}: more than {MAX_REDIRECTS} redirects")))
 }
 
-async fn request_once(url: &str, authority: Option<&[u8]>, form: Option<&FormPost>) -> Result<FetchResponse> {
+async fn request_once(url: &str, ca_pem: Option<&[u8]>, form: Option<&FormPost>) -> Result<FetchResponse> {
     let uri: Uri = url.parse().map_err(|_| local_error("invalid URL"))?;
-    let dialer = Dialer::new(tls::public(authority).map_err(|error| local_error(error.to_string()))?).by_proxy();
+    let dialer = Dialer::new(tls::public(ca_pem).map_err(|error| local_error(error.to_string()))?).by_proxy();
     if uri.scheme_str() == Some("http") {
         exchange(dialer.dial_plain(url).await.map_err(|error| local_error(error.to_string()))?, &uri, form).await
     } else {

@@ -190,7 +190,7 @@ fn parse_response(response: &[u8]) -> anyhow::Result<ServerJoinResponse> {
 /// Tries the servers in turn until one responds. A rejection is fatal.
 pub(crate) async fn retry_across_servers<T, F>(
     servers: &[String],
-    mut ask: impl FnMut(String) -> F,
+    mut send_request: impl FnMut(String) -> F,
 ) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
@@ -199,7 +199,7 @@ where
     let mut warned = false;
     loop {
         for server in servers {
-            match ask(server.clone()).await {
+            match send_request(server.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) if !warned => {

@@ -165,13 +165,13 @@ impl Registrar<'_> {
         if let Some(own) = self.store.members().into_iter().find(|known| known.id == self.store.node_id()) {
             self.peers.moved(own.id, &own.member, &self.me.addresses);
         }
-        let ask = |server: String| async move {
+        let send_request = |server: String| async move {
             let both = async { tokio::join!(self.announce_to(&server), self.learn_addresses(&server)) };
-            let (told, learnt) =
+            let (reported, learnt) =
                 tokio::time::timeout(ATTEMPT_TIMEOUT, both).await.context("the server did not respond in time")?;
-            told.and(learnt)
+            reported.and(learnt)
         };
-        let mut requests: FuturesUnordered<_> = self.servers().into_iter().map(ask).collect();
+        let mut requests: FuturesUnordered<_> = self.servers().into_iter().map(send_request).collect();
         let mut refusal = None;
         while let Some(outcome) = requests.next().await {
             match outcome {

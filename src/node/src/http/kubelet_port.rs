@@ -62,14 +62,14 @@ struct KubeletPort {
 }
 
 /// Serves the port until the node stops. If the port is in use, the node continues without it.
-pub(crate) fn spawn(context: &Arc<PortContext>, api: Arc<Api>, authority: ServingCertIssuer) {
+pub(crate) fn spawn(context: &Arc<PortContext>, api: Arc<Api>, issuer: ServingCertIssuer) {
     if context.config.kubelet_port == 0 {
         return;
     }
     let port = Arc::new(KubeletPort {
         context: context.clone(),
         api,
-        certificate: ServingCertificate::new(context, authority),
+        certificate: ServingCertificate::new(context, issuer),
         authorizer: KubeletAuthorizer::new(context.client.clone(), &context.config.name),
     });
     let stop = context.stop.clone();

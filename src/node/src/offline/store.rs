@@ -209,7 +209,7 @@ impl ObjectCacheBackend for Store {
         let writer = self.shared.writer.lock();
         self.shared.close(&writer);
         if let Err(error) = Store::remove(&self.shared.dir) {
-            tracing::warn!(folder = %self.shared.dir.display(), %error, "cannot remove the offline cache");
+            tracing::warn!(directory = %self.shared.dir.display(), %error, "cannot remove the offline cache");
         }
     }
 
@@ -480,8 +480,8 @@ mod tests {
         fs::read_dir(path).unwrap().flat_map(|entry| bytes_on_disk(&entry.unwrap().path())).collect()
     }
 
-    fn open(folder: &tempfile::TempDir) -> Store {
-        Store::open(folder.path().join("kept"), b"secret").unwrap()
+    fn open(directory: &tempfile::TempDir) -> Store {
+        Store::open(directory.path().join("kept"), b"secret").unwrap()
     }
 
     /// Lets the paused clock advance until the store's timers have made `holds` true.
@@ -496,8 +496,8 @@ mod tests {
 
     #[tokio::test]
     async fn objects_survive_restart_and_are_written_only_on_change() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = open(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
         keep(&store, OWN_PODS, "z", "one");
         assert_eq!(recalled(&store, OWN_PODS), None, "the list is not complete");
         keep(&store, OWN_PODS, "y", "one");
@@ -505,34 +505,34 @@ mod tests {
         list(&store, SERVICES, &[]);
         store.flush();
         drop(store);
-        let store = open(&folder);
-        assert_eq!(folder.path().join("kept").metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        let store = open(&directory);
+        assert_eq!(directory.path().join("kept").metadata().unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "one"), object("b", "one")]);
         assert!(recalled(&store, SERVICES).unwrap().is_empty());
         keep(&store, OWN_PODS, "a", "two");
         store.forget(OWN_PODS, &key("b"));
         assert_eq!(recalled(&store, OWN_PODS).unwrap(), [object("a", "two")]);
         assert_eq!(store.recall_one(OWN_PODS, &key("a")).unwrap(), object("a", "two").as_bytes());
-        let before = bytes_on_disk(folder.path());
+        let before = bytes_on_disk(directory.path());
         assert!(!before.windows(8).any(|part| part == b"metadata"), "an object is not encrypted");
         keep(&store, OWN_PODS, "a", "two");
         store.complete(OWN_PODS, &[key("a")].into());
         store.flush();
-        assert!(bytes_on_disk(folder.path()) == before, "an unchanged object was written");
+        assert!(bytes_on_disk(directory.path()) == before, "an unchanged object was written");
         drop(store);
-        assert_eq!(recalled(&Store::open(folder.path().join("kept"), b"another").unwrap(), OWN_PODS), None);
-        assert!(bytes_on_disk(folder.path()).is_empty(), "the content of another node is deleted");
+        assert_eq!(recalled(&Store::open(directory.path().join("kept"), b"another").unwrap(), OWN_PODS), None);
+        assert!(bytes_on_disk(directory.path()).is_empty(), "the content of another node is deleted");
     }
 
     #[tokio::test(start_paused = true)]
     async fn secrets_are_removed_with_their_pods_and_erased_within_an_hour() {
-        let (folder, other) = (tempfile::tempdir().unwrap(), format!("{SECRET}2"));
-        let store = open(&folder);
+        let (directory, other) = (tempfile::tempdir().unwrap(), format!("{SECRET}2"));
+        let store = open(&directory);
         [OWN_PODS, SECRET, &other].iter().for_each(|collection| list(&store, collection, &["a"]));
         store.flush();
         let ciphertext = store.shared.read(|database| database.get(&store.shared.key(SECRET, &key("a"))));
         let ciphertext = ciphertext.unwrap().unwrap();
-        let is_on_disk = || bytes_on_disk(folder.path()).windows(ciphertext.len()).any(|part| part == ciphertext);
+        let is_on_disk = || bytes_on_disk(directory.path()).windows(ciphertext.len()).any(|part| part == ciphertext);
         store.retain(&[other.clone()].into());
         let cached = || [OWN_PODS, SECRET, &other].map(|collection| recalled(&store, collection).is_some());
         assert_eq!(cached(), [true, false, true]);
@@ -544,30 +544,30 @@ mod tests {
         list(&store, OWN_PODS, &["a"]);
         store.activate();
         store.flush();
-        assert!(!folder.path().join("kept").exists());
+        assert!(!directory.path().join("kept").exists());
     }
 
     #[tokio::test]
     async fn size_on_disk_is_bounded() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = open(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
         list(&store, SECRET, &["a"]);
         for round in 0..40 {
             keep(&store, SECRET, "a", &format!("{round:02}").repeat(100_000));
             store.flush();
         }
-        assert!(bytes_on_disk(folder.path()).len() < 9 << 20);
+        assert!(bytes_on_disk(directory.path()).len() < 9 << 20);
         assert!(recalled(&store, SECRET).unwrap() == [object("a", &"39".repeat(100_000))]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn cache_is_refilled_after_standby_and_after_damage() {
-        let (folder, fake) = (tempfile::tempdir().unwrap(), FakeApi::new());
+        let (directory, fake) = (tempfile::tempdir().unwrap(), FakeApi::new());
         let add_service = |name: &str| {
             let service = serde_json::json!({"metadata": {"namespace": "ns", "name": name}});
             fake.put(&serde_json::from_value::<Service>(service).unwrap()).unwrap();
         };
-        let (dir, own) = (folder.path().join("kept"), super::super::pod_collection("ns", "uid"));
+        let (dir, own) = (directory.path().join("kept"), super::super::pod_collection("ns", "uid"));
         let store = Store::on_standby(dir.clone(), b"secret").unwrap();
         let informers = Informers::with_offline_cache(fake.client(), Some(OfflineCache::new(Arc::new(store.clone()))));
         add_service("a");
@@ -593,8 +593,8 @@ mod tests {
     #[tokio::test]
     async fn host_shutdown_does_not_remove_cached_endpoints() {
         const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
-        let folder = tempfile::tempdir().unwrap();
-        let store = open(&folder);
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
         [OWN_PODS, SLICES].iter().for_each(|collection| list(&store, collection, &["a"]));
         store.freeze_network_state();
         [OWN_PODS, SLICES].iter().for_each(|collection| keep(&store, collection, "a", "stopped"));
@@ -603,8 +603,8 @@ mod tests {
     }
 
     /// Makes writes fail, as on a full disk. The content stays readable.
-    fn break_writes(folder: &tempfile::TempDir) {
-        let entries = fs::read_dir(folder.path().join("kept")).unwrap().map(|entry| entry.unwrap().path());
+    fn break_writes(directory: &tempfile::TempDir) {
+        let entries = fs::read_dir(directory.path().join("kept")).unwrap().map(|entry| entry.unwrap().path());
         let sequence = entries.map(|path| path.join("sequence")).find(|path| path.exists()).unwrap();
         fs::remove_file(&sequence).unwrap();
         fs::create_dir(&sequence).unwrap();
@@ -613,11 +613,11 @@ mod tests {
     #[tokio::test]
     async fn unwritable_cache_is_deleted_once_it_misses_a_pod_change() {
         for fails_earlier in [false, true] {
-            let folder = tempfile::tempdir().unwrap();
-            let (store, dir) = (open(&folder), folder.path().join("kept"));
+            let directory = tempfile::tempdir().unwrap();
+            let (store, dir) = (open(&directory), directory.path().join("kept"));
             list(&store, OWN_PODS, &["a"]);
             store.flush();
-            break_writes(&folder);
+            break_writes(&directory);
             if fails_earlier {
                 keep(&store, &super::super::pod_collection("ns", "uid"), "status", "one");
                 store.flush();

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use k8s_openapi::api::core::v1::{ContainerStatus as Told, ContainerUser, LinuxContainerUser, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStatus as ApiContainerStatus, ContainerUser, LinuxContainerUser, PodStatus};
 use runtime::{ContainerState, ContainerStatus};
 
 use crate::status::containers::container_id;
@@ -42,7 +42,7 @@ impl ContainerUsers {
     }
 }
 
-fn all(status: &PodStatus) -> impl Iterator<Item = &Told> {
+fn all(status: &PodStatus) -> impl Iterator<Item = &ApiContainerStatus> {
     let lists = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
     lists.into_iter().flat_map(|list| list.iter().flatten())
 }

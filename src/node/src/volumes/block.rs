@@ -85,7 +85,7 @@ pub(super) async fn device(
     create_dir(&dir, 0o750).map_err(io_error(&dir))?;
     let job = MountJob {
         device: device.to_owned(),
-        folder: dir.clone(),
+        directory: dir.clone(),
         fs_type: fs_type.filter(|kind| !kind.is_empty()).map(str::to_owned),
         // Another pod on this node may write to a claim that this pod only reads, so only the container's mount is
         // read-only.
@@ -153,7 +153,7 @@ enum DeviceContent {
 
 struct MountJob {
     device: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     fs_type: Option<String>,
     options: MountOptions,
 }
@@ -161,7 +161,7 @@ struct MountJob {
 impl MountJob {
     fn run(&self) -> Result<(), BlockError> {
         let io = |source| BlockError::Io { path: self.device.clone(), source };
-        if mountinfo::is_listed(&self.folder).map_err(io)? {
+        if mountinfo::is_listed(&self.directory).map_err(io)? {
             return Ok(());
         }
         let content = probe_device(&self.device).map_err(io)?;
@@ -177,7 +177,7 @@ impl MountJob {
         let data = self.options.data.join(",");
         let mounted = mount(
             Some(self.device.as_path()),
-            self.folder.as_path(),
+            self.directory.as_path(),
             Some(kind.as_str()),
             self.options.flags,
             Some(data.as_str()),
@@ -303,7 +303,7 @@ mod tests {
     fn device_with_another_file_system_is_not_formatted() {
         let job = |fs_type: Option<&str>| MountJob {
             device: "/dev/x".into(),
-            folder: "/mnt".into(),
+            directory: "/mnt".into(),
             fs_type: fs_type.map(str::to_owned),
             options: mount_options::parse(&[], false),
         };

@@ -59,8 +59,8 @@ pub(crate) enum LocalVolumeError {
     NotShared { path: PathBuf, maker: String },
     #[error("{} is not a directory", .0.display())]
     NotADirectory(PathBuf),
-    #[error("the volume requests {wanted} bytes, but the disk of {} has a capacity of only {disk}", folder.display())]
-    TooLarge { folder: PathBuf, wanted: u64, disk: u64 },
+    #[error("the volume requests {wanted} bytes, but the disk of {} has a capacity of only {disk}", directory.display())]
+    TooLarge { directory: PathBuf, wanted: u64, disk: u64 },
     #[error("the data source {} no longer exists", .0.display())]
     NoSource(PathBuf),
     #[error("not enough free disk space to copy {}", .0.display())]
@@ -472,7 +472,7 @@ mod tests {
         new.metadata.annotations = None;
         assert!(is_kept_for(&new, &b), "pods of other nodes may write there");
         new.spec.as_mut().unwrap().node_affinity = Some(VolumeNodeAffinity::default());
-        assert!(!is_kept_for(&new, &b), "it begins with a folder of its own");
+        assert!(!is_kept_for(&new, &b), "it begins with a directory of its own");
     }
 
     #[test]

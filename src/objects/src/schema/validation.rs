@@ -236,8 +236,8 @@ impl Outcome {
                 continue;
             }
             // `apiVersion` follows the request and does not count as a change.
-            let is_told = path.is_root() && matches!(name.as_str(), "apiVersion" | "kind");
-            let old = old.filter(|_| !is_told).and_then(|old| old.get(name));
+            let is_type_field = path.is_root() && matches!(name.as_str(), "apiVersion" | "kind");
+            let old = old.filter(|_| !is_type_field).and_then(|old| old.get(name));
             self.check(child, old, field, &path.child(name));
         }
         if schema.is_embedded_resource() {

@@ -7,7 +7,9 @@ mod affinity;
 mod containers;
 mod env;
 mod legacy_annotations;
+mod name_resolution;
 mod os;
+mod pod_level_resources;
 mod probes;
 mod scheduling;
 mod security;
@@ -16,21 +18,19 @@ pub mod update;
 pub(crate) mod volumes;
 
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{
-    Container, Pod, PodResourceClaim, PodSpec, PodTemplateSpec, ResourceRequirements, SecurityContext, Volume,
-};
+use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim, PodSpec, PodTemplateSpec, SecurityContext, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub(crate) use probes::port;
 pub use scheduling::{node_selector, node_selector_term, taint_effect, tolerations};
 
+use self::name_resolution::{dns_config, host_aliases, host_name};
+use self::pod_level_resources::pod_resources;
 use super::{check, labels, required_one_of, resources, text};
 use crate::field::{BadValue, Errors, Path};
 use crate::names;
 use crate::pods::MIRROR;
-use crate::quantity::Quantity;
 
 /// The parts of the pod spec that nested checks need.
 struct Scope<'a> {
@@ -216,66 +216,6 @@ fn claim_source(errors: &mut Errors, path: &Path<'_>, claim: &PodResourceClaim) 
     }
 }
 
-/// Validates pod-level resources: names, quantities, and that they cover the containers.
-fn pod_resources(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    let Some(pod) = &spec.resources else { return };
-    if spec.os.as_ref().is_some_and(|os| os.name == "windows") {
-        return errors.forbidden(path, "may not be set for a windows pod");
-    }
-    if pod.claims.is_some() {
-        errors.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
-    }
-    resources::pod_requirements(errors, path, pod);
-    // Quota counts the pod-level requests, and high requests protect against memory eviction, so controller-owned pods
-    // are not exempt.
-    fits(errors, path, "requests", pod, crate::resources::container_requests(spec));
-    errors.with_new_rule(|errors| limits_cover_containers(errors, path, spec, pod));
-}
-
-fn fits(
-    errors: &mut Errors,
-    path: &Path<'_>,
-    field: &str,
-    pod: &ResourceRequirements,
-    needed: impl IntoIterator<Item = (String, Quantity)>,
-) {
-    let (path, given) = (path.child(field), if field == "requests" { &pod.requests } else { &pod.limits });
-    for (name, needed) in needed {
-        let given = given.as_ref().and_then(|given| given.get(&name)).map(Quantity::of);
-        if let Some(given) = given.filter(|given| needed > *given) {
-            let detail = format!("must be greater than or equal to aggregate container {field} of {needed}");
-            errors.invalid(&path.key(&name), given.to_string().as_str(), &detail);
-        }
-    }
-}
-
-/// Checks the container limits against the pod-level limits.
-fn limits_cover_containers(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, pod: &ResourceRequirements) {
-    let mut huge_pages = crate::resources::container_limits(spec);
-    huge_pages.retain(|name, _| resources::is_huge_page(name));
-    fits(errors, path, "limits", pod, huge_pages);
-    for (n, container) in spec.containers.iter().enumerate() {
-        check_within_pod_limits(errors, &path.child("containers").index(n), container.resources.as_ref(), pod);
-    }
-}
-
-/// No container has a higher limit than its pod.
-fn check_within_pod_limits(
-    errors: &mut Errors,
-    path: &Path<'_>,
-    own: Option<&ResourceRequirements>,
-    pod: &ResourceRequirements,
-) {
-    let Some(whole) = &pod.limits else { return };
-    for (name, limit) in own.and_then(|own| own.limits.as_ref()).into_iter().flatten() {
-        let most = whole.get(name).map(Quantity::of);
-        if let Some(most) = most.filter(|most| Quantity::of(limit) > *most) {
-            let detail = format!("must be less than or equal to pod limits of {most}");
-            errors.invalid(&path.key(name).child("limits"), &limit.0, &detail);
-        }
-    }
-}
-
 fn host_network_ports(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, is_pod: bool) {
     if spec.host_network != Some(true) {
         return;
@@ -305,81 +245,6 @@ fn host_users(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     }
     no_devices(errors, &path.child("initContainers"), init_containers(spec));
     no_devices(errors, &path.child("containers"), &spec.containers);
-}
-
-/// Validates `hostnameOverride`.
-fn host_name(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    let Some(name) = &spec.hostname_override else { return };
-    let path = &path.child("hostnameOverride");
-    let instead = [("setHostnameAsFQDN", spec.set_hostname_as_fqdn), ("hostNetwork", spec.host_network)];
-    for (field, _) in instead.into_iter().filter(|(_, set)| *set == Some(true)) {
-        errors.forbidden(path, &format!("may not be specified when {field} is true"));
-    }
-    if name.len() > 64 {
-        errors.too_long(path, 64);
-    }
-    check(errors, path, name, names::dns1123_subdomain(name));
-}
-
-fn dns_config(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    let none = spec.dns_policy.as_deref() == Some("None");
-    let Some(config) = &spec.dns_config else {
-        if none {
-            errors.required(path, "must provide `dnsConfig` when `dnsPolicy` is None");
-        }
-        return;
-    };
-    let servers = config.nameservers.as_deref().unwrap_or_default();
-    let searches = config.searches.as_deref().unwrap_or_default();
-    let path_of_servers = path.child("nameservers");
-    if none && servers.is_empty() {
-        errors.required(&path_of_servers, "must provide at least one DNS nameserver when `dnsPolicy` is None");
-        return;
-    }
-    if servers.len() > 3 {
-        errors.invalid(&path_of_servers, BadValue::json(&servers), "must not have more than 3 nameservers");
-    }
-    for (n, server) in servers.iter().enumerate() {
-        address(errors, &path_of_servers.index(n), server);
-    }
-    let path_of_searches = path.child("searches");
-    if searches.len() > 32 {
-        errors.invalid(&path_of_searches, BadValue::json(&searches), "must not have more than 32 search paths");
-    }
-    if searches.join(" ").len() > 2048 {
-        let detail = "must not have more than 2048 characters (including spaces) in the search list";
-        errors.invalid(&path_of_searches, BadValue::json(&searches), detail);
-    }
-    for (n, search) in searches.iter().enumerate().filter(|(_, search)| *search != ".") {
-        let plain = search.strip_suffix('.').unwrap_or(search);
-        check(errors, &path_of_searches.index(n), plain, names::dns1123_subdomain_with_underscore(plain));
-    }
-    let path_of_options = path.child("options");
-    for (n, option) in config.options.iter().flatten().enumerate() {
-        if text(option.name.as_ref()).is_empty() {
-            errors.required(&path_of_options.index(n), "must not be empty");
-        }
-    }
-}
-
-/// Older releases accepted IPv4-mapped IPv6 addresses.
-fn address(errors: &mut Errors, path: &Path<'_>, ip: &str) {
-    let messages = names::ip(ip);
-    match ip.parse::<IpAddr>() {
-        Ok(_) => errors.with_new_rule(|errors| check(errors, path, ip, messages)),
-        Err(_) => check(errors, path, ip, messages),
-    }
-}
-
-fn host_aliases(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    for (n, alias) in spec.host_aliases.iter().flatten().enumerate() {
-        let path = path.index(n);
-        address(errors, &path.child("ip"), &alias.ip);
-        let path = path.child("hostnames");
-        for (n, name) in alias.hostnames.iter().flatten().enumerate() {
-            check(errors, &path.index(n), name, names::dns1123_subdomain(name));
-        }
-    }
 }
 
 /// Calls `visit` with the path, name and security context of every container.

@@ -23,7 +23,7 @@ pub fn read(text: &str, first_line: usize) -> Result<Vec<Node<'_>>, Error> {
     };
     let parser = Parser::new_from_str_with_options(text, options);
     let mut composer =
-        Composer { parser, lines: first_line - 1, anchors: HashMap::new(), room: text.len() + MAX_ALIAS_EXPANSION };
+        Composer { parser, lines: first_line - 1, anchors: HashMap::new(), budget: text.len() + MAX_ALIAS_EXPANSION };
     let mut documents = Vec::new();
     while let Some((event, span)) = composer.next()? {
         match event {
@@ -41,7 +41,7 @@ struct Composer<'t> {
     lines: usize,
     anchors: HashMap<usize, (Arc<Node<'t>>, Extent)>,
     /// The remaining alias expansion budget.
-    room: usize,
+    budget: usize,
 }
 
 /// The size of a node with all aliases expanded.
@@ -86,7 +86,7 @@ impl<'t> Composer<'t> {
                 if depth + extent.levels > MAX_LEVELS {
                     return Err(Error::Depth { line });
                 }
-                self.room = self.room.checked_sub(extent.size).ok_or(Error::Aliasing { line })?;
+                self.budget = self.budget.checked_sub(extent.size).ok_or(Error::Aliasing { line })?;
                 return Ok((Node { line, kind: Kind::Shared(node) }, extent));
             }
             Event::Scalar(text, style, anchor, tag) => {

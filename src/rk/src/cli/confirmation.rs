@@ -14,7 +14,7 @@ pub(crate) struct Confirmation {
 
 impl Confirmation {
     /// Prints the warning. On a terminal, fails unless the user agrees.
-    pub(super) fn ask(&self, warning: &str) -> anyhow::Result<()> {
+    pub(super) fn confirm(&self, warning: &str) -> anyhow::Result<()> {
         host::terminal::confirm(warning, self.yes)
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct EndpointArgs {
     #[arg(short = 'i', long = "image-endpoint", hide = true)]
     _image: Option<String>,
     #[arg(short = 't', long = "timeout", hide = true)]
-    _patience: Option<String>,
+    _timeout: Option<String>,
     // An alias, because a command with a real `--config` flag would load rk's own configuration file.
     #[arg(short = 'c', alias = "config", hide = true)]
     _config: Option<String>,

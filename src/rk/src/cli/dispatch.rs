@@ -37,7 +37,7 @@ pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<(
             certificates::start_ca_rotation(&api.kubeconfig).await
         }
         CertificateCommand::RotateCa { api, force, confirmation, .. } => {
-            confirmation.ask(confirmation::ca_removal(force))?;
+            confirmation.confirm(confirmation::ca_removal(force))?;
             certificates::finish_ca_rotation(&api.kubeconfig, force).await
         }
     }
@@ -124,12 +124,12 @@ pub(super) async fn member(command: MemberCommand) -> anyhow::Result<()> {
     match command {
         MemberCommand::List { api, output } => member_command::list(&api.kubeconfig, output).await,
         MemberCommand::Remove { api, member, confirmation } => {
-            confirmation.ask(&confirmation::member_removal(&member))?;
+            confirmation.confirm(&confirmation::member_removal(&member))?;
             member_command::remove(&api.kubeconfig, &member).await
         }
         MemberCommand::Promote { api, member } => member_command::promote(&api.kubeconfig, &member).await,
         MemberCommand::Recover { data_dir, confirmation } => {
-            confirmation.ask(&confirmation::recovery(&snapshot::other_servers_warning(&data_dir).await))?;
+            confirmation.confirm(&confirmation::recovery(&snapshot::other_servers_warning(&data_dir).await))?;
             member_command::recover(&data_dir)
         }
     }
@@ -153,7 +153,7 @@ pub(super) async fn net(command: NetCommand) -> anyhow::Result<()> {
 pub(super) async fn node(command: NodeCommand) -> anyhow::Result<()> {
     match command {
         NodeCommand::Exclude { api, node, confirmation } => {
-            confirmation.ask(&confirmation::node_exclusion(&node))?;
+            confirmation.confirm(&confirmation::node_exclusion(&node))?;
             node_exclusion::exclude(&api.kubeconfig, &node).await
         }
         NodeCommand::Admit { api, node } => node_exclusion::admit(&api.kubeconfig, &node).await,
@@ -194,7 +194,7 @@ pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::Server => token::show(&args.data_dir, TokenRole::Server),
         TokenCommand::Witness => token::show_witness(&args.data_dir),
         TokenCommand::Rotate { which, new_token, kubeconfig, confirmation } => {
-            confirmation.ask(confirmation::token_rotation(which))?;
+            confirmation.confirm(confirmation::token_rotation(which))?;
             token::rotate(&kubeconfig, which, new_token.as_deref()).await
         }
         TokenCommand::Create { token, ttl, description, kubeconfig } => {
@@ -209,7 +209,7 @@ pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
     match command {
         VolumeCommand::Ls { api, folder, output } => volumes::list(&api.kubeconfig, folder, output).await,
         VolumeCommand::Rm { api, node, folders, confirmation } => {
-            confirmation.ask(&confirmation::volume_removal(&node, &folders))?;
+            confirmation.confirm(&confirmation::volume_removal(&node, &folders))?;
             volumes::remove(&api.kubeconfig, &node, folders).await
         }
         VolumeCommand::Replicate { api, pvc, namespace, to, confirmation } => {

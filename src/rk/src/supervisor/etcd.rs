@@ -77,7 +77,7 @@ pub(super) async fn start(
     let described = Config { name, client_urls: vec![url], peer_scheme: "https://", ..Config::default() };
     let store = store.clone();
     let endpoint = thread.spawn(async move { Endpoint::new(store, described).await }).await??;
-    let door = Arc::new(EtcdListener {
+    let etcd_listener = Arc::new(EtcdListener {
         endpoint,
         thread: thread.clone(),
         tls: ClientAuth::new(ca, ca_changes, serving, &config.cipher_suites),
@@ -89,9 +89,9 @@ pub(super) async fn start(
         loop {
             match listener.accept().await {
                 Ok((connection, peer)) => {
-                    let door = door.clone();
+                    let etcd_listener = etcd_listener.clone();
                     tokio::spawn(async move {
-                        if let Err(error) = door.handle_connection(connection).await {
+                        if let Err(error) = etcd_listener.handle_connection(connection).await {
                             tracing::debug!(%peer, error = format!("{error:#}"), "etcd client connection failed");
                         }
                     });

@@ -167,7 +167,7 @@ impl Routes {
         let (head, body) = request.into_parts();
         let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let Ok(_room) = self.joining.try_acquire() else { return busy() };
+        let Ok(_permit) = self.joining.try_acquire() else { return busy() };
         join_response(self.joins.join_as(authorization, user, &body).await)
     }
 
@@ -212,7 +212,7 @@ impl Routes {
         let (head, body) = request.into_parts();
         let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let Ok(_room) = self.joining.try_acquire() else { return busy() };
+        let Ok(_permit) = self.joining.try_acquire() else { return busy() };
         membership_response(self.membership.join(authorization, server_name(user), &body).await)
     }
 
@@ -220,7 +220,7 @@ impl Routes {
         let (head, body) = request.into_parts();
         let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let Ok(_room) = self.joining.try_acquire() else { return busy() };
+        let Ok(_permit) = self.joining.try_acquire() else { return busy() };
         // A certificate that has expired while the witness was off still allows a renewal, as for an agent.
         let expired = user.name.strip_prefix(apiserver::EXPIRED_WITNESS).filter(|_| user.groups.is_empty());
         let certified = match expired {

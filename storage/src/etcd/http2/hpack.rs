@@ -466,11 +466,11 @@ mod tests {
                 if trailers_first {
                     assert_eq!(client.reads(&written(|out| encoder.ok_trailers(out))), TRAILERS);
                 }
-                assert_eq!(client.reads(&written(|out| encoder.answer_head(out))), HEAD);
+                assert_eq!(client.reads(&written(|out| encoder.response_head(out))), HEAD);
                 assert_eq!(client.reads(&written(|out| encoder.ok_trailers(out))), TRAILERS);
                 for _ in 0..3 {
                     let (head, trailers) =
-                        (written(|out| encoder.answer_head(out)), written(|out| encoder.ok_trailers(out)));
+                        (written(|out| encoder.response_head(out)), written(|out| encoder.ok_trailers(out)));
                     assert_eq!((head.len(), trailers.len()), (2, 1));
                     assert_eq!(
                         (client.reads(&head), client.reads(&trailers)),
@@ -484,7 +484,7 @@ mod tests {
                 });
                 let status = ["grpc-status: 12", "grpc-message: unknown method /x"];
                 assert_eq!(client.reads(&refusal), [&HEAD[..], &status].concat());
-                assert_eq!(written(|out| encoder.answer_head(out)).len(), 2);
+                assert_eq!(written(|out| encoder.response_head(out)).len(), 2);
             }
         }
 
@@ -510,36 +510,36 @@ mod tests {
         fn does_not_index_when_table_is_too_small() {
             let (mut encoder, mut client) = pair();
             announce(&mut encoder, &mut client, 103);
-            let head = written(|out| encoder.answer_head(out));
+            let head = written(|out| encoder.response_head(out));
             assert_eq!(head[..3], [0x3f, 72, 0x88], "the size comes first");
             assert_eq!(client.reads(&head), HEAD);
             for _ in 0..2 {
                 assert_eq!(client.reads(&written(|out| encoder.ok_trailers(out))), TRAILERS);
-                assert_eq!(client.reads(&written(|out| encoder.answer_head(out))), HEAD);
+                assert_eq!(client.reads(&written(|out| encoder.response_head(out))), HEAD);
             }
             assert_eq!(client.decoder.table().size(), 0);
             announce(&mut encoder, &mut client, 104);
             client.reads(&written(|out| encoder.ok_trailers(out)));
-            client.reads(&written(|out| encoder.answer_head(out)));
+            client.reads(&written(|out| encoder.response_head(out)));
             assert_eq!(client.decoder.table().size(), 104);
-            assert_eq!(written(|out| encoder.answer_head(out)).len(), 2);
+            assert_eq!(written(|out| encoder.response_head(out)).len(), 2);
             assert_eq!(client.reads(&written(|out| encoder.ok_trailers(out))), TRAILERS);
         }
 
         #[test]
         fn signals_smallest_then_final_table_size() {
             let (mut encoder, mut client) = pair();
-            client.reads(&written(|out| encoder.answer_head(out)));
+            client.reads(&written(|out| encoder.response_head(out)));
             announce(&mut encoder, &mut client, 0);
             announce(&mut encoder, &mut client, 1 << 20);
-            let head = written(|out| encoder.answer_head(out));
+            let head = written(|out| encoder.response_head(out));
             assert_eq!(head[..6], hex("20 3fe11f 88 5f"));
             client.decoder.announce(TABLE_SIZE);
             assert_eq!(client.reads(&head), HEAD);
             // Growing the table beyond the size that the encoder uses has no effect.
             announce(&mut encoder, &mut client, u32::MAX);
-            assert_eq!(client.reads(&written(|out| encoder.answer_head(out))), HEAD);
-            assert_eq!(written(|out| encoder.answer_head(out)).len(), 2);
+            assert_eq!(client.reads(&written(|out| encoder.response_head(out))), HEAD);
+            assert_eq!(written(|out| encoder.response_head(out)).len(), 2);
         }
 
         proptest! {
@@ -551,7 +551,7 @@ mod tests {
                     match step {
                         0 => announce(&mut encoder, &mut client, size),
                         1 => announce(&mut encoder, &mut client, size * 30),
-                        2 | 3 => prop_assert_eq!(client.reads(&written(|out| encoder.answer_head(out))), HEAD),
+                        2 | 3 => prop_assert_eq!(client.reads(&written(|out| encoder.response_head(out))), HEAD),
                         4 => prop_assert_eq!(client.reads(&written(|out| encoder.ok_trailers(out))), TRAILERS),
                         _ => {
                             let block = written(|out| { encoder.block(out).status(404).field("grpc-message", &value); });

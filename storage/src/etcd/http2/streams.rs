@@ -352,7 +352,7 @@ impl Streams {
 
     fn head(&mut self, id: u32) {
         let encoder = &mut self.encoder;
-        frame::headers(&mut self.out, 0, id, |out| encoder.answer_head(out));
+        frame::headers(&mut self.out, 0, id, |out| encoder.response_head(out));
     }
 
     /// Sends a response with one small message.
@@ -399,7 +399,7 @@ impl Streams {
     }
 
     /// Sends a plain HTTP response.
-    pub(in crate::etcd) fn answer_http(&mut self, id: u32, code: u16, content_type: &str, body: String) {
+    pub(in crate::etcd) fn respond_http(&mut self, id: u32, code: u16, content_type: &str, body: String) {
         if self.answerable(id).is_none() {
             return;
         }

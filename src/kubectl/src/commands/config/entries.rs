@@ -71,10 +71,10 @@ fn without(fields: &mut Map<String, Value>, names: &[&str]) {
 
 pub(crate) fn set_cluster(args: &Args) -> Result<()> {
     const INSECURE: &str = "insecure-skip-tls-verify";
-    let (any, authority) = (args.on(INSECURE), args.non_empty("certificate-authority"));
-    if any && authority.is_some() {
+    let (any, ca_file) = (args.on(INSECURE), args.non_empty("certificate-authority"));
+    if any && ca_file.is_some() {
         return Err(local_error("you cannot specify a certificate authority and insecure mode at the same time"));
-    } else if args.on("embed-certs") && authority.is_none() {
+    } else if args.on("embed-certs") && ca_file.is_none() {
         return Err(local_error("you must specify a --certificate-authority to embed"));
     }
     let mut fields = Map::new();
@@ -84,7 +84,7 @@ pub(crate) fn set_cluster(args: &Args) -> Result<()> {
     }
     if any {
         without(&mut fields, &["certificate-authority", "certificate-authority-data"]);
-    } else if authority.is_some() {
+    } else if ca_file.is_some() {
         without(&mut fields, &[INSECURE]);
     }
     file(args, "certificate-authority", &mut fields)?;
@@ -287,10 +287,9 @@ mod tests {
             let words: Vec<_> = line.split(' ').map(str::to_owned).chain([file]).collect();
             flags::parse(&verbs::flags_of(&format!("config {verb}")), &words).unwrap()
         };
-        let authority = folder.path().join("ca.crt");
-        std::fs::write(&authority, "ca").unwrap();
-        let cluster =
-            format!("c --server=https://a:6443 --embed-certs --certificate-authority={}", authority.display());
+        let ca_file = folder.path().join("ca.crt");
+        std::fs::write(&ca_file, "ca").unwrap();
+        let cluster = format!("c --server=https://a:6443 --embed-certs --certificate-authority={}", ca_file.display());
         set_cluster(&args("set-cluster", &cluster)).unwrap();
         set_credentials(&args("set-credentials", "u --token=t")).unwrap();
         super::super::set(&args("set-context", "x --cluster=c --user=u")).unwrap();

@@ -111,8 +111,8 @@ fn dir_listing(dir: &Path) -> Option<Response<Reply>> {
         .map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path().is_dir()))
         .collect();
     names.sort();
-    let line = |(name, is_folder): &(String, bool)| {
-        let slash = if *is_folder { "/" } else { "" };
+    let line = |(name, is_directory): &(String, bool)| {
+        let slash = if *is_directory { "/" } else { "" };
         format!("<a href=\"./{}{slash}\">{}{slash}</a>\n", segment(name), escaped(name))
     };
     let lines: String = names.iter().map(line).collect();

@@ -67,8 +67,8 @@ impl TokenState {
     /// The same tokens with the hash of another CA (DER).
     pub(super) fn with_ca(&self, ca_der: &[u8]) -> Result<Self, pki::token::TokenError> {
         let Tokens { server, node } = self.tokens()?;
-        let anew = |token: &JoinToken| JoinToken::new(ca_der, token.user(), token.secret()).to_string();
-        Ok(Self { server: anew(&server), node: anew(&node), ..self.clone() })
+        let with_current_ca = |token: &JoinToken| JoinToken::new(ca_der, token.user(), token.secret()).to_string();
+        Ok(Self { server: with_current_ca(&server), node: with_current_ca(&node), ..self.clone() })
     }
 
     fn retired(&self, of: &str, secret: &str) -> Option<Timestamp> {

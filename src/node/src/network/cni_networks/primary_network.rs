@@ -77,7 +77,7 @@ fn watch_dir(dir: &Path) -> Option<DirWatch> {
     let changes = std::fs::create_dir_all(dir).and_then(|()| watch::watch(Some(dir)));
     changes
         .inspect_err(
-            |error| tracing::warn!(folder = %dir.display(), %error, "cannot watch the CNI configuration directory"),
+            |error| tracing::warn!(directory = %dir.display(), %error, "cannot watch the CNI configuration directory"),
         )
         .ok()
 }

@@ -160,13 +160,14 @@ impl PolicyModel {
             let first = clauses.into_iter().find(|(_, clause)| fits(&clause.rule, ""));
             first.filter(|(_, clause)| clause.verdict != AdminRuleAction::Pass)
         };
-        if let Some((decree, clause)) = admin_decision(Tier::Admin) {
-            return PolicyDecision::Decreed(decree, clause);
+        if let Some((admin_policy, clause)) = admin_decision(Tier::Admin) {
+            return PolicyDecision::Decreed(admin_policy, clause);
         }
         let restricting = self.isolating_policies(pod, direction);
         if restricting.is_empty() {
             let last = admin_decision(Tier::Baseline);
-            return last.map_or(PolicyDecision::Open, |(decree, clause)| PolicyDecision::Decreed(decree, clause));
+            return last
+                .map_or(PolicyDecision::Open, |(admin_policy, clause)| PolicyDecision::Decreed(admin_policy, clause));
         }
         for &(policy, rules) in &restricting {
             if let Some(number) = rules.iter().position(|rule| fits(rule, &policy.namespace)) {
@@ -551,7 +552,7 @@ mod tests {
                 PolicyDecision::Open => "open".to_owned(),
                 PolicyDecision::Allowed(policy, rule) => format!("{} {rule}", policy.name),
                 PolicyDecision::Refused(policies) => format!("refused by {}", policies.len()),
-                PolicyDecision::Decreed(decree, _) => decree.title.clone(),
+                PolicyDecision::Decreed(admin_policy, _) => admin_policy.title.clone(),
             }
         };
         assert_eq!((ask(&friend).as_str(), ask(&stranger).as_str()), ("two 1", "refused by 1"));

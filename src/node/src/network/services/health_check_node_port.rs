@@ -116,30 +116,30 @@ impl HealthCheckServers {
     fn set(&mut self, desired: BTreeMap<u16, ServiceHealth>, ip: IpAddr) {
         self.all.retain(|port, _| desired.contains_key(port));
         for (port, health) in desired {
-            if let Some((told, _)) = self.all.get(&port) {
-                told.send_if_modified(|known| std::mem::replace(known, health.clone()) != health);
+            if let Some((sender, _)) = self.all.get(&port) {
+                sender.send_if_modified(|known| std::mem::replace(known, health.clone()) != health);
                 continue;
             }
-            let (told, responses) = watch::channel(health);
+            let (sender, responses) = watch::channel(health);
             let (stop, address) = (CancellationToken::new(), SocketAddr::new(ip, port));
             let (guard, proxy_status) = (stop.clone().drop_guard(), Arc::clone(&self.proxy_status));
             tokio::spawn(async move { stop.run_until_cancelled(listen(address, responses, proxy_status)).await });
-            self.all.insert(port, (told, guard));
+            self.all.insert(port, (sender, guard));
         }
     }
 }
 
 async fn listen(address: SocketAddr, responses: watch::Receiver<ServiceHealth>, proxy_status: Arc<ProxyStatus>) {
-    let (port, mut backoff, mut told) =
+    let (port, mut backoff, mut has_warned) =
         (address.port(), Backoff::new(BIND_BACKOFF_RANGE.0, BIND_BACKOFF_RANGE.1), false);
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) if !told => {
+            Err(error) if !has_warned => {
                 let ServiceHealth { namespace, name, .. } = responses.borrow().clone();
                 tracing::warn!(namespace, service = name, port, %error, "cannot listen on the Service's healthCheckNodePort; load balancer health checks fail \
                      until the port is free");
-                told = true;
+                has_warned = true;
             }
             // There is no notification when the port becomes free.
             Err(_) => {}

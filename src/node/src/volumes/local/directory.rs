@@ -72,7 +72,7 @@ fn create(spec: &DirectorySpec) -> Result<(), LocalVolumeError> {
     }
     let disk = machine::file_system(parent).map_or(u64::MAX, |(capacity, ..)| capacity);
     if spec.bytes > disk {
-        return Err(LocalVolumeError::TooLarge { folder: parent.to_owned(), wanted: spec.bytes, disk });
+        return Err(LocalVolumeError::TooLarge { directory: parent.to_owned(), wanted: spec.bytes, disk });
     }
     let bytes = if spec.source.is_some() { with_slack(spec.bytes) } else { spec.bytes };
     populate(&spec.path, spec.source.as_deref(), spec.min_free_percent, |part| {
@@ -113,7 +113,7 @@ pub(super) fn populate(
         if !source.is_dir() {
             return Err(LocalVolumeError::NoSource(source.to_owned()));
         }
-        let _room = SpaceReservation::reserve(source, &part, min_free_percent)?;
+        let _reservation = SpaceReservation::reserve(source, &part, min_free_percent)?;
         if let Err(error) = runtime::dir_tree::copy(source, &part) {
             // Free the space again, in case the disk is full.
             drop(remove_tree(&part));

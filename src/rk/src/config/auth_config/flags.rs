@@ -77,13 +77,13 @@ fn provider(args: &AuthenticationArgs) -> anyhow::Result<Option<JwtAuthenticator
     };
     let groups = args.oidc_groups_claim.clone().unwrap_or_default();
     let groups_prefix = args.oidc_groups_prefix.clone().unwrap_or_default();
-    let authority = match &args.oidc_ca_file {
+    let ca = match &args.oidc_ca_file {
         Some(path) => std::fs::read_to_string(path).with_context(|| format!("--oidc-ca-file {}", path.display()))?,
         None => String::new(),
     };
     let mapping = |claim, prefix| PrefixedClaimOrExpression { claim, prefix: Some(prefix), expression: String::new() };
     Ok(Some(JwtAuthenticator {
-        issuer: Issuer { url, audiences: vec![client], certificate_authority: authority, ..Issuer::default() },
+        issuer: Issuer { url, audiences: vec![client], certificate_authority: ca, ..Issuer::default() },
         claim_validation_rules: args
             .oidc_required_claim
             .iter()

@@ -69,7 +69,7 @@ impl Encoder {
 
     /// Writes the headers of a gRPC response: `:status` 200 and the content type.
     #[inline]
-    pub(in crate::etcd) fn answer_head(&mut self, out: &mut BytesMut) {
+    pub(in crate::etcd) fn response_head(&mut self, out: &mut BytesMut) {
         if self.grpc == 0 {
             self.block(out).status(200).field(GRPC.0, GRPC.1);
         } else {

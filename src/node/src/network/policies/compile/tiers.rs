@@ -50,8 +50,8 @@ fn tier_rules<A: Family>(
         return None;
     }
     let name = rule_set_name(pod, direction, tier, &clauses);
-    if let Some(ruling) = state.admin_rules.get(&name) {
-        return Some(ruling.clone());
+    if let Some(admin_rules) = state.admin_rules.get(&name) {
+        return Some(admin_rules.clone());
     }
     let budget = state.budgets.entry(String::new()).or_insert(ADMIN_BUDGET);
     let mut steps: Vec<AdminRuleGroup<A>> = Vec::new();
@@ -67,9 +67,9 @@ fn tier_rules<A: Family>(
             break;
         }
     }
-    let ruling = Arc::new(AdminRuleList { name: name.clone(), steps });
-    state.admin_rules.insert(name, ruling.clone());
-    Some(ruling)
+    let admin_rules = Arc::new(AdminRuleList { name: name.clone(), steps });
+    state.admin_rules.insert(name, admin_rules.clone());
+    Some(admin_rules)
 }
 
 /// Merges consecutive rules with the same action, because their order does not matter.
@@ -131,9 +131,9 @@ pub(super) fn fit<A: Family>(
         return size;
     }
     state.too_large.extend(model.admin_policies.iter().map(policy_name));
-    let deny_all = |ruling: &mut Option<Arc<AdminRuleList<A>>>| {
-        if let Some(ruling) = ruling {
-            *ruling = Arc::new(AdminRuleList { name: ruling.name.clone(), steps: vec![deny_all_step()] });
+    let deny_all = |admin_rules: &mut Option<Arc<AdminRuleList<A>>>| {
+        if let Some(admin_rules) = admin_rules {
+            *admin_rules = Arc::new(AdminRuleList { name: admin_rules.name.clone(), steps: vec![deny_all_step()] });
         }
     };
     for PodAdminTiers { ingress, egress } in rulings.values_mut() {
@@ -145,7 +145,7 @@ pub(super) fn fit<A: Family>(
 /// The size in addresses. Identical address sets are counted once.
 fn size<'a, A: Family>(rulings: impl Iterator<Item = &'a AdminRuleList<A>>) -> usize {
     let mut seen = HashSet::new();
-    let peers = rulings.flat_map(|ruling| &ruling.steps).flat_map(|step| step.connections.values());
+    let peers = rulings.flat_map(|admin_rules| &admin_rules.steps).flat_map(|step| step.connections.values());
     let sizes = peers.map(|peers| {
         let addresses = if seen.insert(&peers.addresses) { peers.addresses.len() } else { 0 };
         PORT_RANGE_COST + peers.ranges.len() + addresses
