@@ -227,6 +227,7 @@ impl Informer<Pod> {
 
 impl Informer<CachedPod> {
     /// The pods bound to a node. Unassigned pods are under the empty name.
+    #[doc(hidden)]
     pub fn bound_to(&self, node: &str) -> Vec<Arc<CachedPod>> {
         let values = |pod: &CachedPod| vec![pod.spec.as_ref().and_then(|s| s.node_name.clone()).unwrap_or_default()];
         self.by_index(&Index { name: BY_NODE.name, values }, node)
