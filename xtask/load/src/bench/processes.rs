@@ -44,13 +44,13 @@ pub(super) fn memory(subject: &Subject) -> anyhow::Result<Memory> {
 pub(super) fn node_memory(pid: u32, host: &Host, state_dir: &Path) -> anyhow::Result<Memory> {
     let server_kib = pss(pid).context("cannot read rk's memory")?;
     let (data_plane, shims) = (named(host, &data_plane::PROCESSES), shims(state_dir));
-    let sum = |pids: &[u32], name| pids.iter().filter_map(|&pid| rollup(pid, name)).sum();
+    let sum = |pids: &[u32], read: fn(u32) -> Option<u64>| pids.iter().copied().filter_map(read).sum();
     Ok(Memory {
         server_kib,
-        data_plane_kib: sum(&data_plane, "Pss"),
-        shims_kib: sum(&shims, "Pss"),
+        data_plane_kib: sum(&data_plane, pss),
+        shims_kib: sum(&shims, pss),
         shims: u64::try_from(shims.len())?,
-        anonymous_kib: sum(&[&[pid], &data_plane[..], &shims].concat(), "Pss_Anon"),
+        anonymous_kib: sum(&[&[pid], &data_plane[..], &shims].concat(), anonymous),
     })
 }
 
@@ -90,6 +90,11 @@ fn ticks(stat: &str) -> Option<u64> {
 /// The proportional set size, in KiB.
 pub(super) fn pss(pid: u32) -> Option<u64> {
     rollup(pid, "Pss")
+}
+
+/// The anonymous part of the proportional set size, in KiB.
+pub(super) fn anonymous(pid: u32) -> Option<u64> {
+    rollup(pid, "Pss_Anon")
 }
 
 fn rollup(pid: u32, name: &str) -> Option<u64> {

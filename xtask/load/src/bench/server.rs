@@ -1,5 +1,6 @@
 //! The processes of a server under load: rk or a peer.
 
+use std::iter::Sum;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -28,20 +29,27 @@ impl Server {
 
     /// User and system time of all its processes.
     pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        let times: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::cpu_seconds(pid)).collect();
-        Ok(times.with_context(|| format!("cannot read the CPU time of {}", self.name))?.iter().sum())
+        self.sum("CPU time", processes::cpu_seconds)
     }
 
     /// Their proportional set sizes.
     pub(crate) fn memory_kib(&self) -> anyhow::Result<u64> {
-        let sizes: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::pss(pid)).collect();
-        Ok(sizes.with_context(|| format!("cannot read the memory of {}", self.name))?.iter().sum())
+        self.sum("memory", processes::pss)
+    }
+
+    /// The anonymous part of their proportional set sizes.
+    pub(super) fn anonymous_kib(&self) -> anyhow::Result<u64> {
+        self.sum("anonymous memory", processes::anonymous)
     }
 
     /// The bytes that its processes have written to disk.
     pub(super) fn written_bytes(&self) -> anyhow::Result<u64> {
-        let sum: Option<u64> = self.pids.iter().map(|&pid| processes::written_bytes(pid)).sum();
-        sum.with_context(|| format!("cannot read the disk writes of {}", self.name))
+        self.sum("disk writes", processes::written_bytes)
+    }
+
+    fn sum<T: Sum>(&self, what: &str, read: fn(u32) -> Option<T>) -> anyhow::Result<T> {
+        let sum: Option<T> = self.pids.iter().map(|&pid| read(pid)).sum();
+        sum.with_context(|| format!("cannot read the {what} of {}", self.name))
     }
 
     /// Whether the server is idle for one window.

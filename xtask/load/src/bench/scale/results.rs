@@ -11,11 +11,11 @@ use crate::bench::report::{Report, figure};
 use crate::bench::server::{RK, UPSTREAM};
 
 /// The targets for rk's CPU time divided by upstream's, below and from [`LARGE_CLUSTER_NODES`] nodes.
-const CPU_RATIO: f64 = 0.2;
-const LARGE_CLUSTER_CPU_RATIO: f64 = 0.1;
+const CPU_RATIO: f64 = 0.125;
+const LARGE_CLUSTER_CPU_RATIO: f64 = 0.067;
 const LARGE_CLUSTER_NODES: u32 = 500;
 /// The memory target, which applies to one cluster size.
-const MEMORY_MIB: f64 = 400.0;
+const MEMORY_MIB: f64 = 300.0;
 const MEMORY_TARGET_SIZE: Size = Size { nodes: 500, pods: 10_000 };
 /// The target for the CPU time per pod, relative to the smallest cluster.
 const CPU_PER_POD_GROWTH: f64 = 1.3;
@@ -35,6 +35,8 @@ pub(in crate::bench) struct PhaseResult {
     pub(super) generator_cpu_seconds: f64,
     /// At the end of the phase.
     pub(super) pss_mib: f64,
+    /// The part of the PSS that is not resident code or another mapped file.
+    pub(super) anonymous_mib: f64,
     pub(super) written_mib: f64,
     /// The failed requests and watches of the load generator, by cause.
     pub(super) errors: BTreeMap<String, u64>,
@@ -51,15 +53,15 @@ impl PhaseResult {
 /// The result's row in the table.
 impl fmt::Display for PhaseResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { size, server, phase, pss_mib, .. } = self;
+        let Self { size, server, phase, pss_mib, anonymous_mib, .. } = self;
         let timed_out = if self.timed_out { ", **timed out**" } else { "" };
         let [wall, cpu, generator, written] =
             [self.wall_seconds, self.cpu_seconds, self.generator_cpu_seconds, self.written_mib].map(figure);
         let revisions = self.revisions.map(|revisions| revisions.to_string()).unwrap_or_default();
         let per_pod = self.revisions.map(|revisions| figure(f64::from(revisions) / f64::from(size.pods)));
         let errors: Vec<_> = self.errors.iter().map(|(cause, count)| format!("{cause}: {count}")).collect();
-        write!(f, "| {size} | {server} | {phase}{timed_out} | {wall} | {cpu} | {pss_mib:.0} | {written} ")?;
-        write!(f, "| {revisions} | {} | {generator} | {} |", per_pod.unwrap_or_default(), errors.join(", "))
+        write!(f, "| {size} | {server} | {phase}{timed_out} | {wall} | {cpu} | {pss_mib:.0} | {anonymous_mib:.0} ")?;
+        write!(f, "| {written} | {revisions} | {} | {generator} | {} |", per_pod.unwrap_or_default(), errors.join(", "))
     }
 }
 
@@ -71,9 +73,10 @@ pub(in crate::bench) fn write_table(results: &[PhaseResult], out: &mut String) -
     let Some(first) = results.first() else { return Ok(()) };
     let watches = if first.cluster_watches { "hold the watches of an agent" } else { "watch only their own pods" };
     writeln!(out, "\nThe hollow nodes {watches}.\n")?;
-    write!(out, "| cluster | server | phase | wall s | CPU-s | PSS MiB | disk MiB | revisions | revisions per pod ")?;
-    writeln!(out, "| generator CPU-s | errors | rk's wall ÷ its | rk's CPU-s ÷ its | rk's PSS ÷ its |")?;
-    writeln!(out, "|{}", "---|".repeat(14))?;
+    write!(out, "| cluster | server | phase | wall s | CPU-s | PSS MiB | anonymous MiB | disk MiB | revisions ")?;
+    write!(out, "| revisions per pod | generator CPU-s | errors ")?;
+    writeln!(out, "| rk's wall ÷ its | rk's CPU-s ÷ its | rk's PSS ÷ its |")?;
+    writeln!(out, "|{}", "---|".repeat(15))?;
     for result in results {
         let own = find(results, result.size, RK, result.phase);
         let own = own.filter(|own| result.server != RK && !own.timed_out && !result.timed_out);
@@ -151,6 +154,7 @@ mod tests {
             cpu_seconds,
             generator_cpu_seconds: 1.0,
             pss_mib: 300.0,
+            anonymous_mib: 250.0,
             written_mib: 20.0,
             errors: BTreeMap::from([("HTTP 429".to_owned(), 3)]),
             revisions: Some(4500),
@@ -168,17 +172,17 @@ mod tests {
     fn compares_rk_with_upstream_and_with_the_smallest_cluster() {
         let report = report(vec![
             running("50/1000", RK, 3.0, false),
-            running("50/1000", UPSTREAM, 20.0, false),
+            running("50/1000", UPSTREAM, 30.0, false),
             running("500/10000", RK, 45.0, false),
             running("500/10000", UPSTREAM, 300.0, false),
         ]);
         let text = report.text();
         for expected in [
-            "| 50 nodes, 1000 pods: pods running, rk's CPU time ÷ upstream's | 0.15 × | ≤ 0.2 × | met |",
-            "| 500 nodes, 10000 pods: pods running, rk's CPU time ÷ upstream's | 0.15 × | ≤ 0.1 × | missed |",
-            "| 300 MiB | ≤ 400 MiB | met |",
+            "| 50 nodes, 1000 pods: pods running, rk's CPU time ÷ upstream's | 0.10 × | ≤ 0.125 × | met |",
+            "| 500 nodes, 10000 pods: pods running, rk's CPU time ÷ upstream's | 0.15 × | ≤ 0.067 × | missed |",
+            "| 300 MiB | ≤ 300 MiB | met |",
             "| … relative to 50 nodes, 1000 pods | 1.50 × | ≤ 1.3 × | missed |",
-            "| 10.0 | 20.0 | 300 | 20.0 | 4500 | 4.50 | 1.00 | HTTP 429: 3 | 1.00 | 0.15 | 1.00 |",
+            "| 10.0 | 30.0 | 300 | 250 | 20.0 | 4500 | 4.50 | 1.00 | HTTP 429: 3 | 1.00 | 0.10 | 1.00 |",
         ] {
             assert!(text.contains(expected), "{expected} is not in {text}");
         }

@@ -101,6 +101,7 @@ impl Workload<'_> {
             cpu_seconds: server.cpu_seconds()? - cpu,
             generator_cpu_seconds: generator.cpu_seconds()? - generator_cpu,
             pss_mib: mib(server.memory_kib()?),
+            anonymous_mib: mib(server.anonymous_kib()?),
             written_mib: mib(server.written_bytes()?.saturating_sub(written) / 1024),
             errors: self.admin.errors.take(),
             revisions: None,
