@@ -203,9 +203,9 @@ where
                 Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) if !warned => {
-                    tracing::warn!(%server, error = format!("{error:#}"), "cannot reach the server to join; retrying");
+                    tracing::warn!(%server, error = format!("{error:#}"), "cannot join the cluster yet; retrying");
                 }
-                Err(error) => tracing::debug!(%server, error = format!("{error:#}"), "cannot reach the server to join"),
+                Err(error) => tracing::debug!(%server, error = format!("{error:#}"), "cannot join the cluster yet"),
             }
         }
         warned = true;

@@ -55,7 +55,7 @@ pub enum MembershipError {
     StaleGeneration,
     #[error("{0:?} is not a member: list the members with `rk member list`")]
     NoSuchMember(String),
-    #[error("{0}")]
+    #[error(transparent)]
     Member(#[from] MemberError),
     #[error("the server cannot read the Node objects")]
     Nodes(#[source] kube::Error),

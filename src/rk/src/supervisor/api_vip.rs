@@ -136,7 +136,7 @@ impl ApiVip {
             self.wait_until_eligible().await;
             match self.hold(ip).await {
                 Ok(()) => {
-                    tracing::info!(%ip, "releasing the API server's virtual IP");
+                    tracing::info!(%ip, "releasing the API server's virtual IP: this server is not a ready leader");
                     transfers = LeaderTransfers::new();
                     sleep(RELEASE_DELAY).await;
                 }

@@ -8,6 +8,7 @@ use crate::process::progress::Progress;
 use crate::supervisor::node_startup::{self, Worker};
 use crate::supervisor::{address_change, node_tunnels};
 use anyhow::{Context, ensure};
+use client::backoff::Backoff;
 use client::{Api, Scope};
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::Client;
@@ -15,6 +16,7 @@ use kube::api::{Patch, PatchParams};
 use node::http::kubelet_port;
 use objects::nodes::is_ready;
 use std::net::IpAddr;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -121,10 +123,43 @@ pub(super) fn remove(config: &ServerConfig) {
     node_startup::remove_data_plane(&config.data_dir, &config.state_dir, &config.cgroup_root);
 }
 
-/// Sets the control plane role label. The server does this, because a node may not set it on itself.
+/// Sets the control plane role label. The server does this, because a node may not set it on itself. Retries while
+/// the datastore is unavailable, because an exit would take another voter from a cluster that has just lost its leader.
 async fn mark_control_plane(client: &Client, node: &str) -> anyhow::Result<()> {
     let labels = serde_json::json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": "true"}}});
-    let nodes: Api<NodeObject> = Api::all(client.clone());
-    nodes.patch(node, &PatchParams::default(), &Patch::Merge(labels)).await.context("cannot label the node")?;
-    Ok(())
+    let (nodes, patch) = (Api::<NodeObject>::all(client.clone()), Patch::Merge(labels));
+    let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+    loop {
+        match nodes.patch(node, &PatchParams::default(), &patch).await {
+            Err(kube::Error::Api(status)) if matches!(status.code, 429 | 500..) => {
+                tracing::warn!(error = status.message, "cannot label the node; retrying");
+            }
+            result => return result.map(drop).context("cannot label the node"),
+        }
+        backoff.sleep().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use client::testing::{Failure, FakeApi};
+
+    #[tokio::test(start_paused = true)]
+    async fn labels_the_node_after_the_loss_of_the_leader() {
+        let (api, mut node) = (FakeApi::new(), NodeObject::default());
+        node.metadata.name = Some("s1".to_owned());
+        api.put(&node).unwrap();
+        api.fail_once("PATCH", "nodes/s1", Failure::new(503, "ServiceUnavailable", "no leader"));
+        api.fail_once("PATCH", "nodes/s1", Failure::new(504, "Timeout", "the result of the write is unknown"));
+        mark_control_plane(&api.client(), "s1").await.unwrap();
+        let labels = api.get::<NodeObject>("", "s1").unwrap().metadata.labels.unwrap();
+        assert_eq!(labels["node-role.kubernetes.io/control-plane"], "true");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn does_not_retry_a_rejected_label() {
+        let error = mark_control_plane(&FakeApi::new().client(), "missing").await.unwrap_err();
+        assert_eq!(error.to_string(), "cannot label the node");
+    }
 }
