@@ -266,9 +266,9 @@ impl MembershipApi {
             return Err(MembershipError::Malformed("the client certificate belongs to another server"));
         }
         let (id, name, addresses) = (place.id, place.name.clone(), place.addresses.join(", "));
+        let known = self.store.members().into_iter().find(|known| known.id == id && known.member.name == name);
         // Use the new address right away, because electing a leader to record it may need this member.
-        if let Some(known) = self.store.members().into_iter().find(|known| known.id == id && known.member.name == name)
-        {
+        if let Some(known) = &known {
             self.peers.moved(id, &known.member, &place.addresses);
         } else if name.starts_with(WITNESS_PREFIX) {
             // Only its token adds a witness. This server may not have received the new membership yet.
@@ -278,6 +278,8 @@ impl MembershipApi {
         if self.store.reachable_leader().is_none() {
             return Err(MemberError::NoLeader.into());
         }
+        // A learner repeats its request until it has caught up.
+        let is_change = known.is_none_or(|known| known.member.addresses != place.addresses);
         let registered = match name.starts_with(WITNESS_PREFIX) {
             true => self.store.update_member(id, place.member()).await,
             false => self.store.add_member(id, place.member()).await,
@@ -290,7 +292,10 @@ impl MembershipApi {
             }
             outcome => outcome?,
         }
-        tracing::info!(server = %name, id = format!("{id:016x}"), %addresses, "registered a server as a cluster member");
+        if is_change {
+            let id = format!("{id:016x}");
+            tracing::info!(server = %name, id, %addresses, "registered a server as a cluster member");
+        }
         if let Err(error) = self_registration::save_state(&self.store, &self.settings, &self.data_dir) {
             tracing::warn!(error = format!("{error:#}"), "cannot save the addresses of the other servers");
         }

@@ -4,7 +4,7 @@ use super::protocol::PREFIX;
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use egress::http1;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -26,8 +26,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 /// The limit of the facts of all machines.
 pub(super) const MAX_SURVEY_BYTES: u64 = 16 << 20;
-/// Executables are read and sent in pieces of this size.
-pub(super) const CHUNK_BYTES: usize = 128 << 10;
+/// Executables are read and sent in pieces of this size. Other requests wait while a piece is encrypted.
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 
 pub(super) type Reader = Pin<Box<dyn AsyncBufRead + Send>>;
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -163,8 +163,13 @@ where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    let chunks: Chunks = body.into_data_stream().map(|chunk| chunk.map_err(to_io_error)).boxed();
-    read_with_timeout(chunks, stall)
+    read_with_timeout(yielding(body.into_data_stream().map_err(to_io_error)), stall)
+}
+
+/// Lets other tasks run between chunks. By default, Tokio interrupts a task only after 128 operations. On a slow CPU,
+/// a few transfers would then delay each step of a node's heartbeat by seconds.
+fn yielding(chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Chunks {
+    chunks.then(|chunk| tokio::task::yield_now().map(|()| chunk)).boxed()
 }
 
 fn to_io_error(error: impl Into<BoxError>) -> io::Error {
@@ -190,7 +195,7 @@ pub(super) fn json_line(value: &impl Serialize) -> Bytes {
 
 /// A line of JSON, followed by the content.
 pub(super) fn with_header(header: &impl Serialize, content: Reader) -> Chunks {
-    stream::iter([Ok(json_line(header))]).chain(ReaderStream::with_capacity(content, CHUNK_BYTES)).boxed()
+    yielding(stream::iter([Ok(json_line(header))]).chain(ReaderStream::with_capacity(content, CHUNK_BYTES)))
 }
 
 /// Reads one line of at most `limit` bytes.
@@ -209,12 +214,34 @@ pub(super) async fn read_json<T: DeserializeOwned>(reader: &mut Reader, limit: u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::task::Poll;
 
     #[tokio::test]
     async fn rejects_an_oversized_message() {
         let mut body = reader(full(Bytes::from_static(b"1234\n123456\n")), TIMEOUT);
         assert_eq!(read_json::<u32>(&mut body, 5).await.unwrap(), 1234);
         assert_eq!(read_json::<u32>(&mut body, 5).await.unwrap_err().to_string(), "the message is larger than 5 bytes");
+    }
+
+    /// The most bytes that `chunks` returns in one poll of its task.
+    async fn largest_burst(mut chunks: Chunks) -> usize {
+        let (mut burst, mut largest) = (0, 0);
+        loop {
+            match futures::poll!(chunks.next()) {
+                Poll::Ready(Some(chunk)) => burst += chunk.unwrap().len(),
+                Poll::Ready(None) => return largest,
+                Poll::Pending => burst = 0,
+            }
+            largest = largest.max(burst);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_transfer_yields_after_each_chunk() {
+        let executable = || -> Reader { Box::pin(io::Cursor::new(vec![0; 10 * CHUNK_BYTES])) };
+        assert_eq!(largest_burst(with_header(&"header", executable())).await, CHUNK_BYTES);
+        let received = reader(streamed(ReaderStream::with_capacity(executable(), CHUNK_BYTES).boxed()), TIMEOUT);
+        assert_eq!(largest_burst(ReaderStream::with_capacity(received, CHUNK_BYTES).boxed()).await, CHUNK_BYTES);
     }
 
     #[tokio::test(start_paused = true)]

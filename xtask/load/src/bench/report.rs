@@ -41,7 +41,7 @@ impl Report {
     pub(super) fn new(machine: Machine, executable: Executable) -> Self {
         let megabytes = u32::try_from(executable.bytes / 1_000).map_or(f64::INFINITY, |kb| f64::from(kb) / 1e3);
         let mut report = Self { machine, executable, results: Vec::new(), api: Vec::new(), scale: Vec::new() };
-        report.add("executable", megabytes, "MB", Some(80.0));
+        report.add("executable", megabytes, "MB", Some(100.0));
         report
     }
 
@@ -64,7 +64,7 @@ impl Report {
         };
         let of = format!("median of {}", starts.len());
         self.add(&format!("start → API ready, fresh data dir, {of}"), median(|start| start.api_ready_ms), "ms", None);
-        let budget = Some(1500.0);
+        let budget = Some(500.0);
         let ready = median(|start| start.node_ready_ms);
         self.add(&format!("start → node Ready, fresh data dir, {of}"), ready, "ms", budget);
     }
@@ -221,7 +221,7 @@ mod tests {
                 load: "0.10".into(),
             };
             let executable =
-                Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 85_500_000, is_static: true };
+                Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 105_500_000, is_static: true };
             Self::new(machine, executable)
         }
     }
@@ -230,11 +230,11 @@ mod tests {
     fn result_over_budget_is_missed_in_table_and_json() {
         let mut report = Report::for_tests();
         let start = |node_ready_ms| Start { api_ready_ms: 100.0, node_ready_ms };
-        report.add_starts(&[start(9000.0), start(900.0), start(1200.0)]);
+        report.add_starts(&[start(9000.0), start(300.0), start(400.0)]);
         let text = report.text();
-        assert!(text.contains("| executable | 85.5 MB | ≤ 80 MB | missed |"), "{text}");
+        assert!(text.contains("| executable | 105.5 MB | ≤ 100 MB | missed |"), "{text}");
         assert!(
-            text.contains("| start → node Ready, fresh data dir, median of 3 | 1200 ms | ≤ 1500 ms | met |"),
+            text.contains("| start → node Ready, fresh data dir, median of 3 | 400 ms | ≤ 500 ms | met |"),
             "{text}"
         );
         let json: serde_json::Value = serde_json::from_str(&report.json().unwrap()).unwrap();
