@@ -34,6 +34,7 @@ mod reserved_ports;
 mod resource_claim_status;
 mod rules;
 mod service_account;
+mod stored_addresses;
 mod tls_secrets;
 mod trust_bundles;
 pub(crate) mod unsupported_warnings;

@@ -14,6 +14,7 @@ mod without_field;
 use std::any::type_name;
 use std::fmt;
 
+use jiff::{Timestamp, tz::TimeZone};
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 use serde_json::{Map, Value};
@@ -161,6 +162,12 @@ impl GoDeserializer<'_> {
             return GoDeserializer(&ZERO_TIME.into()).time(visitor, layout);
         }
         let shown = self.0.as_str();
+        if let Some(text) = shown
+            && text.starts_with(['0', '+', '-'])
+            && text.parse().is_ok_and(is_before_year_zero)
+        {
+            return Err(DecodeError::text(format!("parsing time {}: year out of range", crate::status::quote(text))));
+        }
         visitor.visit_newtype_struct(self).map_err(|error| match shown {
             Some(text) => {
                 let text = crate::status::quote(text);
@@ -169,6 +176,11 @@ impl GoDeserializer<'_> {
             None => error,
         })
     }
+}
+
+/// RFC 3339 cannot express such a time in UTC, so neither rk nor a client could decode it again.
+fn is_before_year_zero(time: Timestamp) -> bool {
+    TimeZone::UTC.to_datetime(time).year() < 0
 }
 
 /// Brings the text or number of a quantity into canonical form.
@@ -476,6 +488,20 @@ mod tests {
     fn ignores_spare_base64_bits() {
         let secret = |text: &str| decode::<Secret>(json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": text}}));
         assert_eq!(secret("YR==").unwrap(), secret("YQ==").unwrap());
+    }
+
+    #[test]
+    fn accepts_only_times_that_can_be_decoded_again() {
+        let stored = |time: &str| {
+            let pod = decode::<Pod>(json!({"apiVersion": "v1", "kind": "Pod", "status": {"startTime": time}}));
+            pod.map(|pod| serde_json::to_value(pod).unwrap()).map_err(|error| error.to_string())
+        };
+        for time in ["0000-01-01T00:00:00Z", "0000-01-01T00:00:00-01:00", ZERO_TIME, "9999-12-30T22:00:00Z"] {
+            assert!(serde_json::from_value::<Pod>(stored(time).unwrap()).is_ok(), "{time}");
+        }
+        for time in ["0000-01-01T00:00:00+01:00", "+000000-01-01T00:00:00+01:00", "-000001-12-31T23:00:00Z"] {
+            assert_eq!(stored(time).unwrap_err(), format!("parsing time \"{time}\": year out of range"));
+        }
     }
 
     #[test]

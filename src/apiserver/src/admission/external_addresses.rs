@@ -14,15 +14,16 @@ mod conflicts;
 
 use std::{collections::HashSet, net::IpAddr};
 
-use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Endpoints, Node, Service, ServicePort, ServiceSpec, ServiceStatus};
+use k8s_openapi::api::core::v1::{Endpoints, Service, ServicePort};
 use objects::status::{Status, quote};
-use serde::Deserialize;
 use serde_json::Value;
 use storage::RangeRequest;
 
 use self::conflicts::ExposedAddresses;
-use super::{AdmissionContext, name_of};
+use super::{
+    AdmissionContext, name_of,
+    stored_addresses::{self, NodeAddresses},
+};
 use crate::{
     access::authz::Attributes,
     state::{alloc::service_cidrs, store},
@@ -40,15 +41,6 @@ enum AddressOwner {
     ApiServer,
     Node(String),
     PodsOf(String),
-}
-
-/// The spec and status of another Service. Metadata is skipped, because it is the largest part and there are many
-/// Services.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ServiceSpecAndStatus {
-    spec: Option<ServiceSpec>,
-    status: Option<ServiceStatus>,
 }
 
 /// Validates a Service's new external IPs and load balancer addresses.
@@ -88,8 +80,7 @@ fn check_conflicts(review: &AdmissionContext<'_>, new: &Service, old: Option<&Se
     for entry in
         review.api.watch_cache.kind("services")?.list("", |one| one.namespace() != review.scope.namespace).entries
     {
-        let ServiceSpecAndStatus { spec, status } = entry.typed()?;
-        let other = Service { spec, status, ..Service::default() };
+        let other = stored_addresses::service(&entry.value)?;
         let other = ExposedAddresses::from_service(&other);
         if let Some((ip, port)) = now.conflicting_address(&before, &other) {
             return taken(format!("port {port} of {ip}"));
@@ -215,14 +206,11 @@ fn owner(review: &AdmissionContext<'_>, ip: IpAddr) -> Result<Option<AddressOwne
         return Ok(Some(AddressOwner::ApiServer));
     }
     for entry in watch_cache.kind("nodes")?.list("", |_| true).entries {
-        let node: Node = entry.typed()?;
-        let addresses = node.status.and_then(|status| status.addresses).unwrap_or_default();
-        if addresses.iter().any(|address| is_it(&address.address)) {
+        let node: NodeAddresses = entry.typed()?;
+        if node.host().any(is_it) {
             return Ok(Some(AddressOwner::Node(entry.name().to_owned())));
         }
-        let spec = node.spec.unwrap_or_default();
-        let mut ranges = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
-        if ranges.any(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&ip))) {
+        if node.pod_cidrs().any(|range| range.contains(&ip)) {
             return Ok(Some(AddressOwner::PodsOf(entry.name().to_owned())));
         }
     }

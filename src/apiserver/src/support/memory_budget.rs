@@ -33,7 +33,7 @@ use crate::support::body::{Body, BoxError, RequestBody, request_body};
 /// The budget for all requests together.
 const TOTAL_BUDGET: usize = 256 << 20;
 /// The most that one request can hold under the sharing rule.
-const MAX_REQUEST_BYTES: usize = TOTAL_BUDGET / 4 * 3;
+pub(crate) const MAX_REQUEST_BYTES: usize = TOTAL_BUDGET / 4 * 3;
 /// The base cost of a request: its task, headers, share of the connection's buffers, and small documents.
 const BASE_REQUEST_BYTES: usize = 16 << 10;
 /// The Retry-After value of a rejection.

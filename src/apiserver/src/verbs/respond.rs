@@ -1,8 +1,8 @@
 //! Builds responses from stored bytes or JSON values, in the requested format.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, io::Write as _};
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use futures::stream;
 use http::{
     HeaderMap, HeaderValue, Response, StatusCode,
@@ -23,6 +23,7 @@ use crate::{
         body::Body,
         chunks::{Chunks, Gzipped, unpacked},
         encoded,
+        memory_budget::MAX_REQUEST_BYTES,
         negotiate::{self, Encoding, ResponseFormat, View, words},
         protobuf_envelope,
     },
@@ -248,15 +249,26 @@ pub(crate) fn encode_for(call: &RequestContext, mut value: Value, encoding: Enco
 pub(crate) fn encode(value: &Value, encoding: Encoding) -> Result<Vec<u8>, Status> {
     match encoding {
         Encoding::Json => serde_json::to_vec(value).map_err(Status::internal),
-        Encoding::PrettyJson => serde_json::to_vec_pretty(value)
-            .map(|mut bytes| {
-                bytes.push(b'\n');
-                bytes
-            })
-            .map_err(Status::internal),
-        Encoding::Yaml => Ok(yaml::emit::write(value).into_bytes()),
+        Encoding::PrettyJson | Encoding::Yaml => indented(value, encoding, MAX_REQUEST_BYTES).ok_or_else(|| {
+            Status::too_large(&format!(
+                "the response is larger than the limit per request of {} MiB: request less data at once, or \
+                 compact JSON",
+                MAX_REQUEST_BYTES >> 20
+            ))
+        }),
         Encoding::Protobuf => protobuf_envelope::to_protobuf(value),
     }
+}
+
+/// Stops at `limit` bytes, because the memory estimate does not include the indentation.
+fn indented(value: &Value, encoding: Encoding, limit: usize) -> Option<Vec<u8>> {
+    if encoding == Encoding::Yaml {
+        return yaml::emit::write_at_most(value, limit).map(String::into_bytes);
+    }
+    let mut writer = Vec::new().limit(limit).writer();
+    serde_json::to_writer_pretty(&mut writer, value).ok()?;
+    writer.write_all(b"\n").ok()?;
+    Some(writer.into_inner().into_inner())
 }
 
 /// Adds one `Warning` header per distinct message. If they are too long in total, each is truncated and the last are
@@ -295,6 +307,17 @@ mod tests {
         assert_eq!(distinct(&["a".repeat(300), "a".repeat(300)]), [300 + frame]);
         let many: Vec<String> = (100..200).map(|number| format!("{number}{}", "a".repeat(1000))).collect();
         assert_eq!(distinct(&many), [256 + frame; 16]);
+    }
+
+    #[test]
+    fn indented_output_stops_at_the_limit() {
+        let value = (0..50).fold(serde_json::json!([1, "a b c", "d\ne"]), |inner, _| serde_json::json!({"a": inner}));
+        for encoding in [Encoding::Yaml, Encoding::PrettyJson] {
+            let whole = encode(&value, encoding).unwrap();
+            assert_eq!(indented(&value, encoding, whole.len()).as_ref(), Some(&whole));
+            assert_eq!(indented(&value, encoding, whole.len() - 1), None);
+            assert_eq!(indented(&value, encoding, whole.len() / 2), None);
+        }
     }
 
     #[test]

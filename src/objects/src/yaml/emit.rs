@@ -14,20 +14,27 @@ const MAX_SIMPLE_KEY_BYTES: usize = 128;
 const MAX_SORTED_DIGITS: usize = 32;
 
 pub fn write(value: &Value) -> String {
-    let mut writer = Writer { text: String::new(), column: 0 };
+    write_at_most(value, usize::MAX).unwrap_or_default()
+}
+
+/// `None` if the text has more than `limit` bytes. Indentation can make it a hundred times as long as the JSON.
+pub fn write_at_most(value: &Value, limit: usize) -> Option<String> {
+    let mut writer = Writer { text: String::new(), column: 0, limit };
     match value {
         Value::Object(members) if !members.is_empty() => writer.mapping(members, 0, true),
         Value::Array(items) if !items.is_empty() => writer.sequence(items, 0, true),
         other => writer.scalar(other, 0),
     }
     writer.text.push('\n');
-    writer.text
+    (writer.text.len() <= limit).then_some(writer.text)
 }
 
 struct Writer {
     text: String,
     /// The number of characters on the current line.
     column: usize,
+    /// Above this length the text is discarded, so it gets no more indentation.
+    limit: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +53,9 @@ impl Writer {
 
     fn line(&mut self, indent: usize) {
         self.text.push('\n');
-        self.text.extend(std::iter::repeat_n(' ', indent));
+        if self.text.len() <= self.limit {
+            self.text.extend(std::iter::repeat_n(' ', indent));
+        }
         self.column = indent;
     }
 

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::Service;
 use objects::{load_balancers::REASON_POOL_ADDRESS, status::Status};
 use serde_json::Value;
 
@@ -15,6 +15,7 @@ use crate::{
         compiled_cache::CompiledCache,
         external_addresses::{external_ips, load_balancer_ips, virtual_ip},
         reserved_ports::address_source,
+        stored_addresses::{self, NodeAddresses},
     },
     state::alloc::service_cidrs,
 };
@@ -41,10 +42,11 @@ impl ReservedNetworks {
     }
 
     fn current(&self, review: &AdmissionContext<'_>) -> Result<Vec<IpNet>, Status> {
-        let nodes =
-            self.nodes.get_with(review.api, |entry| vec![entry.typed::<Node>().map(|node| pod_cidrs(&node))])?;
+        let nodes = self.nodes.get_with(review.api, |entry| {
+            vec![entry.typed::<NodeAddresses>().map(|node| node.pod_cidrs().collect())]
+        })?;
         let services = self.services.get_with(review.api, |entry| {
-            vec![entry.typed::<Service>().map(|service| ServiceNetworks {
+            vec![stored_addresses::service(&entry.value).map(|service| ServiceNetworks {
                 on_create: service_addresses(&service, AdmissionOperation::Create),
                 on_update: service_addresses(&service, AdmissionOperation::Update),
             })]
@@ -93,11 +95,6 @@ fn addresses(node: &Value) -> Vec<IpAddr> {
     let list = node.pointer("/status/addresses").and_then(Value::as_array).into_iter().flatten();
     let texts = list.filter_map(|address| address["address"].as_str());
     texts.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical()).collect()
-}
-
-fn pod_cidrs(node: &Node) -> Vec<IpNet> {
-    let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten()));
-    ranges.filter_map(|range| range.parse().ok()).collect()
 }
 
 /// A load balancer may publish node addresses, so a node that registers again may find its own address there. That
