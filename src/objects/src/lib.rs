@@ -24,6 +24,8 @@ pub mod gateway;
 pub mod helm;
 pub mod intstr;
 #[doc(hidden)]
+pub mod json_text;
+#[doc(hidden)]
 pub mod jsonpath;
 pub mod kinds;
 pub mod kubeconfig;

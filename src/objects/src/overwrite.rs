@@ -9,8 +9,7 @@ use serde::Serialize;
 use serde::ser::{self, Error as _};
 use serde_json::{Error, Map, Result, Value};
 
-/// Makes `target` the JSON form of `value`. After an error, `target` is partly written. `value` must not contain a
-/// `RawValue`.
+/// Makes `target` the JSON form of `value`. After an error, `target` is partly written.
 pub(crate) fn overwrite<T: Serialize + ?Sized>(target: &mut Value, value: &T) -> Result<()> {
     value.serialize(Overwrite { target, names: &mut Vec::with_capacity(64) })
 }

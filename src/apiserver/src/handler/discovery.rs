@@ -14,13 +14,14 @@ use http::{
 };
 use objects::{
     discovery::{AggregatedVersion, Root, aggregated, api_versions, group, group_list, resource_list},
+    json_text::Members,
     kinds::Catalog,
     status::Status,
 };
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, value::RawValue};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::{
     persistence::registry::{self, RegistrySnapshot},
@@ -108,24 +109,20 @@ fn name_of(group: &Value) -> &str {
 /// Merges local and aggregated groups by priority, because clients resolve an ambiguous name to the first group that
 /// has it. In a shared group, local versions come first.
 fn merge_group_lists(own: &[u8], others: &[(i64, Value)]) -> Result<Vec<u8>, serde_json::Error> {
-    #[derive(Deserialize)]
-    struct List<'l> {
-        #[serde(borrow, alias = "items")]
-        groups: Vec<&'l RawValue>,
-    }
-    let List { groups } = serde_json::from_slice(own)?;
+    let list = Members::parse(own)?;
+    let groups = list.array(if list.get("items").is_some() { "items" } else { "groups" })?;
     let mut rest: BTreeMap<&str, &(i64, Value)> = others.iter().map(|other| (name_of(&other.1), other)).collect();
     let mut all: Vec<(i64, Cow<'_, str>)> = Vec::with_capacity(groups.len() + others.len());
-    for group in groups {
+    for group in groups.into_iter().map(String::from_utf8_lossy) {
         // The first `name` in a group entry is the group's own.
-        let name = group.get().split('"').skip_while(|text| *text != "name").nth(2).unwrap_or_default();
+        let name = group.split('"').skip_while(|text| *text != "name").nth(2).unwrap_or_default();
         let priority = registry::group_priority(name);
         all.push(match rest.remove(name) {
             Some((other, more)) => {
-                let whole = with_versions(serde_json::from_str(group.get())?, more);
+                let whole = with_versions(serde_json::from_str(&group)?, more);
                 (priority.max(*other), whole.to_string().into())
             }
-            None => (priority, group.get().into()),
+            None => (priority, group),
         });
     }
     all.extend(rest.into_values().map(|(priority, group)| (*priority, group.to_string().into())));

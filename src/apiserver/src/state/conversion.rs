@@ -16,10 +16,7 @@ use objects::{
     validation::labels,
 };
 use serde::Deserialize;
-use serde_json::{
-    Map, Value,
-    value::{RawValue, to_raw_value},
-};
+use serde_json::{Map, Value};
 
 use crate::{
     persistence::{
@@ -76,7 +73,7 @@ fn needed_step(resource: &Resource, stored: &[u8]) -> Option<NeededStep> {
 async fn convert_all<T>(
     state: &ServerState,
     resource: &Resource,
-    objects: Vec<Box<RawValue>>,
+    objects: Vec<Bytes>,
     desired: &str,
     each: impl Fn(usize, Value) -> Result<T, Status>,
 ) -> Result<Vec<T>, Status> {
@@ -84,7 +81,7 @@ async fn convert_all<T>(
         return Err(Status::internal("the resource has no conversion webhook"));
     };
     let kind = resource.kind.kind.as_ref();
-    let from = objects.first().and_then(|object| version_of(object.get().as_bytes())).unwrap_or_default();
+    let from = objects.first().and_then(|object| version_of(object)).unwrap_or_default();
     let failed = |why: String| Status::internal(format!("conversion webhook for {from}, Kind={kind} failed: {why}"));
     let converted = converter
         .convert(|config| service_resolver::new_webhook_client(state, config), &objects, desired)
@@ -112,13 +109,13 @@ fn batch_len(lengths: impl Iterator<Item = usize>) -> usize {
 }
 
 /// The webhook's result, with the metadata that it may not change restored.
-fn restore_metadata(original: &RawValue, converted: &RawValue, (version, kind): (&str, &str)) -> Result<Value, String> {
+fn restore_metadata(original: &[u8], converted: &[u8], (version, kind): (&str, &str)) -> Result<Value, String> {
     #[derive(Deserialize)]
     struct Header {
         metadata: Map<String, Value>,
     }
-    let original: Header = serde_json::from_str(original.get()).map_err(|error| error.to_string())?;
-    let mut converted: Value = serde_json::from_str(converted.get()).map_err(|error| error.to_string())?;
+    let original: Header = serde_json::from_slice(original).map_err(|error| error.to_string())?;
+    let mut converted: Value = serde_json::from_slice(converted).map_err(|error| error.to_string())?;
     for (what, expected) in [("groupVersion", version), ("kind", kind)] {
         let got = converted[if what == "kind" { "kind" } else { "apiVersion" }].as_str().unwrap_or_default();
         if got != expected {
@@ -165,18 +162,18 @@ fn validate_string_map(name: &str, value: &Value) -> Result<(), String> {
     if problems.is_empty() { Ok(()) } else { Err(problems.join(", ")) }
 }
 
-fn raw(stored: &[u8]) -> Result<Box<RawValue>, Status> {
-    serde_json::from_slice(stored).map_err(Status::internal)
+fn to_json(object: &Value) -> Result<Bytes, Status> {
+    serde_json::to_vec(object).map(Bytes::from).map_err(Status::internal)
 }
 
 /// A stored object with its version's defaults, as it is sent to the webhook.
-fn defaulted_raw(resource: &Resource, stored: &Bytes) -> Result<Box<RawValue>, Status> {
+fn defaulted_raw(resource: &Resource, stored: &Bytes) -> Result<Bytes, Status> {
     if resource.same_shape {
-        return raw(stored);
+        return Ok(stored.clone());
     }
     let mut object = serde_json::from_slice(stored).map_err(Status::internal)?;
     convert::apply_own_schema(resource, &mut object);
-    to_raw_value(&object).map_err(Status::internal)
+    to_json(&object)
 }
 
 /// A stored object of an old version, with that version's defaults. The copy is charged to `reservation`, if given.
@@ -281,7 +278,7 @@ pub(crate) async fn to_storage_version(
         return Ok(object.clone());
     }
     let stored = |_: usize, value: Value| encoded::encode_over(object, &value, desired, &resource.kind.kind);
-    let converted = Box::pin(convert_all(state, resource, vec![raw(object)?], desired, stored)).await?;
+    let converted = Box::pin(convert_all(state, resource, vec![object.clone()], desired, stored)).await?;
     converted.into_iter().next().ok_or_else(|| Status::internal("a converted object is missing"))
 }
 
@@ -426,7 +423,7 @@ async fn convert_one(state: &ServerState, from: &Resource, to: &Resource, mut ob
     }
     object["apiVersion"] = from.api_version.as_str().into();
     object["kind"] = from.kind.kind.as_ref().into();
-    let object = to_raw_value(&object).map_err(Status::internal)?;
+    let object = to_json(&object)?;
     let converted = Box::pin(convert_all(state, from, vec![object], &to.api_version, |_, value| Ok(value))).await?;
     converted.into_iter().next().ok_or_else(|| Status::internal("a converted object is missing"))
 }
@@ -438,8 +435,7 @@ pub(crate) async fn convert_to_version(
     objects: &[&Value],
     desired: &str,
 ) -> Result<Vec<Value>, Status> {
-    let written = objects.iter().map(|object| to_raw_value(object).map_err(Status::internal));
-    let objects: Vec<_> = written.collect::<Result<_, _>>()?;
+    let objects = objects.iter().copied().map(to_json).collect::<Result<_, _>>()?;
     Box::pin(convert_all(state, resource, objects, desired, |_, value| Ok(value))).await
 }
 
@@ -448,8 +444,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn document(value: &Value) -> Box<RawValue> {
-        to_raw_value(value).unwrap()
+    fn document(value: &Value) -> Bytes {
+        to_json(value).unwrap()
     }
 
     #[test]

@@ -7,14 +7,13 @@
 mod depth_limit;
 mod lenient_parse;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use objects::{
+    json_text::Members,
     nesting::{self, MAX_LEVELS},
     status::Status,
 };
-use serde_json::{Map, Value, value::RawValue};
+use serde_json::{Map, Value};
 
 pub(crate) use self::lenient_parse::{decode, decode_for_update, with_revision};
 
@@ -140,9 +139,9 @@ pub(crate) fn splice_partial(out: &mut Vec<u8>, stored: &[u8], revision: u64) ->
     let mut metadata = &stored[at - 1..at - 1 + extent.size];
     let shallow;
     if extent.levels > MAX_LEVELS {
-        let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(metadata).map_err(Status::internal)?;
-        members.remove("managedFields");
-        shallow = serde_json::to_vec(&members).map_err(Status::internal)?;
+        let mut members = Members::parse(metadata).map_err(Status::internal)?;
+        members.0.remove("managedFields");
+        shallow = members.to_json();
         metadata = &shallow;
     }
     write_header(out, "meta.k8s.io/v1", "PartialObjectMetadata");

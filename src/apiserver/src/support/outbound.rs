@@ -21,7 +21,6 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::rt::Executor;
 use hyper_util::client::legacy::{self, Client};
 use rustls::pki_types::ServerName;
-use serde::Serialize;
 use thiserror::Error;
 use tokio::{runtime::Handle, sync::Semaphore};
 
@@ -240,9 +239,8 @@ impl KubeconfigWebhook {
         self.url.authority().map_or("", |authority| authority.as_str())
     }
 
-    /// Posts a document once and returns the response body.
-    pub(crate) async fn post(&self, document: &impl Serialize, limits: CallLimits) -> Result<Bytes, CallError> {
-        let body = Bytes::from(serde_json::to_vec(document).map_err(CallError::Json)?);
+    /// Posts a JSON document once and returns the response body.
+    pub(crate) async fn post(&self, body: Bytes, limits: CallLimits) -> Result<Bytes, CallError> {
         let call = async {
             // The semaphore is never closed. If it were, the call would proceed without a permit.
             let _permit = self.call_permits.acquire().await;

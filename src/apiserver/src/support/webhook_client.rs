@@ -9,7 +9,7 @@ use http::{StatusCode, Uri};
 use k8s_openapi::ByteString;
 use objects::status::quote;
 use rustls::pki_types::ServerName;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::support::outbound::{CallError, CallLimits, OutboundClient, connect::Opener, tls::TrustRoots};
 
@@ -88,19 +88,7 @@ impl WebhookClient {
         Ok(WebhookClient { outbound: OutboundClient::new(&trust, None, None).map_err(|error| wrong(&error))?, url })
     }
 
-    /// Sends a document and returns the whole response. With `send_timeout`, the URL carries the timeout.
-    pub(crate) async fn call(
-        &self,
-        document: &impl Serialize,
-        limits: CallLimits,
-        send_timeout: bool,
-    ) -> Result<Bytes, WebhookCallError> {
-        let text = serde_json::to_vec(document);
-        let text = text.map_err(|error| WebhookCallError { why: error.to_string(), absent: false })?;
-        self.send(text.into(), limits, send_timeout).await
-    }
-
-    /// Like [`call`](Self::call), for an encoded document.
+    /// Sends a JSON document and returns the whole response. With `send_timeout`, the URL carries the timeout.
     pub(crate) async fn send(
         &self,
         text: Bytes,
@@ -193,7 +181,7 @@ mod tests {
         let callout = WebhookClient { outbound, url: "https://a.b.svc:443/".parse().unwrap() };
         let begun = tokio::time::Instant::now();
         let limits = CallLimits { timeout: Duration::from_secs(3), max_response_bytes: 1024 };
-        let unanswered = callout.call(&1, limits, true).await.unwrap_err();
+        let unanswered = callout.send("1".into(), limits, true).await.unwrap_err();
         assert_eq!(unanswered.why, "Post \"https://a.b.svc:443/?timeout=3s\": context deadline exceeded");
         assert_eq!((begun.elapsed().as_secs(), unanswered.absent, lines.lock().len()), (3, false, 1));
     }

@@ -91,6 +91,47 @@ async fn status_and_scale_are_separate_subresources() {
 }
 
 #[tokio::test]
+async fn stores_nothing_that_typed_clients_cannot_decode() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    define(&admin).await;
+    let create = async |name: &str, time: &str| {
+        let mut cat = cat(name, "black");
+        cat["metadata"]["finalizers"] = json!(["example.com/keep"]);
+        cat["metadata"]["managedFields"] = json!([{"manager": "m", "operation": "Apply", "time": time,
+            "apiVersion": "example.com/v1", "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {}}}]);
+        admin.post(&format!("{CATS}?fieldManager=m"), cat).await
+    };
+    let (_, made) = create("tom", "2020-01-01 01:00:00+01").await;
+    assert_eq!(made["metadata"]["managedFields"][0]["time"], "2020-01-01T00:00:00Z", "{made}");
+    let (code, refused) = create("old", "0000-01-01T00:00:00+01:00").await;
+    assert!((400..500).contains(&code), "{refused}");
+
+    let (_, terminating) = admin.delete(&format!("{CATS}/tom")).await;
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
+    for (lives, expected) in [(json!("none"), 422), (json!(0), 200)] {
+        let change = json!({"status": {"lives": lives}});
+        let (code, response) = admin.patch(&format!("{CATS}/tom/status"), "application/merge-patch+json", change).await;
+        assert_eq!(code, expected, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn a_string_is_never_parsed_as_a_nested_document() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    let mut definition = definition();
+    definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["toys"] =
+        json!({"x-kubernetes-preserve-unknown-fields": true});
+    define_as(&admin, definition).await;
+    let mut tom = cat("tom", "black");
+    tom["toys"] = json!({"$serde_json::private::RawValue": "[1]"});
+    admin.create(CATS, tom).await;
+    let (_, stored) = admin.get(&format!("{CATS}/tom")).await;
+    assert_eq!(stored["toys"]["$serde_json::private::RawValue"], "[1]", "{stored}");
+}
+
+#[tokio::test]
 async fn scale_without_replicas_is_an_error_and_stays_unset() {
     let server = Server::start().await;
     let admin = server.admin();

@@ -3,11 +3,11 @@
 use super::{API_TIMEOUT, manifest};
 use anyhow::{Context, ensure};
 use futures::AsyncReadExt;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::Client;
 use kube::api::ListParams;
-use serde::Deserialize;
-use serde_json::value::{RawValue, to_raw_value};
-use std::collections::{BTreeMap, BTreeSet};
+use objects::json_text::Members;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -123,17 +123,6 @@ async fn discover(client: &Client) -> anyhow::Result<Vec<Resource>> {
     Ok(resources)
 }
 
-/// An object's members. They stay encoded, so that no depth of nesting is a problem.
-type Members<'a> = BTreeMap<String, &'a RawValue>;
-
-#[derive(Deserialize)]
-struct Page<'a> {
-    #[serde(default)]
-    metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta,
-    #[serde(borrow, default)]
-    items: Option<Vec<Members<'a>>>,
-}
-
 struct Object {
     name: String,
     namespace: String,
@@ -163,11 +152,12 @@ async fn list(
         if (text.len() as u64) < PAGE_BYTES / 2 {
             params.limit = Some(PAGE_SIZE.min(limit * 2));
         }
-        let page: Page<'_> = serde_json::from_slice(&text).with_context(failed)?;
-        for item in page.items.into_iter().flatten() {
+        let page = Members::parse(&text).with_context(failed)?;
+        for item in page.array("items").with_context(failed)? {
             each(encode(resource, item).with_context(failed)?)?;
         }
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        let metadata: ListMeta = page.decode("metadata").with_context(failed)?;
+        params.continue_token = metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(());
         }
@@ -183,15 +173,15 @@ async fn read_page(client: &Client, request: http::Request<Vec<u8>>, limit: u32)
     Ok(Some(text).filter(|text| text.len() as u64 <= most))
 }
 
-/// Adds the API version and the kind, which list items lack.
-fn encode(resource: &Resource, item: Members<'_>) -> anyhow::Result<Object> {
-    let metadata: Members<'_> = serde_json::from_str(item.get("metadata").context("no metadata")?.get())?;
-    let text = |key: &str| metadata.get(key).map_or(Ok(String::new()), |value| serde_json::from_str(value.get()));
-    let (name, namespace) = (text("name")?, text("namespace")?);
-    let added = [("apiVersion", to_raw_value(&resource.api_version())?), ("kind", to_raw_value(&resource.kind)?)];
-    let mut members: Members<'_> = item;
-    members.extend(added.iter().map(|(key, value)| ((*key).to_owned(), &**value)));
-    let mut line = serde_json::to_vec(&members)?;
+/// Adds the API version and the kind, which list items lack. The other members stay encoded, so that no depth of
+/// nesting is a problem.
+fn encode(resource: &Resource, item: &[u8]) -> anyhow::Result<Object> {
+    let (api_version, kind) = (serde_json::to_vec(&resource.api_version())?, serde_json::to_vec(&resource.kind)?);
+    let mut members = Members::parse(item)?;
+    let metadata = Members::parse(members.get("metadata").context("no metadata")?)?;
+    let (name, namespace) = (metadata.decode("name")?, metadata.decode("namespace")?);
+    members.0.extend([("apiVersion".into(), api_version.as_slice()), ("kind".into(), kind.as_slice())]);
+    let mut line = members.to_json();
     // In JSON, a newline can only be white space.
     line.retain(|byte| *byte != b'\n');
     line.push(b'\n');
@@ -201,6 +191,7 @@ fn encode(resource: &Resource, item: Members<'_>) -> anyhow::Result<Object> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     #[tokio::test]
     async fn large_objects_are_listed_in_smaller_pages() {

@@ -5,28 +5,26 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::{Error, Result};
+use objects::json_text::Members;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::key::ObjectKey;
 
 /// A list response.
-#[derive(Deserialize)]
 pub(crate) struct Page<'a> {
-    #[serde(default)]
     pub(crate) metadata: ListMeta,
-    #[serde(borrow, default)]
-    items: Option<Vec<&'a RawValue>>,
+    items: Vec<&'a [u8]>,
 }
 
 impl<'a> Page<'a> {
     pub(crate) fn parse(json: &'a (impl AsRef<[u8]> + ?Sized)) -> Result<Self> {
-        serde_json::from_slice(json.as_ref()).map_err(Error::SerdeError)
+        let page = |list: Members<'a>| Ok(Self { metadata: list.decode("metadata")?, items: list.array("items")? });
+        Members::parse(json.as_ref()).and_then(page).map_err(Error::SerdeError)
     }
 
     /// The encoded objects.
     pub(crate) fn items(&self) -> impl Iterator<Item = &'a [u8]> {
-        self.items.iter().flatten().map(|item| item.get().as_bytes())
+        self.items.iter().copied()
     }
 }
 

@@ -3,56 +3,35 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use serde::Deserialize;
-use serde_json::value::RawValue;
+use objects::json_text::Members;
+use serde::de::Error as _;
+use serde_json::Error;
 
 use crate::key::ObjectKey;
 
 #[derive(Debug)]
 pub(super) struct Encoded<'a> {
     pub(super) json: &'a [u8],
-    pub(super) kind: Cow<'a, str>,
+    pub(super) kind: String,
     pub(super) key: ObjectKey,
     pub(super) uid: Option<String>,
     pub(super) resource_version: Option<String>,
     /// The values of `managedFields`, `labels` and `annotations`, as slices of `json`.
-    optional: [Option<&'a RawValue>; 3],
-}
-
-#[derive(Deserialize)]
-struct Outline<'a> {
-    #[serde(borrow, default)]
-    kind: Cow<'a, str>,
-    #[serde(borrow)]
-    metadata: Metadata<'a>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata<'a> {
-    name: Option<String>,
-    namespace: Option<String>,
-    uid: Option<String>,
-    resource_version: Option<String>,
-    #[serde(borrow)]
-    managed_fields: Option<&'a RawValue>,
-    #[serde(borrow)]
-    labels: Option<&'a RawValue>,
-    #[serde(borrow)]
-    annotations: Option<&'a RawValue>,
+    optional: [Option<&'a [u8]>; 3],
 }
 
 impl<'a> Encoded<'a> {
     /// Fails unless `json` is exactly one JSON object with metadata.
     pub(super) fn scan(json: &'a [u8]) -> serde_json::Result<Self> {
-        let Outline { kind, metadata } = serde_json::from_slice(json)?;
+        let object = Members::parse(json)?;
+        let metadata = Members::parse(object.get("metadata").ok_or_else(|| Error::missing_field("metadata"))?)?;
         Ok(Self {
             json,
-            kind,
-            key: ObjectKey::new(metadata.namespace.unwrap_or_default(), metadata.name.unwrap_or_default()),
-            uid: metadata.uid,
-            resource_version: metadata.resource_version,
-            optional: [metadata.managed_fields, metadata.labels, metadata.annotations],
+            kind: object.decode("kind")?,
+            key: ObjectKey::new(metadata.decode::<String>("namespace")?, metadata.decode::<String>("name")?),
+            uid: metadata.decode("uid")?,
+            resource_version: metadata.decode("resourceVersion")?,
+            optional: ["managedFields", "labels", "annotations"].map(|name| metadata.get(name)),
         })
     }
 
@@ -76,9 +55,9 @@ impl<'a> Encoded<'a> {
         Cow::Owned(trimmed)
     }
 
-    fn range_of(&self, value: &RawValue) -> Range<usize> {
-        let start = value.get().as_ptr().addr() - self.json.as_ptr().addr();
-        start..start + value.get().len()
+    fn range_of(&self, value: &[u8]) -> Range<usize> {
+        let start = value.as_ptr().addr() - self.json.as_ptr().addr();
+        start..start + value.len()
     }
 }
 

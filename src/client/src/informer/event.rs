@@ -2,9 +2,9 @@
 //! kind's decoder a second time.
 
 use kube::core::Status;
+use objects::json_text::Members;
 use serde::Deserialize;
 use serde::de::Error;
-use serde_json::value::RawValue;
 
 use super::encoded::Encoded;
 
@@ -30,13 +30,6 @@ impl Event<'_> {
 }
 
 #[derive(Deserialize)]
-struct Line<'a> {
-    r#type: &'a str,
-    #[serde(borrow)]
-    object: &'a RawValue,
-}
-
-#[derive(Deserialize)]
 struct Bookmark {
     metadata: BookmarkMeta,
 }
@@ -49,11 +42,11 @@ struct BookmarkMeta {
 
 /// Reads one line.
 pub(super) fn parse(line: &str) -> serde_json::Result<Event<'_>> {
-    if let Some(Ok(event)) = split_compact(line).map(|(kind, object)| from_parts(kind, object)) {
+    if let Some(Ok(event)) = split_compact(line).map(|(kind, object)| from_parts(kind, object.as_bytes())) {
         return Ok(event);
     }
-    let Line { r#type, object } = serde_json::from_slice(line.as_bytes())?;
-    from_parts(r#type, object.get())
+    let event = Members::parse(line.as_bytes())?;
+    from_parts(event.decode("type")?, event.get("object").ok_or_else(|| serde_json::Error::missing_field("object"))?)
 }
 
 /// Splits a line in the form that API servers write, which saves one pass over the object. If the line has further
@@ -63,8 +56,7 @@ fn split_compact(line: &str) -> Option<(&str, &str)> {
     Some((kind, rest.strip_prefix(r#","object":"#)?.strip_suffix('}')?))
 }
 
-fn from_parts<'a>(kind: &str, object: &'a str) -> serde_json::Result<Event<'a>> {
-    let object = object.as_bytes();
+fn from_parts<'a>(kind: &str, object: &'a [u8]) -> serde_json::Result<Event<'a>> {
     match kind {
         "ADDED" | "MODIFIED" => Encoded::scan(object).map(Event::Present),
         "DELETED" => Encoded::scan(object).map(Event::Deleted),

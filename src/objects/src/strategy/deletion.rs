@@ -171,8 +171,10 @@ fn mark(meta: &mut serde_json::Map<String, Value>, already: Option<(Timestamp, i
     }
 }
 
+/// Ignores an offset whose result clients might not be able to parse.
 fn after(time: Timestamp, seconds: i64) -> Timestamp {
-    time.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(time)
+    let sum = time.checked_add(jiff::SignedDuration::from_secs(seconds)).ok();
+    sum.filter(|sum| *sum >= Timestamp::UNIX_EPOCH).unwrap_or(time)
 }
 
 /// Seconds precision with a Z, as `metav1.Time` is written.
@@ -202,6 +204,13 @@ mod tests {
     fn running() -> Value {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "b", "generation": 1},
             "spec": {"nodeName": "n", "containers": [], "terminationGracePeriodSeconds": 30}})
+    }
+
+    #[test]
+    fn shortening_an_enormous_grace_period_keeps_a_valid_deadline() {
+        let Deletion::Mark(marked) = delete(POD, &running(), &grace(1_000_000_000_000)) else { panic!() };
+        let Deletion::Mark(marked) = delete(POD, &marked, &grace(800_000_000_000)) else { panic!() };
+        assert_eq!(marked["metadata"]["deletionTimestamp"], NOW);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use http::Uri;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Value, value::RawValue};
+use serde_json::Value;
 
 use super::policy::{Level, Stage};
 use crate::support::{path::ResourcePath, user::User};
@@ -38,7 +38,7 @@ pub(super) struct Event<'e> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) response_status: Option<&'e ResponseStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) request_object: Option<&'e RawValue>,
+    pub(super) request_object: Option<&'e Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) response_object: Option<&'e Value>,
     #[serde(serialize_with = "micro_time")]

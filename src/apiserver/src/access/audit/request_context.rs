@@ -18,10 +18,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, header::U
 use jiff::Timestamp;
 use objects::status::Status;
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{
-    Value,
-    value::{RawValue, to_raw_value},
-};
+use serde_json::Value;
 
 use super::{
     Audit, body_decoder,
@@ -106,7 +103,7 @@ struct RequestOutcome {
     served: bool,
     panicked: bool,
     /// The request body, if the audit level includes it.
-    request_object: Option<Box<RawValue>>,
+    request_object: Option<Vec<u8>>,
     /// The response headers and the body sent so far, if the audit level includes the response object.
     response: Option<(HeaderMap, BytesMut)>,
 }
@@ -228,7 +225,7 @@ impl AuditTrail {
         }
         // Store it encoded: a JSON tree is many times larger, and the request may be long-running.
         let document = body_decoder::document(headers, body).map(|document| record.apply_policy(document));
-        record.outcome().request_object = document.and_then(|document| to_raw_value(&document).ok());
+        record.outcome().request_object = document.and_then(|document| serde_json::to_vec(&document).ok());
     }
 
     /// Records that the handler panicked.
@@ -339,6 +336,7 @@ impl RequestInfo {
         let uri = event::uri(&self.uri);
         // A successful request keeps its full URI, so that the whole command of an exec is logged.
         let request_uri = if outcome.served { Cow::Borrowed(&*uri) } else { event::truncate(&uri) };
+        let request = outcome.request_object.as_deref().and_then(|json| serde_json::from_slice(json).ok());
         let event = Event {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
@@ -356,7 +354,7 @@ impl RequestInfo {
                 Target::NonResource => None,
             },
             response_status: outcome.status.as_ref(),
-            request_object: outcome.request_object.as_deref(),
+            request_object: request.as_ref(),
             response_object: response,
             request_received_timestamp: self.received,
             stage_timestamp: if begins { self.received } else { Timestamp::now() },

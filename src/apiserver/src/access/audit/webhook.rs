@@ -3,9 +3,8 @@
 
 use std::{fmt, path::Path, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use egress::backoff::Backoff;
-use serde::Serialize;
-use serde_json::value::RawValue;
 
 use super::sink::Sink;
 use crate::support::outbound::{CallError, CallLimits, KubeconfigWebhook, kubeconfig::KubeconfigError};
@@ -39,26 +38,18 @@ impl fmt::Debug for AuditWebhook {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct EventList<'e> {
-    kind: &'static str,
-    api_version: &'static str,
-    metadata: Metadata,
-    items: &'e [&'e RawValue],
+/// An EventList with these encoded events.
+fn event_list(events: &[&[u8]]) -> Bytes {
+    const START: &[u8] = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
+    [START, &events.join(&b','), b"]}"].concat().into()
 }
-
-#[derive(Serialize)]
-struct Metadata {}
 
 /// Sends queued events until the queue is closed.
 pub(super) async fn send_all(sink: Arc<Sink>, webhook: AuditWebhook) {
     while let Some(lines) = sink.queue.take(BATCH_MAX_WAIT).await {
-        let lines = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        let events: Vec<&RawValue> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
+        let events: Vec<&[u8]> = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).collect();
         for items in events.chunks(BATCH_MAX_SIZE) {
-            let list = EventList { kind: "EventList", api_version: "audit.k8s.io/v1", metadata: Metadata {}, items };
-            match send(&webhook.0, &list).await {
+            match send(&webhook.0, event_list(items)).await {
                 Ok(()) => sink.record_delivered(),
                 Err(error) => sink.record_dropped(items.len(), &error),
             }
@@ -67,10 +58,10 @@ pub(super) async fn send_all(sink: Arc<Sink>, webhook: AuditWebhook) {
 }
 
 /// Retries until the webhook accepts the batch or rejects it permanently.
-async fn send(webhook: &KubeconfigWebhook, list: &EventList<'_>) -> Result<(), CallError> {
+async fn send(webhook: &KubeconfigWebhook, list: Bytes) -> Result<(), CallError> {
     let mut backoff = Backoff::without_jitter(*RETRY_BACKOFF.start(), *RETRY_BACKOFF.end());
     loop {
-        match webhook.post(list, CALL_LIMITS).await {
+        match webhook.post(list.clone(), CALL_LIMITS).await {
             // Some webhooks echo the whole batch. An oversized response still means that it was delivered.
             Ok(_) | Err(CallError::Response { .. }) => return Ok(()),
             Err(error) if error.is_retryable() || matches!(error, CallError::Timeout(_)) => {
@@ -112,8 +103,7 @@ mod tests {
             // The client may close the connection before it has read everything.
             stream.write_all(answer.as_bytes()).await.unwrap_or_default();
         };
-        let list = EventList { kind: "EventList", api_version: "audit.k8s.io/v1", metadata: Metadata {}, items: &[] };
-        let (sent, ()) = tokio::join!(send(&webhook, &list), answering);
+        let (sent, ()) = tokio::join!(send(&webhook, event_list(&[])), answering);
         assert!(sent.is_ok(), "{sent:?}");
     }
 }

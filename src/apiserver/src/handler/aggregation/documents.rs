@@ -9,9 +9,8 @@ use std::{
 use bytes::Bytes;
 use futures::future::join_all;
 use http::Response;
-use objects::status::Status;
-use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use objects::{json_text::Members, status::Status};
+use serde_json::{Value, json};
 
 use super::{
     proxy,
@@ -198,28 +197,29 @@ fn spliced(own: &[u8], end: &[u8], more: &[String]) -> Vec<u8> {
 
 /// Adds the backends' paths and missing definitions to a Swagger document.
 fn swagger(own: &[u8], others: &[Bytes], prefixes: &[String]) -> Vec<u8> {
-    #[derive(Deserialize)]
-    struct Document<'d> {
-        #[serde(borrow, default)]
-        paths: BTreeMap<String, &'d RawValue>,
-        #[serde(borrow, default)]
-        definitions: BTreeMap<String, &'d RawValue>,
+    /// The paths and the definitions.
+    fn parts(document: &[u8]) -> Option<(Members<'_>, Members<'_>)> {
+        let document = Members::parse(document).ok()?;
+        document.object("paths").ok().zip(document.object("definitions").ok())
     }
+    let member = |name: &str, text| format!("{}:{}", Value::from(name), String::from_utf8_lossy(text));
     const DEFINITIONS_SEPARATOR: &[u8] = b"},\"definitions\":{";
     let at = own.windows(DEFINITIONS_SEPARATOR.len()).position(|window| window == DEFINITIONS_SEPARATOR);
-    let (Some(at), Ok(ours)) = (at, serde_json::from_slice::<Document<'_>>(own)) else { return own.to_vec() };
+    let (Some(at), Some((Members(own_paths), Members(own_definitions)))) = (at, parts(own)) else {
+        return own.to_vec();
+    };
     let (head, tail) = own.split_at(at);
     let (mut paths, mut definitions) = (Vec::new(), Vec::new());
-    let mut known: HashSet<String> = ours.paths.into_keys().chain(ours.definitions.into_keys()).collect();
-    for document in others.iter().filter_map(|document| serde_json::from_slice::<Document<'_>>(document).ok()) {
-        for (path, item) in document.paths {
+    let mut known: HashSet<_> = own_paths.into_keys().chain(own_definitions.into_keys()).collect();
+    for (Members(their_paths), Members(their_definitions)) in others.iter().filter_map(|document| parts(document)) {
+        for (path, item) in their_paths {
             if prefixes.iter().any(|prefix| path.starts_with(prefix.as_str())) && known.insert(path.clone()) {
-                paths.push(format!("{}:{item}", Value::from(path)));
+                paths.push(member(&path, item));
             }
         }
-        for (name, definition) in document.definitions {
+        for (name, definition) in their_definitions {
             if known.insert(name.clone()) {
-                definitions.push(format!("{}:{definition}", Value::from(name)));
+                definitions.push(member(&name, definition));
             }
         }
     }

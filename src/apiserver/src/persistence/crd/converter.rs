@@ -6,8 +6,10 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, value::RawValue};
+use bytes::Bytes;
+use objects::json_text::Members;
+use serde::Deserialize;
+use serde_json::Value;
 
 use crate::{
     persistence::registry::Resource,
@@ -63,19 +65,20 @@ impl Converter {
     pub(crate) async fn convert(
         &self,
         new_client: impl FnOnce(&ClientConfig) -> Result<WebhookClient, String>,
-        objects: &[Box<RawValue>],
+        objects: &[Bytes],
         desired: &str,
-    ) -> Result<Vec<Box<RawValue>>, String> {
+    ) -> Result<Vec<Bytes>, String> {
         let version = self.version.ok_or("no supported conversion review versions")?;
         let client = self.client.get_or_init(|| new_client(&self.config));
         let client = client.as_ref().map_err(Clone::clone)?;
         let uid = uuid::Uuid::new_v4().to_string();
-        let request = Request { uid: &uid, desired_api_version: desired, objects };
-        let review = Review { kind: KIND, api_version: version, request };
-        let max_response_bytes =
-            objects.iter().map(|object| object.get().len()).sum::<usize>().max(BATCH_BYTES) * MAX_RESPONSE_FACTOR;
+        let max_response_bytes = objects.iter().map(Bytes::len).sum::<usize>().max(BATCH_BYTES) * MAX_RESPONSE_FACTOR;
         let response = client
-            .call(&review, CallLimits { timeout: CALL_TIMEOUT, max_response_bytes }, false)
+            .send(
+                review(version, &uid, desired, objects),
+                CallLimits { timeout: CALL_TIMEOUT, max_response_bytes },
+                false,
+            )
             .await
             .map_err(|error| error.why)?;
         let converted = read(version, &uid, &response)?;
@@ -86,20 +89,13 @@ impl Converter {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Review<'r> {
-    kind: &'static str,
-    api_version: &'static str,
-    request: Request<'r>,
-}
-
-#[derive(Serialize)]
-struct Request<'r> {
-    uid: &'r str,
-    #[serde(rename = "desiredAPIVersion")]
-    desired_api_version: &'r str,
-    objects: &'r [Box<RawValue>],
+/// A ConversionReview with these encoded objects.
+fn review(version: &str, uid: &str, desired: &str, objects: &[Bytes]) -> Bytes {
+    let desired = Value::from(desired);
+    let start = format!(
+        r#"{{"kind":"{KIND}","apiVersion":"{version}","request":{{"uid":"{uid}","desiredAPIVersion":{desired},"objects":["#
+    );
+    [start.as_bytes(), &objects.join(&b','), b"]}}"].concat().into()
 }
 
 #[derive(Deserialize)]
@@ -119,7 +115,6 @@ struct Response {
     uid: String,
     #[serde(default)]
     result: Outcome,
-    converted_objects: Option<Vec<Box<RawValue>>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -129,9 +124,11 @@ struct Outcome {
     message: String,
 }
 
-fn read(version: &str, uid: &str, reply: &[u8]) -> Result<Vec<Box<RawValue>>, String> {
-    let reply: ReviewResponse =
-        serde_json::from_slice(reply).map_err(|error| format!("cannot parse the response: {error}"))?;
+fn read(version: &str, uid: &str, body: &Bytes) -> Result<Vec<Bytes>, String> {
+    let malformed = |error| format!("cannot parse the response: {error}");
+    let reply: ReviewResponse = serde_json::from_slice(body).map_err(malformed)?;
+    let objects = Members::parse(body).and_then(|reply| reply.object("response")?.array("convertedObjects"));
+    let objects = objects.map_err(malformed)?.into_iter().map(|object| body.slice_ref(object));
     let response = reply.response.ok_or("no response provided")?;
     if version.ends_with("/v1") {
         let (kind, got) = (&reply.kind, &reply.api_version);
@@ -143,7 +140,7 @@ fn read(version: &str, uid: &str, reply: &[u8]) -> Result<Vec<Box<RawValue>>, St
         }
     }
     match response.result {
-        Outcome { status, .. } if status == "Success" => Ok(response.converted_objects.unwrap_or_default()),
+        Outcome { status, .. } if status == "Success" => Ok(objects.collect()),
         Outcome { message, .. } if !message.is_empty() => Err(message),
         Outcome { status, .. } => Err(format!("response.result.status was '{status}', not 'Success'")),
     }
@@ -174,7 +171,7 @@ mod tests {
         let version = "apiextensions.k8s.io/v1";
         let answer = |response: Value| {
             let whole = json!({"kind": KIND, "apiVersion": version, "response": response});
-            read(version, "u", whole.to_string().as_bytes()).map(|objects| objects.len())
+            read(version, "u", &whole.to_string().into()).map(|objects| objects.len())
         };
         let success = json!({"status": "Success"});
         assert_eq!(answer(json!({"uid": "u", "result": success, "convertedObjects": [{}, {}]})), Ok(2));

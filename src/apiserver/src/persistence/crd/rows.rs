@@ -8,13 +8,13 @@ use std::sync::{
 use bytes::Bytes;
 use objects::{
     columns::{Column, definitions},
+    json_text::Members,
     kinds::{Kind, Scope, Subresource, Text, Verb, verbs, version_rank},
     schema::Schema,
     status::Status,
     strategy::{Absent, SelectableField},
 };
-use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{Value, json};
 
 use super::{
     CustomResource,
@@ -65,32 +65,11 @@ pub(super) fn existing_rows(definition: &Value, before: &RegistrySnapshot) -> Ve
 
 /// The schemas of a stored CRD's versions, in order, as slices of its bytes.
 fn schemas(stored: &Bytes) -> serde_json::Result<Vec<Bytes>> {
-    #[derive(Deserialize)]
-    struct Definition<'d> {
-        #[serde(borrow)]
-        spec: Spec<'d>,
-    }
-    #[derive(Deserialize)]
-    struct Spec<'d> {
-        #[serde(borrow)]
-        versions: Vec<Version<'d>>,
-    }
-    #[derive(Deserialize)]
-    struct Version<'d> {
-        #[serde(borrow)]
-        schema: Option<Schema<'d>>,
-    }
-    #[derive(Deserialize)]
-    struct Schema<'d> {
-        #[serde(borrow, rename = "openAPIV3Schema")]
-        open_api: Option<&'d RawValue>,
-    }
-    let definition: Definition<'_> = serde_json::from_slice(stored)?;
-    let texts = definition.spec.versions.into_iter().map(|version| {
-        let text = version.schema.and_then(|schema| schema.open_api).map(RawValue::get);
-        text.map(|text| stored.slice_ref(text.as_bytes())).unwrap_or_default()
-    });
-    Ok(texts.collect())
+    let schema = |version| {
+        let text = Members::parse(version)?.object("schema")?.get("openAPIV3Schema");
+        Ok(text.map(|text| stored.slice_ref(text)).unwrap_or_default())
+    };
+    Members::parse(stored)?.object("spec")?.array("versions")?.into_iter().map(schema).collect()
 }
 
 /// Builds the rows of a CRD whose stored bytes are `stored`.

@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     persistence::registry::SchemaRef,
-    support::encoded::{child_mut, is_terminating, meta_str, metadata_mut},
+    support::encoded::{child_mut, meta_str, metadata_mut},
 };
 
 /// The paths of the fields that `/scale` exposes.
@@ -194,6 +194,16 @@ pub(crate) fn prepare_new(object: &mut Value, context: &Context<'_>) {
     metadata.insert("generation".into(), 1.into());
 }
 
+/// Writes the times of `managedFields` as RFC 3339. Validation accepts more forms than Go clients can parse.
+fn normalize_times(object: &mut Value) {
+    let entries = object.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut);
+    for time in entries.into_iter().flatten().filter_map(|entry| entry.get_mut("time")) {
+        if let Some(parsed) = time.as_str().and_then(|text| text.parse().ok()) {
+            *time = rfc3339(parsed).into();
+        }
+    }
+}
+
 /// Copies the immutable metadata from `old`.
 fn keep_metadata(new: &mut Value, old: &Value) {
     let old = old.get("metadata").and_then(Value::as_object);
@@ -224,6 +234,7 @@ impl Strategy for CustomStrategy {
             fields.remove("status");
         }
         self.prune_and_default(&mut object);
+        normalize_times(&mut object);
         self.validate(Part::Main, &object, None, context)?;
         Ok(object)
     }
@@ -261,9 +272,8 @@ impl Strategy for CustomStrategy {
             let generation = old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
             metadata_mut(&mut object).insert("generation".into(), (generation + 1).into());
         }
-        if !is_terminating(old) || part == Part::Main {
-            self.validate(part, &object, Some(old), context)?;
-        }
+        normalize_times(&mut object);
+        self.validate(part, &object, Some(old), context)?;
         Ok(object)
     }
 

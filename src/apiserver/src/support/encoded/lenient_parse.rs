@@ -1,10 +1,11 @@
 //! Parses stored objects leniently. Older versions stored objects that are too deep for the parser. Such an object is
 //! parsed without its unreadable members, so that it can still be listed, selected and deleted.
 
-use std::collections::BTreeMap;
-
-use objects::status::{Reason, Status};
-use serde_json::{Map, Value, value::RawValue};
+use objects::{
+    json_text::Members,
+    status::{Reason, Status},
+};
+use serde_json::{Map, Value};
 
 use super::metadata_mut;
 
@@ -57,10 +58,9 @@ fn parse_members(text: &[u8], path: &str, depth: usize, missing: &mut Vec<String
     if depth == 0 {
         return None;
     }
-    let members: BTreeMap<String, &RawValue> = serde_json::from_slice(text).ok()?;
     let mut read = Map::new();
-    for (name, text) in members {
-        let text = text.get().as_bytes();
+    for (name, text) in Members::parse(text).ok()?.0 {
+        let name = name.into_owned();
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
         let whole = serde_json::from_slice(text).ok();
         match whole.or_else(|| parse_members(text, &path, depth - 1, missing)) {

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -68,11 +69,12 @@ impl ReviewClient {
         &self,
         review: &impl Serialize,
     ) -> Result<S, ReviewError> {
+        let review = Bytes::from(serde_json::to_vec(review).map_err(CallError::Json)?);
         let mut delay = INITIAL_BACKOFF;
         let mut left = if self.failing.load(Ordering::Relaxed) { 1 } else { MAX_ATTEMPTS };
         loop {
             left -= 1;
-            match self.webhook.post(review, self.limits).await {
+            match self.webhook.post(review.clone(), self.limits).await {
                 Ok(value) => return self.read(&value),
                 Err(error) if left > 0 && error.is_retryable() => tokio::time::sleep(delay).await,
                 Err(error) => return Err(error.into()),

@@ -19,11 +19,12 @@ use http_body_util::{BodyExt, Limited};
 use jiff::SignedDuration;
 use objects::{
     duration,
+    json_text::Members,
     status::{Qualified, Status, quote},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::Value;
 
 use crate::{
     admission::Api,
@@ -47,34 +48,55 @@ const MAX_CONCURRENT_FETCHES: usize = MAX_TOTAL_BYTES / MAX_NODE_RESPONSE_BYTES;
 const TOO_LARGE_MESSAGE: &str = "the history is too large for one response: request a single node or namespace";
 
 /// One node's history. The samples are passed through unparsed.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Debug)]
 struct NodeHistory {
+    json: Vec<u8>,
+    has_pods: bool,
+}
+
+/// The fields of a node's history other than the samples.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Header {
     from: String,
     step_seconds: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    machine: Option<Box<RawValue>>,
-    #[serde(default)]
-    pods: Vec<Box<RawValue>>,
     #[serde(default)]
     cut: bool,
     #[serde(default)]
     damaged: Vec<String>,
 }
 
-#[derive(Debug, Default, Serialize)]
+impl NodeHistory {
+    fn parse(body: &str) -> serde_json::Result<Self> {
+        let header = serde_json::to_vec(&serde_json::from_str::<Header>(body)?)?;
+        let (given, mut history) = (Members::parse(body.as_bytes())?, Members::parse(&header)?);
+        history.0.insert("pods".into(), given.get("pods").unwrap_or(b"[]"));
+        history.0.extend(given.get("machine").map(|machine| ("machine".into(), machine)));
+        Ok(Self { json: history.to_json(), has_pods: !given.array("pods")?.is_empty() })
+    }
+}
+
+#[derive(Debug)]
 struct Item {
     /// Empty for an unresponsive node if the user may not know the node names.
     node: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    history: Option<NodeHistory>,
+    history: Result<NodeHistory, String>,
 }
 
-#[derive(Debug, Serialize)]
-struct HistoryResponse {
-    nodes: Vec<Item>,
+fn encode(items: Vec<Item>) -> Vec<u8> {
+    let mut json = br#"{"nodes":["#.to_vec();
+    for (index, Item { node, history }) in items.into_iter().enumerate() {
+        let (name, value) = match history {
+            Ok(history) => ("history", history.json),
+            Err(error) => ("error", Value::from(error).to_string().into()),
+        };
+        json.extend((index > 0).then_some(b','));
+        json.extend(format!(r#"{{"node":{},"{name}":"#, Value::from(node)).bytes());
+        json.extend(value);
+        json.push(b'}');
+    }
+    json.extend(b"]}");
+    json
 }
 
 /// Whether this is a history request. Invalid paths are not, because permissions in a namespace do not cover nodes.
@@ -119,20 +141,16 @@ pub(crate) async fn serve(call: &RequestContext, at: &ResourcePath<'_>) -> Resul
     }
     nodes.sort_by(|a, b| a.node.cmp(&b.node));
     budget.reservation.grow(budget.taken())?;
-    let written = serde_json::to_vec(&HistoryResponse { nodes }).map_err(Status::internal)?;
-    Ok(respond::bytes(call, 200, Encoding::Json, written.into()))
+    Ok(respond::bytes(call, 200, Encoding::Json, encode(nodes).into()))
 }
 
 /// A request for a namespace reveals only the nodes on which its pods ran.
 fn item(node: String, result: Result<NodeHistory, String>, at: &ResourcePath<'_>) -> Option<Item> {
     let is_known = at.namespace.is_empty();
     match result {
-        Ok(result) if !is_known && result.pods.is_empty() => None,
-        Ok(result) => Some(Item { node, history: Some(result), ..Item::default() }),
-        Err(error) => {
-            let node = if is_known { node } else { String::new() };
-            Some(Item { node, error: Some(error), ..Item::default() })
-        }
+        Ok(history) if !is_known && !history.has_pods => None,
+        Err(_) if !is_known => Some(Item { node: String::new(), history: result }),
+        history => Some(Item { node, history }),
     }
 }
 
@@ -200,7 +218,7 @@ async fn fetch(
         Err(_) => Err("the node did not respond in time".to_owned()),
         Ok(Err(error)) => Err(error.to_string()),
         Ok(Ok((status, body))) if status.is_success() => {
-            serde_json::from_slice(&body).map_err(|error| error.to_string())
+            NodeHistory::parse(&String::from_utf8_lossy(&body)).map_err(|error| error.to_string())
         }
         Ok(Ok((_, body))) => Err(error_message(&String::from_utf8_lossy(&body))),
     };
@@ -256,10 +274,19 @@ mod tests {
     }
 
     #[test]
+    fn passes_samples_through_and_fills_in_defaults() {
+        let history =
+            NodeHistory::parse(r#"{"from":"x","stepSeconds":60,"machine":{"cpu":[1.50]},"other":1}"#).unwrap();
+        let items = [("a", Ok(history)), ("b", Err("\"no\"".to_owned()))];
+        let json = encode(items.map(|(node, history)| Item { node: node.into(), history }).into());
+        let history = r#"{"cut":false,"damaged":[],"from":"x","machine":{"cpu":[1.50]},"pods":[],"stepSeconds":60}"#;
+        let expected = format!(r#"{{"nodes":[{{"node":"a","history":{history}}},{{"node":"b","error":"\"no\""}}]}}"#);
+        assert_eq!(String::from_utf8(json).unwrap(), expected);
+    }
+
+    #[test]
     fn omits_nodes_without_pods_of_the_namespace() {
-        let result = |pods: &str| {
-            serde_json::from_str::<NodeHistory>(&format!(r#"{{"from":"x","stepSeconds":60,"pods":{pods}}}"#))
-        };
+        let result = |pods: &str| NodeHistory::parse(&format!(r#"{{"from":"x","stepSeconds":60,"pods":{pods}}}"#));
         let Target::Resource(shop) = parse("/apis/metrics.k8s.io/v1beta1/namespaces/shop/pods") else {
             panic!("a path")
         };
