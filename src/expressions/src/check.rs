@@ -12,12 +12,19 @@ use crate::tree::{Access, Node, Op};
 use crate::types::{ListKind, ListType, MapType, Type};
 use crate::value::{Text, Value};
 
+/// The parts that all types of an expression may have: a base, and an amount for each node. Macros and variables can
+/// nest types far deeper than the syntax, and each operator copies the type of its operands.
+const BASE_TYPE_PARTS: usize = 16_384;
+const TYPE_PARTS_PER_NODE: usize = 4;
+
 pub(crate) struct Checker<'e> {
     environment: &'e Environment,
     /// The comprehension variables in scope.
     locals: Vec<(String, Type)>,
     /// True inside the arguments of `format`, whose list may mix element types.
     formatted: bool,
+    /// How many more parts the types of nodes may have.
+    type_parts: usize,
     /// How many more regular expressions may be compiled, and whether the program caches them.
     pub(crate) patterns: usize,
     pub(crate) caches_patterns: bool,
@@ -32,6 +39,7 @@ impl<'e> Checker<'e> {
             environment,
             locals: Vec::new(),
             formatted: false,
+            type_parts: BASE_TYPE_PARTS,
             patterns: call::MAX_PATTERNS,
             caches_patterns: true,
             issues: Vec::new(),
@@ -40,6 +48,15 @@ impl<'e> Checker<'e> {
     }
 
     pub(crate) fn check(&mut self, ast: &Ast) -> Node {
+        let node = self.node(ast);
+        self.type_parts += TYPE_PARTS_PER_NODE;
+        match node.of.charge_parts(&mut self.type_parts) {
+            Some(()) => node,
+            None => self.report_error(ast.at, "the types of this expression are nested too deeply".to_owned()),
+        }
+    }
+
+    fn node(&mut self, ast: &Ast) -> Node {
         let at = ast.at;
         match &ast.kind {
             Kind::Literal(value) => Node { at, of: literal_type(value), op: Op::Literal(value.clone()) },
@@ -211,5 +228,21 @@ fn literal_type(value: &Value) -> Type {
         Value::String(_) => Type::String(value.size()),
         Value::Bytes(_) => Type::Bytes(value.size()),
         _ => Type::DYN,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_the_size_of_types() {
+        let error = |source: &str| Environment::new().compile(source).err().map(|error| error.to_string());
+        let nested = |inner: &str, levels| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
+        let wrapped = |times| format!("[1]{}", format!(".map(x, {})", nested("x", 60)).repeat(times));
+        assert!(error(&wrapped(30)).unwrap().contains("nested too deeply"));
+        for source in [wrapped(1), nested("1", 90), format!("[{}]", "{'a': [{'b': [1]}]},".repeat(4000))] {
+            assert_eq!(error(&source), None);
+        }
     }
 }

@@ -111,6 +111,18 @@ impl Type {
         }
     }
 
+    /// Subtracts the number of this type's parts from `budget`: `map(string, list(int))` has four. Stops with `None`
+    /// when the budget is used up.
+    pub(crate) fn charge_parts(&self, budget: &mut usize) -> Option<()> {
+        *budget = budget.checked_sub(1)?;
+        match self {
+            Self::List(list) => list.element.charge_parts(budget),
+            Self::Map(map) => map.key.charge_parts(budget).and_then(|()| map.value.charge_parts(budget)),
+            Self::Optional(value) => value.charge_parts(budget),
+            _ => Some(()),
+        }
+    }
+
     /// Whether the types are compatible, as far as can be determined statically.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         match (self, other) {

@@ -158,11 +158,8 @@ impl Audit {
     fn write(&self, sinks: &[Arc<Sink>], event: &Event<'_>) {
         self.events.inc();
         let mut line = Vec::with_capacity(TYPICAL_EVENT_BYTES);
-        match serde_json::to_writer(&mut line, event) {
-            Ok(()) => {
-                line.push(b'\n');
-                sinks.iter().for_each(|sink| sink.push(&line));
-            }
+        match event.write_line(&mut line) {
+            Ok(()) => sinks.iter().for_each(|sink| sink.push(&line)),
             Err(error) => sinks.iter().for_each(|sink| sink.record_dropped(1, &error)),
         }
     }

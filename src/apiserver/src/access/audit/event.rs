@@ -37,8 +37,9 @@ pub(super) struct Event<'e> {
     pub(super) object_ref: Option<ObjectReference<'e>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) response_status: Option<&'e ResponseStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) request_object: Option<&'e Value>,
+    /// Encoded as JSON.
+    #[serde(skip)]
+    pub(super) request_object: Option<&'e [u8]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) response_object: Option<&'e Value>,
     #[serde(serialize_with = "micro_time")]
@@ -47,6 +48,21 @@ pub(super) struct Event<'e> {
     pub(super) stage_timestamp: Timestamp,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) annotations: &'e BTreeMap<Cow<'static, str>, String>,
+}
+
+impl Event<'_> {
+    /// Appends the event as one line of JSON.
+    pub(super) fn write_line(&self, line: &mut Vec<u8>) -> serde_json::Result<()> {
+        serde_json::to_writer(&mut *line, self)?;
+        if let Some(object) = self.request_object {
+            line.pop();
+            for part in [br#","requestObject":"#, object, b"}"] {
+                line.extend_from_slice(part);
+            }
+        }
+        line.push(b'\n');
+        Ok(())
+    }
 }
 
 fn micro_time<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {

@@ -336,7 +336,6 @@ impl RequestInfo {
         let uri = event::uri(&self.uri);
         // A successful request keeps its full URI, so that the whole command of an exec is logged.
         let request_uri = if outcome.served { Cow::Borrowed(&*uri) } else { event::truncate(&uri) };
-        let request = outcome.request_object.as_deref().and_then(|json| serde_json::from_slice(json).ok());
         let event = Event {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
@@ -354,7 +353,7 @@ impl RequestInfo {
                 Target::NonResource => None,
             },
             response_status: outcome.status.as_ref(),
-            request_object: request.as_ref(),
+            request_object: outcome.request_object.as_deref(),
             response_object: response,
             request_received_timestamp: self.received,
             stage_timestamp: if begins { self.received } else { Timestamp::now() },

@@ -67,9 +67,9 @@ struct Header {
 }
 
 impl NodeHistory {
-    fn parse(body: &str) -> serde_json::Result<Self> {
-        let header = serde_json::to_vec(&serde_json::from_str::<Header>(body)?)?;
-        let (given, mut history) = (Members::parse(body.as_bytes())?, Members::parse(&header)?);
+    fn parse(body: &[u8]) -> Result<Self, BoxError> {
+        let header = serde_json::to_vec(&serde_json::from_str::<Header>(str::from_utf8(body)?)?)?;
+        let (given, mut history) = (Members::parse(body)?, Members::parse(&header)?);
         history.0.insert("pods".into(), given.get("pods").unwrap_or(b"[]"));
         history.0.extend(given.get("machine").map(|machine| ("machine".into(), machine)));
         Ok(Self { json: history.to_json(), has_pods: !given.array("pods")?.is_empty() })
@@ -217,9 +217,7 @@ async fn fetch(
     let result = match tokio::time::timeout(FETCH_TIMEOUT, reading).await {
         Err(_) => Err("the node did not respond in time".to_owned()),
         Ok(Err(error)) => Err(error.to_string()),
-        Ok(Ok((status, body))) if status.is_success() => {
-            NodeHistory::parse(&String::from_utf8_lossy(&body)).map_err(|error| error.to_string())
-        }
+        Ok(Ok((status, body))) if status.is_success() => NodeHistory::parse(&body).map_err(|error| error.to_string()),
         Ok(Ok((_, body))) => Err(error_message(&String::from_utf8_lossy(&body))),
     };
     (node, result)
@@ -276,7 +274,7 @@ mod tests {
     #[test]
     fn passes_samples_through_and_fills_in_defaults() {
         let history =
-            NodeHistory::parse(r#"{"from":"x","stepSeconds":60,"machine":{"cpu":[1.50]},"other":1}"#).unwrap();
+            NodeHistory::parse(br#"{"from":"x","stepSeconds":60,"machine":{"cpu":[1.50]},"other":1}"#).unwrap();
         let items = [("a", Ok(history)), ("b", Err("\"no\"".to_owned()))];
         let json = encode(items.map(|(node, history)| Item { node: node.into(), history }).into());
         let history = r#"{"cut":false,"damaged":[],"from":"x","machine":{"cpu":[1.50]},"pods":[],"stepSeconds":60}"#;
@@ -286,7 +284,8 @@ mod tests {
 
     #[test]
     fn omits_nodes_without_pods_of_the_namespace() {
-        let result = |pods: &str| NodeHistory::parse(&format!(r#"{{"from":"x","stepSeconds":60,"pods":{pods}}}"#));
+        let result =
+            |pods: &str| NodeHistory::parse(format!(r#"{{"from":"x","stepSeconds":60,"pods":{pods}}}"#).as_bytes());
         let Target::Resource(shop) = parse("/apis/metrics.k8s.io/v1beta1/namespaces/shop/pods") else {
             panic!("a path")
         };
