@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 /// The kernel's limit.
-const MAX_LAYERS: usize = 500;
+pub(crate) const MAX_LAYERS: usize = 500;
 /// The kernel truncates mount options at the size of a page, which is at least this.
 pub(crate) const MAX_OPTIONS_BYTES: usize = 4095;
 const VOLATILE: &str = ",volatile";

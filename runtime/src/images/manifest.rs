@@ -16,6 +16,8 @@ pub(super) const MEDIA_TYPES: [&str; 4] = [
 
 /// The size limit of a JSON document. Real ones list only a few dozen entries.
 pub(super) const MAX_DOCUMENT: u64 = 8 << 20;
+/// The limit on the members and items of a document. A parsed one takes up to 100 times the memory of its text.
+const MAX_VALUES: usize = 100_000;
 /// How many platforms an error lists when none matches.
 const MAX_LISTED_PLATFORMS: usize = 10;
 
@@ -106,8 +108,25 @@ fn null_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from:
 }
 
 pub(super) fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, ImageError> {
-    serde_json::from_slice(bytes)
-        .map_err(|error| ImageError::Malformed { what: what.to_owned(), reason: describe_error(&error) })
+    let malformed = |reason| ImageError::Malformed { what: what.to_owned(), reason };
+    if count_values(bytes) > MAX_VALUES {
+        return Err(malformed(format!("it has more than {MAX_VALUES} values")));
+    }
+    serde_json::from_slice(bytes).map_err(|error| malformed(describe_error(&error)))
+}
+
+/// The number of members and items, where an empty object or array counts as having one.
+fn count_values(json: &[u8]) -> usize {
+    let (mut bytes, mut in_string, mut count) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// Describes a parse error by position only. serde's own message would quote content, which may be long or
@@ -194,6 +213,16 @@ mod tests {
             platform: Some(Platform { architecture: architecture.into(), os: "linux".into(), variant: None }),
             ..Descriptor::default()
         }
+    }
+
+    #[test]
+    fn limits_the_values_of_a_document_but_not_its_text() {
+        let layers = |count: usize| format!(r#"{{"layers":[{}{{}}]}}"#, "{},".repeat(count - 1));
+        assert_eq!(parse::<Document>("x", layers(500).as_bytes()).unwrap().layers.len(), 500);
+        let error = parse::<Document>("x", layers(MAX_VALUES).as_bytes()).unwrap_err();
+        assert!(error.to_string().contains("more than 100000 values"), "{error}");
+        let label = format!(r#"{{"config":{{"Labels":{{"a":"{}"}}}}}}"#, r#"\"[{,"#.repeat(MAX_VALUES));
+        assert!(parse::<ConfigFile>("x", label.as_bytes()).is_ok());
     }
 
     #[test]

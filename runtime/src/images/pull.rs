@@ -10,6 +10,7 @@ use super::pipeline::{GrowingFile, Written, decompress_ahead};
 use super::registry::{ATTEMPTS, Client, Session, read_body};
 use super::store::{Origin, StagedLayer, Store, layer_dirs};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
+use crate::overlay::MAX_LAYERS;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -522,6 +523,10 @@ async fn find(session: &Session<'_>, name: &ImageRef) -> Result<ResolvedImage, I
     config.check_platform(&name.to_string())?;
     if config.rootfs.diff_ids.len() != document_.layers.len() {
         let reason = format!("{} layers, {} diff ids", document_.layers.len(), config.rootfs.diff_ids.len());
+        return Err(ImageError::Malformed { what: name.to_string(), reason });
+    }
+    if document_.layers.len() > MAX_LAYERS {
+        let reason = format!("it has {} layers, and the kernel's limit is {MAX_LAYERS}", document_.layers.len());
         return Err(ImageError::Malformed { what: name.to_string(), reason });
     }
     Ok(ResolvedImage { manifest: document_, documents, digest: top, config, config_bytes })

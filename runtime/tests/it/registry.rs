@@ -365,6 +365,26 @@ async fn tampered_layers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn downloads_no_layer_of_an_image_with_too_many() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let mut registry = Registry::new(AuthMode::Open);
+    let (config, layer) = (config_json(&vec![sha256(b"tar"); 501]), sha256(b"layer"));
+    let layers = vec![serde_json::json!({"digest": layer, "size": 5}); 501];
+    let manifest = serde_json::json!({"schemaVersion": 2, "config": {"digest": sha256(&config)}, "layers": layers});
+    registry.manifest = manifest.to_string().into();
+    registry.blobs.insert(sha256(&config), config);
+    let registry = registry.listen(None).await;
+    let runtime = fresh(&host, RegistriesConfig::default()).await;
+    let error = runtime.images().pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap_err();
+    assert!(error.to_string().contains("it has 501 layers"), "{error}");
+    assert_eq!(registry.count(&layer), 0);
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tries_mirrors_before_registry() {
     if !can_run() {
         return;

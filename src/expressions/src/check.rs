@@ -130,6 +130,7 @@ impl<'e> Checker<'e> {
         let Some(so_far) = so_far else { return next.clone() };
         if self.environment.requires_homogeneous_literals() && !self.formatted && !so_far.fits(next) {
             self.issues.push((at, format!("expected type '{so_far}' but found '{next}'")));
+            return Type::DYN;
         }
         so_far.join(next)
     }

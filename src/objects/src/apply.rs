@@ -179,28 +179,34 @@ fn keyless(error: walk::KeyError) -> Status {
     Status::bad_request(error.to_string())
 }
 
+/// Lists conflicts until their text has this many bytes. Each repeats its manager and its path, which can be long.
+const MAX_CONFLICT_BYTES: usize = 256 << 10;
+
 fn conflict(conflicts: &[(managers::Owner, FieldSet)]) -> Status {
-    let all: Vec<(&managers::Owner, String)> = conflicts
-        .iter()
-        .flat_map(|(owner, fields)| fields.paths().into_iter().map(move |path| (owner, path)))
-        .collect();
-    let cause = |(owner, path): &(&managers::Owner, String)| Cause {
-        reason: "FieldManagerConflict".to_owned(),
-        message: format!("conflict with {owner}"),
-        field: path.clone(),
-    };
-    let message = match all.as_slice() {
-        [(owner, path)] => format!("Apply failed with 1 conflict: conflict with {owner}: {path}"),
-        _ => {
-            let mut lines = Vec::new();
-            for (owner, fields) in conflicts {
-                lines.push(format!("conflicts with {owner}:"));
-                lines.extend(fields.paths().iter().map(|path| format!("- {path}")));
-            }
-            format!("Apply failed with {} conflicts: {}", all.len(), lines.join("\n"))
+    let (mut causes, mut lines, mut count, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+    for (owner, fields) in conflicts {
+        let message = format!("conflict with {owner}");
+        if bytes < MAX_CONFLICT_BYTES {
+            lines.push(format!("conflicts with {owner}:"));
         }
+        fields.visit_paths(&mut String::new(), &mut |path| {
+            count += 1;
+            if bytes < MAX_CONFLICT_BYTES {
+                bytes += message.len() + path.len();
+                lines.push(format!("- {path}"));
+                let reason = "FieldManagerConflict".to_owned();
+                causes.push(Cause { reason, message: message.clone(), field: path.to_owned() });
+            }
+        });
+    }
+    if count > causes.len() {
+        lines.push(format!("and {} more", count - causes.len()));
+    }
+    let message = match causes.as_slice() {
+        [Cause { message, field, .. }] if count == 1 => format!("Apply failed with 1 conflict: {message}: {field}"),
+        _ => format!("Apply failed with {count} conflicts: {}", lines.join("\n")),
     };
-    Status::apply_conflict(all.iter().map(cause).collect(), message)
+    Status::apply_conflict(causes, message)
 }
 
 /// Ownership over applies and updates, on real schemas.
@@ -289,6 +295,22 @@ mod tests {
         let refused = applied(Some(&live), json!({"replicas": 2}), "me", false).unwrap_err();
         let wanted = "conflict with \"kubectl-create\" using apps/v1 at 2026-01-02T03:04:05Z: .spec.replicas";
         assert!(refused.message().ends_with(wanted), "{}", refused.message());
+    }
+
+    #[test]
+    fn the_list_of_conflicts_is_limited() {
+        let spec = |name: &str, value: &str| {
+            let limits: serde_json::Map<_, _> = (0..1000).map(|index| (index.to_string(), value.into())).collect();
+            pods(&[json!({"name": name, "resources": {"limits": limits}})])
+        };
+        let refusal = |name: &str| {
+            let live = applied(None, spec(name, "1"), "one", false).unwrap();
+            applied(Some(&live), spec(name, "2"), "two", false).unwrap_err()
+        };
+        assert_eq!(refusal("short").message().lines().count(), 1001);
+        let refused = refusal(&"x".repeat(100_000));
+        assert!(refused.message().starts_with("Apply failed with 1000 conflicts: conflicts with \"one\":\n- .spec"));
+        assert!(refused.message().ends_with("\nand 997 more") && refused.to_json().len() < 1 << 20);
     }
 
     #[test]

@@ -140,16 +140,20 @@ impl FieldSet {
     /// Every path in human-readable form: `.spec.containers[name="web"].image`.
     pub fn paths(&self) -> Vec<String> {
         let mut found = Vec::new();
-        self.collect("", &mut found);
+        self.visit_paths(&mut String::new(), &mut |path| found.push(path.to_owned()));
         found
     }
 
-    fn collect(&self, prefix: &str, found: &mut Vec<String>) {
+    /// Calls `visit` with each of the [`paths`](Self::paths) after `prefix`. Together they can be far larger than the set.
+    pub(super) fn visit_paths(&self, prefix: &mut String, visit: &mut dyn FnMut(&str)) {
         if self.member {
-            found.push(prefix.to_owned());
+            visit(prefix);
         }
+        let length = prefix.len();
         for (edge, child) in &self.children {
-            child.collect(&format!("{prefix}{}", readable(edge)), found);
+            prefix.push_str(&readable(edge));
+            child.visit_paths(prefix, visit);
+            prefix.truncate(length);
         }
     }
 }

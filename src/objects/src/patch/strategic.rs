@@ -15,11 +15,14 @@ const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
+/// A patch may repeat a merge key, such as a port for two protocols. Each repetition works through the whole item
+/// again, so the total size of those items is limited.
+const MAX_REPEATED_BYTES: usize = 8 << 20;
 
 /// Merges `patch` into `current`, an object that `schema` describes.
 pub fn strategic_merge(current: &mut Value, patch: Value, schema: &Schema) -> Result<(), PatchError> {
     match (current, patch) {
-        (Value::Object(current), Value::Object(patch)) => merge_object(current, patch, Some(schema)),
+        (Value::Object(current), Value::Object(patch)) => merge_object(current, patch, Some(schema), &mut 0),
         _ => Err(malformed("a strategic merge patch must be an object")),
     }
 }
@@ -28,7 +31,13 @@ fn malformed(text: impl Into<String>) -> PatchError {
     PatchError::Malformed(text.into())
 }
 
-fn merge_object(current: &mut Object, mut patch: Object, schema: Option<&Schema>) -> Result<(), PatchError> {
+/// `repeated` counts toward [`MAX_REPEATED_BYTES`].
+fn merge_object(
+    current: &mut Object,
+    mut patch: Object,
+    schema: Option<&Schema>,
+    repeated: &mut usize,
+) -> Result<(), PatchError> {
     match patch.remove(PATCH).as_ref().map(Value::as_str) {
         None | Some(Some("merge")) => {}
         Some(Some("replace")) => {
@@ -62,7 +71,7 @@ fn merge_object(current: &mut Object, mut patch: Object, schema: Option<&Schema>
         if value.is_null() {
             current.remove(&field);
         } else {
-            merge_field(current, field, value, schema)?;
+            merge_field(current, field, value, schema, repeated)?;
         }
     }
     for ((field, order), former) in orders.into_iter().zip(before) {
@@ -74,7 +83,13 @@ fn merge_object(current: &mut Object, mut patch: Object, schema: Option<&Schema>
     Ok(())
 }
 
-fn merge_field(current: &mut Object, field: String, value: Value, schema: Option<&Schema>) -> Result<(), PatchError> {
+fn merge_field(
+    current: &mut Object,
+    field: String,
+    value: Value,
+    schema: Option<&Schema>,
+    repeated: &mut usize,
+) -> Result<(), PatchError> {
     let strategy = schema.map(Schema::patch_strategy).unwrap_or_default();
     match value {
         Value::Object(patch) if !strategy.replace => {
@@ -84,7 +99,7 @@ fn merge_field(current: &mut Object, field: String, value: Value, schema: Option
                 *slot = Value::Object(Object::new());
             }
             let Value::Object(target) = slot else { return Ok(()) };
-            merge_object(target, patch, schema)
+            merge_object(target, patch, schema, repeated)
         }
         Value::Array(patch) if strategy.merge => {
             let slot = current.entry(field.clone()).or_insert_with(|| Value::Array(Vec::new()));
@@ -92,7 +107,7 @@ fn merge_field(current: &mut Object, field: String, value: Value, schema: Option
                 *slot = Value::Array(Vec::new());
             }
             let Value::Array(target) = slot else { return Ok(()) };
-            merge_list(target, patch, &field, schema)
+            merge_list(target, patch, &field, schema, repeated)
         }
         whole => {
             current.insert(field, plain(whole));
@@ -107,11 +122,12 @@ fn merge_list(
     patch: Vec<Value>,
     field: &str,
     schema: Option<&Schema>,
+    repeated: &mut usize,
 ) -> Result<(), PatchError> {
     let merge_key = schema.and_then(Schema::merge_key);
     let (former, order) = (identities(current, merge_key), identities(&patch, merge_key));
     match merge_key {
-        Some(key) => merge_by_key(current, patch, field, key, schema.and_then(Schema::items))?,
+        Some(key) => merge_by_key(current, patch, field, key, schema.and_then(Schema::items), repeated)?,
         None => merge_scalars(current, patch, field)?,
     }
     *current = ordered(std::mem::take(current), &order, &former, merge_key);
@@ -139,6 +155,7 @@ fn merge_by_key(
     field: &str,
     key: &str,
     schema: Option<&Schema>,
+    repeated: &mut usize,
 ) -> Result<(), PatchError> {
     let says = |item: &Value, directive: &str| item.get(PATCH).and_then(Value::as_str) == Some(directive);
     if patch.iter().any(|item| says(item, "replace")) {
@@ -169,13 +186,21 @@ fn merge_by_key(
     for (place, identity) in current.iter().enumerate().filter_map(|(place, item)| Some((place, item.get(key)?))) {
         places.entry(identity.clone()).or_insert(place);
     }
+    let mut seen = HashSet::new();
     for (identity, mut item) in merged {
-        match places.get(&identity).and_then(|place| current.get_mut(*place)) {
-            Some(Value::Object(target)) => merge_object(target, item, schema)?,
+        let target = places.get(&identity).and_then(|place| current.get_mut(*place));
+        if !seen.insert(identity.clone()) {
+            *repeated += target.as_ref().map_or(0, |target| target.to_string().len());
+            if *repeated > MAX_REPEATED_BYTES {
+                return Err(PatchError::Unprocessable(format!("{field}: too many items have the same {key}")));
+            }
+        }
+        match target {
+            Some(Value::Object(target)) => merge_object(target, item, schema, repeated)?,
             _ => {
                 item.remove(PATCH);
                 let mut fresh = Object::new();
-                merge_object(&mut fresh, item, schema)?;
+                merge_object(&mut fresh, item, schema, repeated)?;
                 places.entry(identity).or_insert(current.len());
                 current.push(Value::Object(fresh));
             }
@@ -231,6 +256,18 @@ mod tests {
         let mut got = current;
         strategic_merge(&mut got, patch, definition("io.k8s.api.core.v1.Pod").unwrap()).unwrap();
         got
+    }
+
+    #[test]
+    fn limits_the_work_for_repeated_merge_keys() {
+        let merge = |repetitions: usize| {
+            let large = json!({"name": "a", "image": "x".repeat(1 << 20)});
+            let containers: Vec<_> = std::iter::once(large).chain(vec![json!({"name": "a"}); repetitions]).collect();
+            let patch = json!({"spec": {"containers": containers}});
+            strategic_merge(&mut json!({}), patch, definition("io.k8s.api.core.v1.Pod").unwrap())
+        };
+        assert!(merge(3).is_ok());
+        assert_eq!(merge(10_000).unwrap_err().to_string(), "containers: too many items have the same name");
     }
 
     #[test]
