@@ -226,7 +226,7 @@ mod tests {
     fn an_object_becomes_one_line_with_its_kind() {
         let item = r#"{"data": {"a":
 "b\n"}, "metadata": {"name":"n","namespace":"shop"}}"#;
-        let object = encode(&Resource::core("Secret", "secrets"), serde_json::from_str(item).unwrap()).unwrap();
+        let object = encode(&Resource::core("Secret", "secrets"), item.as_bytes()).unwrap();
         assert_eq!((object.name.as_str(), object.namespace.as_str()), ("n", "shop"));
         let expected =
             r#"{"apiVersion":"v1","data":{"a":"b\n"},"kind":"Secret","metadata":{"name":"n","namespace":"shop"}}"#;

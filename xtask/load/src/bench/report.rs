@@ -221,7 +221,7 @@ mod tests {
                 load: "0.10".into(),
             };
             let executable =
-                Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 105_500_000, is_static: true };
+                Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 105_000_000, is_static: true };
             Self::new(machine, executable)
         }
     }
@@ -232,7 +232,7 @@ mod tests {
         let start = |node_ready_ms| Start { api_ready_ms: 100.0, node_ready_ms };
         report.add_starts(&[start(9000.0), start(300.0), start(400.0)]);
         let text = report.text();
-        assert!(text.contains("| executable | 105.5 MB | ≤ 100 MB | missed |"), "{text}");
+        assert!(text.contains("| executable | 105 MB | ≤ 100 MB | missed |"), "{text}");
         assert!(
             text.contains("| start → node Ready, fresh data dir, median of 3 | 400 ms | ≤ 500 ms | met |"),
             "{text}"
