@@ -1056,6 +1056,8 @@ else
 fi
 # Remove a custom log directory if it is empty.
 [ -z "${RK_LOG_DIR:-}" ] || rmdir "$RK_LOG_DIR" 2>/dev/null
+# Other runtimes use this directory too, and create it again when they need it.
+rmdir /run/netns 2>/dev/null
 for name in kubectl crictl; do
     [ "$(readlink "$BIN_DIR/$name")" != rk ] || rm -f "$BIN_DIR/$name"
 done

@@ -38,8 +38,6 @@ write_host_state() { # DIRECTORY
     ps --deselect --pid 2 --ppid 2 --format comm= >"$1/processes"
     find / /run -xdev \( -path "$HOME" -o -path /var/log/journal -o -path /var/lib/systemd -o -path /run/systemd \
         -o -path /run/log -o -path /run/mount -o -path /run/credentials \) -prune -o -print >"$1/files"
-    # All container runtimes and iproute2 share this directory, so rk removes only its own files from it.
-    echo /run/netns >>"$1/files"
     findmnt --raw --noheadings --output TARGET >"$1/mounts"
     ls /sys/class/net >"$1/interfaces"
     ip route >"$1/routes"
