@@ -21,11 +21,23 @@ struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 impl<'a> Members<'a> {
     /// Fails unless `json` is exactly one object.
     pub fn parse(json: &'a [u8]) -> Result<Self> {
+        Self::read(json, |_| true)
+    }
+
+    /// Like [`Self::parse`], but keeps only the members `names`, so that the sender cannot choose the memory use.
+    pub fn select(json: &'a [u8], names: &[&str]) -> Result<Self> {
+        Self::read(json, |name| names.contains(&name))
+    }
+
+    fn read(json: &'a [u8], keeps: impl Fn(&str) -> bool) -> Result<Self> {
         let mut members = BTreeMap::new();
         let parsed = Reader(json).container(*b"{}", |reader| {
             let (Text(name), _) = reader.value()?;
             reader.punctuation(b':')?;
-            members.insert(name, reader.value::<IgnoredAny>()?.1);
+            let (IgnoredAny, text) = reader.value()?;
+            if keeps(&name) {
+                members.insert(name, text);
+            }
             Some(())
         });
         parsed.map(|()| Self(members)).ok_or_else(|| explain(json, "an object"))
@@ -138,6 +150,13 @@ mod tests {
         assert!(members.get("n").is_none() && members.array("n").unwrap().is_empty());
         assert!(members.object("absent").unwrap().0.is_empty());
         assert!(members.object("b").is_err() && members.array("a").is_err());
+    }
+
+    #[test]
+    fn selects_members_and_still_checks_the_others() {
+        let select = |json: &[u8]| Members::select(json, &["a", "c"]).map(|members| members.to_json());
+        assert_eq!(select(br#"{"\u0061":1,"b":{"c":2}}"#).unwrap(), br#"{"a":1}"#);
+        assert!(select(br#"{"a":1,"b":{"c":}}"#).is_err());
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(super) struct Encoded<'a> {
 impl<'a> Encoded<'a> {
     /// Fails unless `json` is exactly one JSON object with metadata.
     pub(super) fn scan(json: &'a [u8]) -> serde_json::Result<Self> {
-        let object = Members::parse(json)?;
+        let object = Members::select(json, &["kind", "metadata"])?;
         let metadata = Members::parse(object.get("metadata").ok_or_else(|| Error::missing_field("metadata"))?)?;
         Ok(Self {
             json,

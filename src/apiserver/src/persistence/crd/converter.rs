@@ -127,7 +127,9 @@ struct Outcome {
 fn read(version: &str, uid: &str, body: &Bytes) -> Result<Vec<Bytes>, String> {
     let malformed = |error| format!("cannot parse the response: {error}");
     let reply: ReviewResponse = serde_json::from_slice(body).map_err(malformed)?;
-    let objects = Members::parse(body).and_then(|reply| reply.object("response")?.array("convertedObjects"));
+    let objects = Members::select(body, &["response"]).and_then(|reply| {
+        Members::select(reply.get("response").unwrap_or(b"{}"), &["convertedObjects"])?.array("convertedObjects")
+    });
     let objects = objects.map_err(malformed)?.into_iter().map(|object| body.slice_ref(object));
     let response = reply.response.ok_or("no response provided")?;
     if version.ends_with("/v1") {

@@ -23,7 +23,7 @@ use objects::{
     status::{Qualified, Status, quote},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
 use crate::{
@@ -69,10 +69,10 @@ struct Header {
 impl NodeHistory {
     fn parse(body: &[u8]) -> Result<Self, BoxError> {
         let header = serde_json::to_vec(&serde_json::from_str::<Header>(str::from_utf8(body)?)?)?;
-        let (given, mut history) = (Members::parse(body)?, Members::parse(&header)?);
+        let (given, mut history) = (Members::select(body, &["pods", "machine"])?, Members::parse(&header)?);
         history.0.insert("pods".into(), given.get("pods").unwrap_or(b"[]"));
         history.0.extend(given.get("machine").map(|machine| ("machine".into(), machine)));
-        Ok(Self { json: history.to_json(), has_pods: !given.array("pods")?.is_empty() })
+        Ok(Self { json: history.to_json(), has_pods: !given.decode::<Vec<IgnoredAny>>("pods")?.is_empty() })
     }
 }
 
