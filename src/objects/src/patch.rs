@@ -5,6 +5,8 @@ mod json;
 mod merge;
 mod strategic;
 
+#[doc(hidden)]
+pub use json::MAX_COPIED_VALUES;
 pub use json::{MAX_OPERATIONS, Operation, json_patch, parse_json_patch};
 pub use merge::merge_patch;
 pub use strategic::strategic_merge;

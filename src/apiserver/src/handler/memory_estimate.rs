@@ -38,7 +38,9 @@ pub(super) fn estimate(
         "patch" if kind == Some(BodyKind::ApplyPatch) && converter::is_needed(&resource) => {
             apply_size(object_size(call, at, &resource))
         }
-        "update" | "patch" | "delete" => object_size(call, at, &resource),
+        "update" | "patch" => object_size(call, at, &resource),
+        // Capped, so that every stored object can be deleted.
+        "delete" => object_size(call, at, &resource).min(MAX_ESTIMATE),
         "get" if !is_direct(call, &resource)? => object_size(call, at, &resource),
         "list" if is_built_in_memory(call, &resource)? => list_size(call, at, &resource),
         "list" => largest_item_size(call, at, &resource),

@@ -135,9 +135,16 @@ async fn translate_fields(
     let Some(schema) = resource.custom.as_ref().and_then(|custom| custom.schema(&former)) else { return Ok(None) };
     let live = convert::from_stored(resource, old.clone())?;
     let there = conversion::convert_to_version(state, resource, &[&live], &former).await?;
-    let Some(there) = there.first() else { return Ok(None) };
-    let Some(rest) = without_applied(there, schema, writer, own) else { return Ok(None) };
-    let mut here = conversion::convert_to_version(state, resource, &[there, &rest], own).await?.into_iter();
+    drop(live);
+    let Some(mut there) = there.into_iter().next() else { return Ok(None) };
+    let Some(mut rest) = without_applied(&there, schema, writer, own) else { return Ok(None) };
+    // The comparison does not need `managedFields`, which can be most of the object.
+    for metadata in [&mut there, &mut rest].into_iter().filter_map(|object| object.get_mut("metadata")?.as_object_mut())
+    {
+        metadata.remove("managedFields");
+    }
+    let mut here = conversion::convert_to_version(state, resource, &[&there, &rest], own).await?.into_iter();
+    drop((there, rest));
     let (Some(whole), Some(rest)) = (here.next(), here.next()) else { return Ok(None) };
     let mut renamed = old.clone();
     rename_applied(&mut renamed, (whole, rest), &resource.schema, writer);

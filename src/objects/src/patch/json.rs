@@ -4,6 +4,7 @@ mod budget;
 
 use super::PatchError;
 use budget::Budget;
+pub use budget::MAX_COPIED_VALUES;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -279,6 +280,15 @@ mod tests {
         for seed in [json!("x".repeat(100)), json!([0, 0])] {
             assert!(matches!(patched(&json!({ "seed": seed }), &json!(patch)), Err(PatchError::Unprocessable(_))));
         }
+    }
+
+    #[test]
+    fn copies_of_small_values_are_bounded() {
+        let target = json!({"x": [(0..60).fold(json!(0), |inner, _| json!({ "": inner }))]});
+        let doubled =
+            |times| patched(&target, &json!(vec![json!({"op": "copy", "from": "/x", "path": "/x/-"}); times]));
+        assert!(doubled(8).is_ok());
+        assert_eq!(doubled(9).unwrap_err().to_string(), "the copy operations exceed 20000 values");
     }
 
     #[test]

@@ -5,7 +5,7 @@ mod order;
 
 use super::PatchError;
 use crate::schema::Schema;
-use order::{identities, ordered};
+use order::{identities, identity, ordered};
 use serde_json::{Map, Value};
 use std::collections::{HashMap, HashSet};
 
@@ -56,8 +56,8 @@ fn merge_object(
     let orders = take_prefixed(&mut patch, ELEMENT_ORDER)?;
     for (field, removed) in take_prefixed(&mut patch, DELETE_FROM)? {
         if let Some(Value::Array(items)) = current.get_mut(&field) {
-            let removed: HashSet<&Value> = removed.iter().collect();
-            items.retain(|item| !removed.contains(item));
+            let removed: HashSet<String> = identities(&removed, None).into_iter().collect();
+            items.retain(|item| !removed.contains(&identity(item, None)));
         }
     }
     let merge_key = |field: &str| schema.and_then(|schema| schema.field(field)).and_then(Schema::merge_key);
@@ -65,7 +65,7 @@ fn merge_object(
         Some(Value::Array(items)) => identities(items, merge_key(field)),
         _ => Vec::new(),
     };
-    let before: Vec<Vec<Value>> = orders.iter().map(|(field, _)| former(field)).collect();
+    let before: Vec<Vec<String>> = orders.iter().map(|(field, _)| former(field)).collect();
     for (field, value) in patch {
         let schema = schema.and_then(|schema| schema.field(&field));
         if value.is_null() {
@@ -136,12 +136,12 @@ fn merge_list(
 
 /// Merges scalars as a set.
 fn merge_scalars(current: &mut Vec<Value>, patch: Vec<Value>, field: &str) -> Result<(), PatchError> {
-    let mut known: HashSet<Value> = current.iter().cloned().collect();
+    let mut known: HashSet<String> = identities(current, None).into_iter().collect();
     for item in patch {
         if item.is_object() {
             return Err(PatchError::Unprocessable(format!("{field} has no merge key to merge its objects by")));
         }
-        if known.insert(item.clone()) {
+        if known.insert(identity(&item, None)) {
             current.push(item);
         }
     }
@@ -169,7 +169,7 @@ fn merge_by_key(
         let Value::Object(item) = item else {
             return Err(malformed(format!("{field}: an item to merge by {key} must be an object")));
         };
-        let Some(identity) = item.get(key).cloned() else {
+        let Some(identity) = item.get(key).map(Value::to_string) else {
             return Err(malformed(format!("map: {} does not contain declared merge key: {key}", Value::Object(item))));
         };
         if is_deleted {
@@ -179,12 +179,12 @@ fn merge_by_key(
         }
     }
     if !deleted.is_empty() {
-        current.retain(|item| item.get(key).is_none_or(|identity| !deleted.contains(identity)));
+        current.retain(|item| item.get(key).is_none_or(|identity| !deleted.contains(&identity.to_string())));
     }
     // If keys are duplicated, the first item is merged.
-    let mut places: HashMap<Value, usize> = HashMap::with_capacity(current.len());
+    let mut places: HashMap<String, usize> = HashMap::with_capacity(current.len());
     for (place, identity) in current.iter().enumerate().filter_map(|(place, item)| Some((place, item.get(key)?))) {
-        places.entry(identity.clone()).or_insert(place);
+        places.entry(identity.to_string()).or_insert(place);
     }
     let mut seen = HashSet::new();
     for (identity, mut item) in merged {
@@ -268,6 +268,19 @@ mod tests {
         };
         assert!(merge(3).is_ok());
         assert_eq!(merge(10_000).unwrap_err().to_string(), "containers: too many items have the same name");
+    }
+
+    /// With `Value`s as hash keys, this takes hours.
+    #[test]
+    fn merges_items_that_hash_alike_in_linear_time() {
+        let zeros = |bits: u32| (0..16).map(move |bit| if (bits >> bit) & 1 == 1 { json!(0.0) } else { json!(0) });
+        let keys: Vec<Value> = (0..30_000).map(|bits| zeros(bits).collect()).collect();
+        let owners: Vec<_> = keys.iter().map(|key| json!({"uid": key})).collect();
+        let current = json!({"metadata": {"finalizers": keys, "ownerReferences": owners}});
+        let mut patch = current.clone();
+        patch["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!(keys);
+        patch["metadata"]["$setElementOrder/finalizers"] = json!(keys);
+        assert!(pod(current.clone(), patch) == current);
     }
 
     #[test]

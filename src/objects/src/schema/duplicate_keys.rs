@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::nesting::end_of_string;
 
-use super::strict_validation::{LIMIT, push_index, push_name};
+use super::strict_validation::{LIMIT, push_index, push_name, shortened};
 
 /// Like [`duplicate_fields`], with a fast path: if `parsed` has as many members as the raw document, there are no
 /// duplicates.
@@ -83,7 +83,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
                 let state = &mut *self.0.borrow_mut();
                 push_name(&mut state.path, &name);
                 if seen.contains(&name) && state.found.len() < LIMIT {
-                    state.found.push(format!("duplicate field \"{}\"", state.path));
+                    state.found.push(format!("duplicate field \"{}\"", shortened(&state.path)));
                 }
             }
             map.next_value_seed(self)?;

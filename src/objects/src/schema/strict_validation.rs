@@ -1,11 +1,15 @@
 //! Strict field validation: which fields of an object its schema does not know, worded as kube-apiserver words them.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 
 use super::{ListType, Schema, Type};
 
 /// Upstream reports at most this many problems of one document.
 pub(super) const LIMIT: usize = 100;
+/// Each problem repeats its path, which can contain keys of any length.
+const MAX_PATH_BYTES: usize = 1024;
 
 /// One `unknown field "spec.containers[0].foo"` per field the schema does not specify; empty when all are known.
 /// Used for `fieldValidation=Strict` (see [`strict_error`]) and, one warning each, for `fieldValidation=Warn`.
@@ -28,6 +32,7 @@ enum Style {
 
 impl Style {
     fn problem(self, path: &str) -> String {
+        let path = shortened(path);
         match self {
             Self::Decoder => format!("unknown field \"{path}\""),
             Self::Apply => format!(".{path}: field not declared in schema"),
@@ -103,6 +108,16 @@ fn walk(style: Style, value: &Value, schema: &Schema, path: &mut String, found: 
     }
 }
 
+/// Keeps the start and the end of a long path.
+pub(super) fn shortened(path: &str) -> Cow<'_, str> {
+    if path.len() <= MAX_PATH_BYTES {
+        return path.into();
+    }
+    let half = MAX_PATH_BYTES / 2;
+    format!("{}...{}", &path[..path.floor_char_boundary(half)], &path[path.ceil_char_boundary(path.len() - half)..])
+        .into()
+}
+
 pub(super) fn push_name(path: &mut String, name: &str) {
     if !path.is_empty() {
         path.push('.');
@@ -120,6 +135,17 @@ pub(super) fn push_index(path: &mut String, index: usize) {
 mod tests {
     use super::*;
     use crate::random::{Random, sample_pod};
+
+    #[test]
+    fn shortens_long_paths() {
+        let (name, kept) = ("é".repeat(100_000), |count| "é".repeat(count));
+        let pod = serde_json::json!({"spec": {"containers": [{"name": name, "typo": 1}]}});
+        let problems = undeclared_fields(&pod, crate::schema::definition("io.k8s.api.core.v1.Pod").unwrap());
+        let path = format!(r#".spec.containers[name="{}...{}"].typo"#, kept(245), kept(252));
+        assert_eq!(problems, [format!("{path}: field not declared in schema")]);
+        let problems = crate::schema::duplicate_fields(format!(r#"{{"{name}":{{"a":0,"a":0}}}}"#).as_bytes());
+        assert_eq!(problems, [format!(r#"duplicate field "{}...{}.a""#, kept(256), kept(255))]);
+    }
 
     #[test]
     fn quick_check_agrees_with_the_full_walk() {

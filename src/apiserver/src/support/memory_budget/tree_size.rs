@@ -1,8 +1,8 @@
 //! Estimates the memory of a parsed document. A tree can take two hundred times the size of its text, so body size
 //! limits alone are not enough. No I/O. The constants describe `serde_json::Value` and overestimate.
 
-use objects::yaml::Node;
-use serde::de::IgnoredAny;
+use objects::{patch::MAX_COPIED_VALUES, yaml::Node};
+use serde::{Deserialize, de::IgnoredAny};
 
 use super::{TOTAL_BUDGET, yaml_aliases};
 use crate::support::negotiate::BodyKind;
@@ -28,6 +28,9 @@ const SMALL_DOCUMENT_BYTES: usize = 2 << 10;
 /// The estimated tree size of a request body.
 pub(crate) fn body_tree_size(kind: Option<BodyKind>, bytes: &[u8]) -> usize {
     match kind {
+        Some(BodyKind::JsonPatch) if may_copy(bytes) => {
+            json_tree_size(bytes) + MAX_COPIED_VALUES * (OBJECT_BYTES + MEMBER_BYTES)
+        }
         _ if bytes.len() <= SMALL_DOCUMENT_BYTES => 0,
         Some(BodyKind::Protobuf | BodyKind::Cbor) => (bytes.len() * BINARY_EXPANSION_FACTOR).min(MAX_ESTIMATE),
         Some(BodyKind::Json | BodyKind::JsonPatch) | None => json_tree_size(bytes),
@@ -38,6 +41,25 @@ pub(crate) fn body_tree_size(kind: Option<BodyKind>, bytes: &[u8]) -> usize {
         }
         _ => yaml_tree_size(bytes),
     }
+}
+
+/// Whether a JSON patch may have a copy operation, which builds a tree that is not in the body.
+fn may_copy(patch: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct WithoutCopy {
+        #[serde(rename = "op")]
+        _operation: OtherOperation,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum OtherOperation {
+        Add,
+        Remove,
+        Replace,
+        Move,
+        Test,
+    }
+    serde_json::from_slice::<Vec<WithoutCopy>>(patch).is_err()
 }
 
 /// The estimated tree size of a JSON document.
@@ -112,6 +134,15 @@ mod tests {
         let lines = "- a: 1\n".repeat(1000);
         assert!(body_tree_size(Some(BodyKind::Yaml), lines.as_bytes()) > 100 * lines.len());
         assert_eq!(body_tree_size(Some(BodyKind::Protobuf), &[0; 3 << 20]), MAX_ESTIMATE);
+    }
+
+    #[test]
+    fn json_patch_is_charged_for_its_copies() {
+        let size = |operation: &str| {
+            let patch = format!(r#"[{{"op":"test","path":""}},{{"op":"{operation}","from":"/a","path":"/copy"}}]"#);
+            body_tree_size(Some(BodyKind::JsonPatch), patch.as_bytes())
+        };
+        assert_eq!(["move", "copy", r"\u0063opy"].map(size), [0, 15_800_000, 15_800_000]);
     }
 
     #[test]

@@ -7,6 +7,9 @@ use serde_json::Value;
 
 /// Limit on the approximate JSON bytes that all copy operations may add.
 const MAX_COPIED: usize = 3 << 20;
+/// Limit on the values that all copy operations may add. A value can take a hundred times the memory of its text.
+#[doc(hidden)]
+pub const MAX_COPIED_VALUES: usize = 20_000;
 /// The maximum number of values that a patch may visit or move. This takes 0.1 to 0.2 seconds.
 const MAX_STEPS: usize = 10_000_000;
 /// How many shifted list items cost as much as visiting one value.
@@ -15,6 +18,7 @@ const SHIFTS_PER_STEP: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     copied: usize,
+    copied_values: usize,
     steps: usize,
 }
 
@@ -31,9 +35,15 @@ impl Budget {
 
     /// Checks that a copy of `value` can be placed at `path` within the limits.
     pub(super) fn admit_copy(&mut self, value: &Value, path: &str) -> Result<(), PatchError> {
+        let before = self.steps;
         self.copied += self.measure(value, MAX_LEVELS.saturating_sub(levels_above(path)))?;
         if self.copied > MAX_COPIED {
             return Err(PatchError::Unprocessable(format!("the copy operations exceed {MAX_COPIED} bytes")));
+        }
+        // Measuring takes one step per value.
+        self.copied_values += self.steps - before;
+        if self.copied_values > MAX_COPIED_VALUES {
+            return Err(PatchError::Unprocessable(format!("the copy operations exceed {MAX_COPIED_VALUES} values")));
         }
         Ok(())
     }
