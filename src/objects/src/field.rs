@@ -3,6 +3,7 @@
 //! A [`Path`] borrows its parent and allocates nothing until an error is recorded, so that validating a good
 //! object costs no strings. [`Errors`] is the sink every validation function writes to.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt::{self, Write as _};
 
@@ -166,15 +167,25 @@ impl fmt::Display for Path<'_> {
         for segment in chain.iter().rev() {
             match segment {
                 Segment::Name("") => continue,
-                Segment::Name(name) if empty => f.write_str(name)?,
-                Segment::Name(name) => write!(f, ".{name}")?,
+                Segment::Name(name) if empty => f.write_str(&shortened(name))?,
+                Segment::Name(name) => write!(f, ".{}", shortened(name))?,
                 Segment::Index(index) => write!(f, "[{index}]")?,
-                Segment::Key(key) => write!(f, "[{key}]")?,
+                Segment::Key(key) => write!(f, "[{}]", shortened(key))?,
             }
             empty = false;
         }
         Ok(())
     }
+}
+
+/// Keeps only the start and the end of a long key or path, because each error below it repeats it.
+pub(crate) fn shortened(text: &str) -> Cow<'_, str> {
+    const KEPT_BYTES: usize = 512;
+    if text.len() <= 2 * KEPT_BYTES {
+        return text.into();
+    }
+    let (start, end) = (text.floor_char_boundary(KEPT_BYTES), text.ceil_char_boundary(text.len() - KEPT_BYTES));
+    format!("{}...{}", &text[..start], &text[end..]).into()
 }
 
 /// An invalid value as messages show it: strings quoted, scalars bare, the rest as JSON.
@@ -381,6 +392,13 @@ mod tests {
 
     fn only(errors: Errors) -> String {
         aggregate(errors.as_slice())
+    }
+
+    #[test]
+    fn shortens_long_keys_in_paths() {
+        let (long, short) = ("x".repeat(1025), format!("{0}...{0}", "x".repeat(512)));
+        assert_eq!(Path::root(&long).child(&long).key(&long).to_string(), format!("{short}.{short}[{short}]"));
+        assert_eq!(Path::root(&long[1..]).to_string(), long[1..]);
     }
 
     #[test]

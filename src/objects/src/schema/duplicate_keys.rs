@@ -8,9 +8,10 @@ use serde::Deserializer as _;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
+use crate::field::shortened;
 use crate::nesting::end_of_string;
 
-use super::strict_validation::{LIMIT, push_index, push_name, shortened};
+use super::strict_validation::{LIMIT, push_index, push_name};
 
 /// Like [`duplicate_fields`], with a fast path: if `parsed` has as many members as the raw document, there are no
 /// duplicates.

@@ -1,15 +1,12 @@
 //! Strict field validation: which fields of an object its schema does not know, worded as kube-apiserver words them.
 
-use std::borrow::Cow;
-
 use serde_json::Value;
 
 use super::{ListType, Schema, Type};
+use crate::field::shortened;
 
 /// Upstream reports at most this many problems of one document.
 pub(super) const LIMIT: usize = 100;
-/// Each problem repeats its path, which can contain keys of any length.
-const MAX_PATH_BYTES: usize = 1024;
 
 /// One `unknown field "spec.containers[0].foo"` per field the schema does not specify; empty when all are known.
 /// Used for `fieldValidation=Strict` (see [`strict_error`]) and, one warning each, for `fieldValidation=Warn`.
@@ -106,16 +103,6 @@ fn walk(style: Style, value: &Value, schema: &Schema, path: &mut String, found: 
         }
         _ => {}
     }
-}
-
-/// Keeps the start and the end of a long path.
-pub(super) fn shortened(path: &str) -> Cow<'_, str> {
-    if path.len() <= MAX_PATH_BYTES {
-        return path.into();
-    }
-    let half = MAX_PATH_BYTES / 2;
-    format!("{}...{}", &path[..path.floor_char_boundary(half)], &path[path.ceil_char_boundary(path.len() - half)..])
-        .into()
 }
 
 pub(super) fn push_name(path: &mut String, name: &str) {
