@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
-use openraft::{EntryPayload, ServerState, SnapshotPolicy};
+use openraft::{EntryPayload, ServerState, SnapshotPolicy, Vote};
 
 use crate::cluster::Timing;
 use crate::data_dir::{DataDir, ExpectedIdentity};
@@ -169,7 +169,13 @@ fn recover(config: &Config) -> Result<Recovered, OpenError> {
     let open_in = &hard_state.state.open_in_boot;
     let power_cut = alone && !open_in.is_empty() && *open_in != boot;
     let path = hard_state.path().to_owned();
+    let last_leader = raft::last_log_id(&log).or(state.last).map(|last| last.leader_id).unwrap_or_default();
     let updated = hard_state.update(|state| {
+        // In a file-level copy of a running store, the vote can be older than the log. Terms in the log must not fall.
+        if state.vote.unwrap_or_default().leader_id < last_leader {
+            tracing::warn!(file = %path.display(), "the Raft vote is older than the log; raising it to the log's term");
+            state.vote = Some(Vote::new(last_leader.term, last_leader.node_id));
+        }
         // After a power failure, record the boot only once revisions have been skipped, so that an interrupted start
         // skips them again.
         if !power_cut {
@@ -301,7 +307,7 @@ async fn start(
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId};
+    use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote};
 
     use crate::data_dir::{DataDir, ExpectedIdentity};
     use crate::disk::Files;
@@ -348,6 +354,22 @@ mod tests {
         assert_eq!(left_of_log(10, id(2, 10)), (11, 11), "it is ahead");
         assert_eq!(left_of_log(10, id(1, 5)), (0, 10));
         assert_eq!(left_of_log(0, id(3, 5)), (6, 6));
+    }
+
+    #[tokio::test]
+    async fn a_vote_that_is_older_than_the_log_is_raised() {
+        let dir = tempfile::tempdir().unwrap();
+        let hard_state = || HardStateFile::open(&Files, dir.path().join("state")).unwrap();
+        Store::open(Config::new(dir.path(), 1)).await.unwrap().shutdown().await;
+        let votes = [Some(Vote::new(4, 1)), Some(Vote::new_committed(2, 1)), None];
+        for (revision, vote) in (1..).zip(votes) {
+            hard_state().update(|state| state.vote = vote).unwrap();
+            let store = Store::open(Config::new(dir.path(), 1)).await.unwrap();
+            let put = Txn { success: vec![Op::put("k", "v")], ..Txn::default() };
+            assert_eq!(store.txn(put).await.unwrap().revision, revision);
+            store.shutdown().await;
+            assert_eq!(hard_state().state.vote, Some(Vote::new_committed(4 + revision, 1)));
+        }
     }
 
     #[tokio::test]
