@@ -7,7 +7,7 @@ use rk_tests::until;
 use std::process::Command;
 use std::time::Duration;
 
-/// Retry for this long, because ages can change between the two commands.
+/// Retry for this long, because the pod's status or the width of an age can change between the two commands.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 const KUSTOMIZATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/kubectl/samples/kustomize/shop/over");
@@ -50,6 +50,30 @@ fn answer(mut command: Command, input: Option<&str>) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Replaces the digits in the `AGE` column of each table. The server formats ages, and on a busy machine they differ
+/// between any two commands.
+fn mask_ages(output: &str) -> String {
+    let mut column = None;
+    let mask_line = |line: &str| {
+        if line.starts_with("NAME") {
+            column = line.find(" AGE").map(|space| space + 1);
+        }
+        let Some((before, rest)) = column.and_then(|start| line.split_at_checked(start)) else {
+            return line.to_owned();
+        };
+        let (age, after) = rest.split_at(rest.find(' ').unwrap_or(rest.len()));
+        format!("{before}{}{after}", age.replace(|c: char| c.is_ascii_digit(), "#"))
+    };
+    output.split_inclusive('\n').map(mask_line).collect()
+}
+
+#[test]
+fn only_ages_are_masked() {
+    let tables =
+        "NAME   READY   AGE    APP\na1     2/2     2m3s   23s\n\nNAME   AGE\nb2     33s\n\nNAME   IMAGE\nc3     4s\n";
+    assert_eq!(mask_ages(tables), tables.replace("2m3s", "#m#s").replace("33s", "##s"));
+}
+
 /// Applied values replace server defaults.
 fn apply_replaces_defaults(own: &dyn Fn(&[&str]) -> Command, kubectl: &Kubectl<'_>) {
     let deployment = |strategy: &str, source: &str| {
@@ -80,7 +104,10 @@ pub(crate) fn matches_upstream_kubectl(server: &Machine, kubectl: &Kubectl<'_>) 
     };
     for question in COMMANDS {
         until(&format!("both say the same to {question:?}"), TIMEOUT, || {
-            let (ours, theirs) = (answer(own(question), None), answer(kubectl.command(question), None));
+            let [ours, theirs] = [own(question), kubectl.command(question)].map(|command| {
+                let (code, output) = answer(command, None);
+                (code, mask_ages(&output))
+            });
             if ours == theirs { Ok(()) } else { Err(format!("{ours:?}\n{theirs:?}")) }
         });
     }
