@@ -2,6 +2,8 @@
 //!
 //! Used by `apiserver`, `controllers`, `node`, `rk` and `scheduler`.
 
+#[doc(hidden)]
+pub mod claims;
 mod rejection;
 
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
