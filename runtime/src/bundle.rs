@@ -9,7 +9,7 @@ mod hooks;
 mod mounts;
 pub(crate) mod user;
 
-pub(crate) use mounts::{CGROUP_DIR, has_cgroup_mount, initial_target};
+pub(crate) use mounts::{CGROUP_DIR, STAGED_PREFIX, has_cgroup_mount, initial_target};
 
 use crate::images::ImageConfig;
 use crate::selinux::Labels;
@@ -136,8 +136,9 @@ pub(crate) fn plan(
 fn environment(pod: &PodSpec, spec: &ContainerSpec, image: &ImageConfig, user: &user::ResolvedUser) -> Vec<String> {
     let mut env: Vec<String> = Vec::new();
     overlay(&mut env, image.env.iter().chain(&spec.env).map(String::as_str));
-    // As in runc, an empty value counts as unset.
-    env.retain(|variable| variable != "HOME=");
+    // As in runc, an empty value counts as unset. `HOME` must have a value: otherwise libcontainer looks the user up with
+    // NSS, which reads the image's files and loads its libraries while the process still has all capabilities.
+    env.retain(|variable| !matches!(variable.as_str(), "HOME" | "HOME="));
     let mut default = |variable: String| {
         if !env.iter().any(|known| name_of(known) == name_of(&variable)) {
             env.push(variable);
@@ -302,6 +303,15 @@ pub(crate) mod tests {
         let spec = ContainerSpec { env: vec!["B=pod".into()], ..ContainerSpec::default() };
         let env = environment(&PodSpec::default(), &spec, &image, &inputs().user);
         assert_eq!(env, ["A=image", "B=pod", DEFAULT_PATH, "HOME=/root"]);
+    }
+
+    #[test]
+    fn libcontainer_never_has_to_look_up_the_home_directory() {
+        for env in [&["HOME"][..], &["HOME="], &["HOME=/a", "HOME"], &["HOME", "HOME="]] {
+            let image = ImageConfig { env: env.iter().map(|&one| one.into()).collect(), ..ImageConfig::default() };
+            let made = environment(&PodSpec::default(), &ContainerSpec::default(), &image, &inputs().user);
+            assert_eq!(libcontainer::utils::parse_env(&made)["HOME"], "/root", "{env:?}");
+        }
     }
 
     #[test]

@@ -1,14 +1,16 @@
 //! Resolves paths inside a container's root, as runc does: a symbolic link cannot lead out of the root, and its target need
 //! not exist.
 
-use crate::sys::fs::{Confine, open_confined};
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+use crate::tenant_files::{Confine, Handle};
 use nix::errno::Errno;
-use nix::fcntl::readlinkat;
+use nix::fcntl::{AtFlags, readlinkat};
 use nix::sys::stat::{Mode, mkdirat};
+use nix::unistd::{Gid, Uid, fchownat};
 use std::ffi::OsString;
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 /// The kernel's limit for the symbolic links in one path.
@@ -48,25 +50,40 @@ pub(crate) fn resolve(
     Err(Errno::ENAMETOOLONG.into())
 }
 
-/// Opens a path that [`resolve`] returned. Fails if it contains a link before its last component.
-pub(crate) fn open(root: &File, resolved: &Path, flags: i32) -> io::Result<OwnedFd> {
-    let relative = resolved.strip_prefix("/").unwrap_or(resolved);
-    open_confined(root, relative, flags | libc::O_NOFOLLOW, 0, Confine::NoLinks)
+/// Finds a path that [`resolve`] returned. Fails if it contains a link before its last component.
+pub(crate) fn find(root: &Handle, resolved: &Path) -> io::Result<Handle> {
+    Handle::find(root, resolved.strip_prefix("/").unwrap_or(resolved), Confine::NoLinks)
 }
 
-pub(crate) fn open_dir(root: &File, resolved: &Path) -> io::Result<OwnedFd> {
-    open(root, resolved, libc::O_PATH | libc::O_DIRECTORY)
+/// Like [`find`], but fails unless the path is a directory.
+pub(crate) fn find_dir(root: &Handle, resolved: &Path) -> io::Result<Handle> {
+    let found = find(root, resolved)?;
+    if found.metadata().is_dir() { Ok(found) } else { Err(Errno::ENOTDIR.into()) }
 }
 
 /// Creates a directory and its parents, including the targets of dangling links. Returns its resolved path.
-pub(crate) fn create_dirs(root: &File, path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn create_dirs(root: &Handle, path: &Path) -> io::Result<PathBuf> {
+    create_dirs_as(root, path, None)
+}
+
+/// Like [`create_dirs`]. The new directories belong to the user and group `owner`, if it is set.
+pub(crate) fn create_dirs_as(root: &Handle, path: &Path, owner: Option<u32>) -> io::Result<PathBuf> {
     resolve(path, |step| {
-        let (dir, name) = (open_dir(root, step.parent().unwrap_or(step))?, step.file_name().unwrap_or_default());
+        let dir = find_dir(root, step.parent().unwrap_or(step))?;
+        let name = step.file_name().unwrap_or_default();
         match readlinkat(Some(dir.as_raw_fd()), name) {
             Ok(target) => Ok(Some(target.into())),
             Err(Errno::ENOENT) => match mkdirat(Some(dir.as_raw_fd()), name, Mode::from_bits_truncate(0o755)) {
+                Ok(()) => {
+                    if let Some(id) = owner {
+                        let uid = Some(Uid::from_raw(id));
+                        let gid = Some(Gid::from_raw(id));
+                        fchownat(Some(dir.as_raw_fd()), name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+                    }
+                    Ok(None)
+                }
                 // Another container can create the same directory in a shared volume.
-                Ok(()) | Err(Errno::EEXIST) => Ok(None),
+                Err(Errno::EEXIST) => Ok(None),
                 Err(errno) => Err(errno.into()),
             },
             // It exists and is not a link.
@@ -79,7 +96,7 @@ pub(crate) fn create_dirs(root: &File, path: &Path) -> io::Result<PathBuf> {
 /// Changes the working directory of a process in the container. Unlike `chdir`, it does not follow a link such as
 /// `/proc/self/fd/7`, which could lead to a directory of the host.
 pub(crate) fn enter(path: &Path) -> io::Result<()> {
-    let dir = open_confined(File::open("/")?, path, libc::O_PATH | libc::O_DIRECTORY, 0, Confine::InRoot)?;
+    let dir = Handle::find(Handle::of_host_path("/")?, path, Confine::InRoot)?;
     Ok(nix::unistd::fchdir(dir.as_raw_fd())?)
 }
 

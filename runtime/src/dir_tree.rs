@@ -8,6 +8,8 @@
 //! A hostile process may modify the tree concurrently, so each directory is opened relative to its parent and symlinks
 //! are never followed. The destination of a copy must not be accessible to others.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod entries;
 mod removal;
 mod walk;
@@ -19,8 +21,9 @@ pub use removal::{remove, remove_empty_dirs};
 pub use walk::{Visitor, walk};
 
 use crate::images::DiskBudget;
-use crate::sys::fs::{self as calls, Confine, open_confined};
+use crate::sys::fs as calls;
 use crate::sys::quota;
+use crate::tenant_files::{self, Confine, Handle, open_host_dir};
 use nix::sys::stat::{Mode, SFlag, mkdirat, mknod};
 use nix::unistd::{Whence, lseek64};
 use std::collections::HashMap;
@@ -40,10 +43,10 @@ const LINK_OVERHEAD_BYTES: usize = 64;
 
 /// Copies the contents, owner and mode of `from` into the existing empty directory `to`, and syncs it to disk.
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let top = open_dir(from)?;
+    let top = open_host_dir(from)?;
     let disk = top.metadata()?.dev();
     copy_tree(top, Some(disk), to, None)?;
-    calls::sync_file_system(File::open(to)?)
+    calls::sync_file_system(open_host_dir(to)?)
 }
 
 /// Like [`copy`], for a directory of an overlay without mounts in it. Its files may have different device numbers. The copy
@@ -60,7 +63,7 @@ fn copy_tree(top: File, disk: Option<u64>, to: &Path, budget: Option<&mut DiskBu
         budget,
         links: HardLinkTable { remaining_bytes: MAX_LINK_TABLE_BYTES, ..HardLinkTable::default() },
         ancestors: Vec::new(),
-        here: open_dir(to)?,
+        here: open_host_dir(to)?,
         path: to.to_owned(),
     };
     walk(top, &mut copy)?;
@@ -72,6 +75,7 @@ fn copy_tree(top: File, disk: Option<u64>, to: &Path, budget: Option<&mut DiskBu
 }
 
 /// Whether copies between the two directories can use reflinks, and so take no extra space.
+#[expect(clippy::disallowed_methods, reason = "`O_TMPFILE` opens no existing file")]
 pub fn shares_blocks(from: &Path, to: &Path) -> bool {
     let unnamed =
         |dir: &Path| OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(dir);
@@ -132,7 +136,7 @@ impl HardLinkTable {
 impl Visitor for TreeCopier<'_> {
     fn enter(&mut self, dir: &File, name: &OsStr) -> io::Result<()> {
         mkdirat(Some(self.here.as_raw_fd()), name, Mode::S_IRWXU)?;
-        self.here = self.open(Path::new(name))?;
+        self.here = tenant_files::open_dir(&self.here, name, Confine::OneMount)?;
         self.path.push(name);
         self.ancestors.push(dir.metadata()?);
         calls::copy_xattrs(&dir_path(dir), &dir_path(&self.here))
@@ -144,7 +148,7 @@ impl Visitor for TreeCopier<'_> {
         if !is_on_disk || metadata.is_dir() {
             return Ok(is_on_disk);
         }
-        self.leaf(&entry.path(), &at(&self.here, entry.name), &metadata)?;
+        self.leaf(entry, &metadata)?;
         Ok(false)
     }
 
@@ -154,23 +158,21 @@ impl Visitor for TreeCopier<'_> {
             copy_metadata(&dir_path(&self.here), &metadata)?;
         }
         self.path.pop();
-        self.here = self.open(Path::new(".."))?;
+        self.here = tenant_files::open_parent(&self.here)?;
         Ok(())
     }
 }
 
 impl TreeCopier<'_> {
-    fn open(&self, name: &Path) -> io::Result<File> {
-        Ok(open_confined(&self.here, name, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::OneMount)?.into())
-    }
-
-    fn leaf(&mut self, from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
+    fn leaf(&mut self, entry: &Entry<'_>, metadata: &Metadata) -> io::Result<()> {
+        let from = &entry.path();
+        let to = &at(&self.here, entry.name);
         if let Some(linked) = self.links.link(metadata.ino(), to) {
             return linked;
         }
         let kind = metadata.file_type();
         if kind.is_file() {
-            copy_file(from, to)?;
+            copy_file(entry, &self.here)?;
             self.budget.as_mut().map_or(Ok(()), |budget| budget.record_write(metadata.blocks() * 512))?;
         } else if kind.is_symlink() {
             symlink(fs::read_link(from)?, to)?;
@@ -208,10 +210,6 @@ fn is_gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ELOOP))
 }
 
-fn open_dir(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)
-}
-
 fn by_descriptor(dir: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()))
 }
@@ -230,20 +228,28 @@ fn copy_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
     copy_mode_and_times(dir, metadata)
 }
 
-fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
-    let from = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(from)?;
-    if !from.metadata()?.is_file() {
+/// Copies a regular file into the directory `into`.
+fn copy_file(entry: &Entry<'_>, into: &File) -> io::Result<()> {
+    let found = Handle::find(entry.folder, entry.name, Confine::NoLinks)?;
+    // It was replaced since it was listed.
+    if !found.metadata().is_file() {
         return Err(io::Error::from_raw_os_error(libc::ENOENT));
     }
-    let to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to)?;
+
+    let from = found.open_file()?;
+    let mut to = tenant_files::create_file(into, entry.name, 0o600)?;
     if quota::reflink(&from, &to).is_ok() {
         return Ok(());
     }
-    copy_data(&from, &to)
+    copy_data(&from, &mut to, |data, to| io::copy(data, to).map(drop))
 }
 
-/// Copies a file's data and preserves its holes.
-fn copy_data(from: &File, to: &File) -> io::Result<()> {
+/// Copies a file's data and preserves its holes. `copy` is called for each range of data.
+pub(crate) fn copy_data(
+    from: &File,
+    to: &mut File,
+    mut copy: impl FnMut(&mut io::Take<&File>, &mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let length = from.metadata()?.len();
     to.set_len(length)?;
     let end = i64::try_from(length).unwrap_or(i64::MAX);
@@ -258,8 +264,7 @@ fn copy_data(from: &File, to: &File) -> io::Result<()> {
         lseek64(from.as_raw_fd(), start, Whence::SeekSet)?;
         lseek64(to.as_raw_fd(), start, Whence::SeekSet)?;
         let data = u64::try_from(hole - start).unwrap_or_default();
-        let (mut from, mut to) = (io::Read::take(from, data), to);
-        io::copy(&mut from, &mut to)?;
+        copy(&mut io::Read::take(from, data), to)?;
         position = hole.max(start + 1);
     }
     Ok(())
@@ -270,6 +275,7 @@ fn copy_owner(to: &Path, metadata: &Metadata) -> io::Result<()> {
 }
 
 /// Copies the mode and times, except for symlinks.
+#[expect(clippy::disallowed_methods, reason = "only this process can change the copy")]
 fn copy_mode_and_times(to: &Path, metadata: &Metadata) -> io::Result<()> {
     if metadata.is_symlink() {
         return Ok(());
@@ -312,6 +318,23 @@ mod tests {
         assert!(sparse.len() == 64 << 20 && sparse.blocks() * 512 < 8 << 20);
         assert_eq!(&fs::read(to.join("sparse")).unwrap()[32 << 20..][..3], b"end");
         assert_eq!(fs::metadata(to.join("deep")).unwrap().modified().unwrap(), then);
+    }
+
+    #[test]
+    fn file_that_became_a_fifo_is_not_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        struct Swap;
+        impl Visitor for Swap {
+            fn entry(&mut self, entry: &Entry<'_>) -> io::Result<bool> {
+                fs::remove_file(entry.path()).unwrap();
+                let fifo = tenant_files::tests::Tripwire::at(&entry.path());
+                assert!(is_gone(&copy_file(entry, entry.folder).unwrap_err()));
+                assert!(!fifo.was_opened());
+                Err(io::Error::other("checked"))
+            }
+        }
+        assert!(walk(File::open(dir.path()).unwrap(), &mut Swap).unwrap_err().to_string().contains("checked"));
     }
 
     #[test]

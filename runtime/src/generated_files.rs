@@ -3,7 +3,11 @@
 //! They are annotations, which the shim of an earlier release ignores. libcontainer refuses mounts below `/proc`, so
 //! such a file is mounted in the container's `/dev` first, and from there over the kernel's file.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+use crate::container_path;
 use crate::spec::{ContainerSpec, Mount, MountKind, Propagation};
+use crate::tenant_files::Handle;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use std::fs::{self, Permissions};
@@ -23,6 +27,7 @@ impl ContainerSpec {
 }
 
 /// Writes the spec's files into `dir`, and adds their mounts. A volume at the path, or above it, takes precedence.
+#[expect(clippy::disallowed_methods, reason = "the files belong to the node")]
 pub(crate) fn add_mounts(spec: &mut ContainerSpec, dir: &Path) -> io::Result<()> {
     for (index, (name, contents)) in spec.annotations.iter().enumerate() {
         let Some(path) = name.strip_prefix(ANNOTATION_PREFIX).map(Path::new) else { continue };
@@ -56,10 +61,18 @@ pub(crate) fn proc_files(spec: &ContainerSpec, dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Mounts a file of [`proc_files`] over the kernel's file. Call it inside the container, while it may still mount.
-pub(crate) fn cover_proc_file(path: &Path) -> nix::Result<()> {
-    let (staged, none) = (Path::new(STAGED_PROC).join(path), None::<&str>);
-    match mount(Some(&staged), &Path::new("/proc").join(path), none, MsFlags::MS_BIND, none) {
-        Err(Errno::ENOENT) => Ok(()),
+pub(crate) fn cover_proc_file(path: &Path) -> io::Result<()> {
+    // A pod's volume may be at `/dev`, with links in it.
+    let staged = container_path::find(&Handle::of_host_path("/")?, &Path::new(STAGED_PROC).join(path));
+    let none: Option<&str> = None;
+    let covered = staged.and_then(|staged| {
+        if !staged.metadata().is_file() {
+            return Err(Errno::EINVAL.into());
+        }
+        Ok(mount(Some(&staged.proc_path()), &Path::new("/proc").join(path), none, MsFlags::MS_BIND, none)?)
+    });
+    match covered {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }

@@ -7,6 +7,7 @@
 //! Invariants: no Kubernetes types; unsafe code only under `sys`; this process never forks.
 
 #![deny(unsafe_code)]
+#![expect(clippy::disallowed_methods, reason = "only the modules that touch the files of tenants deny it")]
 
 #[doc(hidden)]
 pub mod fuzz;
@@ -48,6 +49,8 @@ pub mod spec;
 pub mod status;
 #[expect(unsafe_code, reason = "the one place for system calls without a safe wrapper")]
 mod sys;
+#[doc(hidden)]
+pub mod tenant_files;
 mod userns_ids;
 mod writable_layer;
 

@@ -4,25 +4,31 @@
 //!
 //! Both are written to the container's writable layer, before any mounts are made.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub(crate) mod fuzz;
 
 mod cache;
 
-use crate::shim::rootfs;
+use crate::container_path;
 use crate::spec::{Mount, MountKind};
-use crate::sys::fs::{Confine, open_confined};
+use crate::tenant_files::{self, Confine, Handle};
 use cache::Library;
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use nix::errno::Errno;
+use nix::unistd::{UnlinkatFlags, unlinkat};
+use std::fs;
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::fchown;
 use std::path::{Component, Path, PathBuf};
 
 /// Only this much of an existing cache is read.
 const MAX_CACHE: u64 = 16 << 20;
-const CACHE: &str = "etc/ld.so.cache";
-const LD_SO_CONF: &str = "etc/ld.so.conf.d/00-rk-devices.conf";
-const MAIN_CONF: &str = "etc/ld.so.conf";
+/// In `/etc`.
+const CACHE: &str = "ld.so.cache";
+const MAIN_CONF: &str = "ld.so.conf";
+/// In `/etc/ld.so.conf.d`.
+const OWN_CONF: &str = "00-rk-devices.conf";
 /// The longest chain of links that is followed to find a library's file.
 const MAX_LINKS: usize = 8;
 /// The most entries that are read from a mounted directory, which may be a pod's volume.
@@ -41,34 +47,40 @@ pub(crate) fn register(
         return Ok(());
     }
     let lines: String = dirs.iter().map(|dir| format!("{}\n", dir.display())).collect();
-    rootfs::ensure_dir(root, "/etc/ld.so.conf.d", owner)?;
-    let root = File::open(root)?;
-    write(&root, LD_SO_CONF, lines.as_bytes(), owner)?;
-    if open_confined(&root, Path::new(MAIN_CONF), libc::O_PATH | libc::O_NOFOLLOW, 0, Confine::InRoot).is_err() {
-        write(&root, MAIN_CONF, b"include /etc/ld.so.conf.d/*.conf\n", owner)?;
+    let root = Handle::of_host_path(root)?;
+    let create_dir = |path: &str| {
+        let resolved = container_path::create_dirs_as(&root, Path::new(path), owner)?;
+        container_path::find_dir(&root, &resolved)
+    };
+    let etc = create_dir("/etc")?;
+    replace(&create_dir("/etc/ld.so.conf.d")?, OWN_CONF, lines.as_bytes(), owner)?;
+    if Handle::find(&etc, MAIN_CONF, Confine::NoLinks).is_err() {
+        replace(&etc, MAIN_CONF, b"include /etc/ld.so.conf.d/*.conf\n", owner)?;
     }
-    let former = read(&root)?;
+
+    let former = read_cache(&root)?;
     let libraries = dirs.iter().flat_map(|dir| libraries_in(dir, mounts, links)).collect();
-    write(&root, CACHE, &cache::merge(&former, libraries), owner)
+    replace(&etc, CACHE, &cache::merge(&former, libraries), owner)
 }
 
 /// The libraries that mounts and links place in a directory, under their names there.
 fn libraries_in(dir: &Path, mounts: &[Mount], links: &[(PathBuf, PathBuf)]) -> Vec<Library> {
-    let (mut found, host) = (Vec::new(), Path::new("/"));
+    let mut found = Vec::new();
     for mount in mounts {
         let MountKind::Bind { source, .. } = &mount.kind else { continue };
         if mount.destination.parent() == Some(dir) {
-            found.extend(library(&mount.destination, || is_32_bit(host, source)));
+            found.extend(library(&mount.destination, || is_32_bit(Handle::of_host_path(source))));
         }
         if mount.destination == dir {
             for file in fs::read_dir(source).into_iter().flatten().take(MAX_ENTRIES).flatten() {
                 let name = PathBuf::from(file.file_name());
-                found.extend(library(&dir.join(&name), || is_32_bit(source, &name)));
+                let find = || Handle::find(Handle::of_host_path(source)?, &name, Confine::InRoot);
+                found.extend(library(&dir.join(&name), || is_32_bit(find())));
             }
         }
     }
     for (path, _) in links.iter().filter(|(path, _)| path.parent() == Some(dir)) {
-        found.extend(library(path, || host_file(path, mounts, links).is_some_and(|file| is_32_bit(host, file))));
+        found.extend(library(path, || host_file(path, mounts, links).map(Handle::of_host_path).is_some_and(is_32_bit)));
     }
     found
 }
@@ -107,39 +119,28 @@ fn library(path: &Path, is_32_bit: impl FnOnce() -> bool) -> Option<Library> {
 }
 
 /// A library that cannot be read is assumed to have the host's architecture.
-fn is_32_bit(root: &Path, path: &Path) -> bool {
+fn is_32_bit(file: io::Result<Handle>) -> bool {
     // The fifth byte of an ELF file is its class: 32 or 64 bits.
-    let mut head = [0; 5];
-    open_regular_file(root, path).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head[4] == 1
+    file.and_then(|file| file.read_prefix(5)).is_ok_and(|head| head.get(4) == Some(&1))
 }
 
-/// Resolves `path` inside `root`. The file may be in a pod's volume, so its type is checked before it is opened:
-/// opening a FIFO blocks, and opening a device can have side effects.
-fn open_regular_file(root: &Path, path: &Path) -> io::Result<File> {
-    let handle = File::from(open_confined(File::open(root)?, path, libc::O_PATH, 0, Confine::InRoot)?);
-    if !handle.metadata()?.is_file() {
-        return Err(io::ErrorKind::InvalidInput.into());
+/// The image's cache. It is empty if the file is missing or is not a regular file.
+fn read_cache(root: &Handle) -> io::Result<Vec<u8>> {
+    match Handle::find(root, Path::new("/etc").join(CACHE), Confine::InRoot) {
+        Ok(file) if file.metadata().is_file() => file.read_prefix(MAX_CACHE),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(Vec::new()),
     }
-    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
-fn read(root: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    match open_confined(root, Path::new(CACHE), libc::O_RDONLY | libc::O_NONBLOCK, 0, Confine::InRoot) {
-        Ok(file) => File::from(file).take(MAX_CACHE).read_to_end(&mut bytes)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(error),
-    };
-    Ok(bytes)
-}
-
-fn write(root: &File, path: &str, content: &[u8], owner: Option<u32>) -> io::Result<()> {
-    let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NONBLOCK;
-    let mut file = File::from(open_confined(root, Path::new(path), flags, 0o644, Confine::InRoot)?);
-    // The image may have a device node there, and writing to it would reach the host's device.
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("/{path} is not a file")));
+/// Writes a new file, as `ldconfig` does. What the image has under that name is removed, and never opened.
+fn replace(dir: &Handle, name: &str, content: &[u8], owner: Option<u32>) -> io::Result<()> {
+    match unlinkat(Some(dir.as_raw_fd()), name, UnlinkatFlags::NoRemoveDir) {
+        Ok(()) | Err(Errno::ENOENT) => {}
+        Err(errno) => return Err(io::Error::other(format!("cannot replace {name}: {}", io::Error::from(errno)))),
     }
+
+    let mut file = tenant_files::create_file(dir, name, 0o644)?;
     if owner.is_some() {
         fchown(&file, owner, owner)?;
     }
@@ -150,6 +151,7 @@ fn write(root: &File, path: &str, content: &[u8], owner: Option<u32>) -> io::Res
 mod tests {
     use super::*;
     use crate::spec::Propagation;
+    use crate::tenant_files::tests::Tripwire;
 
     fn bind(source: &Path, destination: &str) -> Mount {
         Mount {
@@ -202,22 +204,23 @@ mod tests {
     }
 
     #[test]
-    fn refuses_to_write_to_non_regular_file() {
+    fn special_files_of_the_image_are_replaced_without_being_opened() {
         let root = tempfile::tempdir().unwrap();
-        let place = root.path().join(CACHE);
-        fs::create_dir(root.path().join("etc")).unwrap();
-        nix::unistd::mkfifo(&place, nix::sys::stat::Mode::from_bits_truncate(0o600)).unwrap();
-        // With a reader, the FIFO would accept the write.
-        let _reader = File::options().read(true).write(true).open(&place).unwrap();
-        let folder = File::open(root.path()).unwrap();
-        assert_eq!(write(&folder, CACHE, b"cache", None).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        fs::create_dir_all(root.path().join("etc/ld.so.conf.d")).unwrap();
+        let paths = [root.path().join("etc").join(CACHE), root.path().join("etc/ld.so.conf.d").join(OWN_CONF)];
+        let fifos = paths.each_ref().map(|path| Tripwire::at(path));
+
+        register(root.path(), &["/opt".into()], &[], &[], None).unwrap();
+
+        assert!(!fifos.iter().any(Tripwire::was_opened));
+        assert!(paths.iter().all(|path| path.is_file()));
     }
 
     #[test]
     fn image_symlink_cannot_redirect_cache_outside_rootfs() {
         let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::os::unix::fs::symlink(outside.path(), root.path().join("etc")).unwrap();
-        assert!(register(root.path(), &["/opt".into()], &[], &[], None).is_err());
+        register(root.path(), &["/opt".into()], &[], &[], None).unwrap();
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     }
 }

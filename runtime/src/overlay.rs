@@ -19,6 +19,8 @@ const VOLATILE: &str = ",volatile";
 
 /// Mounts `layers`, which are in `snapshots`, at `dir/rootfs`, with the existing directories `dir/upper` and `dir/work`.
 /// All files get the SELinux `label`. Changes the working directory, because relative paths keep the mount options short.
+///
+/// The image's device nodes cannot be opened until [`allow_devices`].
 pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path, label: Option<&str>) -> io::Result<()> {
     if layers.len() > MAX_LAYERS {
         return Err(io::Error::other(format!(
@@ -26,6 +28,12 @@ pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path, labe
             layers.len()
         )));
     }
+    // A separator in a name would add a directory or an option.
+    let is_plain = |name: &&String| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    if let Some(name) = layers.iter().find(|name| !is_plain(name)) {
+        return Err(io::Error::other(format!("{name:?} is not the name of a layer")));
+    }
+
     let options = |lower: Vec<String>| {
         let (dir, context) = (dir.display(), crate::selinux::mount_option(label));
         format!("lowerdir={},upperdir={dir}/upper,workdir={dir}/work{context}", lower.join(":"))
@@ -44,6 +52,13 @@ pub(crate) fn mount_layers(snapshots: &Path, layers: &[String], dir: &Path, labe
     mount_overlay(&dir.join("rootfs"), &options((0..layers.len()).map(|index| index.to_string()).collect()))
 }
 
+/// Lets processes open the device nodes in a mounted overlay. Call it last before a container gets the mount: from then on,
+/// its device cgroup decides. Programs such as debootstrap need nodes in the root file system, and containerd allows them.
+pub(crate) fn allow_devices(at: &Path) -> io::Result<()> {
+    let none: Option<&str> = None;
+    Ok(mount(none, at, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, none)?)
+}
+
 /// Runs `work` in a thread with its own mount namespace, working directory and umask. Its mounts are invisible to the
 /// host, and not even a crash leaves them behind. Blocks.
 pub(crate) fn in_private_mounts<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
@@ -59,10 +74,13 @@ pub(crate) fn in_private_mounts<T: Send>(work: impl FnOnce() -> io::Result<T> + 
     })
 }
 
-/// Mounts an overlay. Relative paths in `options` are resolved from the working directory.
+/// Mounts an overlay with `nodev`. Relative paths in `options` are resolved from the working directory.
 pub(crate) fn mount_overlay(at: &Path, options: &str) -> io::Result<()> {
-    let attempt = |options: &str| mount(Some("overlay"), at, Some("overlay"), MsFlags::empty(), Some(options));
-    // Append `volatile` last: if the options exceed a page, the kernel rejects the truncated word.
+    if options.len() + VOLATILE.len() > MAX_OPTIONS_BYTES {
+        return Err(io::Error::other(format!("the mount options are longer than {MAX_OPTIONS_BYTES} bytes")));
+    }
+
+    let attempt = |options: &str| mount(Some("overlay"), at, Some("overlay"), MsFlags::MS_NODEV, Some(options));
     match attempt(&format!("{options}{VOLATILE}")) {
         // Kernels before 5.10 do not support `volatile`.
         Err(Errno::EINVAL) => attempt(options)?,
@@ -76,6 +94,15 @@ mod tests {
     use super::*;
     use nix::mount::{MntFlags, umount2};
     use std::fs;
+
+    #[test]
+    fn layer_name_cannot_add_a_directory_or_an_option() {
+        let missing = Path::new("/missing");
+        for name in ["/etc", "../a", "a:b", "a,upperdir=b", ""] {
+            let error = mount_layers(missing, &[name.to_owned()], missing, None).unwrap_err();
+            assert!(error.to_string().ends_with("is not the name of a layer"), "{error}");
+        }
+    }
 
     #[test]
     fn layer_is_volatile_and_cannot_be_remounted() {
@@ -101,6 +128,7 @@ mod tests {
             (line, mount_overlay(&top.join("all"), &options))
         });
         let (line, again) = tried.join().unwrap();
+        assert!(line.contains("nodev"), "{line}");
         if !line.contains("volatile") {
             skip::because!("the kernel has no volatile overlays");
             return;

@@ -1,13 +1,15 @@
 //! Limits the size of volume directories with file system project quotas. A directory's project ID is stored in its own
 //! attributes, so no other state is needed.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub use crate::compat::in_project_quota::*;
 use crate::dir_tree;
 use crate::sys::quota;
-use std::fs::{File, OpenOptions};
+use crate::tenant_files::{self, Confine, Handle, open_host_dir};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use parking_lot::Mutex;
@@ -33,7 +35,7 @@ pub enum ProjectQuotaError {
 
 /// Limits a directory, including its existing contents, to `bytes`. `name` must be unique and stable.
 pub fn limit(dir: &Path, name: &str, bytes: u64) -> Result<(), ProjectQuotaError> {
-    let top = open(dir)?;
+    let top = open_host_dir(dir)?;
     if !quota::is_enforced(&top).unwrap_or(false) {
         return Err(ProjectQuotaError::Off);
     }
@@ -62,14 +64,14 @@ pub fn limit(dir: &Path, name: &str, bytes: u64) -> Result<(), ProjectQuotaError
 
 /// The bytes used by a directory with a quota, or `None` without one.
 pub fn used(dir: &Path) -> Option<u64> {
-    let top = open(dir).ok()?;
+    let top = open_host_dir(dir).ok()?;
     let project = quota::project(&top).ok().filter(|project| is_own(&top, *project))?;
     quota::usage(&top, project).ok().map(|usage| usage.bytes)
 }
 
 /// Removes the limit of a directory that is about to be deleted.
 pub fn release(dir: &Path) -> io::Result<()> {
-    let top = open(dir)?;
+    let top = open_host_dir(dir)?;
     match quota::project(&top) {
         Ok(project) if is_own(&top, project) => quota::set_limit(&top, project, 0),
         // The project is not rk's, or the file system has no project quotas.
@@ -77,15 +79,11 @@ pub fn release(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn open(dir: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(dir)
-}
-
 /// Whether the project belongs to this directory alone: it is neither manually configured nor inherited from the
 /// parent, as in a nested volume.
 fn is_own(top: &File, project: u32) -> bool {
     let inherited = || -> io::Result<bool> {
-        let above = File::open(format!("/proc/self/fd/{}/..", top.as_raw_fd()))?;
+        let above = tenant_files::open_parent(top)?;
         Ok(above.metadata()?.dev() == top.metadata()?.dev() && quota::project(&above)? == project)
     };
     project >= FIRST_PROJECT_ID && !inherited().unwrap_or(false)
@@ -107,7 +105,7 @@ fn first_choice(name: &str) -> u32 {
 
 /// Assigns the project to the directory's existing contents.
 fn assign_below(dir: &Path, project: u32) -> io::Result<()> {
-    let top = open(dir)?;
+    let top = open_host_dir(dir)?;
     let disk = top.metadata()?.dev();
     dir_tree::walk(top, &mut Assign { disk, project })
 }
@@ -119,12 +117,12 @@ struct Assign {
 
 impl dir_tree::Visitor for Assign {
     fn entry(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<bool> {
-        let metadata = entry.metadata()?;
+        let found = Handle::find(entry.folder, entry.name, Confine::NoLinks)?;
+        let metadata = found.metadata();
         if metadata.dev() != self.disk || !(metadata.is_dir() || metadata.is_file()) {
             return Ok(false);
         }
-        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let file = OpenOptions::new().read(true).custom_flags(flags).open(entry.path())?;
+        let file = if metadata.is_dir() { found.open_dir()? } else { found.open_file()? };
         quota::set_project(&file, self.project, metadata.is_dir())?;
         Ok(metadata.is_dir())
     }
@@ -185,23 +183,23 @@ mod tests {
             limit(dir, "same", 1 << 20).unwrap();
             limit(dir, "same", 2 << 20).unwrap();
         }
-        let project = |dir: &Path| quota::project(open(dir).unwrap()).unwrap();
+        let project = |dir: &Path| quota::project(open_host_dir(dir).unwrap()).unwrap();
         assert_ne!(project(&one), project(&other));
         assert!(used(&one).unwrap() >= 100_000 && used(&other).unwrap() < 100_000);
         let room = nix::sys::statvfs::statvfs(&one).unwrap();
         assert_eq!(room.blocks() * room.fragment_size(), 2 << 20);
         // Lower the limit, as after a copy that had a higher one.
         limit(&one, "same", 50_000).unwrap();
-        assert_eq!(quota::usage(open(&one).unwrap(), project(&one)).unwrap().limit, 49 * 1024);
+        assert_eq!(quota::usage(open_host_dir(&one).unwrap(), project(&one)).unwrap().limit, 49 * 1024);
         limit(&one, "same", 2 << 20).unwrap();
         let full = disk.path().join("full");
         fs::create_dir(&full).unwrap();
         fs::write(full.join("before"), vec![1; 100_000]).unwrap();
         assert!(matches!(limit(&full, "full", 10_000), Err(ProjectQuotaError::Full(_))));
-        assert_eq!(quota::usage(open(&full).unwrap(), project(&full)).unwrap().limit, 0);
+        assert_eq!(quota::usage(open_host_dir(&full).unwrap(), project(&full)).unwrap().limit, 0);
         let theirs = disk.path().join("theirs");
         fs::create_dir(&theirs).unwrap();
-        quota::set_project(open(&theirs).unwrap(), 7, true).unwrap();
+        quota::set_project(open_host_dir(&theirs).unwrap(), 7, true).unwrap();
         fs::create_dir(theirs.join("inner")).unwrap();
         assert!(matches!(limit(&theirs.join("inner"), "inner", 1 << 20), Err(ProjectQuotaError::Others(7))));
         let within = one.join("within");
@@ -209,9 +207,13 @@ mod tests {
         assert!(matches!(limit(&within, "within", 1 << 19), Err(ProjectQuotaError::Others(_))));
         release(&within).unwrap();
         assert_eq!(used(&within), None);
-        assert_eq!(quota::usage(open(&one).unwrap(), project(&one)).unwrap().limit, 2 << 20, "it keeps its own");
+        assert_eq!(
+            quota::usage(open_host_dir(&one).unwrap(), project(&one)).unwrap().limit,
+            2 << 20,
+            "it keeps its own"
+        );
         release(&one).unwrap();
-        let (number, top) = (project(&one), open(&disk.path()).unwrap());
+        let (number, top) = (project(&one), open_host_dir(disk.path()).unwrap());
         assert_eq!(quota::usage(&top, number).unwrap().limit, 0);
         fs::remove_dir_all(&one).unwrap();
         assert_eq!(quota::usage(&top, number).unwrap(), quota::Usage::default(), "somebody else can have it");

@@ -24,7 +24,7 @@ mod mount_points;
 mod reap;
 mod request;
 mod root_setup;
-pub(crate) mod rootfs;
+mod rootfs;
 mod server;
 mod staged_mounts;
 mod streams;

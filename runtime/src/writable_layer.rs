@@ -4,21 +4,24 @@
 //! made through a temporary overlay, so the kernel handles layers, whiteouts and the attributes of directories. Every
 //! path is resolved inside the container's root.
 
-use crate::container_path::{KERNEL_DIRS, create_dirs, open_dir};
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+use crate::container_path::{KERNEL_DIRS, create_dirs, find_dir};
 use crate::dir_tree::discard;
 use crate::records::ContainerRecord;
 use crate::spec::{ContainerSpec, MountKind};
+use crate::tenant_files::Handle;
 use crate::{libraries, overlay, userns_ids};
 use nix::errno::Errno;
 use nix::fcntl::readlinkat;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MntFlags, umount2};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
@@ -44,11 +47,9 @@ pub(crate) fn prepare(record: &ContainerRecord, edits: &LayerEdits, first_id: Op
     let upper = record.writable.join("upper");
     overlay::in_private_mounts(|| {
         umask(Mode::from_bits_truncate(0o022));
+        #[expect(clippy::disallowed_methods, reason = "these directories belong to the node")]
         [&staged, &work, &rootfs, &upper].into_iter().try_for_each(fs::create_dir_all)?;
         overlay::mount_layers(&record.snapshots, &record.layers, &staging, record.file_label())?;
-        // Opening a device node of the image must not reach the host's device.
-        let none: Option<&str> = None;
-        mount(none, &rootfs, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV, none)?;
         apply(&rootfs, &record.spec, edits)?;
         Ok(umount2(&rootfs, MntFlags::MNT_DETACH)?)
     })?;
@@ -64,7 +65,7 @@ pub(crate) fn prepare(record: &ContainerRecord, edits: &LayerEdits, first_id: Op
 }
 
 fn apply(rootfs: &Path, spec: &ContainerSpec, edits: &LayerEdits) -> io::Result<()> {
-    let root = File::open(rootfs)?;
+    let root = Handle::of_host_path(rootfs)?;
     let in_image = |path: &Path| !KERNEL_DIRS.iter().any(|dir| path.starts_with(dir));
     let mut mounted = BTreeSet::new();
     for mount in spec.mounts.iter().filter(|mount| edits.mount_points.contains(&mount.destination)) {
@@ -78,9 +79,6 @@ fn apply(rootfs: &Path, spec: &ContainerSpec, edits: &LayerEdits) -> io::Result<
             create_link(&root, path, target, &mounted).map_err(at(path))?;
         }
     }
-    if !edits.library_dirs.is_empty() {
-        create_dirs(&root, Path::new("/etc/ld.so.conf.d")).map_err(at(Path::new("/etc/ld.so.conf.d")))?;
-    }
     libraries::register(rootfs, &edits.library_dirs, &spec.mounts, &edits.links, None).map_err(at(Path::new("/etc")))
 }
 
@@ -90,7 +88,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 /// A directory entry of the container, which need not exist.
 struct Location {
-    dir: OwnedFd,
+    dir: Handle,
     name: OsString,
     /// Without symbolic links in the directory part.
     resolved: PathBuf,
@@ -98,10 +96,10 @@ struct Location {
 
 impl Location {
     /// Creates the missing parent directories.
-    fn new(root: &File, path: &Path) -> io::Result<Self> {
+    fn new(root: &Handle, path: &Path) -> io::Result<Self> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Err(Errno::EINVAL.into()) };
         let parent = create_dirs(root, parent)?;
-        Ok(Self { dir: open_dir(root, &parent)?, name: name.to_owned(), resolved: parent.join(name) })
+        Ok(Self { dir: find_dir(root, &parent)?, name: name.to_owned(), resolved: parent.join(name) })
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -112,7 +110,7 @@ impl Location {
     }
 }
 
-fn clear_mount_point(root: &File, path: &Path) -> io::Result<PathBuf> {
+fn clear_mount_point(root: &Handle, path: &Path) -> io::Result<PathBuf> {
     let location = Location::new(root, path)?;
     if readlinkat(Some(location.dir.as_raw_fd()), location.name.as_os_str()).is_ok() {
         location.remove()?;
@@ -120,7 +118,7 @@ fn clear_mount_point(root: &File, path: &Path) -> io::Result<PathBuf> {
     Ok(location.resolved)
 }
 
-fn create_link(root: &File, path: &Path, target: &Path, mounted: &BTreeSet<PathBuf>) -> io::Result<()> {
+fn create_link(root: &Handle, path: &Path, target: &Path, mounted: &BTreeSet<PathBuf>) -> io::Result<()> {
     let location = Location::new(root, path)?;
     // If the image links one directory to another, the link may have the same location as its target.
     let absolute = path.parent().unwrap_or(path).join(target);

@@ -7,15 +7,20 @@ use libcontainer::oci_spec::runtime::{Mount as OciMount, MountBuilder};
 use std::path::{Path, PathBuf};
 
 pub(crate) const CGROUP_DIR: &str = "/sys/fs/cgroup";
+/// The start of the names of staged volumes in `/dev`.
+pub(crate) const STAGED_PREFIX: &str = ".staged-";
 
-/// Where libcontainer makes one of the mounts. A volume in `/dev` or in another volume is staged, and
+/// Where libcontainer makes one of the mounts. A volume that is in `/dev`, or may be in another volume, is staged, and
 /// `shim::staged_mounts` moves it.
 pub(crate) fn initial_target(mounts: &[Mount], index: usize) -> PathBuf {
     let destination = &mounts[index].destination;
     let is_bind = |mount: &Mount| matches!(mount.kind, MountKind::Bind { .. });
     let is_in_dev = destination.starts_with("/dev") && (is_bind(&mounts[index]) || destination != Path::new("/dev"));
-    let is_nested = mounts[..index].iter().any(|outer| is_bind(outer) && destination.starts_with(&outer.destination));
-    if is_in_dev || is_nested { format!("/dev/.staged-{index}").into() } else { destination.clone() }
+    // The links of sysfs are not resolved yet, and one could lead into any volume below `/sys`.
+    let may_contain =
+        |outer: &Path| destination.starts_with(outer) || (destination.starts_with("/sys") && outer.starts_with("/sys"));
+    let is_nested = mounts[..index].iter().any(|outer| is_bind(outer) && may_contain(&outer.destination));
+    if is_in_dev || is_nested { format!("/dev/{STAGED_PREFIX}{index}").into() } else { destination.clone() }
 }
 
 pub(super) fn all(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {

@@ -2,6 +2,10 @@
 
 use crate::spec::UserSpec;
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
+
+/// For `setresuid` and `setresgid`, this ID means "no change", so the process would stay root.
+const NO_ID: u32 = u32::MAX;
 
 /// A user with numeric IDs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +23,8 @@ pub(crate) enum UserError {
     NoUser(String),
     #[error("unable to find group {0}: no matching entries in group file")]
     NoGroup(String),
+    #[error("{NO_ID} is not a valid user or group ID")]
+    ReservedId,
 }
 
 struct PasswdEntry<'a> {
@@ -75,14 +81,19 @@ pub(crate) fn resolve(spec: &UserSpec, image_user: &str, passwd: &str, group: &s
         (None, Some(named)) => find_group(named, group)?,
         (None, None) => entry.as_ref().map_or(0, |e| e.gid),
     };
+    if uid == NO_ID || gid == NO_ID {
+        return Err(UserError::ReservedId);
+    }
+
     let mut groups = vec![gid];
+    let mut known = HashSet::from([gid]);
     let listed = group_entries(group)
         .filter(|(_, _, members)| entry.as_ref().is_some_and(|e| members.split(',').any(|m| m == e.name)))
         .map(|(_, gid, _)| gid)
         // An explicit group replaces those in the file, like `user:group` in other runtimes.
         .filter(|_| !spec.strict_supplementary && named_group.is_none());
     for extra in spec.supplementary.iter().copied().chain(listed) {
-        if !groups.contains(&extra) {
+        if known.insert(extra) {
             groups.push(extra);
         }
     }
@@ -133,6 +144,14 @@ mod tests {
     fn strict_policy_ignores_groups_from_image() {
         let spec = UserSpec { strict_supplementary: true, ..named("web") };
         assert_eq!(resolve(&spec, "", PASSWD, GROUP).unwrap().groups, [34]);
+    }
+
+    #[test]
+    fn id_that_would_keep_root_is_refused() {
+        let passwd = "user:x:4294967295:1::/:\ngroup:x:1:4294967295::/:\n";
+        for user in ["4294967295", "1:4294967295", "user", "group"] {
+            assert_eq!(resolve(&UserSpec::default(), user, passwd, ""), Err(UserError::ReservedId), "{user}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use super::entries::{self, Entry};
 use super::is_gone;
 use super::walk::{Visitor, is_mount, open, walk_into};
 use crate::sys::quota;
+use crate::tenant_files::Handle;
 use nix::errno::Errno;
 use nix::fcntl::renameat;
 use nix::unistd::{UnlinkatFlags, unlinkat};
@@ -50,7 +51,8 @@ fn remove_dir_tree(path: &Path, dirs_only: bool) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("refusing to remove {}", path.display())));
     };
-    let parent = match File::open(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
+    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+    let parent = match Handle::of_host_path(parent).and_then(|parent| parent.open_dir()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         parent => parent?,
     };
@@ -193,7 +195,6 @@ fn with_hint(errno: Errno) -> io::Error {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::sys::fs::{Confine, open_confined};
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use nix::sched::{CloneFlags, unshare};
     use nix::sys::stat::{Mode, mkdirat};
@@ -205,8 +206,7 @@ pub(super) mod tests {
         let mut directory = File::open(top).unwrap();
         for _ in 0..depth {
             mkdirat(Some(directory.as_raw_fd()), "d", Mode::S_IRWXU).unwrap();
-            directory =
-                open_confined(&directory, Path::new("d"), libc::O_DIRECTORY, 0, Confine::NoLinks).unwrap().into();
+            directory = open(&directory, OsStr::new("d")).unwrap();
         }
         directory
     }

@@ -5,13 +5,12 @@
 
 use super::entries::{self, Entry, RawEntry};
 use super::{by_descriptor, is_gone};
-use crate::sys::fs::{Confine, open_confined};
+use crate::tenant_files::{self, Confine};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::mem;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::vec;
 
 /// This many top levels stay open. Deeper ones are reopened through `..` and verified.
@@ -171,7 +170,7 @@ impl Walk {
 
     /// Reopens the parent at its saved position, if it is still the same directory.
     fn parent(&self, expected: (u64, u64), position: u64) -> io::Result<Option<File>> {
-        let mut parent = open(&self.here, OsStr::new(".."))?;
+        let mut parent = tenant_files::open_parent(&self.here)?;
         if identity(&parent)? != expected {
             return Ok(None);
         }
@@ -197,8 +196,7 @@ impl Walk {
 }
 
 pub(super) fn open(dir: &File, name: &OsStr) -> io::Result<File> {
-    let flags = libc::O_RDONLY | libc::O_DIRECTORY | libc::O_NOFOLLOW;
-    open_confined(dir, Path::new(name), flags, 0, Confine::OneMount).map(File::from)
+    tenant_files::open_dir(dir, name, Confine::OneMount)
 }
 
 fn identity(dir: &File) -> io::Result<(u64, u64)> {

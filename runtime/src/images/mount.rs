@@ -2,11 +2,13 @@
 //!
 //! The layers in use are read from the kernel's mount table, so no record can be out of date.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::ImageRecord;
 use super::store::{EMPTY, Store, layer_dirs};
 use crate::overlay;
 use crate::selinux;
-use crate::sys::fs::{Confine, open_confined};
+use crate::tenant_files::{self, Confine};
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sched::{CloneFlags, unshare};
 use std::collections::HashSet;
@@ -58,13 +60,13 @@ pub(super) fn with_root<T: Send>(
     let at = store.ingest_dir();
     overlay::in_private_mounts(|| {
         mount(store, image, &at)?;
-        let root = File::open(&at)?;
+        let root = tenant_files::open_host_dir(&at)?;
         Ok(read(&root))
     })
 }
 
 pub(super) fn open_dir(root: &File, path: &Path) -> io::Result<File> {
-    open_confined(root, path, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::InRoot).map(File::from)
+    tenant_files::open_dir(root, path, Confine::InRoot)
 }
 
 /// An overlay without an upper layer needs at least two lower layers. `None` if the image has no files.

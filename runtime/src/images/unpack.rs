@@ -5,6 +5,8 @@
 //! form: a character device 0/0, or the attribute `trusted.overlay.opaque` (OCI image-spec, "Layer Filesystem
 //! Changeset").
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod deferred_hardlinks;
 mod lower_layers;
 mod sparse;
@@ -14,7 +16,8 @@ use super::archive_limits::{self, DiskBudget, HeaderLimit};
 use super::compression::decompress;
 use super::digest::Hashing;
 use crate::dir_tree;
-use crate::sys::fs::{Confine, get_xattr, open_confined, set_xattr};
+use crate::sys::fs::{get_xattr, set_xattr};
+use crate::tenant_files::{self, Confine};
 use deferred_hardlinks::DeferredLink;
 use nix::fcntl::AtFlags;
 use nix::sys::stat::{
@@ -26,7 +29,7 @@ use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
@@ -45,6 +48,7 @@ const PAX_XATTR: &str = "SCHILY.xattr.";
 /// Unpacks into the new directory `into` and returns the total file size. `parents` are the lower layers, topmost
 /// first.
 pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: &str) -> Result<u64, ImageError> {
+    #[expect(clippy::disallowed_methods, reason = "the directory belongs to the node")]
     fs::create_dir_all(into).map_err(ImageError::io(into))?;
     let broken = |offset: u64, entry: &str, error: &io::Error| match error.kind() {
         _ if archive_limits::is_budget_exceeded(error) => ImageError::NoRoom(error.to_string()),
@@ -54,8 +58,8 @@ pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: 
     let plain = decompress(tar).map_err(|error| broken(0, "", &error))?;
     let headers = HeaderLimit::default();
     let mut archive = Archive::new(Hashing::new(headers.wrap(plain)));
-    let root = File::open(into).map_err(ImageError::io(into))?;
-    let mut unpacker = Unpacker::new(root.into(), into, parents);
+    let root = tenant_files::open_host_dir(into).map_err(ImageError::io(into))?;
+    let mut unpacker = Unpacker::new(root, into, parents);
     let mut last = (0, String::new());
     let mut entries = archive.entries().map_err(|error| broken(0, "", &error))?;
     while let Some(entry) = headers.next_entry(&mut entries) {
@@ -76,14 +80,14 @@ pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: 
 }
 
 struct Unpacker<'a> {
-    root: OwnedFd,
+    root: File,
     path: &'a Path,
     parents: &'a [PathBuf],
     bytes: u64,
     entries: u64,
     budget: DiskBudget,
     /// The previous entry's directory, kept open because siblings are consecutive.
-    current_dir: Option<(PathBuf, OwnedFd)>,
+    current_dir: Option<(PathBuf, File)>,
     deferred_links: Vec<DeferredLink>,
     /// The files of lower layers that were copied as targets of hard links.
     copied_up: BTreeSet<PathBuf>,
@@ -115,6 +119,14 @@ fn clean(path: &[u8]) -> io::Result<PathBuf> {
     Ok(clean)
 }
 
+/// Whether a layer may set this extended attribute. The others are instructions to the host: `trusted.overlay.redirect` makes
+/// overlayfs show other files, security modules have their labels in `security.*`, and file systems have their own names.
+fn is_allowed_xattr(name: &str) -> bool {
+    let others =
+        ["security.capability", "security.evm", "security.ima", "system.posix_acl_access", "system.posix_acl_default"];
+    name.starts_with("user.") || others.contains(&name)
+}
+
 /// Parses a numeric header field. Some tar writers leave a field blank to mean zero.
 fn parse_or_zero(field: &[u8], parse: impl Fn() -> io::Result<u64>) -> io::Result<u64> {
     if field.iter().all(|b| matches!(b, 0 | b' ')) { Ok(0) } else { parse() }
@@ -132,7 +144,7 @@ fn is_whiteout(path: &Path) -> bool {
 }
 
 impl<'a> Unpacker<'a> {
-    fn new(root: OwnedFd, path: &'a Path, parents: &'a [PathBuf]) -> Self {
+    fn new(root: File, path: &'a Path, parents: &'a [PathBuf]) -> Self {
         Self {
             root,
             path,
@@ -234,8 +246,8 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    fn open_dir(&self, dir: &Path) -> io::Result<OwnedFd> {
-        open_confined(&self.root, dir, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::InRoot)
+    fn open_dir(&self, dir: &Path) -> io::Result<File> {
+        tenant_files::open_dir(&self.root, dir, Confine::InRoot)
     }
 
     fn create_dirs(&mut self, dir: &Path) -> io::Result<()> {
@@ -263,14 +275,14 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Gives an implicitly created directory the owner, mode and attributes that it has in a lower layer.
-    fn copy_from_below(&mut self, path: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+    fn copy_from_below(&mut self, path: &Path, parent: &File, name: &OsStr) -> io::Result<()> {
         for below in self.parents {
             self.step(path)?;
-            let root = File::open(below)?;
-            let Ok(fd) = open_confined(&root, path, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::NoLinks) else {
+            let root = tenant_files::open_host_dir(below)?;
+            let Ok(dir) = tenant_files::open_dir(&root, path, Confine::NoLinks) else {
                 continue;
             };
-            let metadata = File::from(fd).metadata()?;
+            let metadata = dir.metadata()?;
             let at = Some(parent.as_raw_fd());
             let (uid, gid) = (Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid()));
             fchownat(at, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
@@ -383,10 +395,14 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
+    /// Creates a file in the current directory.
+    fn create_file(&self, name: &OsStr) -> io::Result<File> {
+        let dir = self.current_dir.as_ref().map_or(&self.root, |(_, dir)| dir);
+        tenant_files::create_file(dir, name, 0o600)
+    }
+
     fn make_file<R: Read>(&mut self, entry: &mut Entry<'_, R>, name: &OsStr) -> io::Result<()> {
-        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW;
-        let dir = self.current_dir.as_ref().map_or(&self.root, |(_, fd)| fd);
-        let mut file = File::from(open_confined(dir, Path::new(name), flags, 0o600, Confine::NoLinks)?);
+        let mut file = self.create_file(name)?;
         self.bytes += match sparse::PaxSparseFile::from_entry(entry)? {
             Some(listed) => listed.copy(entry, &mut file, &mut self.budget)?,
             None if entry.header().entry_type() == EntryType::GNUSparse => {
@@ -436,9 +452,7 @@ impl<'a> Unpacker<'a> {
         for extension in extensions {
             let extension = extension?;
             let Some(attribute) = extension.key().ok().and_then(|key| key.strip_prefix(PAX_XATTR)) else { continue };
-            // These are overlayfs's control attributes. A layer that set them could expose files that are not its own.
-            // SELinux labels belong to the host's policy.
-            if attribute.starts_with("trusted.overlay.") || attribute == "security.selinux" {
+            if !is_allowed_xattr(attribute) {
                 continue;
             }
             match set_xattr(&path, attribute, extension.value_bytes()) {
@@ -454,7 +468,7 @@ impl<'a> Unpacker<'a> {
         self.create_deferred_links()?;
         let root = self.root.try_clone()?;
         for (path, time) in self.dir_times.iter().rev() {
-            let Ok(dir) = open_confined(&root, path, libc::O_RDONLY | libc::O_DIRECTORY, 0, Confine::NoLinks) else {
+            let Ok(dir) = tenant_files::open_dir(&root, path, Confine::NoLinks) else {
                 // A later entry has replaced the directory.
                 continue;
             };
@@ -462,5 +476,106 @@ impl<'a> Unpacker<'a> {
         }
         tracing::trace!(path = ?self.path, bytes = self.bytes, "layer unpacked");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::images::digest;
+    use crate::tenant_files::tests::Tripwire;
+    use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+    use tar::Builder;
+
+    fn add(tar: &mut Builder<Vec<u8>>, kind: EntryType, name: &str, target: &Path) {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_size(0);
+        header.set_mode(0o777);
+        header.set_uid(nix::unistd::geteuid().as_raw().into());
+        header.set_gid(nix::unistd::getegid().as_raw().into());
+        match kind {
+            EntryType::Link | EntryType::Symlink => tar.append_link(&mut header, name, target).unwrap(),
+            _ => tar.append_data(&mut header, name, io::empty()).unwrap(),
+        }
+    }
+
+    fn unpack_on(lower: &Path, tar: Builder<Vec<u8>>) -> Result<tempfile::TempDir, ImageError> {
+        let tar = tar.into_inner().unwrap();
+        let into = tempfile::tempdir().unwrap();
+        unpack(&tar[..], into.path(), &[lower.to_owned()], &digest::sha256(&tar)).map(|_| into)
+    }
+
+    /// Tries each kind of entry on, below and towards a link that points outside, in the same layer and in a lower one.
+    #[test]
+    fn no_entry_reaches_outside_through_a_link() {
+        let outside = tempfile::tempdir().unwrap();
+        let file = outside.path().join("file");
+        fs::write(&file, "host").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        let lower = tempfile::tempdir().unwrap();
+        symlink(outside.path(), lower.path().join("lower")).unwrap();
+        let fifo = Tripwire::at(&lower.path().join("fifo"));
+        let state = || {
+            [outside.path(), &file].map(|path| {
+                let metadata = fs::metadata(path).unwrap();
+                (metadata.mode(), metadata.nlink(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
+            })
+        };
+        let before = state();
+
+        let kinds = [EntryType::Regular, EntryType::Directory, EntryType::Fifo, EntryType::Symlink, EntryType::Link];
+        let names = ["dir", "link", "dir/file", "dir/new/a", "dir/.wh.file", "dir/.wh..wh..opq", "lower/file", "fifo"];
+        for (kind, name) in kinds.into_iter().flat_map(|kind| names.map(|name| (kind, name))) {
+            let mut tar = Builder::new(Vec::new());
+            add(&mut tar, EntryType::Symlink, "dir", outside.path());
+            add(&mut tar, EntryType::Symlink, "link", &file);
+            match kind {
+                EntryType::Link => add(&mut tar, kind, "hard", Path::new(name)),
+                _ => add(&mut tar, kind, name, &file),
+            }
+            let layer = unpack_on(lower.path(), tar);
+
+            assert_eq!(state(), before, "{kind:?} {name}");
+            let is_copied = layer
+                .is_ok_and(|layer| fs::symlink_metadata(layer.path().join("hard")).is_ok_and(|hard| hard.is_file()));
+            assert!(!is_copied && !fifo.was_opened(), "{kind:?} {name}");
+        }
+    }
+
+    #[test]
+    fn attributes_that_instruct_the_host_are_dropped() {
+        if !nix::unistd::geteuid().is_root() {
+            skip::because!("not root");
+            return;
+        }
+        let overlay = ["redirect", "metacopy", "opaque", "origin", "overlay.opaque"];
+        let mut names = overlay.map(|name| format!("trusted.overlay.{name}")).to_vec();
+        names.extend(["trusted.other", "security.SMACK64EXEC", "user.kept"].map(str::to_owned));
+        let keys: Vec<_> = names.iter().map(|name| format!("{PAX_XATTR}{name}")).collect();
+        let mut tar = Builder::new(Vec::new());
+        tar.append_pax_extensions(keys.iter().map(|key| (key.as_str(), &b"y"[..]))).unwrap();
+        add(&mut tar, EntryType::Directory, "dir", Path::new(""));
+
+        let layer = unpack_on(Path::new("/missing"), tar).unwrap();
+
+        names.retain(|name| get_xattr(&layer.path().join("dir"), name).is_ok());
+        assert_eq!(names, ["user.kept"]);
+    }
+
+    #[test]
+    fn sparse_file_of_a_lower_layer_stays_sparse() {
+        let lower = tempfile::tempdir().unwrap();
+        File::create(lower.path().join("sparse")).unwrap().write_all_at(b"end", 64 << 20).unwrap();
+        let mut tar = Builder::new(Vec::new());
+        add(&mut tar, EntryType::Link, "hard", Path::new("sparse"));
+
+        let layer = unpack_on(lower.path(), tar).unwrap();
+
+        let copy = File::open(layer.path().join("hard")).unwrap();
+        let mut end = [0; 3];
+        copy.read_exact_at(&mut end, 64 << 20).unwrap();
+        assert_eq!(&end, b"end");
+        assert!(copy.metadata().unwrap().blocks() * 512 < 8 << 20);
     }
 }

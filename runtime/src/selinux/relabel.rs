@@ -1,8 +1,11 @@
 //! Changes the SELinux labels of volumes, which running containers may modify meanwhile.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use crate::dir_tree::{self, Entry, Visitor};
 use crate::sys::fs::{get_xattr, set_xattr};
 use crate::sys::mount::descriptor_path;
+use crate::tenant_files::open_host_dir;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -45,7 +48,7 @@ fn relabel_with(path: &Path, set: &mut impl FnMut(&Path) -> io::Result<()>) -> i
         return Err(io::Error::other(format!("it is the host's {dir}")));
     }
     let mut labeler = Labeler { set, is_supported: true };
-    let walked = if metadata.is_dir() { dir_tree::walk(File::open(&path)?, &mut labeler) } else { Ok(()) };
+    let walked = if metadata.is_dir() { dir_tree::walk(open_host_dir(&path)?, &mut labeler) } else { Ok(()) };
     // The top comes last, so that its label shows that the work is complete.
     let result = walked.and_then(|()| labeler.label(&path));
     if labeler.is_supported { result } else { Ok(()) }

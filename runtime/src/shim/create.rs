@@ -1,6 +1,8 @@
 //! Creates a container in a forked child of the shim: mounts its rootfs, resolves its user, writes the bundle, applies
 //! its limits, and has libcontainer set it up to wait for the start.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::diagnostics::{self, Diagnostics};
 use super::fork_job::SpawnedProcess;
 use super::idmapped_staging;
@@ -16,6 +18,7 @@ use super::user_namespace::UserNamespace;
 use crate::bundle::{self, BundleInputs, CgroupView, ProcessPlan, device, user};
 use crate::cgroup::Cgroups;
 use crate::libraries;
+use crate::overlay;
 use crate::private_files;
 use crate::protocol::{Failure, FailureKind};
 use crate::records::{self, ContainerDir, ContainerRecord, PodDir, PodRecord};
@@ -23,6 +26,7 @@ use crate::seccomp;
 use crate::selinux;
 use crate::spec::{ContainerSpec, MountKind};
 use crate::sys;
+use crate::tenant_files::{Handle, Reopener};
 use crate::userns_ids;
 use libcontainer::container::Container;
 use libcontainer::container::builder::ContainerBuilder;
@@ -89,6 +93,7 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     limit(&plan, &record, &inputs)?;
     place_mounts(&mut record, &mut inputs, owner)?;
     label_own_files(&plan, &record).map_err(cannot("cannot set SELinux labels"))?;
+    overlay::allow_devices(&inputs.rootfs).map_err(cannot("cannot mount the image"))?;
     if let Some(users) = plan.users {
         check_ids(&process.user)?;
         let shifted = record.image_volumes();
@@ -100,14 +105,13 @@ pub(super) fn run(plan: CreateParams<'_>) -> Result<SpawnedProcess, Failure> {
     build(plan, &record, &inputs, process, proc_files)
 }
 
-/// Replaces the spec's mounts with those to make, in their order, and omits the device nodes that a volume covers.
+/// Replaces the spec's mounts with those to make, in their order, and resolves the paths of the device nodes.
 fn place_mounts(record: &mut ContainerRecord, inputs: &mut BundleInputs, owner: Option<u32>) -> Result<(), Failure> {
     let mut tree = FileTree::new(&inputs.rootfs).map_err(cannot("cannot use the image"))?;
     let added = tree.add_all(std::mem::take(&mut record.spec.mounts));
     added.map_err(|error| Failure::new(FailureKind::CannotRun, error.to_string()))?;
-    // libcontainer creates a device by its path on the host, which must not lead through a volume.
-    let is_in_volume = |path: &Path| tree.resolve(path).is_ok_and(|path| tree.volume_at(&path).is_some());
-    inputs.devices.retain(|node| !is_in_volume(&node.path));
+    let placed = tree.place_devices(std::mem::take(&mut inputs.devices));
+    inputs.devices = placed.map_err(|error| Failure::new(FailureKind::CannotRun, error.to_string()))?;
     let volumes = image_volumes::create(record, &inputs.rootfs, &tree, owner);
     record.spec.mounts = volumes.map_err(cannot("cannot create a volume that the image declares"))?;
     record.spec.mounts.extend(tree.into_mounts());
@@ -152,8 +156,10 @@ fn check_ids(user: &user::ResolvedUser) -> Result<(), Failure> {
 }
 
 fn gather_inputs(plan: &CreateParams<'_>, record: &ContainerRecord, rootfs: PathBuf) -> Result<BundleInputs, Failure> {
-    let passwd = rootfs::read_text(&rootfs, "/etc/passwd").map_err(cannot("/etc/passwd"))?;
-    let group = rootfs::read_text(&rootfs, "/etc/group").map_err(cannot("/etc/group"))?;
+    let root = Handle::of_host_path(&rootfs).map_err(cannot("cannot use the image"))?;
+    let reopener = Reopener::new().map_err(cannot("open files"))?;
+    let passwd = rootfs::read_text(&root, "/etc/passwd", &reopener).map_err(cannot("/etc/passwd"))?;
+    let group = rootfs::read_text(&root, "/etc/group", &reopener).map_err(cannot("/etc/group"))?;
     let user = user::resolve(&record.spec.user, &record.image.user, &passwd, &group)
         .map_err(cannot("cannot resolve the container's user"))?;
     let mut devices = if record.spec.privileged { device::host_devices() } else { Vec::new() };
@@ -205,6 +211,7 @@ fn thermal_throttle_dirs() -> Vec<String> {
 
 /// Opens the PID namespace and returns a path that child processes can use. The container's root may not be allowed to
 /// open it.
+#[expect(clippy::disallowed_methods, reason = "the file belongs to the node")]
 fn process_namespace(holder: i32) -> io::Result<PathBuf> {
     let namespace = File::open(format!("/proc/{holder}/ns/pid"))?;
     // It stays open until this process ends.
@@ -212,6 +219,7 @@ fn process_namespace(holder: i32) -> io::Result<PathBuf> {
 }
 
 /// Sets this process's OOM score, which its children inherit. If the kernel rejects it, this only logs.
+#[expect(clippy::disallowed_methods, reason = "the file belongs to the node")]
 fn apply_oom_score(requested: Option<i32>) -> Option<i32> {
     let requested = requested.unwrap_or(0);
     match fs::write("/proc/self/oom_score_adj", requested.to_string()) {

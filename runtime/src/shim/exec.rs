@@ -1,5 +1,9 @@
 //! Starts an exec process from a forked child of the shim: joins the container's cgroup and namespaces, forks again to
 //! enter its PID namespace, switches user, and launches like the container's init process, including seccomp.
+//!
+//! The container is running, and may have replaced any of its files. This process has all capabilities until the launch.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use super::fork_job::SpawnedProcess;
 use super::process_setup::Launcher;
@@ -14,10 +18,13 @@ use crate::seccomp;
 use crate::spec::ExecSpec;
 use crate::sys;
 use crate::sys::process::{self, Fork};
+use crate::tenant_files::{Confine, Handle, Reopener};
+use nix::fcntl::OFlag;
 use nix::sched::CloneFlags;
 use nix::unistd::{Gid, Pid, Uid};
 use std::fmt::Display;
 use std::fs;
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
@@ -36,7 +43,7 @@ fn cannot<E: Display>(what: &'static str) -> impl Fn(E) -> Failure {
     move |error| Failure::new(FailureKind::CannotRun, format!("{what}: {error}"))
 }
 
-pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
+pub(super) fn run(mut plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     let record: ContainerRecord =
         records::read(&plan.dir.record()).map_err(cannot("cannot read the container record"))?;
     let init: ProcessPlan = records::read(&plan.dir.plan()).map_err(cannot("cannot read the process record"))?;
@@ -45,12 +52,11 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     let pidfd = process::pidfd_open(Pid::from_raw(plan.init)).map_err(cannot("container process"))?;
     process::set_undumpable().map_err(cannot("dumpable"))?;
     plan.cgroups.join_container(&record.cgroup_path, plan.init).map_err(cannot("cannot join the cgroup"))?;
-    if let Some(score) = init.oom_score_adj
-        && let Err(error) = fs::write("/proc/self/oom_score_adj", score.to_string())
-    {
-        eprintln!("cannot set oom_score_adj to {score}: {error}");
+    if let Some(score) = init.oom_score_adj {
+        set_oom_score(score);
     }
     let highest = process::highest_descriptor().map_err(cannot("open files"))?;
+    let reopener = Reopener::new().map_err(cannot("open files"))?;
     let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID;
     namespaces.set(CloneFlags::CLONE_NEWCGROUP, matches!(plan.cgroups, Cgroups::V2(_)));
     if let Some(first) = plan.first_id {
@@ -63,10 +69,17 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     if plan.first_id.is_some() {
         user_namespace::become_root().map_err(cannot("cannot switch to the container's root user"))?;
     }
-    let process = adapt(init, plan.spec, &record)?;
+
+    let files = ContainerFiles { root: Handle::of_host_path("/").map_err(cannot("root directory"))?, reopener };
+    let process = adapt(init, plan.spec, &record, &files)?;
     plan.stdio.chown(process.user.uid, 0).map_err(cannot("standard streams"))?;
-    let terminal = if plan.spec.tty { Some(sys::tty::open_pair().map_err(cannot("terminal"))?) } else { None };
-    let (master, slave) = terminal.map_or((None, None), |(master, slave)| (Some(master), Some(slave)));
+    let master = plan.spec.tty.then(|| files.open_terminal()).transpose().map_err(cannot("/dev/ptmx"))?;
+    let slave = master.as_ref().map(sys::tty::open_slave).transpose().map_err(cannot("terminal"))?;
+    if master.is_none() && plan.stdio.stdin.is_none() {
+        plan.stdio.stdin = Some(files.open_empty_input().map_err(cannot("standard input"))?);
+    }
+    drop(files);
+
     let launcher = Launcher::new(process.clone(), filters, plan.status);
     launcher.find_program().map_err(|error| Failure::new(FailureKind::CannotRun, error.to_string()))?;
     // Make the shim the parent, so that it can reap the process.
@@ -86,8 +99,48 @@ pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the file belongs to the node")]
+fn set_oom_score(score: i32) {
+    if let Err(error) = fs::write("/proc/self/oom_score_adj", score.to_string()) {
+        eprintln!("cannot set oom_score_adj to {score}: {error}");
+    }
+}
+
+/// The files of the container whose mount namespace this process has joined.
+struct ContainerFiles {
+    root: Handle,
+    reopener: Reopener,
+}
+
+impl ContainerFiles {
+    fn read_text(&self, path: &'static str) -> Result<String, Failure> {
+        rootfs::read_text(&self.root, path, &self.reopener).map_err(cannot(path))
+    }
+
+    /// Returns the master of a new terminal.
+    fn open_terminal(&self) -> io::Result<OwnedFd> {
+        let found = Handle::find(&self.root, "/dev/ptmx", Confine::InRoot)?;
+        Ok(self.reopener.open_device(&found, 5, 2, OFlag::O_RDWR)?.into())
+    }
+
+    /// Opens the container's `/dev/null`, or an empty pipe if that path is anything else. The host's node is no
+    /// alternative, because the container could change its owner and mode through the descriptor.
+    fn open_empty_input(&self) -> io::Result<OwnedFd> {
+        let found = Handle::find(&self.root, "/dev/null", Confine::InRoot);
+        match found.and_then(|null| self.reopener.open_device(&null, 1, 3, OFlag::O_RDONLY)) {
+            Ok(null) => Ok(null.into()),
+            Err(_) => io::pipe().map(|(reader, _)| reader.into()),
+        }
+    }
+}
+
 /// The container's process plan with the exec's overrides.
-fn adapt(mut plan: ProcessPlan, spec: &ExecSpec, record: &ContainerRecord) -> Result<ProcessPlan, Failure> {
+fn adapt(
+    mut plan: ProcessPlan,
+    spec: &ExecSpec,
+    record: &ContainerRecord,
+    files: &ContainerFiles,
+) -> Result<ProcessPlan, Failure> {
     if spec.args.is_empty() {
         return Err(Failure::new(FailureKind::CannotRun, "no command specified"));
     }
@@ -100,9 +153,8 @@ fn adapt(mut plan: ProcessPlan, spec: &ExecSpec, record: &ContainerRecord) -> Re
         plan.cwd.clone_from(cwd);
     }
     if let Some(wanted) = &spec.user {
-        let root = Path::new("/");
-        let passwd = rootfs::read_text(root, "/etc/passwd").map_err(cannot("/etc/passwd"))?;
-        let group = rootfs::read_text(root, "/etc/group").map_err(cannot("/etc/group"))?;
+        let passwd = files.read_text("/etc/passwd")?;
+        let group = files.read_text("/etc/group")?;
         plan.user = user::resolve(wanted, &record.image.user, &passwd, &group).map_err(cannot("user"))?;
         let home = format!("HOME={}", plan.user.home);
         bundle::overlay(&mut plan.env, [home.as_str()]);
@@ -145,18 +197,9 @@ fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>, h
 }
 
 fn connect_pipes(ends: &ChildEnds) -> Result<(), Failure> {
-    let null;
-    let stdin = match &ends.stdin {
-        Some(stdin) => stdin.as_raw_fd(),
-        None => {
-            null = fs::File::open("/dev/null").map_err(cannot("/dev/null"))?;
-            null.as_raw_fd()
-        }
-    };
-    nix::unistd::dup2(stdin, 0).map_err(cannot("standard input"))?;
-    for (end, target) in [(&ends.stdout, 1), (&ends.stderr, 2)] {
+    for (end, target) in [(&ends.stdin, 0), (&ends.stdout, 1), (&ends.stderr, 2)] {
         if let Some(end) = end {
-            nix::unistd::dup2(end.as_raw_fd(), target).map_err(cannot("standard output"))?;
+            nix::unistd::dup2(end.as_raw_fd(), target).map_err(cannot("standard streams"))?;
         }
     }
     Ok(())

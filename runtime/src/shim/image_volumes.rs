@@ -4,15 +4,18 @@
 //! Unlike with containerd, a path inside a pod's volume stays in that volume. A copy there would hide the volume's data, and
 //! lose what the container writes.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::mount_points::{Entry, FileTree, is_in_kernel_dir};
 use crate::images::DiskBudget;
 use crate::records::ContainerRecord;
 use crate::spec::{Mount, MountKind, Propagation};
+use crate::tenant_files::Handle;
 use crate::{container_path, dir_tree};
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::lchown;
 use std::path::{Path, PathBuf};
 
 const MAX_VOLUMES: usize = 256;
@@ -38,7 +41,8 @@ pub(super) fn create(
             paths.insert(path);
         }
     }
-    let (root, mut mounts) = (File::open(rootfs)?, Vec::new());
+    let root = Handle::of_host_path(rootfs)?;
+    let mut mounts = Vec::new();
     let mut budget = DiskBudget::new(&record.writable);
     let mut outer: Option<(PathBuf, PathBuf)> = None;
     for (index, path) in paths.into_iter().enumerate() {
@@ -49,12 +53,12 @@ pub(super) fn create(
             Some(source) => source,
             None => {
                 let copy = record.image_volumes().join(index.to_string());
+                #[expect(clippy::disallowed_methods, reason = "the directory belongs to the node")]
                 fs::create_dir_all(&copy)?;
-                chown(&copy, owner, owner)?;
+                lchown(&copy, owner, owner)?;
                 if exists {
-                    let original = container_path::open(&root, &path, libc::O_RDONLY | libc::O_DIRECTORY)?;
-                    dir_tree::copy_from_image(original.into(), &copy, &mut budget)
-                        .map_err(|error| named(&path, error))?;
+                    let original = container_path::find(&root, &path)?.open_dir()?;
+                    dir_tree::copy_from_image(original, &copy, &mut budget).map_err(|error| named(&path, error))?;
                     outer = Some((path.clone(), copy.clone()));
                 }
                 copy

@@ -3,15 +3,17 @@
 //! libcontainer then gets no mounts, but a hook that runs this executable. The hook runs in the container's namespaces
 //! before `pivot_root`, and uses mount(2). Only `/dev` is mounted earlier, because libcontainer creates the devices first.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::diagnostics::{self, OWN_MESSAGE};
 use super::staged_mounts::open_mount_point;
 use crate::records;
-use crate::sys::mount::{descriptor_path, restrict};
+use crate::sys::mount::restrict;
+use crate::tenant_files::Handle;
 use crate::{container_path, private_files};
 use libcontainer::oci_spec::runtime::{HookBuilder, Mount, Spec};
 use libcontainer::rootfs::utils::parse_mount;
 use nix::mount::{MsFlags, mount};
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -47,7 +49,7 @@ pub(super) fn run(dir: &Path) -> i32 {
 }
 
 fn make_all(rootfs: &Path, mounts: &[Mount]) -> io::Result<()> {
-    let root = File::open(rootfs)?;
+    let root = Handle::of_host_path(rootfs)?;
     mounts.iter().try_for_each(|one| {
         make(&root, one)
             .map_err(|error| io::Error::other(format!("cannot mount {}: {error}", one.destination().display())))
@@ -55,7 +57,7 @@ fn make_all(rootfs: &Path, mounts: &[Mount]) -> io::Result<()> {
 }
 
 /// The destination has no symbolic links: [`super::mount_points`] has resolved them.
-fn make(root: &File, wanted: &Mount) -> io::Result<()> {
+fn make(root: &Handle, wanted: &Mount) -> io::Result<()> {
     let options = parse_mount(wanted).map_err(io::Error::other)?;
     if options.rec_attr.is_some() {
         return Err(io::Error::other("a recursive read-only mount needs Linux 5.12"));
@@ -64,9 +66,9 @@ fn make(root: &File, wanted: &Mount) -> io::Result<()> {
     let is_bind = options.flags.contains(MsFlags::MS_BIND);
     let target = open_mount_point(root, destination, !is_bind || source.is_some_and(Path::is_dir))?;
     if is_bind {
-        mount(source, &descriptor_path(&target), NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+        mount(source, &target.proc_path(), NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
         // `target` still refers to what the new mount covers.
-        return restrict(container_path::open(root, destination, libc::O_PATH)?, options.flags);
+        return restrict(container_path::find(root, destination)?, options.flags);
     }
     // rk asks for this type only on cgroup v2.
     let kind = wanted.typ().as_deref().map(|kind| if kind == "cgroup" { "cgroup2" } else { kind });
@@ -74,5 +76,5 @@ fn make(root: &File, wanted: &Mount) -> io::Result<()> {
     let quote =
         |option: &String| option.strip_prefix("context=").map_or(option.clone(), |l| format!("context=\"{l}\""));
     let data = options.data.iter().map(quote).collect::<Vec<_>>().join(",");
-    Ok(mount(source, &descriptor_path(&target), kind, options.flags, Some(data.as_str()))?)
+    Ok(mount(source, &target.proc_path(), kind, options.flags, Some(data.as_str()))?)
 }

@@ -1,18 +1,18 @@
-//! Finds where each mount of a container ends up, before libcontainer mounts it.
+//! Finds where each mount and device node of a container ends up, before libcontainer creates it.
 //!
 //! A destination can lead through symbolic links of the image and of earlier volumes. libcontainer cannot create the target
 //! of a dangling link, accepts destinations that runc refuses, and does not name the path in its errors. A volume can
 //! change after this step, so [`super::staged_mounts`] refuses links when it mounts inside one.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+use crate::bundle::{STAGED_PREFIX, device::Node};
 use crate::container_path::{self, KERNEL_DIRS};
 use crate::spec::{Mount, MountKind};
+use crate::tenant_files::Handle;
 use nix::errno::Errno;
-use nix::fcntl::readlinkat;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, statfs};
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The files in `/proc` that a volume may cover, as in runc. LXCFS emulates most of them.
@@ -28,6 +28,9 @@ const REPLACEABLE_PROC_FILES: [&str; 10] = [
     "sys/kernel/ns_last_pid",
     "uptime",
 ];
+
+/// The mounts and links that are in a container's `/dev` when libcontainer creates the device nodes.
+const DEV_ENTRIES: [&str; 8] = ["fd", "kcore", "mqueue", "pts", "shm", "stderr", "stdin", "stdout"];
 
 /// The container's files after the mounts that were added so far.
 pub(super) struct FileTree {
@@ -73,6 +76,31 @@ impl FileTree {
             self.mounts.push(Mount { destination, ..mount });
         }
         Ok(())
+    }
+
+    /// Resolves the paths of device nodes, and omits those that a volume covers. Call it after adding the mounts.
+    ///
+    /// libcontainer creates a node by its path on the host. So the result has no link, and leads only through directories
+    /// that no running process can change: those of the new root file system and of the new `/dev`.
+    pub(super) fn place_devices(&self, nodes: Vec<Node>) -> io::Result<Vec<Node>> {
+        let mut placed = Vec::new();
+        for node in nodes {
+            let failed =
+                |error| io::Error::other(format!("cannot create a device at {}: {error}", node.path.display()));
+            let path = match self.resolve(&node.path) {
+                Ok(path) => path,
+                Err(_) if self.volume_at(&node.path).is_some() => continue,
+                Err(error) => return Err(failed(error)),
+            };
+            if self.volume_at(&path).is_some() {
+                continue;
+            }
+            if is_reserved(&path) {
+                return Err(failed(io::Error::other(format!("{} is reserved for the runtime", path.display()))));
+            }
+            placed.push(Node { path, ..node });
+        }
+        Ok(placed)
     }
 
     pub(super) fn into_mounts(self) -> Vec<Mount> {
@@ -144,22 +172,28 @@ pub(super) fn is_in_kernel_dir(path: &Path) -> bool {
     KERNEL_DIRS.iter().any(|dir| path.starts_with(dir))
 }
 
+/// Whether a resolved path is in one of the mounts and links that every container has. All of a pod's containers can write
+/// to some of them, such as `/dev/shm`.
+fn is_reserved(path: &Path) -> bool {
+    let Ok(inner) = path.strip_prefix("/dev") else { return path.parent().is_none() || is_in_kernel_dir(path) };
+    let Some(name) = inner.iter().next().map(|name| name.to_string_lossy()) else { return true };
+    DEV_ENTRIES.contains(&name.as_ref()) || name.starts_with(STAGED_PREFIX)
+}
+
 /// Looks up `path` below the host directory `top`, without following a link.
 fn inspect(top: &Path, path: &Path) -> io::Result<Entry> {
-    let top = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(top)?;
-    let file = match container_path::open(&top, path, libc::O_PATH) {
-        Ok(file) => File::from(file),
+    let file = match container_path::find(&Handle::of_host_path(top)?, path) {
+        Ok(file) => file,
         Err(error) => match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::ENOENT) => return Ok(Entry::Missing),
             Some(Errno::EACCES) => return Ok(Entry::Unknown),
             _ => return Err(error),
         },
     };
-    let kind = file.metadata()?.file_type();
-    Ok(match (kind.is_dir(), kind.is_symlink()) {
-        (true, _) => Entry::Directory,
-        (_, true) => Entry::Link(readlinkat(Some(file.as_raw_fd()), "")?.into()),
-        _ => Entry::File,
+    Ok(match file.link_target()? {
+        Some(target) => Entry::Link(target),
+        None if file.metadata().is_dir() => Entry::Directory,
+        None => Entry::File,
     })
 }
 
@@ -209,6 +243,34 @@ mod tests {
             (&[("data", "/v"), ("file", "/v/x")], "/v/x: the path does not exist, and the volume at /v is read-only"),
         ] {
             assert_eq!(destinations(mounts), Err(format!("cannot mount a volume at {expected}")));
+        }
+    }
+
+    #[test]
+    fn device_path_leads_through_nothing_that_a_pod_can_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        ["root", "data"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
+        for (link, target) in [("data/link", "/mnt"), ("data/loop", "loop"), ("root/shared", "/dev/shm")] {
+            symlink(target, path(link)).unwrap();
+        }
+        let kind = MountKind::Bind { source: path("data"), recursive_readonly: false };
+        let mut tree = FileTree::new(&path("root")).unwrap();
+        let volume = Mount { destination: "/v".into(), kind, readonly: false, propagation: Propagation::Private };
+        tree.add_all(vec![volume]).unwrap();
+        let place = |path: &str| {
+            let permissions = "r".into();
+            let node = Node { path: path.into(), kind: 'b', major: 60, minor: 0, mode: 0, uid: 0, gid: 0, permissions };
+            tree.place_devices(vec![node]).map(|mut nodes| nodes.pop().map(|node| node.path))
+        };
+
+        assert_eq!(place("/dev/disk/a").unwrap(), Some("/dev/disk/a".into()));
+        assert_eq!(place("/v/link/disk").unwrap(), Some("/mnt/disk".into()));
+        assert_eq!(place("/v/disk").unwrap(), None);
+        assert_eq!(place("/v/loop/disk").unwrap(), None);
+        for path in ["/dev/shm/a/b", "/shared/a", "/dev/.staged-0/a", "/dev/fd/3", "/proc/self/root/a", "/dev", "/"] {
+            let error = place(path).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("cannot create a device at {path}: ")), "{error}");
         }
     }
 

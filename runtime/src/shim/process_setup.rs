@@ -4,6 +4,8 @@
 //! filter without no_new_privs needs CAP_SYS_ADMIN, so the process arrives with all capabilities and drops them
 //! afterwards.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::diagnostics::OWN_MESSAGE;
 use super::root_setup::RootSetup;
 use crate::bundle::ProcessPlan;
@@ -18,9 +20,13 @@ use std::convert::Infallible;
 use std::ffi::CString;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// Includes all descriptors that libcontainer opens. The kernel assigns the lowest free number, and fewer than 30 are in use.
+const SETUP_DESCRIPTORS: Range<i32> = 3..256;
 
 #[derive(Clone)]
 pub(super) struct Launcher {
@@ -177,7 +183,10 @@ impl Executor for Launcher {
 
     /// Runs inside the container during creation, so that a missing program fails the create call.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
-        let set_up = self.root.as_ref().map_or(Ok(()), |root| root.apply(&self.plan));
+        // libcontainer keeps the host's procfs open. Close-on-exec comes too late: the path of the program or of its
+        // interpreter could lead through `/proc/self/fd` to the processes of other pods, and to their files.
+        let closed = process::close_directories(SETUP_DESCRIPTORS).map_err(|error| format!("open files: {error}"));
+        let set_up = closed.and_then(|()| self.root.as_ref().map_or(Ok(()), |root| root.apply(&self.plan)));
         set_up.and_then(|()| self.find_program().map(drop).map_err(|error| error.to_string())).map_err(|message| {
             // The diagnostics pass it on without libcontainer's prefixes.
             tracing::error!("{OWN_MESSAGE}{message}");

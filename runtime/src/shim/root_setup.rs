@@ -1,14 +1,17 @@
 //! Completes a container's file system after libcontainer has entered it. These steps run in the init process, which has
 //! the container's user and still has all capabilities.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use super::staged_mounts::StagedMounts;
 use crate::bundle::{self, BundleInputs, CGROUP_DIR, CgroupView, ProcessPlan};
 use crate::spec::{ContainerSpec, PodSpec};
+use crate::tenant_files::Handle;
 use crate::{container_path, generated_files, selinux, sys};
 use nix::mount::{MsFlags, mount};
 use nix::unistd::{Gid, Uid, fchown, setfsgid, setfsuid};
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -67,7 +70,7 @@ impl RootSetup {
         // What is created here belongs to root, as with runc.
         set_file_owner(Uid::from_raw(0), Gid::from_raw(0));
         self.finish_mounts()?;
-        let entered = File::open("/").and_then(|root| container_path::create_dirs(&root, cwd));
+        let entered = Handle::of_host_path("/").and_then(|root| container_path::create_dirs(&root, cwd));
         let entered = entered.and_then(|_| container_path::enter(cwd));
         if self.is_read_only {
             set_read_only("/").map_err(|error| format!("cannot make the root file system read-only: {error}"))?;
@@ -87,14 +90,16 @@ impl RootSetup {
         // runc's name for this link. It does not exist if the kernel has no `/proc/kcore`.
         drop(fs::rename("/dev/kcore", "/dev/core"));
         for dir in &self.device_dirs {
-            fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(|error| failed(dir, error))?;
+            let opened = find(dir).and_then(|dir| dir.open_dir());
+            opened
+                .and_then(|dir| dir.set_permissions(Permissions::from_mode(0o755)))
+                .map_err(|error| failed(dir, error))?;
         }
         self.label_kernel_mounts().map_err(|error| format!("cannot set SELinux labels: {error}"))?;
         self.volumes.apply().map_err(|(destination, error)| failed(destination, error))?;
         self.finish_cgroup_v1().map_err(|error| failed(Path::new(CGROUP_DIR), error))?;
         for path in &self.proc_files {
-            generated_files::cover_proc_file(path)
-                .map_err(|errno| failed(&Path::new("/proc").join(path), errno.into()))?;
+            generated_files::cover_proc_file(path).map_err(|error| failed(&Path::new("/proc").join(path), error))?;
         }
         Ok(())
     }
@@ -131,5 +136,10 @@ fn set_file_owner(uid: Uid, gid: Gid) {
 }
 
 fn set_read_only(path: &str) -> io::Result<()> {
-    sys::mount::set_read_only(File::open(path)?)
+    sys::mount::set_read_only(find(Path::new(path))?)
+}
+
+/// Finds a path of the container without following a link.
+fn find(path: &Path) -> io::Result<Handle> {
+    container_path::find(&Handle::of_host_path("/")?, path)
 }

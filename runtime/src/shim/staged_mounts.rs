@@ -4,14 +4,17 @@
 //! time, and a volume that lands on `/` or `/dev` would lead its later steps to the host's files. So it never mounts inside
 //! a volume. It also creates devices and links in `/dev`, which must not end up in a volume there.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use crate::bundle;
 use crate::container_path;
 use crate::spec::{Mount, MountKind, Propagation};
-use crate::sys::{self, mount::descriptor_path};
+use crate::sys;
+use crate::tenant_files::Handle;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, SFlag, mkdirat, mknodat};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -58,35 +61,37 @@ impl StagedMounts {
     /// An error includes the volume's destination.
     pub(super) fn apply(&self) -> Result<(), (&Path, io::Error)> {
         let in_dev = |error| (Path::new(DEV), error);
-        let root = File::open("/").map_err(in_dev)?;
-        let dev = container_path::open_dir(&root, Path::new(DEV)).map_err(in_dev)?;
+        let root = Handle::of_host_path("/").map_err(in_dev)?;
+        let dev = container_path::find_dir(&root, Path::new(DEV)).map_err(in_dev)?;
         // A mount cannot be moved out of a shared one.
         mount(NONE, DEV, NONE, MsFlags::MS_PRIVATE, NONE).map_err(|errno| in_dev(errno.into()))?;
         // A volume at `/dev` hides the other staged volumes, so open all of them first.
         let mut sources = Vec::new();
         for volume in &self.volumes {
-            let source = container_path::open(&root, &volume.staged_at, libc::O_PATH);
-            sources.push(File::from(source.map_err(|error| (volume.destination.as_path(), error))?));
+            let source = container_path::find(&root, &volume.staged_at);
+            sources.push(source.map_err(|error| (volume.destination.as_path(), error))?);
         }
         for (volume, source) in self.volumes.iter().zip(sources) {
-            self.finish(volume, &source, &root, &descriptor_path(&dev))
+            self.finish(volume, &source, &root, &dev.proc_path())
                 .map_err(|error| (volume.destination.as_path(), error))?;
         }
         match self.is_dev_read_only {
-            Some(true) => File::open(DEV).and_then(sys::mount::set_read_only).map_err(in_dev),
+            Some(true) => {
+                container_path::find_dir(&root, Path::new(DEV)).and_then(sys::mount::set_read_only).map_err(in_dev)
+            }
             _ => Ok(()),
         }
     }
 
-    fn finish(&self, volume: &Volume, source: &File, root: &File, own_dev: &Path) -> io::Result<()> {
+    fn finish(&self, volume: &Volume, source: &Handle, root: &Handle, own_dev: &Path) -> io::Result<()> {
         let is_staged = volume.staged_at != volume.destination;
         if is_staged || (volume.destination == Path::new(SHM) && self.is_dev_read_only.is_some()) {
-            let is_dir = source.metadata()?.is_dir();
+            let is_dir = source.metadata().is_dir();
             if self.is_dev_read_only.is_none() && volume.destination.parent() == Some(Path::new(DEV)) {
                 remove_default_entry(&volume.destination, is_dir)?;
             }
             let target = open_mount_point(root, &volume.destination, is_dir)?;
-            mount(Some(&descriptor_path(source)), &descriptor_path(&target), NONE, MsFlags::MS_MOVE, NONE)?;
+            mount(Some(&source.proc_path()), &target.proc_path(), NONE, MsFlags::MS_MOVE, NONE)?;
             let stage = own_dev.join(volume.staged_at.file_name().unwrap_or_default());
             if is_dir { fs::remove_dir(stage)? } else { fs::remove_file(stage)? }
         }
@@ -95,7 +100,7 @@ impl StagedMounts {
             Propagation::HostToContainer => MsFlags::MS_SLAVE,
             Propagation::Bidirectional => MsFlags::MS_SHARED,
         };
-        Ok(mount(NONE, &descriptor_path(source), NONE, flag | MsFlags::MS_REC, NONE)?)
+        Ok(mount(NONE, &source.proc_path(), NONE, flag | MsFlags::MS_REC, NONE)?)
     }
 }
 
@@ -107,18 +112,18 @@ fn remove_default_entry(path: &Path, is_for_dir: bool) -> io::Result<()> {
     }
 }
 
-/// Opens a resolved path, and creates it if necessary. A link in it is an error.
-pub(super) fn open_mount_point(root: &File, path: &Path, is_dir: bool) -> io::Result<File> {
+/// Finds a resolved path, and creates it if necessary. A link in it is an error.
+pub(super) fn open_mount_point(root: &Handle, path: &Path, is_dir: bool) -> io::Result<Handle> {
     let (parent, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
     container_path::create_dirs(root, parent)?;
-    let parent = container_path::open_dir(root, parent)?;
+    let parent = container_path::find_dir(root, parent)?;
     let at = Some(parent.as_raw_fd());
     let created = match is_dir {
         true => mkdirat(at, name, Mode::from_bits_truncate(0o755)),
         false => mknodat(at, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0),
     };
     // For a path that exists, the creation can fail in several ways.
-    let opened = container_path::open(root, path, libc::O_PATH);
-    let target = File::from(opened.map_err(|error| created.err().map_or(error, io::Error::from))?);
-    if target.metadata()?.is_symlink() { Err(Errno::ELOOP.into()) } else { Ok(target) }
+    let opened = container_path::find(root, path);
+    let target = opened.map_err(|error| created.err().map_or(error, io::Error::from))?;
+    if target.metadata().is_symlink() { Err(Errno::ELOOP.into()) } else { Ok(target) }
 }

@@ -1,4 +1,4 @@
-//! File system calls: path lookups confined to a directory, and extended attributes without following symlinks.
+//! File system calls: extended attributes without following symlinks, directory entries and syncing.
 
 use super::{check, check_int};
 use std::ffi::CString;
@@ -9,61 +9,6 @@ use std::path::Path;
 
 pub(super) fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
-}
-
-/// How a lookup is confined to its starting directory.
-#[derive(Clone, Copy)]
-pub(crate) enum Confine {
-    /// The directory acts as root: absolute symlinks and `..` stay inside (`RESOLVE_IN_ROOT`).
-    InRoot,
-    /// Following a link is an error (`RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS`).
-    NoLinks,
-    /// For a single name or `..`: crosses neither symlinks nor mounts (`RESOLVE_NO_SYMLINKS | RESOLVE_NO_XDEV`).
-    OneMount,
-}
-
-/// openat2: opens `path` below `root` without ever leaving it.
-pub(crate) fn open_confined(
-    root: impl AsFd,
-    path: &Path,
-    flags: i32,
-    mode: u32,
-    confine: Confine,
-) -> io::Result<OwnedFd> {
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    let c_path = c_path(path)?;
-    let resolve = match confine {
-        Confine::InRoot => libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS,
-        Confine::NoLinks => libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS,
-        Confine::OneMount => libc::RESOLVE_NO_SYMLINKS | libc::RESOLVE_NO_XDEV,
-    };
-    // SAFETY: an all-zero open_how is valid, and newer fields must be zero.
-    let mut how: libc::open_how = unsafe { std::mem::zeroed() };
-    how.flags = u64::from((flags | libc::O_CLOEXEC).cast_unsigned());
-    how.mode = if flags & (libc::O_CREAT | libc::O_TMPFILE) != 0 { u64::from(mode) } else { 0 };
-    how.resolve = resolve;
-    loop {
-        // SAFETY: path and open_how live through the call, and the size given is the structure's.
-        let result = check(unsafe {
-            libc::syscall(
-                libc::SYS_openat2,
-                root.as_fd().as_raw_fd(),
-                c_path.as_ptr(),
-                &raw const how,
-                size_of::<libc::open_how>(),
-            )
-        });
-        match result {
-            // The kernel could not rule out a concurrent rename, so retry the lookup.
-            Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => {}
-            Err(error) => return Err(error),
-            Ok(fd) => {
-                let fd = i32::try_from(fd).map_err(|_| io::Error::from_raw_os_error(libc::EMFILE))?;
-                // SAFETY: the kernel has just handed us this descriptor.
-                return Ok(unsafe { OwnedFd::from_raw_fd(fd) });
-            }
-        }
-    }
 }
 
 /// Sets an extended attribute without following a final link.

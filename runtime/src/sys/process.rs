@@ -110,6 +110,18 @@ pub(crate) fn cloexec_from(first: u32, highest: u32) -> io::Result<()> {
     }
 }
 
+/// Closes the descriptors in `range` that refer to directories.
+///
+/// Call it only where no owned descriptor of a directory exists.
+pub(crate) fn close_directories(range: std::ops::Range<i32>) -> io::Result<()> {
+    for fd in range {
+        if nix::sys::stat::fstat(fd).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFDIR) {
+            nix::unistd::close(fd)?;
+        }
+    }
+    Ok(())
+}
+
 /// Closes all descriptors from `first` on.
 ///
 /// Call it only where no owned descriptor at or above `first` exists.

@@ -11,19 +11,12 @@ pub(crate) fn set_size(terminal: impl AsFd, size: TtySize) -> io::Result<()> {
     check_int(unsafe { libc::ioctl(terminal.as_fd().as_raw_fd(), libc::TIOCSWINSZ, &raw const size) }).map(drop)
 }
 
-/// Opens a new terminal on the caller's `/dev/ptmx`: (master, slave).
-pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let master = nix::fcntl::open(
-        c"/dev/ptmx",
-        nix::fcntl::OFlag::O_RDWR | nix::fcntl::OFlag::O_NOCTTY | nix::fcntl::OFlag::O_CLOEXEC,
-        nix::sys::stat::Mode::empty(),
-    )
-    .map(super::fd::adopt)?;
+/// Unlocks a new terminal, and opens its slave.
+pub(crate) fn open_slave(master: &OwnedFd) -> io::Result<OwnedFd> {
     let unlocked: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads an int, which lives through the call.
     check_int(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlocked) })?;
-    let slave = open_peer(&master)?;
-    Ok((master, slave))
+    open_peer(master)
 }
 
 /// Makes `slave` the controlling terminal of this session leader.

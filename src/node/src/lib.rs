@@ -19,6 +19,7 @@
 //! - A pod is identified by its UID, never by its name.
 //! - Pod sync is event-driven. Eviction and the usage history sample the host periodically.
 #![forbid(unsafe_code)]
+#![expect(clippy::disallowed_methods, reason = "only the modules that touch the files of tenants deny it")]
 
 #[doc(hidden)]
 pub mod fuzz;

@@ -194,3 +194,24 @@ fn shared_mechanisms_have_one_implementation() {
     }
     report("one implementation of each mechanism", "a fix in one copy does not reach the others", &found);
 }
+
+/// The crates whose own `clippy.toml` bans the calls that are unsafe for the files of tenants.
+const TENANT_FILE_CRATES: [&str; 2] = ["runtime", "src/node"];
+
+#[test]
+fn clippy_configurations_of_crates_extend_that_of_the_workspace() {
+    let read = |dir: &str| fs::read_to_string(root().join(dir).join("clippy.toml")).expect("read clippy.toml");
+    let workspace = read("");
+    let [first, second] = TENANT_FILE_CRATES.map(read);
+    assert!(first.starts_with(workspace.trim_end().trim_end_matches(']')), "clippy does not merge the files");
+    assert_eq!(first, second);
+
+    // Most modules of these crates turn the whole lint off.
+    let banned = workspace.lines().filter_map(|line| line.split_once("path = \"")?.1.split('"').next());
+    let names: Vec<_> = banned.filter_map(|path| path.rsplit("::").next()).collect();
+    assert!(!names.is_empty());
+    let found = offenders(|path, text| {
+        TENANT_FILE_CRATES.iter().any(|dir| path.starts_with(dir)) && names.iter().any(|name| text.contains(name))
+    });
+    report("no method that clippy.toml disallows", "it gives the reasons", &found);
+}

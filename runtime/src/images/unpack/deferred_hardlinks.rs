@@ -3,7 +3,7 @@
 use super::{Unpacker, invalid};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ impl Unpacker<'_> {
     }
 
     fn entry_key(&self, path: &Path) -> Option<EntryKey> {
-        let dir = File::from(self.open_dir(path.parent()?).ok()?);
+        let dir = self.open_dir(path.parent()?).ok()?;
         Some((dir.metadata().ok()?.ino(), path.file_name()?.to_os_string()))
     }
 }

@@ -1,14 +1,15 @@
 //! Finds and copies up files from lower layers, as targets of hard links.
 
 use super::{OVERLAY_OPAQUE, Unpacker, invalid};
-use crate::sys::fs::{Confine, get_xattr, open_confined, set_xattr};
+use crate::dir_tree;
+use crate::sys::fs::{get_xattr, set_xattr};
+use crate::tenant_files::{Confine, Handle};
 use nix::fcntl::AtFlags;
 use nix::sys::stat::{FchmodatFlags, Mode, UtimensatFlags, fchmodat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, fchownat};
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -34,15 +35,17 @@ enum LayerLookup {
 impl Unpacker<'_> {
     /// Copies a file from a lower layer into this one, with its attributes. Returns false if it does not exist.
     pub(super) fn copy_up(&mut self, target: &Path) -> io::Result<bool> {
-        let Some(Source { mut file, metadata, path }) = self.find_below(target)? else { return Ok(false) };
+        let Some(Source { file, metadata, path }) = self.find_below(target)? else { return Ok(false) };
         let (Some(name), dir) = (target.file_name(), target.parent().unwrap_or(Path::new(""))) else {
             return Ok(false);
         };
         self.enter(dir)?;
-        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW;
-        let into = self.current_dir.as_ref().map_or(&self.root, |(_, fd)| fd);
-        let mut copy = File::from(open_confined(into, Path::new(name), flags, 0o600, Confine::NoLinks)?);
-        self.bytes += self.budget.copy(&mut file, &mut copy)?;
+        let mut copy = self.create_file(name)?;
+        // A small layer can have a sparse file that is larger than the disk.
+        dir_tree::copy_data(&file, &mut copy, |data, to| {
+            self.bytes += self.budget.copy(data, to)?;
+            Ok(())
+        })?;
         let at = self.here();
         let (uid, gid) = (Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid()));
         fchownat(at, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
@@ -81,25 +84,25 @@ impl Unpacker<'_> {
 
 /// Looks up a path in one layer, one component at a time, since each may be hidden. Symlinks are not followed.
 fn lookup(layer: &Path, target: &Path) -> io::Result<LayerLookup> {
-    let mut dir = File::open(layer)?;
+    let mut dir = Handle::of_host_path(layer)?;
     let mut opaque = false;
     let mut names = target.iter().map(Path::new).peekable();
     while let Some(name) = names.next() {
-        let entry = match open_confined(&dir, name, libc::O_PATH | libc::O_NOFOLLOW, 0, Confine::NoLinks) {
+        let entry = match Handle::find(&dir, name, Confine::NoLinks) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !opaque => return Ok(LayerLookup::Nothing),
             Err(_) => return Ok(LayerLookup::Hidden),
-            Ok(entry) => File::from(entry),
+            Ok(entry) => entry,
         };
-        let metadata = entry.metadata()?;
+        let metadata = entry.metadata().clone();
         let kind = metadata.file_type();
         if kind.is_file() && names.peek().is_none() {
-            let file = open_confined(&dir, name, libc::O_RDONLY | libc::O_NOFOLLOW, 0, Confine::NoLinks)?;
-            return Ok(LayerLookup::File(Box::new(Source { file: file.into(), metadata, path: layer.join(target) })));
+            let file = entry.open_file()?;
+            return Ok(LayerLookup::File(Box::new(Source { file, metadata, path: layer.join(target) })));
         }
         if !kind.is_dir() {
             return Ok(LayerLookup::Hidden);
         }
-        let itself = PathBuf::from(format!("/proc/self/fd/{}/.", entry.as_raw_fd()));
+        let itself = entry.proc_path().join(".");
         opaque |= get_xattr(&itself, OVERLAY_OPAQUE).is_ok_and(|mark| mark == b"y");
         dir = entry;
     }

@@ -1,11 +1,13 @@
 //! Reads a pod's state from the runtime, together with its containers' termination messages.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use jiff::Timestamp;
+use runtime::tenant_files::Handle;
 use runtime::{ContainerSpec, ContainerStatus, PodId};
 
 use super::container_users::ContainerUsers;
@@ -107,14 +109,13 @@ fn message(container: &ContainerStatus) -> Option<String> {
 }
 
 fn head(path: &Path) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes)?;
+    let bytes = Handle::of_host_path(path)?.read_prefix(MAX_MESSAGE_BYTES)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The last lines of a CRI-format log, without its prefixes.
 fn tail(path: &Path) -> io::Result<String> {
-    let mut file = File::open(path)?;
+    let mut file = Handle::of_host_path(path)?.open_file()?;
     let size = file.metadata()?.len();
     // The prefixes are about as long as short lines.
     file.seek(SeekFrom::Start(size.saturating_sub(MAX_LOG_MESSAGE_BYTES * 4)))?;

@@ -2,11 +2,16 @@
 //! `/etc/resolv.conf` and termination logs. They are in the pod's directory, outside of the writable layers and volumes,
 //! and count as the pod's ephemeral storage.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use nix::fcntl::OFlag;
+use runtime::tenant_files::Handle;
 
 /// The files that a pod's containers share: the path in a container, and the name in the pod's directory.
 pub(super) const SHARED_FILES: [(&str, &str); 3] =
@@ -46,7 +51,7 @@ pub(crate) fn measure(pod_root: &Path) -> BoundFileUsage {
 pub(crate) fn truncate(pod_root: &Path) -> io::Result<()> {
     let logs = entries(&termination_log_root(pod_root)).flat_map(|dir| entries(&dir));
     for path in shared_files(pod_root).chain(logs).filter(|path| allocated_bytes(path) > MAX_MESSAGE_BYTES) {
-        let file = OpenOptions::new().write(true).open(path)?;
+        let file = Handle::of_host_path(path)?.open_file_with(OFlag::O_WRONLY | OFlag::O_NONBLOCK)?;
         file.set_len(file.metadata()?.len().min(MAX_MESSAGE_BYTES))?;
     }
     Ok(())

@@ -1,27 +1,29 @@
 //! `subPath` mounts: a path inside a volume, which no symlink may escape.
 //!
-//! The path is opened with the kernel's confinement (openat2 with RESOLVE_BENEATH) and bind-mounted through its file
-//! descriptor, so later changes in the volume cannot redirect the mount.
+//! The path is found with [`runtime::tenant_files`] and bind-mounted through its file descriptor,
+//! so later changes in the volume cannot redirect the mount.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use std::fs;
-use std::io::{self, Read as _};
-use std::os::fd::{AsRawFd, RawFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
+use runtime::tenant_files::{self, Confine, Handle};
 
 use super::mountinfo;
 
 /// Bind-mounts `sub` of the volume at `root` on `at`, creating missing directories. An existing mount is kept if it is
 /// still the file that `sub` names; after a ConfigMap update, the next container gets the new file.
+#[expect(clippy::disallowed_methods, reason = "the mount point belongs to the node")]
 pub(crate) fn bind(root: &Path, sub: &str, at: &Path) -> io::Result<PathBuf> {
-    let handle = PathHandle::open(root, Path::new(sub))?;
-    let source = PathBuf::from(format!("/proc/self/fd/{}", handle.fd()));
-    let wanted = fs::metadata(&source)?;
+    let handle = find_or_create(root, Path::new(sub))?;
+    let wanted = handle.metadata();
     while mountinfo::is_mounted(at) || is_stale(at) {
         if fs::metadata(at).is_ok_and(|bound| (bound.dev(), bound.ino()) == (wanted.dev(), wanted.ino())) {
             return Ok(at.to_owned());
@@ -47,7 +49,7 @@ pub(crate) fn bind(root: &Path, sub: &str, at: &Path) -> io::Result<PathBuf> {
     } else if fs::symlink_metadata(at).is_err() {
         fs::write(at, b"")?;
     }
-    mount(Some(&source), at, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+    mount(Some(&handle.proc_path()), at, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
     Ok(at.to_owned())
 }
 
@@ -67,6 +69,7 @@ pub(super) fn make_slave(at: &Path) -> io::Result<()> {
 }
 
 /// Bind-mounts the directory `root` on `at`, without its current or future submounts.
+#[expect(clippy::disallowed_methods, reason = "the mount point belongs to the node")]
 pub(super) fn bind_private(root: &Path, at: &Path) -> io::Result<()> {
     fs::create_dir_all(at)?;
     mount(Some(root), at, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
@@ -77,99 +80,56 @@ pub(super) fn bind_private(root: &Path, at: &Path) -> io::Result<()> {
 /// Opens a file or directory of the volume at `root` for reading. A writer in the volume can neither escape it with a
 /// symlink nor block the reader.
 pub(crate) fn open(root: &Path, sub: &Path) -> io::Result<fs::File> {
-    let top = PathHandle::open_root(root)?;
-    let handle = if sub.as_os_str().is_empty() { top } else { top.beneath(sub)? };
-    let path = format!("/proc/self/fd/{}", handle.fd());
-    let found = fs::metadata(&path)?;
-    if !found.is_file() && !found.is_dir() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file or directory"));
-    }
-    fs::File::open(path)
+    let found = find(Handle::of_host_path(root)?, sub)?;
+    if found.metadata().is_dir() { found.open_dir() } else { found.open_file() }
 }
 
 /// Reads a small text file in the volume.
 pub(crate) fn read(root: &Path, file: &str) -> io::Result<String> {
     const MAX_FILE_BYTES: u64 = 1 << 20;
-    let file = open(root, Path::new(file))?;
-    if file.metadata()?.len() > MAX_FILE_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the file is larger than 1 MiB"));
-    }
-    let mut text = String::new();
-    file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
-    Ok(text)
+    let bytes = find(Handle::of_host_path(root)?, Path::new(file))?.read(MAX_FILE_BYTES)?;
+    String::from_utf8(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// An open descriptor, closed on drop through the file that owns it.
-struct PathHandle(fs::File);
-
-impl PathHandle {
-    fn fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+/// Finds `sub` in the volume at `root`. If it is missing, it is created as a directory.
+fn find_or_create(root: &Path, sub: &Path) -> io::Result<Handle> {
+    let parts: Vec<_> = sub.components().filter(|c| *c != Component::CurDir).collect();
+    if parts.iter().any(|part| !matches!(part, Component::Normal(_))) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "subPath must be relative and not contain '..'"));
+    }
+    let top = Handle::of_host_path(root)?;
+    if parts.is_empty() {
+        return Ok(top);
+    }
+    let whole: PathBuf = parts.iter().collect();
+    match find(&top, &whole) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        found => return found,
     }
 
-    fn open(root: &Path, sub: &Path) -> io::Result<PathHandle> {
-        let parts: Vec<_> = sub.components().filter(|c| *c != Component::CurDir).collect();
-        if parts.iter().any(|part| !matches!(part, Component::Normal(_))) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "subPath must be relative and not contain '..'"));
-        }
-        let top = Self::open_root(root)?;
-        if parts.is_empty() {
-            return Ok(top);
-        }
-        let whole: PathBuf = parts.iter().collect();
-        match top.beneath(&whole) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            found => return found,
-        }
-        let mut made = PathBuf::new();
-        for part in parts {
-            let parent = if made.as_os_str().is_empty() { Self::open_root(root)? } else { top.beneath(&made)? };
-            made.push(part);
-            match mkdirat(Some(parent.fd()), part.as_os_str(), Mode::from_bits_truncate(0o750)) {
-                Ok(()) => {
-                    // New directories get the same permissions as the volume's root.
-                    let mode = fs::metadata(root)?.permissions();
-                    let directory = top.beneath(&made)?;
-                    fs::set_permissions(format!("/proc/self/fd/{}", directory.fd()), mode)?;
-                }
-                Err(Errno::EEXIST) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        top.beneath(&whole)
-    }
-
-    fn open_root(root: &Path) -> io::Result<PathHandle> {
-        fs::File::open(root).map(PathHandle)
-    }
-
-    fn beneath(&self, path: &Path) -> io::Result<PathHandle> {
-        let how = OpenHow::new()
-            .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
-            .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        match openat2(self.fd(), path, how) {
-            // The kernel's own message would be "cross-device link".
-            Err(Errno::EXDEV) => {
-                Err(io::Error::new(io::ErrorKind::InvalidInput, "a symlink in the path points outside the volume"))
-            }
-            found => adopt(found?),
+    let mut made = PathBuf::new();
+    for part in parts {
+        let parent = find(&top, &made)?;
+        made.push(part);
+        match mkdirat(Some(parent.as_raw_fd()), part.as_os_str(), Mode::from_bits_truncate(0o750)) {
+            // New directories get the same permissions as the volume's root. A link may have replaced this one already.
+            Ok(()) => tenant_files::open_dir(&parent, part, Confine::NoLinks)?
+                .set_permissions(top.metadata().permissions())?,
+            Err(Errno::EEXIST) => {}
+            Err(error) => return Err(error.into()),
         }
     }
+    find(&top, &whole)
 }
 
-fn adopt(fd: RawFd) -> io::Result<PathHandle> {
-    // nix 0.29 returns a raw descriptor. Reopening it through /proc gives an owned one without unsafe code, and the raw
-    // one is closed.
-    let owned = reopen(fd);
-    nix::unistd::close(fd)?;
-    owned
-}
-
-fn reopen(fd: RawFd) -> io::Result<PathHandle> {
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let path = format!("/proc/self/fd/{fd}");
-    let file = fs::OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(path)?;
-    Ok(PathHandle(file))
+fn find(top: impl AsFd, path: &Path) -> io::Result<Handle> {
+    Handle::find(top, path, Confine::Beneath).map_err(|error| match error.kind() {
+        // The kernel's own message would be "cross-device link".
+        io::ErrorKind::CrossesDevices => {
+            io::Error::new(io::ErrorKind::InvalidInput, "a symlink in the path points outside the volume")
+        }
+        _ => error,
+    })
 }
 
 #[cfg(test)]
@@ -256,17 +216,27 @@ mod tests {
         fs::create_dir(volume.path().join("real")).unwrap();
         symlink("real", volume.path().join("in")).unwrap();
         for out in ["out/passwd", "up"] {
-            let refused = PathHandle::open(volume.path(), Path::new(out)).map(|_| ()).unwrap_err();
+            let refused = find_or_create(volume.path(), Path::new(out)).map(|_| ()).unwrap_err();
             assert_eq!(refused.to_string(), "a symlink in the path points outside the volume");
         }
-        assert!(PathHandle::open(volume.path(), Path::new("../x")).is_err());
-        assert!(PathHandle::open(volume.path(), Path::new("in")).is_ok());
+        assert!(find_or_create(volume.path(), Path::new("../x")).is_err());
+        assert!(find_or_create(volume.path(), Path::new("in")).is_ok());
+    }
+
+    #[test]
+    fn volume_that_is_not_a_directory_is_not_opened() {
+        // Opening a socket fails with ENXIO, as opening a device without a driver does.
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert_eq!(read(&socket, "file").unwrap_err().kind(), io::ErrorKind::NotADirectory);
+        find_or_create(&socket, Path::new(".")).unwrap();
     }
 
     #[test]
     fn missing_directories_are_created() {
         let volume = tempfile::tempdir().unwrap();
-        PathHandle::open(volume.path(), Path::new("a/b/c")).unwrap();
+        find_or_create(volume.path(), Path::new("a/b/c")).unwrap();
         assert!(volume.path().join("a/b/c").is_dir());
     }
 }

@@ -3,6 +3,7 @@
 //! They need root, and a static busybox for the image. Without those, each test prints a note and passes.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
+#![expect(clippy::disallowed_methods, reason = "the tests own their files")]
 
 mod configuration;
 mod crash_recovery;
