@@ -3,11 +3,13 @@
 //! Layout below `RuntimeConfig::root`: `images/<digest>.json` (records), `snapshots/<layer>/fs` (unpacked layers, one
 //! per chain ID, shared between images), `blobs/<digest>` (configs, plus manifests and compressed layers if nodes
 //! [`peer_registry`] images), `ingest/` (downloads in progress). Files are renamed into place when complete. Layers are
-//! verified while they are unpacked.
+//! verified while they are unpacked. Every digest is parsed where it enters ([`digest`]), and a pull or import must prove
+//! its access to a layer that is already stored.
 //!
 //! To survive a power failure, a layer is synced before it gets its name, and before any record refers to it. A record
 //! is synced before the operation returns, and its removal is synced before its layers are deleted.
 
+mod access;
 mod archive_dir;
 mod archive_limits;
 mod build;
@@ -40,6 +42,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use access::{ANONYMOUS_MARK, Requester};
 pub use archive_dir::open_archive;
 pub(crate) use archive_limits::DiskBudget;
 pub use peer_registry::{
@@ -48,8 +52,8 @@ pub use peer_registry::{
 pub use preload::PreloadGuard;
 pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
-pub(crate) use store::LayerLease;
-use store::Store;
+pub(crate) use store::{LayerLease, LayerName};
+use store::{Store, StoredImage};
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -100,6 +104,15 @@ pub struct ImageConfig {
     pub labels: BTreeMap<String, String>,
     /// Whether the image is 32-bit on a 64-bit host.
     pub compat: bool,
+}
+
+impl ImageConfig {
+    /// Removes the labels and ports. They have no effect on a container, and can have megabytes.
+    #[doc(hidden)]
+    pub fn remove_metadata(&mut self) {
+        self.labels = BTreeMap::new();
+        self.exposed_ports = Vec::new();
+    }
 }
 
 /// Registry credentials.
@@ -246,6 +259,10 @@ impl ImageError {
         }
     }
 
+    fn digest_mismatch(what: &str, expected: digest::Digest, actual: digest::Digest) -> Self {
+        Self::DigestMismatch { what: what.to_owned(), expected: expected.to_string(), actual: actual.to_string() }
+    }
+
     /// Wraps an I/O error on a store file, distinguishing a full disk.
     pub(crate) fn io(path: &Path) -> impl Fn(io::Error) -> Self + '_ {
         move |source| match source.kind() {
@@ -281,7 +298,19 @@ impl Images {
         auth: &Auth,
         on_progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<ImageRecord, ImageError> {
-        self.puller.pull(marks, name, auth, &on_progress).await
+        let requester = Requester { marks, may_use: &|image| image.is_public_or_granted_to(marks) };
+        self.puller.pull(requester, name, auth, &on_progress).await
+    }
+
+    /// Like [`Images::pull_for`], with the caller's own rule for the stored images whose layers the pull may use.
+    #[doc(hidden)]
+    pub async fn pull_as(
+        &self,
+        requester: Requester<'_>,
+        name: &ImageRef,
+        auth: &Auth,
+    ) -> Result<ImageRecord, ImageError> {
+        self.puller.pull(requester, name, auth, &|_| ()).await
     }
 
     /// Imports a docker-archive or OCI-archive tar (uncompressed, gzip or zstd). The records have the archive's names.
@@ -302,16 +331,40 @@ impl Images {
 
     /// Looks up an image by name, by `sha256:` ID, or by an unambiguous ID prefix of at least 12 digits.
     pub fn get(&self, name_or_id: &str) -> Option<ImageRecord> {
-        self.store.get(name_or_id)
+        self.load(&*self.store.find(name_or_id)?)
     }
 
+    /// Reads the configuration of every image. A tenant chooses their sizes, so a long-running process must not call this.
     pub fn list(&self) -> Vec<ImageRecord> {
-        self.store.list()
+        self.store.select(|_| true).iter().filter_map(|image| self.load(image)).collect()
     }
 
-    /// The image that removing this name or ID would delete. `None` if it has other names.
-    pub(crate) fn image_to_delete(&self, name_or_id: &str) -> Result<Option<ImageRecord>, ImageError> {
-        self.store.image_to_delete(name_or_id)
+    fn load(&self, image: &StoredImage) -> Option<ImageRecord> {
+        match self.store.load(image) {
+            Ok(record) => Some(record),
+            Err(ImageError::NotPresent(_)) => None,
+            Err(error) => {
+                tracing::warn!(image = %image.id, %error, "cannot read the record of an image");
+                None
+            }
+        }
+    }
+
+    /// Like [`Images::get`], but answers from memory and leaves the configuration empty.
+    #[doc(hidden)]
+    pub fn get_without_config(&self, name_or_id: &str) -> Option<ImageRecord> {
+        self.store.find(name_or_id).map(|image| image.without_config())
+    }
+
+    /// Like [`Images::list`], but answers from memory and leaves the configurations empty.
+    #[doc(hidden)]
+    pub fn list_without_config(&self) -> Vec<ImageRecord> {
+        self.store.select(|_| true).iter().map(|image| image.without_config()).collect()
+    }
+
+    /// The ID of the image that removing this name or ID would delete. `None` if it has other names.
+    pub(crate) fn image_to_delete(&self, name_or_id: &str) -> Result<Option<String>, ImageError> {
+        Ok(self.store.image_to_delete(name_or_id)?.map(String::from))
     }
 
     /// Removes a name, and the image with its last name. An ID removes the whole image. Layers stay while a container
@@ -336,7 +389,8 @@ impl Images {
     }
 
     /// Serves a request from another node. `part` is `manifests/<tag or digest>` or `blobs/<digest>`, and `may`
-    /// authorizes the requester for an image. Only shared registries are served.
+    /// authorizes the requester for an image. Only shared registries are served. The record that `may` gets
+    /// has no configuration.
     pub fn shared(
         &self,
         repository: &str,
@@ -358,6 +412,19 @@ impl Images {
         self.store.free(bytes, retained)
     }
 
+    /// Whether pulled images need more memory than their limit. Call [`Images::shrink_index`] then.
+    #[doc(hidden)]
+    pub fn is_index_full(&self) -> bool {
+        self.store.unpinned_memory() > gc::MAX_INDEX_BYTES
+    }
+
+    /// Removes unpinned images whose ID is not in `retained`, least recently used first, until a quarter of the index is
+    /// free. Returns their number. Blocks.
+    #[doc(hidden)]
+    pub fn shrink_index(&self, retained: &HashSet<String>) -> Result<usize, ImageError> {
+        self.store.shrink_index(gc::MAX_INDEX_BYTES / 4 * 3, retained)
+    }
+
     /// Returns the bytes used by images, and the available and total bytes of their file system: (used, available,
     /// capacity).
     pub fn fs_usage(&self) -> io::Result<(u64, u64, u64)> {
@@ -377,7 +444,7 @@ impl Images {
         image: &ImageRecord,
         read: impl FnOnce(&dyn Fn(&Path) -> io::Result<std::fs::File>) -> T + Send,
     ) -> io::Result<T> {
-        let _lease = self.lease(&self.layer_dirs(image));
+        let _lease = self.lease(&mount::layer_names(image)?);
         mount::with_root(&self.store, image, |root| read(&|path: &Path| mount::open_dir(root, path)))
     }
 
@@ -385,12 +452,16 @@ impl Images {
         self.store.snapshots_dir()
     }
 
-    /// The image's layer directories below the snapshots directory, topmost first.
-    pub(crate) fn layer_dirs(&self, image: &ImageRecord) -> Vec<String> {
-        store::layer_dirs(&image.diff_ids)
+    /// Returns an image for a new container, with its layer directories, topmost first.
+    pub(crate) fn for_container(&self, name_or_id: &str) -> Result<(ImageRecord, Vec<LayerName>), ImageError> {
+        let image = self.store.present(name_or_id)?;
+        let mut record = self.store.load(&image)?;
+        record.config.remove_metadata();
+
+        Ok((record, LayerName::of_image(&image.diff_ids)))
     }
 
-    pub(crate) fn lease(&self, layers: &[String]) -> LayerLease {
+    pub(crate) fn lease(&self, layers: &[LayerName]) -> LayerLease {
         Store::lease(&self.store, layers)
     }
 }

@@ -152,6 +152,7 @@ impl Runtime {
         adopt::all(&inner).await?;
         let runtime = Self { inner };
         adopt::finish_removals(&runtime).await;
+        adopt::remove_containers_with_invalid_layers(&runtime).await;
         Ok(runtime)
     }
 

@@ -77,6 +77,11 @@ impl Image {
         Self { run_config, ..self }
     }
 
+    /// The digest of the configuration.
+    pub fn id(&self) -> String {
+        format!("sha256:{}", digest(self.config().as_bytes()))
+    }
+
     fn config(&self) -> String {
         let diff_ids: Vec<_> = self.layers.iter().map(|layer| format!("sha256:{}", digest(layer))).collect();
         let config = json!({

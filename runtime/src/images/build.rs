@@ -1,9 +1,9 @@
 //! Builds single-layer images from files, such as the image that contains rk's executable.
 
-use super::digest;
-use super::manifest::{ConfigFile, RootFs, RunConfig};
+use super::digest::{Digest, Hashing};
+use super::manifest::{Config, ConfigFile, RootFs, RunConfig};
 use super::platform::architecture;
-use super::store::{Origin, Store, layer_dirs};
+use super::store::{Addition, LayerId, LayerName, Store};
 use super::{FileSource, ImageConfig, ImageError, ImageFile, ImageRecord, ImageRef};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub(super) fn build(
         .open(&path)
         .and_then(|file| write_layer(files, file))
         .map_err(ImageError::io(&path))
-        .and_then(|mut tar| register(store, name, config, &mut tar));
+        .and_then(|tar| register(store, name, config, tar));
     crate::dir_tree::discard(&path);
     result
 }
@@ -35,31 +35,37 @@ fn register(
     store: &Arc<Store>,
     name: &ImageRef,
     config: &ImageConfig,
-    tar: &mut File,
+    mut tar: File,
 ) -> Result<ImageRecord, ImageError> {
     let dir = store.ingest_dir();
     tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
-    let (diff_id, _) = digest::Hashing::new(&mut *tar).finish().map_err(ImageError::io(&dir))?;
+    let (diff_id, _) = Hashing::new(&mut tar).finish().map_err(ImageError::io(&dir))?;
     let file = ConfigFile {
         created: None,
         architecture: architecture().to_owned(),
         variant: None,
         os: "linux".to_owned(),
         config: Some(run_config(config)),
-        rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![diff_id] },
+        rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![diff_id.to_string()] },
     };
-    let diff_ids = &file.rootfs.diff_ids;
-    let _lease = Store::lease(store, &layer_dirs(diff_ids));
-    if !store.has_layer(&diff_ids[0]) {
-        tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
-        store.add_layer(diff_ids, 0, tar)?;
-    }
     let bytes = serde_json::to_vec(&file)
         .map_err(|error| ImageError::Malformed { what: name.to_string(), reason: error.to_string() })?;
-    let id = digest::sha256(&bytes);
-    store.write_blob(&id, &bytes)?;
-    let digest = format!("{}@{id}", name.repository());
-    store.register(&id, Some(&file), &[name.tagged_name().unwrap_or_default()], Some(digest), Origin::Local)
+    let config = Config::parse(&name.to_string(), bytes, 1)?;
+
+    let layers = LayerId::of_image(&config.diff_ids);
+    let _lease = Store::lease(store, &LayerName::of_image(&config.diff_ids));
+    if !store.has_layer(layers[0]) {
+        tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
+        store.add_layer(&layers, 0, tar)?;
+    }
+
+    let addition = Addition {
+        names: name.without_digest().into_iter().collect(),
+        repo_digest: Some(name.with_digest(Digest::of(config.bytes()))),
+        pin: true,
+        ..Addition::default()
+    };
+    store.register(&config, &addition)
 }
 
 fn run_config(config: &ImageConfig) -> RunConfig {

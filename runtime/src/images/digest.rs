@@ -1,40 +1,99 @@
 //! SHA-256 digests in the format that registries use.
+//!
+//! The store builds its paths only from a [`Digest`], so text from a registry, an archive, another node or a stored
+//! record must be parsed first.
 
-use sha2::{Digest, Sha256};
+use super::ImageError;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::fmt;
 use std::io::{self, Read};
+use std::str::FromStr;
 
-/// Returns the digest of `data` as `sha256:<hex>`.
-pub(super) fn sha256(data: &[u8]) -> String {
-    finish(Sha256::new_with_prefix(data))
-}
+/// How much of an invalid digest an error quotes.
+const MAX_QUOTED_CHARS: usize = 80;
 
-pub(super) fn finish(hasher: Sha256) -> String {
-    let mut text = String::with_capacity(71);
-    text.push_str("sha256:");
-    for byte in hasher.finalize() {
-        text.push(char::from_digit(u32::from(byte >> 4), 16).unwrap_or('0'));
-        text.push(char::from_digit(u32::from(byte & 15), 16).unwrap_or('0'));
+/// A SHA-256 digest. Its text is `sha256:` and 64 lower-case hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(super) struct Digest([u8; 32]);
+
+impl Digest {
+    pub(super) fn of(data: &[u8]) -> Self {
+        Self::finish(Sha256::new_with_prefix(data))
     }
-    text
-}
 
-/// The hexadecimal part of a sha256 digest; `None` for anything else, so that it is safe as a file name.
-pub(super) fn hex(digest: &str) -> Option<&str> {
-    let hex = digest.strip_prefix("sha256:")?;
-    (hex.len() == 64 && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))).then_some(hex)
-}
+    pub(super) fn finish(hasher: Sha256) -> Self {
+        Self(hasher.finalize().into())
+    }
 
-/// Returns each layer's ChainID, which identifies it together with all layers below it (OCI image-spec).
-pub(super) fn chain_ids(diff_ids: &[String]) -> Vec<String> {
-    let mut chain: Vec<String> = Vec::with_capacity(diff_ids.len());
-    for diff_id in diff_ids {
-        let next = match chain.last() {
-            Some(below) => sha256(format!("{below} {diff_id}").as_bytes()),
-            None => diff_id.clone(),
+    /// The hexadecimal digits, which are safe as a file name.
+    pub(super) fn hex(&self) -> String {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
+        let nibbles = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        nibbles.map(|nibble| char::from(DIGITS[usize::from(nibble)])).collect()
+    }
+
+    /// The inverse of [`Self::hex`].
+    pub(super) fn from_hex(hex: &str) -> Option<Self> {
+        let value = |digit: u8| match digit {
+            b'0'..=b'9' => Some(digit - b'0'),
+            b'a'..=b'f' => Some(digit - b'a' + 10),
+            _ => None,
         };
-        chain.push(next);
+        if hex.len() != 64 {
+            return None;
+        }
+
+        let mut bytes = [0; 32];
+        for (byte, pair) in bytes.iter_mut().zip(hex.as_bytes().chunks(2)) {
+            *byte = (value(pair[0])? << 4) | value(pair[1])?;
+        }
+        Some(Self(bytes))
     }
-    chain
+
+    pub(super) fn parse_all(texts: &[String]) -> Result<Vec<Self>, ImageError> {
+        texts.iter().map(|text| text.parse()).collect()
+    }
+}
+
+impl FromStr for Digest {
+    type Err = ImageError;
+
+    fn from_str(text: &str) -> Result<Self, ImageError> {
+        text.strip_prefix("sha256:").and_then(Self::from_hex).ok_or_else(|| {
+            let quoted: String = text.chars().take(MAX_QUOTED_CHARS).collect();
+            let reason = "only sha256 is supported, with 64 lower-case hexadecimal digits".to_owned();
+            ImageError::Malformed { what: format!("digest {quoted:?}"), reason }
+        })
+    }
+}
+
+impl TryFrom<String> for Digest {
+    type Error = ImageError;
+
+    fn try_from(text: String) -> Result<Self, ImageError> {
+        text.parse()
+    }
+}
+
+impl From<Digest> for String {
+    fn from(digest: Digest) -> Self {
+        digest.to_string()
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "sha256:{}", self.hex())
+    }
+}
+
+impl fmt::Debug for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 /// A reader that hashes the bytes that pass through it.
@@ -50,9 +109,9 @@ impl<R: Read> Hashing<R> {
     }
 
     /// Reads the rest of the stream and returns the digest and length.
-    pub(super) fn finish(mut self) -> io::Result<(String, u64)> {
+    pub(super) fn finish(mut self) -> io::Result<(Digest, u64)> {
         io::copy(&mut self, &mut io::sink())?;
-        Ok((finish(self.hasher), self.count))
+        Ok((Digest::finish(self.hasher), self.count))
     }
 }
 
@@ -71,22 +130,31 @@ mod tests {
 
     #[test]
     fn digests_are_lower_case_hexadecimal() {
-        assert_eq!(sha256(b""), "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
+        let text = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        assert_eq!(Digest::of(b"").to_string(), text);
+        assert_eq!(text.parse::<Digest>().unwrap(), Digest::of(b""));
     }
 
     #[test]
-    fn only_valid_sha256_digests_become_file_names() {
-        assert!(hex(&sha256(b"x")).is_some());
-        for bad in ["sha256:..", "sha512:aa", "", "sha256:ZZ"] {
-            assert_eq!(hex(bad), None, "{bad}");
+    fn rejects_everything_but_a_sha256_digest() {
+        let hex = Digest::of(b"x").hex();
+        let invalid = [
+            String::new(),
+            "/etc".to_owned(),
+            "sha256:..".to_owned(),
+            hex.clone(),
+            format!("sha256:{}", hex.to_uppercase()),
+            format!("sha256:{hex}0"),
+            format!("sha256:sha256:{hex}"),
+            format!("sha256:+{}", &hex[1..]),
+            format!("sha256:é{}", &hex[2..]),
+            format!("sha512:{hex}{hex}"),
+            "x".repeat(1 << 20),
+        ];
+
+        for text in invalid {
+            let error = text.parse::<Digest>().unwrap_err().to_string();
+            assert!(error.contains("only sha256 is supported") && error.len() < 200, "{error}");
         }
-    }
-
-    #[test]
-    fn chain_id_depends_on_layer_order() {
-        let (a, b) = (sha256(b"a"), sha256(b"b"));
-        let ab = chain_ids(&[a.clone(), b.clone()]);
-        assert_eq!(ab[0], a);
-        assert_ne!(ab[1], chain_ids(&[b, a])[1]);
     }
 }

@@ -1,19 +1,21 @@
 //! Downloads a blob into the ingest directory. Interrupted downloads are resumed, even after a restart, and the digest
 //! is verified over the whole blob.
+//!
+//! A partial download belongs to one repository. Otherwise a pull could take over the bytes of a private blob, or leave
+//! wrong bytes for another tenant's pull.
 
 use super::archive_limits::DiskBudget;
-use super::digest;
-use super::manifest::Descriptor;
+use super::digest::Digest;
 use super::peer_registry::is_stale;
 use super::pipeline::Written;
 use super::registry::Session;
-use super::store::{Store, bad_digest};
+use super::store::Store;
 use super::{ImageError, Progress};
 use crate::dir_tree::discard;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
+use sha2::{Digest as _, Sha256};
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +30,14 @@ const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// The partial files being written. Two concurrent pulls may need the same blob.
 static LOCKED_FILES: Mutex<Option<HashSet<PathBuf>>> = Mutex::new(None);
+
+/// A blob that a manifest lists.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlobRef {
+    pub digest: Digest,
+    /// 0 if the manifest does not give it.
+    pub size: u64,
+}
 
 /// A complete, verified blob. The file is deleted on drop.
 pub(super) struct Blob {
@@ -78,12 +88,11 @@ impl<F: Fn(Progress)> Observer<F> {
 pub(super) async fn download(
     store: &Store,
     session: &Session<'_>,
-    layer: &Descriptor,
+    layer: BlobRef,
     observer: Observer<impl Fn(Progress)>,
 ) -> Result<Blob, ImageError> {
-    let hex = digest::hex(&layer.digest).ok_or_else(|| bad_digest(&layer.digest))?;
     let dir = store.ingest_dir();
-    let shared = dir.join(format!("{hex}.part"));
+    let shared = dir.join(partial_file_name(session, layer.digest));
     let claim = PartialFileLock::try_acquire(&shared);
     // Another pull is downloading this blob. Use a private, non-resumable copy instead of waiting.
     let own = claim.is_none().then(|| Blob { path: store.temporary(&dir) });
@@ -91,18 +100,29 @@ pub(super) async fn download(
     let mut attempt = 0;
     loop {
         attempt += 1;
+        let is_resumed = tokio::fs::try_exists(&partial).await.unwrap_or(false);
         match fetch(session, layer, &partial, &observer).await {
             Ok(()) => break,
             Err(error @ ImageError::Unreachable { .. }) if attempt < ATTEMPTS.min(session.attempts * 2) => {
-                tracing::info!(digest = layer.digest, %error, attempt, "blob download was interrupted; resuming");
+                tracing::info!(digest = %layer.digest, %error, attempt, "blob download was interrupted; resuming");
                 tokio::time::sleep(Duration::from_millis(250 << attempt)).await;
             }
+            // The wrong bytes may be those of an earlier pull. They are discarded, so the next attempt starts over.
+            Err(ImageError::DigestMismatch { .. }) if is_resumed && attempt == 1 => {}
             Err(error) => return Err(error),
         }
     }
     let path = store.temporary(&dir);
     tokio::fs::rename(&partial, &path).await.map_err(ImageError::io(&partial))?;
     Ok(Blob { path })
+}
+
+fn partial_file_name(session: &Session<'_>, digest: Digest) -> String {
+    let endpoint = &session.endpoint;
+    let target = endpoint.target(&session.repository, &format!("blobs/{digest}"));
+    let url = format!("{}{target}", endpoint.authority);
+
+    format!("{}.part", Digest::of(url.as_bytes()).hex())
 }
 
 /// Removes partial downloads that have not been resumed for a while.
@@ -137,7 +157,7 @@ async fn hash_existing(partial: &Path) -> std::io::Result<(Sha256, u64)> {
 
 async fn fetch(
     session: &Session<'_>,
-    layer: &Descriptor,
+    layer: BlobRef,
     partial: &Path,
     observer: &Observer<impl Fn(Progress)>,
 ) -> Result<(), ImageError> {
@@ -167,11 +187,11 @@ async fn fetch(
         observer.set_written(done);
         result?;
     }
-    let actual = digest::finish(hasher);
+    let actual = Digest::finish(hasher);
     if actual != layer.digest {
         discard(partial);
-        let (what, expected) = (format!("layer from {}", session.endpoint.authority), layer.digest.clone());
-        return Err(ImageError::DigestMismatch { what, expected, actual });
+        let what = format!("layer from {}", session.endpoint.authority);
+        return Err(ImageError::digest_mismatch(&what, layer.digest, actual));
     }
     Ok(())
 }
@@ -179,7 +199,7 @@ async fn fetch(
 async fn copy(
     response: http::Response<hyper::body::Incoming>,
     (dir, file): (&Path, &mut BufWriter<File>),
-    layer: &Descriptor,
+    layer: BlobRef,
     hasher: &mut Sha256,
     done: &mut u64,
     observer: &Observer<impl Fn(Progress)>,
@@ -211,14 +231,18 @@ async fn copy(
             reported = *done;
             file.flush().await.map_err(ImageError::io(dir))?;
             observer.set_written(*done);
-            (observer.report)(Progress::Downloading { digest: layer.digest.clone(), done: *done, total: layer.size });
+            (observer.report)(Progress::Downloading {
+                digest: layer.digest.to_string(),
+                done: *done,
+                total: layer.size,
+            });
         }
     }
     if layer.size > 0 && *done < layer.size {
         return Err(broken(format!("the download ended after {done} of {} bytes", layer.size)));
     }
     (observer.report)(Progress::Downloading {
-        digest: layer.digest.clone(),
+        digest: layer.digest.to_string(),
         done: *done,
         total: layer.size.max(*done),
     });

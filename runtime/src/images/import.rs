@@ -4,13 +4,14 @@
 //! layouts (Docker 25 and later); Docker's manifest.json then takes precedence, because it has the full names.
 
 use super::archive_limits::{self, DiskBudget, HeaderLimit};
-use super::digest::{self, Hashing};
-use super::manifest::{self, ConfigFile, Descriptor, DockerEntry, Document};
+use super::digest::{Digest, Hashing};
+use super::manifest::{self, Config, ConfigFile, Descriptor, DockerEntry, Document};
 use super::platform;
 use super::sniff;
-use super::store::{Origin, Store, layer_dirs};
+use super::store::{Addition, LayerId, LayerName, Store};
 use super::{ImageError, ImageRecord, ImageRef};
 use crate::dir_tree::discard;
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -21,8 +22,10 @@ use tar::{Archive, Entry, EntryType};
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
 /// A longer chain of links is treated as a loop.
 const MAX_LINKS: usize = 8;
-/// Limits nested indexes. Through a link, an index can even refer to itself.
+/// Limits nested indexes.
 const MAX_NESTING: usize = 4;
+/// The limit on the sum of an archive's image configurations, which the import returns in memory.
+const MAX_TOTAL_CONFIG_BYTES: usize = 64 << 20;
 
 pub(super) fn import(store: &Arc<Store>, archive: impl Read) -> Result<Vec<ImageRecord>, ImageError> {
     let dir = store.temporary(&store.ingest_dir());
@@ -36,7 +39,11 @@ pub(super) fn import(store: &Arc<Store>, archive: impl Read) -> Result<Vec<Image
 struct Contents {
     files: HashMap<PathBuf, PathBuf>,
     links: HashMap<PathBuf, PathBuf>,
+    /// Numbers the extracted files. A path can appear twice, so it can exceed the length of `files`.
+    extracted: usize,
     budget: DiskBudget,
+    /// The total size of the configurations that were imported so far.
+    config_bytes: Cell<usize>,
 }
 
 fn broken(entry: &str, offset: u64, dir: &Path, error: &io::Error) -> ImageError {
@@ -67,7 +74,13 @@ impl Contents {
         let tar = sniff::tar_in(archive).map_err(|error| broken("", 0, dir, &error))?;
         let headers = HeaderLimit::default();
         let mut archive = Archive::new(headers.wrap(tar.map_err(|found| ImageError::NotAnArchive { found })?));
-        let mut contents = Self { files: HashMap::new(), links: HashMap::new(), budget: DiskBudget::new(dir) };
+        let mut contents = Self {
+            files: HashMap::new(),
+            links: HashMap::new(),
+            extracted: 0,
+            budget: DiskBudget::new(dir),
+            config_bytes: Cell::new(0),
+        };
         let mut last = (0, String::new());
         let mut entries = archive.entries().map_err(|error| broken("", 0, dir, &error))?;
         while let Some(entry) = headers.next_entry(&mut entries) {
@@ -89,7 +102,7 @@ impl Contents {
         let at = ImageError::io(dir);
         let path = normal(&entry.path().map_err(&at)?);
         let refused = |reason: String| Err(ImageError::Malformed { what: "archive".into(), reason });
-        if self.files.len() + self.links.len() >= archive_limits::MAX_ARCHIVE_ENTRIES {
+        if self.extracted + self.links.len() >= archive_limits::MAX_ARCHIVE_ENTRIES {
             return refused(format!("it has more than {} entries", archive_limits::MAX_ARCHIVE_ENTRIES));
         }
         let link = entry.link_name_bytes().map_or(0, |target| target.len());
@@ -106,13 +119,15 @@ impl Contents {
                 self.links.insert(path.clone(), normal(&base.join(target)));
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                let aside = dir.join(self.files.len().to_string());
+                let aside = dir.join(self.extracted.to_string());
+                self.extracted += 1;
                 let mut file = File::create(&aside).map_err(&at)?;
                 match path.strip_prefix("blobs/sha256") {
                     Ok(name) => {
                         let mut hashing = Hashing::new(&mut *entry);
                         self.budget.copy(&mut hashing, &mut file).map_err(&at)?;
                         let (actual, _) = hashing.finish().map_err(&at)?;
+                        let actual = actual.to_string();
                         let expected = format!("sha256:{}", name.display());
                         if actual != expected {
                             let what = format!("archive entry {}", path.display());
@@ -144,15 +159,19 @@ impl Contents {
     fn open(&self, path: &Path) -> Result<File, ImageError> {
         let aside = self.find(path).ok_or_else(|| ImageError::Malformed {
             what: "archive".into(),
-            reason: format!("{} is listed in its manifest but missing", path.display()),
+            reason: format!("{} is listed in its manifest but missing", display_path(path)),
         })?;
         File::open(aside).map_err(ImageError::io(aside))
     }
 
     fn document(&self, path: &Path) -> Result<Vec<u8>, ImageError> {
         let mut bytes = Vec::new();
-        let mut file = self.open(path)?.take(manifest::MAX_DOCUMENT);
+        let mut file = self.open(path)?.take(manifest::MAX_DOCUMENT as u64 + 1);
         file.read_to_end(&mut bytes).map_err(ImageError::io(path))?;
+
+        if bytes.len() > manifest::MAX_DOCUMENT {
+            return Err(manifest::too_large(&display_path(path)));
+        }
         Ok(bytes)
     }
 
@@ -195,14 +214,14 @@ impl Contents {
     }
 
     fn docker_image(&self, store: &Arc<Store>, entry: &DockerEntry) -> Result<ImageRecord, ImageError> {
-        let names = entry
-            .repo_tags
-            .iter()
-            .map(|tag| Ok(tag.parse::<ImageRef>()?.tagged_name().unwrap_or_default()))
-            .collect::<Result<Vec<_>, ImageError>>()?;
+        let mut names = Vec::new();
+        for tag in &entry.repo_tags {
+            names.extend(tag.parse::<ImageRef>()?.without_digest());
+        }
+
         let config = self.document(Path::new(&entry.config))?;
-        let layers: Vec<PathBuf> = entry.layers.iter().map(PathBuf::from).collect();
-        self.image(store, &config, &layers, &names, None)
+        let layers = entry.layers.iter().map(PathBuf::from).collect();
+        self.image(store, ArchivedImage { config, layers, names, repo_digest: None, manifest: None })
     }
 
     fn oci_image(
@@ -212,74 +231,108 @@ impl Contents {
         choices: &[Descriptor],
     ) -> Result<ImageRecord, ImageError> {
         let what = name.unwrap_or("index.json");
-        let mut descriptor = match choices {
-            [only] => only.clone(),
-            _ => manifest::choose(what, choices)?.clone(),
+        let mut digest = match choices {
+            [only] => only.digest()?,
+            _ => manifest::choose(what, choices)?.digest()?,
         };
-        let mut document: Document = manifest::parse(&descriptor.digest, &self.blob(&descriptor.digest)?)?;
+        let mut document: Document = manifest::parse(&digest.to_string(), &self.blob(digest)?)?;
+
         // An entry may itself be a multi-platform index.
         for _ in 0..MAX_NESTING {
             if document.config.is_some() || document.manifests.is_empty() {
                 break;
             }
-            let is_present = |entry: &Descriptor| blob_path(&entry.digest).is_ok_and(|path| self.find(&path).is_some());
-            descriptor = manifest::choose_present(what, &document.manifests, is_present)?;
-            document = manifest::parse(&descriptor.digest, &self.blob(&descriptor.digest)?)?;
+            let is_present = |entry: &Descriptor| entry.digest().is_ok_and(|it| self.find(&blob_path(it)).is_some());
+            digest = manifest::choose_present(what, &document.manifests, is_present)?.digest()?;
+            document = manifest::parse(&digest.to_string(), &self.blob(digest)?)?;
         }
         let Some(config) = &document.config else {
-            return Err(ImageError::Malformed { what: descriptor.digest, reason: "it has no config".into() });
+            return Err(ImageError::Malformed { what: digest.to_string(), reason: "it has no config".into() });
         };
-        let layers = document.layers.iter().map(|layer| blob_path(&layer.digest)).collect::<Result<Vec<_>, _>>()?;
+
         let name = name.map(str::parse::<ImageRef>).transpose()?;
-        let names: Vec<String> = name.iter().filter_map(ImageRef::tagged_name).collect();
-        let own = name.map(|name| (format!("{}@{}", name.repository(), descriptor.digest), descriptor.digest));
-        self.image(store, &self.blob(&config.digest)?, &layers, &names, own)
+        let image = ArchivedImage {
+            config: self.blob(config.digest()?)?,
+            layers: document.layers.iter().map(|layer| layer.digest().map(blob_path)).collect::<Result<_, _>>()?,
+            names: name.iter().filter_map(ImageRef::without_digest).collect(),
+            repo_digest: name.map(|name| name.with_digest(digest)),
+            manifest: Some(digest),
+        };
+        self.image(store, image)
     }
 
-    fn blob(&self, digest: &str) -> Result<Vec<u8>, ImageError> {
-        self.document(&blob_path(digest)?)
-    }
+    /// Reads a document by its digest. The digest is verified here, because the entry may be a link to any other file.
+    fn blob(&self, digest: Digest) -> Result<Vec<u8>, ImageError> {
+        let path = blob_path(digest);
+        let bytes = self.document(&path)?;
 
-    /// `own` is the image's repo digest and its manifest digest.
-    fn image(
-        &self,
-        store: &Arc<Store>,
-        config_bytes: &[u8],
-        layers: &[PathBuf],
-        names: &[String],
-        own: Option<(String, String)>,
-    ) -> Result<ImageRecord, ImageError> {
-        let what = names.first().map_or("image config", String::as_str);
-        let config: ConfigFile = manifest::parse(what, config_bytes)?;
-        config.check_platform(what)?;
-        let diff_ids = &config.rootfs.diff_ids;
-        if diff_ids.len() != layers.len() {
-            let reason = format!("{} layers, but its config lists {}", layers.len(), diff_ids.len());
-            return Err(ImageError::Malformed { what: what.to_owned(), reason });
+        let actual = Digest::of(&bytes);
+        if actual != digest {
+            return Err(ImageError::digest_mismatch(&format!("archive entry {}", path.display()), digest, actual));
         }
-        let chain = digest::chain_ids(diff_ids);
-        let _lease = Store::lease(store, &layer_dirs(diff_ids));
-        for (index, path) in layers.iter().enumerate() {
-            if !store.has_layer(&chain[index]) {
-                store.add_layer(diff_ids, index, self.open(path)?)?;
+        Ok(bytes)
+    }
+
+    fn image(&self, store: &Arc<Store>, image: ArchivedImage) -> Result<ImageRecord, ImageError> {
+        let what = image.names.first().map_or_else(|| "the image".to_owned(), ImageRef::to_string);
+        let config = Config::parse(&what, image.config, image.layers.len())?;
+
+        self.config_bytes.set(self.config_bytes.get() + config.bytes().len());
+        if self.config_bytes.get() > MAX_TOTAL_CONFIG_BYTES {
+            let reason = format!("its image configurations exceed {} MiB in total", MAX_TOTAL_CONFIG_BYTES >> 20);
+            return Err(ImageError::Malformed { what: "archive".into(), reason });
+        }
+
+        // An imported image is available to all pods. So the archive must have the content of every layer that they
+        // cannot use already, even if the store has that layer.
+        let layers = LayerId::of_image(&config.diff_ids);
+        let _lease = Store::lease(store, &LayerName::of_image(&config.diff_ids));
+        let public = store.usable_layers(&config.diff_ids, &|stored| stored.is_public_or_granted_to(&[]));
+        for (index, path) in image.layers.iter().enumerate() {
+            if index >= public || !store.has_layer(layers[index]) {
+                store.add_layer(&layers, index, self.open(path)?)?;
             }
         }
-        let id = digest::sha256(config_bytes);
-        store.write_blob(&id, config_bytes)?;
+
+        let mut shared = Vec::new();
+        if image.names.iter().any(|name| store.registries.shares(name.domain())) {
+            match self.share(store, &config, &image.layers, image.manifest) {
+                Ok(blobs) => shared = blobs,
+                Err(error) => tracing::warn!(image = what, %error, "cannot share the imported image with other nodes"),
+            }
+        }
+
         // Pin it: it may not be in any registry, or the node may be air-gapped.
-        let (repo_digest, manifest) = own.unzip();
-        let record = store.register(&id, Some(&config), names, repo_digest, Origin::Local)?;
-        if names.iter().any(|name| store.registries.shares(name.split('/').next().unwrap_or_default())) {
-            let manifest = manifest.and_then(|digest| self.blob(&digest).ok());
-            let files: Vec<PathBuf> =
-                layers.iter().filter_map(|layer| self.find(layer)).map(Path::to_path_buf).collect();
-            if let Err(error) = store.share_import(&record, manifest.as_deref(), &files, config_bytes.len()) {
-                tracing::warn!(image = what, %error, "cannot share the imported image with other nodes");
-            }
-        }
+        let addition =
+            Addition { names: image.names, repo_digest: image.repo_digest, marks: Vec::new(), pin: true, shared };
+        let record = store.register(&config, &addition)?;
+
         // Report only the archive's names; the image may already have others.
-        Ok(ImageRecord { names: names.to_vec(), ..record })
+        Ok(ImageRecord { names: addition.names.iter().map(ImageRef::to_string).collect(), ..record })
     }
+
+    fn share(
+        &self,
+        store: &Store,
+        config: &Config,
+        layers: &[PathBuf],
+        manifest: Option<Digest>,
+    ) -> Result<Vec<Digest>, ImageError> {
+        let manifest = manifest.map(|digest| self.blob(digest)).transpose()?;
+        let files: Vec<&Path> = layers.iter().filter_map(|layer| self.find(layer)).collect();
+        store.keep_import(config, manifest, &files)
+    }
+}
+
+/// An image as an archive lists it.
+struct ArchivedImage {
+    config: Vec<u8>,
+    /// The paths in the archive.
+    layers: Vec<PathBuf>,
+    names: Vec<ImageRef>,
+    repo_digest: Option<ImageRef>,
+    /// `None` in a docker-archive.
+    manifest: Option<Digest>,
 }
 
 /// Skips images for other platforms, unless the archive has no others.
@@ -303,9 +356,12 @@ fn for_this_machine(
     }
 }
 
-fn blob_path(digest: &str) -> Result<PathBuf, ImageError> {
-    let hex = digest::hex(digest).ok_or_else(|| super::store::bad_digest(digest))?;
-    Ok(Path::new("blobs/sha256").join(hex))
+fn blob_path(digest: Digest) -> PathBuf {
+    Path::new("blobs/sha256").join(digest.hex())
+}
+
+fn display_path(path: &Path) -> String {
+    archive_limits::display_name(path.as_os_str().as_encoded_bytes())
 }
 
 /// A bare tag is not a name, because it has no repository.

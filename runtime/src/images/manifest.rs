@@ -1,7 +1,9 @@
 //! The JSON documents of images: indexes, manifests and configs, of OCI and of docker.
 
+use super::digest::Digest;
 use super::platform::{self, architecture};
 use super::{ImageConfig, ImageError};
+use crate::overlay::MAX_LAYERS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::error::Category;
@@ -15,20 +17,28 @@ pub(super) const MEDIA_TYPES: [&str; 4] = [
 ];
 
 /// The size limit of a JSON document. Real ones list only a few dozen entries.
-pub(super) const MAX_DOCUMENT: u64 = 8 << 20;
+pub(super) const MAX_DOCUMENT: usize = 8 << 20;
 /// The limit on the members and items of a document. A parsed one takes up to 100 times the memory of its text.
 const MAX_VALUES: usize = 100_000;
+/// The limit on the settings that every container of the image copies: environment, command, user and so on.
+const MAX_RUN_SETTINGS_BYTES: usize = 256 << 10;
 /// How many platforms an error lists when none matches.
 const MAX_LISTED_PLATFORMS: usize = 10;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Descriptor {
-    pub media_type: String,
-    pub digest: String,
+    /// Parsed only when it is used, because an index may list other algorithms for other platforms.
+    digest: String,
     pub size: u64,
     pub platform: Option<Platform>,
     pub annotations: BTreeMap<String, String>,
+}
+
+impl Descriptor {
+    pub(super) fn digest(&self) -> Result<Digest, ImageError> {
+        self.digest.parse()
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -43,7 +53,6 @@ pub(super) struct Platform {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Document {
-    pub media_type: String,
     pub schema_version: u32,
     pub manifests: Vec<Descriptor>,
     pub config: Option<Descriptor>,
@@ -103,6 +112,66 @@ pub(super) struct RunConfig {
     pub labels: BTreeMap<String, String>,
 }
 
+/// An image configuration that has passed all checks.
+#[derive(Debug)]
+pub(super) struct Config {
+    /// The parsed form can be much larger, and a pull holds this value for as long as its registry likes.
+    bytes: Vec<u8>,
+    pub diff_ids: Vec<Digest>,
+}
+
+impl Config {
+    /// `what` names the image in errors, and `layers` is the number of layers in its manifest.
+    pub(super) fn parse(what: &str, bytes: Vec<u8>, layers: usize) -> Result<Self, ImageError> {
+        let malformed = |reason| ImageError::Malformed { what: what.to_owned(), reason };
+        let file: ConfigFile = parse(&format!("the configuration of {what}"), &bytes)?;
+        file.check_platform(what)?;
+
+        let listed = file.rootfs.diff_ids.len();
+        if listed != layers {
+            return Err(malformed(format!("it has {layers} layers, but its config lists {listed}")));
+        }
+        if layers > MAX_LAYERS {
+            return Err(malformed(format!("it has {layers} layers, and the kernel's limit is {MAX_LAYERS}")));
+        }
+
+        let settings = file.config.as_ref().map_or(0, RunConfig::settings_bytes);
+        if settings > MAX_RUN_SETTINGS_BYTES {
+            return Err(malformed(format!(
+                "its Env, Entrypoint, Cmd, User, WorkingDir, Volumes and StopSignal have {settings} bytes in total, and \
+                 the limit is {MAX_RUN_SETTINGS_BYTES}"
+            )));
+        }
+
+        let diff_ids = Digest::parse_all(&file.rootfs.diff_ids)
+            .map_err(|error| malformed(format!("in rootfs.diff_ids, {error}")))?;
+        Ok(Self { bytes, diff_ids })
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(super) fn run_config(&self) -> Result<ImageConfig, ImageError> {
+        Ok(parse::<ConfigFile>("image configuration", &self.bytes)?.run_config())
+    }
+}
+
+impl RunConfig {
+    /// The memory that the settings need, which includes a fixed part for each string.
+    fn settings_bytes(&self) -> usize {
+        let lists = self.env.iter().chain(&self.entrypoint).chain(&self.cmd).chain(self.volumes.keys());
+        let all = lists.chain([&self.user, &self.working_dir]).chain(&self.stop_signal);
+        all.map(|text| text.len() + size_of::<String>()).sum()
+    }
+}
+
+/// The error for a document above [`MAX_DOCUMENT`].
+pub(super) fn too_large(what: &str) -> ImageError {
+    let reason = format!("it is larger than the limit of {} MiB", MAX_DOCUMENT >> 20);
+    ImageError::Malformed { what: what.to_owned(), reason }
+}
+
 fn null_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
@@ -141,7 +210,7 @@ fn describe_error(error: &serde_json::Error) -> String {
 }
 
 impl ConfigFile {
-    pub(super) fn run_config(&self) -> ImageConfig {
+    fn run_config(&self) -> ImageConfig {
         let compat = platform::is_compat(&self.architecture);
         let Some(config) = &self.config else { return ImageConfig { compat, ..ImageConfig::default() } };
         ImageConfig {
@@ -163,7 +232,7 @@ impl ConfigFile {
     }
 
     /// Rejects an image for another platform. An image without a platform is accepted.
-    pub(super) fn check_platform(&self, what: &str) -> Result<(), ImageError> {
+    fn check_platform(&self, what: &str) -> Result<(), ImageError> {
         let platform = self.platform();
         let linux = platform.os.is_empty() || platform.os == "linux";
         if (linux && platform.architecture.is_empty()) || platform::rank(&platform).is_some() {
@@ -212,6 +281,24 @@ mod tests {
             digest: digest.into(),
             platform: Some(Platform { architecture: architecture.into(), os: "linux".into(), variant: None }),
             ..Descriptor::default()
+        }
+    }
+
+    #[test]
+    fn limits_the_settings_that_containers_copy_but_not_labels_and_ports() {
+        let parse =
+            |config: serde_json::Value| Config::parse("x", serde_json::json!({"config": config}).to_string().into(), 0);
+        let large = "x".repeat(MAX_RUN_SETTINGS_BYTES);
+        let ports: BTreeMap<String, ()> = (10_000..40_000).map(|port| (format!("{port}/udp"), ())).collect();
+
+        parse(serde_json::json!({"Labels": {"a": large}, "ExposedPorts": ports, "Env": [large[..100_000]]})).unwrap();
+        for config in [
+            serde_json::json!({"Env": [large]}),
+            serde_json::json!({"User": large}),
+            serde_json::json!({"Cmd": vec![""; 50_000]}),
+        ] {
+            let error = parse(config).unwrap_err().to_string();
+            assert!(error.contains("the limit is 262144"), "{error}");
         }
     }
 

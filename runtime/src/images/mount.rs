@@ -5,7 +5,8 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use super::ImageRecord;
-use super::store::{EMPTY, Store, layer_dirs};
+use super::digest::Digest;
+use super::store::{EMPTY, LayerName, Store};
 use crate::overlay;
 use crate::selinux;
 use crate::tenant_files::{self, Confine};
@@ -18,10 +19,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+/// The directories of the image's layers, topmost first. The caller can build any record, so its digests are parsed again.
+pub(super) fn layer_names(image: &ImageRecord) -> io::Result<Vec<LayerName>> {
+    let diff_ids = Digest::parse_all(&image.diff_ids).map_err(io::Error::other)?;
+    Ok(LayerName::of_image(&diff_ids))
+}
+
 /// Mounts the image on an existing directory.
 pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::Result<()> {
-    let layers = layer_dirs(&image.diff_ids);
-    let _lease = Store::lease(store, &layers);
+    let names = layer_names(image)?;
+    let _lease = Store::lease(store, &names);
+    let layers: Vec<String> = names.iter().map(LayerName::to_string).collect();
     // Pods share the files, which would otherwise have the SELinux label of the store.
     let context = selinux::mount_option(selinux::policy().map(selinux::Policy::shared_file_label).as_deref());
     let options = options(&layers).map(|options| options + &context);

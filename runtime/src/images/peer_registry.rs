@@ -4,15 +4,14 @@
 //! An unpacked layer cannot be repacked byte for byte, so the layers of shared registries are also kept in `blobs/`.
 //! [`ImageRecord::shared`] lists an image's blobs; a missing one is fetched from another source.
 
-use super::digest::{self, Hashing, hex};
+use super::digest::{Digest, Hashing};
 use super::download;
-use super::manifest::Document;
+use super::manifest::Config;
 use super::registries::RegistriesConfig;
-use super::store::Store;
+use super::store::{Store, StoredImage};
 use super::{ImageError, ImageRecord, ImageRef};
 use crate::dir_tree::discard;
 use serde_json::json;
-use std::collections::HashSet;
 use std::fs::{self, DirEntry, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,56 +37,48 @@ impl RegistriesConfig {
 }
 
 impl Store {
-    fn blob(&self, digest: &str) -> Option<PathBuf> {
-        Some(self.blobs_dir().join(hex(digest)?))
+    pub(super) fn has_blob(&self, digest: Digest) -> bool {
+        self.blob_path(digest).exists()
     }
 
-    pub(super) fn has_blob(&self, digest: &str) -> bool {
-        self.blob(digest).is_some_and(|file| file.exists())
-    }
-
-    /// Whether all of the image's blobs are available, which they are not if it was pulled before sharing was enabled.
-    pub(super) fn can_serve(&self, image: &ImageRecord) -> bool {
-        !image.shared.is_empty() && image.shared.iter().all(|digest| self.has_blob(digest))
+    /// Whether the image's blobs and this manifest are available. They are not if it was pulled before sharing was enabled.
+    pub(super) fn can_serve(&self, image: &StoredImage, manifest: Digest) -> bool {
+        image.shared.contains(&manifest) && image.shared.iter().all(|digest| self.has_blob(*digest))
     }
 
     /// Keeps a verified blob for sharing. A failure only affects other nodes. Blocks.
-    pub(super) fn keep_file(&self, digest: &str, from: &Path) {
-        let Some(to) = self.blob(digest).filter(|to| !to.exists()) else { return };
+    pub(super) fn keep_file(&self, digest: Digest, from: &Path) {
+        let to = self.blob_path(digest);
+        if to.exists() {
+            return;
+        }
+
         // A blob with a name is served without verification, so its content must be on disk first.
         if let Err(error) = durable::sync(from).and_then(|()| fs::hard_link(from, &to)) {
-            tracing::info!(digest, %error, "cannot keep a layer for sharing with other nodes");
+            tracing::info!(%digest, %error, "cannot keep a layer for sharing with other nodes");
         }
     }
 
-    /// Records an image's blobs, starting with the document that its names resolve to.
-    pub(super) fn set_shared_blobs(&self, id: &str, parts: Vec<String>) -> Result<(), ImageError> {
-        self.change(id, |record| record.shared = parts)
-    }
-
-    /// Makes an imported image shareable, generating a manifest if the archive has none.
-    pub(super) fn share_import(
+    /// Keeps the blobs of an imported image, and generates a manifest if the archive has none. Returns their digests,
+    /// starting with the manifest.
+    pub(super) fn keep_import(
         &self,
-        record: &ImageRecord,
-        manifest: Option<&[u8]>,
-        layers: &[PathBuf],
-        config_size: usize,
-    ) -> Result<(), ImageError> {
+        config: &Config,
+        manifest: Option<Vec<u8>>,
+        layers: &[&Path],
+    ) -> Result<Vec<Digest>, ImageError> {
         let mut described = Vec::new();
         for layer in layers {
             let at = ImageError::io(layer);
             let (digest, size) = Hashing::new(File::open(layer).map_err(&at)?).finish().map_err(&at)?;
-            self.keep_file(&digest, layer);
+            self.keep_file(digest, layer);
             described.push((digest, size));
         }
-        let manifest = match manifest {
-            Some(manifest) => manifest.to_vec(),
-            None => generate_manifest(&record.id, config_size, &described),
-        };
-        let top = digest::sha256(&manifest);
-        self.write_blob(&top, &manifest)?;
-        let parts = std::iter::once(top).chain(described.into_iter().map(|(digest, _)| digest)).collect();
-        self.set_shared_blobs(&record.id, parts)
+
+        let manifest = manifest.unwrap_or_else(|| generate_manifest(config, &described));
+        let mut blobs = vec![self.write_blob(&manifest)?];
+        blobs.extend(described.into_iter().map(|(digest, _)| digest));
+        Ok(blobs)
     }
 
     /// `part` is `manifests/<tag or digest>` or `blobs/<digest>`. `may` authorizes the requester for an image.
@@ -98,44 +89,52 @@ impl Store {
         may: &dyn Fn(&ImageRecord, &ImageRef) -> bool,
     ) -> Option<SharedPart> {
         let (kind, reference) = part.split_once('/')?;
-        let (by_digest, by_name) = (format!("{repository}@"), format!("{repository}:"));
-        let name: ImageRef = repository.parse().ok()?;
-        let images = self.list().into_iter().filter(|image| {
-            let digests = image.repo_digests.iter().any(|known| known.starts_with(&by_digest));
-            digests || image.names.iter().any(|known| known.starts_with(&by_name))
-        });
-        for image in images.filter(|image| !image.shared.is_empty() && may(image, &name)) {
-            let digest = match kind {
-                "manifests" if !reference.contains(':') => {
-                    let named = image.names.contains(&format!("{by_name}{reference}"));
-                    image.shared.first().filter(|_| named).cloned()
-                }
-                _ => image.shared.iter().chain([&image.id]).find(|known| *known == reference).cloned(),
-            };
-            let file = digest.as_ref().and_then(|digest| self.blob(digest)).filter(|file| file.exists());
-            if let (Some(digest), Some(file)) = (digest, file) {
-                return Some(SharedPart { digest, file });
-            }
+        let is_tag = kind == "manifests" && !reference.contains(':');
+        let separator = if is_tag { ':' } else { '@' };
+        let name: ImageRef = format!("{repository}{separator}{reference}").parse().ok()?;
+        // The caller has checked that this repository's registry is shared.
+        if name.repository() != repository {
+            return None;
         }
-        None
+
+        let images = self.select(|image| !image.shared.is_empty() && image.is_in_repository_of(&name));
+        images.iter().find_map(|image| {
+            let digest = shared_digest(image, &name)?;
+            let is_served = self.has_blob(digest) && may(&image.without_config(), &name);
+            is_served.then(|| SharedPart { digest: digest.to_string(), file: self.blob_path(digest) })
+        })
     }
 
     /// Removes blobs that no image refers to.
     pub(super) fn collect_blobs(&self) {
         download::remove_stale(&self.ingest_dir());
-        let images = self.list();
-        let digests = images.iter().flat_map(|image| {
-            let named = image.repo_digests.iter().filter_map(|name| name.split_once('@')).map(|(_, digest)| digest);
-            image.shared.iter().map(String::as_str).chain([image.id.as_str()]).chain(named)
-        });
-        let needed: HashSet<&str> = digests.filter_map(hex).collect();
+
+        let needed = self.needed_blobs();
         let Ok(entries) = fs::read_dir(self.blobs_dir()) else { return };
         for entry in entries.flatten() {
-            if is_stale(&entry) && !needed.contains(&*entry.file_name().to_string_lossy()) {
+            let digest = entry.file_name().to_str().and_then(Digest::from_hex);
+            if is_stale(&entry) && !digest.is_some_and(|digest| needed.contains(&digest)) {
                 discard(&entry.path());
             }
         }
     }
+}
+
+/// The blob of this image that `name` refers to.
+fn shared_digest(image: &StoredImage, name: &ImageRef) -> Option<Digest> {
+    if let Some(digest) = name.digest() {
+        let digest: Digest = digest.parse().ok()?;
+        return (digest == image.id || image.shared.contains(&digest)).then_some(digest);
+    }
+    if !image.names.contains(name) {
+        return None;
+    }
+
+    // Another tenant may have pulled the same image with another manifest, so a tag gets a manifest of its own repository.
+    // Only a docker-archive has none. Its generated manifest is the first blob.
+    let own = image.repo_digests.iter().rev().filter(|known| known.has_repository_of(name));
+    let mut own = own.filter_map(|known| known.digest()?.parse::<Digest>().ok());
+    own.find(|digest| image.shared.contains(digest)).or_else(|| image.shared.first().copied())
 }
 
 /// Whether the file has not been modified for a while.
@@ -144,19 +143,15 @@ pub(super) fn is_stale(file: &DirEntry) -> bool {
     came.is_ok_and(|came| SystemTime::now().duration_since(came).is_ok_and(|age| age > MIN_UNUSED_AGE))
 }
 
-fn generate_manifest(id: &str, config_size: usize, layers: &[(String, u64)]) -> Vec<u8> {
+fn generate_manifest(config: &Config, layers: &[(Digest, u64)]) -> Vec<u8> {
+    let id = Digest::of(config.bytes());
+    let config_size = config.bytes().len();
     let layers: Vec<_> = layers
         .iter()
         .map(|(digest, size)| json!({"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": digest, "size": size}))
         .collect();
     let config = json!({"mediaType": "application/vnd.oci.image.config.v1+json", "digest": id, "size": config_size});
     json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}).to_string().into_bytes()
-}
-
-/// The digests of a pulled image's documents, topmost first, and of its layers.
-pub(super) fn parts(documents: &[(String, Vec<u8>)], manifest: &Document) -> Vec<String> {
-    let documents = documents.iter().map(|(digest, _)| digest.clone());
-    documents.chain(manifest.layers.iter().map(|layer| layer.digest.clone())).collect()
 }
 
 /// Opens connections on which other nodes serve the registry API over HTTP/1.1, below [`PEERS_PATH`].

@@ -1,6 +1,6 @@
 //! Readers that let the download, the decompression and the unpacking of a layer run at the same time.
 
-use super::compression::decompress;
+use super::compression::{Window, decompress_with};
 use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::os::unix::fs::FileExt;
@@ -43,11 +43,15 @@ impl Read for GrowingFile {
 }
 
 /// Calls `consume` with the decompressed `source`, which another thread produces.
-pub(super) fn decompress_ahead<T>(source: impl Read + Send, consume: impl FnOnce(Chunks) -> T) -> io::Result<T> {
+pub(super) fn decompress_ahead<T>(
+    source: impl Read + Send,
+    window: Window,
+    consume: impl FnOnce(Chunks) -> T,
+) -> io::Result<T> {
     let (sender, receiver) = mpsc::sync_channel(QUEUED_CHUNKS);
     std::thread::scope(|scope| {
         std::thread::Builder::new().name("decompress".to_owned()).spawn_scoped(scope, move || {
-            if let Err(error) = produce(source, &sender) {
+            if let Err(error) = produce(source, window, &sender) {
                 drop(sender.send(Err(error)));
             }
         })?;
@@ -55,8 +59,8 @@ pub(super) fn decompress_ahead<T>(source: impl Read + Send, consume: impl FnOnce
     })
 }
 
-fn produce(source: impl Read, chunks: &mpsc::SyncSender<io::Result<Vec<u8>>>) -> io::Result<()> {
-    let mut plain = decompress(source)?;
+fn produce(source: impl Read, window: Window, chunks: &mpsc::SyncSender<io::Result<Vec<u8>>>) -> io::Result<()> {
+    let mut plain = decompress_with(source, window)?;
     loop {
         let mut chunk = vec![0; CHUNK_BYTES];
         let count = plain.read(&mut chunk)?;
@@ -94,9 +98,9 @@ mod tests {
     fn passes_on_data_and_errors_and_ends_with_the_consumer() {
         let plain: Vec<u8> = (0..CHUNK_BYTES * 3).map(|index| index.to_le_bytes()[1]).collect();
         let compressed = zstd::encode_all(&plain[..], 1).unwrap();
-        assert_eq!(decompress_ahead(&compressed[..], read_all).unwrap().unwrap(), plain);
-        decompress_ahead(&compressed[..compressed.len() - 1], read_all).unwrap().unwrap_err();
-        decompress_ahead(io::repeat(0), drop).unwrap();
+        assert_eq!(decompress_ahead(&compressed[..], Window::Small, read_all).unwrap().unwrap(), plain);
+        decompress_ahead(&compressed[..compressed.len() - 1], Window::Small, read_all).unwrap().unwrap_err();
+        decompress_ahead(io::repeat(0), Window::Small, drop).unwrap();
     }
 
     #[tokio::test]

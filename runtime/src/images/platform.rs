@@ -95,7 +95,10 @@ pub(super) fn is_compat(architecture: &str) -> bool {
 pub(super) fn name(platform: &Platform) -> String {
     let variant = platform.variant.as_deref().unwrap_or_default();
     let parts = [platform.os.as_str(), platform.architecture.as_str(), variant];
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<&str>>().join("/")
+    let name = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<&str>>().join("/");
+
+    // The image chooses the text, and errors quote it.
+    name.chars().take(64).collect()
 }
 
 #[cfg(test)]

@@ -1,29 +1,23 @@
-//! Pulls an image: resolves the name, selects the platform, fetches the config, downloads missing layers in parallel,
-//! unpacks them in order as they arrive and records the image.
+//! Pulls an image: selects the endpoint, resolves the name ([`resolve`]), fetches the layers ([`layers`]) and records the
+//! image.
 
-use super::digest;
-use super::download::{Blob, Observer, download};
+mod layers;
+mod resolve;
+
+use self::layers::LayerFetcher;
+use self::resolve::{ResolvedImage, resolve};
+use super::digest::Digest;
 use super::endpoint::Endpoint;
-use super::manifest::{self, ConfigFile, Descriptor, Document, MAX_DOCUMENT, MEDIA_TYPES};
-use super::peer_registry::{self, Peers};
-use super::pipeline::{GrowingFile, Written, decompress_ahead};
-use super::registry::{ATTEMPTS, Client, Session, read_body};
-use super::store::{Origin, StagedLayer, Store, layer_dirs};
-use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
-use crate::overlay::MAX_LAYERS;
+use super::manifest::MEDIA_TYPES;
+use super::peer_registry::Peers;
+use super::registry::{ATTEMPTS, Client, Session};
+use super::store::{Addition, LayerName, Store};
+use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig, Requester};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::Read;
 use std::sync::{Arc, Weak};
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio_util::task::AbortOnDropHandle;
-
-/// Limits nested indexes.
-const MAX_NESTING: usize = 4;
-/// Per image.
-const MAX_PARALLEL_DOWNLOADS: usize = 3;
+use tokio::sync::mpsc;
 
 #[derive(Debug)]
 pub(super) struct Puller {
@@ -33,14 +27,34 @@ pub(super) struct Puller {
     in_flight: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-/// The manifest and config that a name resolves to.
-struct ResolvedImage {
-    manifest: Document,
-    /// The raw documents and their digests: indexes first, the manifest last.
-    documents: Vec<(String, Vec<u8>)>,
-    digest: String,
-    config: ConfigFile,
-    config_bytes: Vec<u8>,
+/// What one pull requests, and for whom.
+struct Pull<'a> {
+    name: &'a ImageRef,
+    requester: Requester<'a>,
+    auth: &'a Auth,
+    progress: mpsc::UnboundedSender<Progress>,
+}
+
+impl Pull<'_> {
+    /// The names and grants that the image gets if the name resolves to this manifest.
+    fn addition(&self, manifest: Digest) -> Addition {
+        // The registry did not resolve the tag of `NAME:TAG@DIGEST`, so that tag is not recorded.
+        let tag = if self.name.digest().is_none() { self.name.without_digest() } else { None };
+
+        Addition {
+            names: tag.into_iter().collect(),
+            repo_digest: Some(self.name.with_digest(manifest)),
+            marks: self.requester.marks.to_vec(),
+            ..Addition::default()
+        }
+    }
+}
+
+/// A stored image that a name resolves to.
+struct UnchangedImage {
+    record: ImageRecord,
+    /// Whether other nodes can fetch it from this node.
+    can_be_served: bool,
 }
 
 /// The errors of the endpoints tried so far.
@@ -70,7 +84,7 @@ impl Puller {
 
     pub(super) async fn pull(
         &self,
-        marks: &[String],
+        requester: Requester<'_>,
         name: &ImageRef,
         auth: &Auth,
         on_progress: &(impl Fn(Progress) + Send + Sync),
@@ -79,7 +93,8 @@ impl Puller {
         // A pull that waited here finds the layers present and only fetches the manifests.
         let _guard = turn.lock().await;
         let (progress, mut steps) = mpsc::unbounded_channel();
-        let mut work = std::pin::pin!(self.pull_from_anywhere(marks, name, auth, progress));
+        let pull = Pull { name, requester, auth, progress };
+        let mut work = std::pin::pin!(self.pull_from_anywhere(&pull));
         loop {
             tokio::select! {
                 biased;
@@ -100,27 +115,24 @@ impl Puller {
 
     /// Pulls from the registry and, if it is shared, from other nodes: first for a digest, whose content is the same
     /// everywhere, and as a last resort for a tag. Other nodes authorize the pull by its marks.
-    async fn pull_from_anywhere(
-        &self,
-        marks: &[String],
-        name: &ImageRef,
-        auth: &Auth,
-        progress: mpsc::UnboundedSender<Progress>,
-    ) -> Result<ImageRecord, ImageError> {
+    async fn pull_from_anywhere(&self, pull: &Pull<'_>) -> Result<ImageRecord, ImageError> {
+        let name = pull.name;
         let shared = self.config.shares(name.domain()) && self.client.peers.is_set();
         if shared
             && name.digest().is_some()
-            && let Ok(record) = self.pull_from_peers(marks, name, &progress).await
+            && let Ok(record) = self.pull_from_peers(pull, pull.requester.marks).await
         {
             return Ok(record);
         }
-        let error = match self.try_endpoints(marks, name, auth, &progress).await {
+
+        let error = match self.try_endpoints(pull).await {
             Err(error) if shared && !error.is_local() => error,
             result => return result,
         };
+
         // If the registry denies access, other nodes may only provide public images.
-        let marks: &[String] = if error.is_unauthorized() { &[] } else { marks };
-        match self.pull_from_peers(marks, name, &progress).await {
+        let marks = if error.is_unauthorized() { &[] } else { pull.requester.marks };
+        match self.pull_from_peers(pull, marks).await {
             Ok(record) => {
                 tracing::info!(image = %name, %error, "cannot pull image from its registry; pulled it from another node");
                 Ok(record)
@@ -129,15 +141,9 @@ impl Puller {
         }
     }
 
-    async fn pull_from_peers(
-        &self,
-        marks: &[String],
-        name: &ImageRef,
-        progress: &mpsc::UnboundedSender<Progress>,
-    ) -> Result<ImageRecord, ImageError> {
-        let endpoint = Endpoint::of_peers(name.domain());
-        let pulled = self.pull_from(endpoint, name.path(), marks, name, Auth::Anonymous, progress).await;
-        pulled.inspect_err(|error| tracing::debug!(image = %name, %error, "cannot pull image from other nodes"))
+    async fn pull_from_peers(&self, pull: &Pull<'_>, marks: &[String]) -> Result<ImageRecord, ImageError> {
+        let pulled = self.pull_from(pull, self.peer_source(marks, pull.name), None).await;
+        pulled.inspect_err(|error| tracing::debug!(image = %pull.name, %error, "cannot pull image from other nodes"))
     }
 
     fn pull_lock(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
@@ -152,13 +158,8 @@ impl Puller {
     }
 
     /// Tries the mirrors in order, then the registry. The error is the registry's, with the mirrors' errors attached.
-    async fn try_endpoints(
-        &self,
-        marks: &[String],
-        name: &ImageRef,
-        auth: &Auth,
-        progress: &mpsc::UnboundedSender<Progress>,
-    ) -> Result<ImageRecord, ImageError> {
+    async fn try_endpoints(&self, pull: &Pull<'_>) -> Result<ImageRecord, ImageError> {
+        let Pull { name, auth, .. } = *pull;
         let registry = Endpoint::of_registry(name.domain(), &self.config);
         let mut refused = EndpointErrors::default();
         let (mirrors, repository) = self.config.mirrors_of(name.domain(), name.path());
@@ -173,7 +174,7 @@ impl Puller {
             for endpoint in endpoints {
                 let itself = endpoint.same_location(&registry) && repository == name.path();
                 let place = format!("{url} ({})", endpoint.root);
-                match self.pull_from_mirror(endpoint, &repository, marks, name, auth, progress).await {
+                match self.pull_from_mirror(pull, endpoint, &repository).await {
                     Ok(record) => return Ok(record),
                     // Another endpoint would not fix a local error.
                     Err(error) if error.is_local() => return Err(error),
@@ -192,7 +193,7 @@ impl Puller {
             None if self.config.only_mirrors && !mirrors.is_empty() => Err(ImageError::NotFound(name.to_string())),
             None => {
                 let auth = if *auth == Auth::Anonymous { self.config.auth_of(name.domain()) } else { auth.clone() };
-                self.pull_from(registry, name.path(), marks, name, auth, progress).await
+                self.pull_from_endpoint(pull, registry, name.path(), auth).await
             }
         };
         pulled
@@ -211,85 +212,102 @@ impl Puller {
     /// tried first, as they would be without an entry.
     async fn pull_from_mirror(
         &self,
+        pull: &Pull<'_>,
         endpoint: Endpoint,
         repository: &str,
-        marks: &[String],
-        name: &ImageRef,
-        auth: &Auth,
-        progress: &mpsc::UnboundedSender<Progress>,
     ) -> Result<ImageRecord, ImageError> {
         let known = self.config.auth_of(&endpoint.authority);
-        let itself = endpoint.authority == Endpoint::of_registry(name.domain(), &self.config).authority;
-        if itself && *auth != Auth::Anonymous && *auth != known {
-            let pulled = self.pull_from(endpoint.clone(), repository, marks, name, auth.clone(), progress).await;
+        let itself = endpoint.authority == Endpoint::of_registry(pull.name.domain(), &self.config).authority;
+        if itself && *pull.auth != Auth::Anonymous && *pull.auth != known {
+            let pulled = self.pull_from_endpoint(pull, endpoint.clone(), repository, pull.auth.clone()).await;
             if !matches!(pulled, Err(ImageError::Unauthorized(_))) {
                 return pulled;
             }
         }
-        self.pull_from(endpoint, repository, marks, name, known, progress).await
+        self.pull_from_endpoint(pull, endpoint, repository, known).await
     }
 
-    async fn pull_from(
+    async fn pull_from_endpoint(
         &self,
+        pull: &Pull<'_>,
         endpoint: Endpoint,
         repository: &str,
-        marks: &[String],
-        name: &ImageRef,
         auth: Auth,
-        progress: &mpsc::UnboundedSender<Progress>,
     ) -> Result<ImageRecord, ImageError> {
-        let shared = self.config.shares(name.domain());
-        let peers = (shared && self.client.peers.is_set()).then(|| self.peer_source(marks, name));
-        let source = match &peers {
-            Some(peers) if endpoint == peers.endpoint => peers.clone(),
+        let has_peers = self.config.shares(pull.name.domain()) && self.client.peers.is_set();
+        let peers = has_peers.then(|| self.peer_source(pull.requester.marks, pull.name));
+
+        let source = Source {
+            client: Arc::clone(&self.client),
+            endpoint,
+            repository: repository.to_owned(),
+            auth,
+            marks: None,
             // Retry less if other nodes are available as a fallback.
-            _ => {
-                let attempts = if peers.is_some() { 2 } else { ATTEMPTS };
-                let (client, repository) = (Arc::clone(&self.client), repository.to_owned());
-                Source { client, endpoint, repository, auth, marks: None, attempts }
-            }
+            attempts: if has_peers { 2 } else { ATTEMPTS },
         };
-        let peers = peers.filter(|peers| peers.endpoint != source.endpoint);
+        self.pull_from(pull, source, peers).await
+    }
+
+    /// Pulls the image from `source`. Layers are first requested from `peers`.
+    async fn pull_from(
+        &self,
+        pull: &Pull<'_>,
+        source: Source,
+        peers: Option<Source>,
+    ) -> Result<ImageRecord, ImageError> {
+        let is_shared = self.config.shares(pull.name.domain());
         let session = source.session();
-        let here = match self.unchanged(&session, marks, name).await? {
-            Some(record) if !shared || self.store.can_serve(&record) => return Ok(record),
-            here => here,
+
+        let is_stored = match self.unchanged(&session, pull).await? {
+            Some(image) if image.can_be_served || !is_shared => return Ok(image.record),
+            image => image.is_some(),
         };
-        let found = match (find(&session, name).await, here) {
+
+        match self.fetch_image(pull, &source, peers, &session).await {
             // The missing blobs are only needed for sharing with other nodes.
-            (Err(_), Some(record)) => return Ok(record),
-            (found, _) => found?,
-        };
-        let layers = found.manifest.layers.len();
-        report_progress(progress, Progress::Resolved { digest: found.digest.clone(), layers });
-        let directories = layer_dirs(&found.config.rootfs.diff_ids);
-        let _lease = Store::lease(&self.store, &directories);
-        let authorization = session.authorization.lock().clone();
-        self.fetch_layers(&source, peers.as_ref(), authorization.clone(), &found, (shared, progress)).await?;
-        let layers = found.manifest.layers.iter().filter(|layer| shared && !self.store.has_blob(&layer.digest));
-        let unkept: Vec<Descriptor> = layers.cloned().collect();
-        let id = digest::sha256(&found.config_bytes);
-        let names: Vec<String> = name.tagged_name().filter(|_| name.digest().is_none()).into_iter().collect();
-        let reference = name.digest().unwrap_or(&found.digest);
-        let digest = format!("{}@{reference}", name.repository());
-        let store = Arc::clone(&self.store);
-        let origin = Origin::Pulled { repository: name.repository(), marks: marks.to_vec() };
-        let record = blocking(move || {
-            store.write_blob(&id, &found.config_bytes)?;
-            let record = store.register(&id, Some(&found.config), &names, Some(digest), origin)?;
-            if shared {
-                for (digest, document) in &found.documents {
-                    store.write_blob(digest, document)?;
-                }
-                store.set_shared_blobs(&id, peer_registry::parts(&found.documents, &found.manifest))?;
+            Err(error) if is_stored => {
+                tracing::info!(image = %pull.name, %error, "cannot download an image for sharing with other nodes");
+                self.unchanged(&session, pull).await?.map(|image| image.record).ok_or(error)
             }
-            Ok(record)
-        })
-        .await?;
-        if !unkept.is_empty() {
-            tokio::spawn(fetch_for_sharing(Arc::clone(&self.store), source.clone(), authorization, unkept));
+            result => result,
         }
-        Ok(record)
+    }
+
+    async fn fetch_image(
+        &self,
+        pull: &Pull<'_>,
+        source: &Source,
+        peers: Option<Source>,
+        session: &Session<'_>,
+    ) -> Result<ImageRecord, ImageError> {
+        let is_shared = self.config.shares(pull.name.domain());
+        let image = resolve(session, pull.name).await?;
+        let resolved = Progress::Resolved { digest: image.digest.to_string(), layers: image.layers.len() };
+        report_progress(&pull.progress, resolved);
+
+        let _lease = Store::lease(&self.store, &LayerName::of_image(&image.config.diff_ids));
+        let fetcher = LayerFetcher {
+            store: Arc::clone(&self.store),
+            source: source.clone(),
+            peers,
+            authorization: session.authorization.lock().clone(),
+            registry: pull.name.domain().to_owned(),
+            is_shared,
+            usable_layers: self.store.usable_layers(&image.config.diff_ids, pull.requester.may_use),
+            progress: pull.progress.clone(),
+        };
+        fetcher.fetch(&image).await?;
+
+        let store = Arc::clone(&self.store);
+        let mut addition = pull.addition(image.digest);
+        blocking(move || {
+            if is_shared {
+                addition.shared = keep_for_sharing(&store, &image)?;
+            }
+            store.register(&image.config, &addition)
+        })
+        .await
     }
 
     /// The other nodes as a source for this image.
@@ -304,136 +322,52 @@ impl Puller {
         }
     }
 
-    /// Returns the local image if it matches the registry's current digest. The registry answered the HEAD request, so
-    /// these credentials are authorized to pull it.
-    async fn unchanged(
-        &self,
-        session: &Session<'_>,
-        marks: &[String],
-        name: &ImageRef,
-    ) -> Result<Option<ImageRecord>, ImageError> {
-        let repository = name.repository();
-        let begins = format!("{repository}@");
-        if !self.store.list().iter().any(|image| image.repo_digests.iter().any(|known| known.starts_with(&begins))) {
+    /// Returns the stored image if it matches the registry's current digest. The registry answered the HEAD request, so
+    /// these credentials are authorized to pull it. Only a digest that came from the same repository counts.
+    async fn unchanged(&self, session: &Session<'_>, pull: &Pull<'_>) -> Result<Option<UnchangedImage>, ImageError> {
+        let name = pull.name;
+        let candidates =
+            self.store.select(|image| image.repo_digests.iter().any(|known| known.has_repository_of(name)));
+        if candidates.is_empty() {
             return Ok(None);
         }
+
+        let requested: Option<Digest> = name.digest().map(str::parse).transpose()?;
         let reference = name.digest().or(name.tag()).unwrap_or("latest");
-        let remote_digest = match session.digest(&format!("manifests/{reference}"), &MEDIA_TYPES).await {
-            Ok(remote_digest) => name.digest().map(str::to_owned).or(remote_digest),
+        let digest = match session.digest(&format!("manifests/{reference}"), &MEDIA_TYPES).await {
+            Ok(reported) => requested.or(reported),
             // Some registries only support GET, which also returns better errors.
             Err(ImageError::NotFound(_) | ImageError::Status { status: 400..500, .. }) => None,
             Err(error) => return Err(error),
         };
-        let wanted = remote_digest.map(|digest| format!("{begins}{digest}"));
-        let here = wanted.and_then(|it| self.store.list().into_iter().find(|image| image.repo_digests.contains(&it)));
-        let Some(here) = here else { return Ok(None) };
-        let names: Vec<String> = name.tagged_name().filter(|_| name.digest().is_none()).into_iter().collect();
+        let Some(digest) = digest else { return Ok(None) };
+
+        let wanted = name.with_digest(digest);
+        let Some(image) = candidates.into_iter().find(|image| image.repo_digests.contains(&wanted)) else {
+            return Ok(None);
+        };
+
         let store = Arc::clone(&self.store);
-        let origin = Origin::Pulled { repository, marks: marks.to_vec() };
-        match blocking(move || store.register(&here.id, None, &names, None, origin)).await {
+        let addition = pull.addition(digest);
+        blocking(move || match store.extend(image.id, &addition) {
+            Ok(record) => Ok(Some(UnchangedImage { record, can_be_served: store.can_serve(&image, digest) })),
             // It was just garbage-collected, so pull it again.
             Err(ImageError::NotPresent(_)) => Ok(None),
-            renewed => renewed.map(Some),
-        }
-    }
-
-    async fn fetch_layers(
-        &self,
-        source: &Source,
-        peers: Option<&Source>,
-        authorization: Option<HeaderValue>,
-        found: &ResolvedImage,
-        (keep, progress): (bool, &mpsc::UnboundedSender<Progress>),
-    ) -> Result<(), ImageError> {
-        let diff_ids = &found.config.rootfs.diff_ids;
-        let chain = digest::chain_ids(diff_ids);
-        let slots = Arc::new(Semaphore::new(MAX_PARALLEL_DOWNLOADS));
-        let downloads: Vec<Option<LayerDownload>> = found
-            .manifest
-            .layers
-            .iter()
-            .enumerate()
-            .map(|(index, layer)| {
-                if self.store.has_layer(&chain[index]) {
-                    report_progress(progress, Progress::LayerPresent { digest: layer.digest.clone() });
-                    return None;
-                }
-                let (source, peers, authorization, layer) =
-                    (source.clone(), peers.cloned(), authorization.clone(), layer.clone());
-                let (store, slots, progress) = (Arc::clone(&self.store), Arc::clone(&slots), progress.clone());
-                let (written, arriving) = watch::channel(None);
-                let task = tokio::spawn(async move {
-                    let _slot = slots.acquire().await;
-                    let report = |step| report_progress(&progress, step);
-                    // A blob from another node is verified before it is unpacked.
-                    if let Some(peers) = peers
-                        && let Ok(blob) =
-                            download(&store, &peers.session(), &layer, Observer::progress_only(report)).await
-                    {
-                        return Ok(blob);
-                    }
-                    let session = source.session();
-                    *session.authorization.lock() = authorization;
-                    let is_peer = source.marks.is_some();
-                    let observer = if is_peer { Observer::progress_only(report) } else { Observer { report, written } };
-                    download(&store, &session, &layer, observer).await
-                });
-                Some(LayerDownload { task: AbortOnDropHandle::new(task), arriving })
-            })
-            .collect();
-        for (index, download) in downloads.into_iter().enumerate() {
-            let Some(download) = download else { continue };
-            let digest = &found.manifest.layers[index].digest;
-            self.add_layer(download, diff_ids, index, keep.then(|| digest.clone())).await?;
-            report_progress(progress, Progress::Unpacked { digest: digest.clone() });
-        }
-        Ok(())
-    }
-
-    /// Unpacks a layer while it is downloaded. `keep_as` is the digest under which the blob is kept for other nodes.
-    async fn add_layer(
-        &self,
-        download: LayerDownload,
-        diff_ids: &[String],
-        index: usize,
-        keep_as: Option<String>,
-    ) -> Result<(), ImageError> {
-        let stage = |blob: Box<dyn Read + Send>| {
-            let (store, diff_ids) = (Arc::clone(&self.store), diff_ids.to_vec());
-            blocking(move || -> Result<StagedLayer, ImageError> {
-                decompress_ahead(blob, |tar| store.stage_layer(&diff_ids, index, tar))
-                    .map_err(ImageError::io(&store.snapshots_dir()))?
-            })
-        };
-        let early = match GrowingFile::open(download.arriving).await {
-            Some(arriving) => Some(stage(Box::new(arriving)).await),
-            None => None,
-        };
-        // An error of the download comes first: it may be the cause, and another endpoint may have the right blob.
-        let blob = download.task.await.map_err(|e| ImageError::Unsupported(format!("download: {e}")))??;
-        let layer = match early {
-            Some(Ok(layer)) => layer,
-            Some(Err(error)) if error.is_local() => return Err(error),
-            // The early attempt may have read wrong bytes of a download that started over.
-            _ => stage(Box::new(File::open(&blob.path).map_err(ImageError::io(&blob.path))?)).await?,
-        };
-        let store = Arc::clone(&self.store);
-        blocking(move || {
-            // Deleting the blob first saves writing it to disk.
-            let kept = keep_as.zip(Some(blob));
-            store.commit_layer(layer)?;
-            if let Some((digest, blob)) = kept {
-                store.keep_file(&digest, &blob.path);
-            }
-            Ok(())
+            Err(error) => Err(error),
         })
         .await
     }
 }
 
-struct LayerDownload {
-    task: AbortOnDropHandle<Result<Blob, ImageError>>,
-    arriving: watch::Receiver<Written>,
+/// Stores the image's indexes and manifest. Returns their digests, topmost first, and those of its layers.
+fn keep_for_sharing(store: &Store, image: &ResolvedImage) -> Result<Vec<Digest>, ImageError> {
+    let mut blobs = Vec::new();
+    for document in &image.documents {
+        blobs.push(store.write_blob(document)?);
+    }
+
+    blobs.extend(image.layers.iter().map(|layer| layer.digest));
+    Ok(blobs)
 }
 
 /// The parameters from which each download opens its own session.
@@ -461,27 +395,6 @@ impl Source {
     }
 }
 
-/// Downloads the compressed form of layers that were unpacked before sharing was enabled, so that other nodes can fetch
-/// them. Runs in the background.
-async fn fetch_for_sharing(
-    store: Arc<Store>,
-    source: Source,
-    authorization: Option<HeaderValue>,
-    layers: Vec<Descriptor>,
-) {
-    for layer in layers {
-        let session = source.session();
-        session.authorization.lock().clone_from(&authorization);
-        match download(&store, &session, &layer, Observer::progress_only(|_| ())).await {
-            Ok(blob) => crate::block_in_place::run(|| store.keep_file(&layer.digest, &blob.path)),
-            Err(error) => {
-                tracing::info!(digest = layer.digest, %error, "cannot download a layer for sharing with other nodes");
-                return;
-            }
-        }
-    }
-}
-
 fn report_progress(progress: &mpsc::UnboundedSender<Progress>, step: Progress) {
     if progress.send(step).is_err() {
         tracing::trace!("the pull's progress receiver is gone");
@@ -494,55 +407,4 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(ImageError::Unsupported(format!("unpacking panicked: {error}"))))
-}
-
-async fn find(session: &Session<'_>, name: &ImageRef) -> Result<ResolvedImage, ImageError> {
-    let reference = name.digest().or(name.tag()).unwrap_or("latest");
-    let (mut bytes, mut digest) = document(session, &format!("manifests/{reference}"), name.digest()).await?;
-    let top = digest.clone();
-    let mut document_: Document = manifest::parse(&digest, &bytes)?;
-    let mut documents = Vec::new();
-    while document_.config.is_none() && !document_.manifests.is_empty() {
-        let chosen = manifest::choose(&name.to_string(), &document_.manifests)?.digest.clone();
-        documents.push((digest, bytes));
-        if documents.len() > MAX_NESTING {
-            return Err(ImageError::Malformed {
-                what: name.to_string(),
-                reason: "its indexes are nested too deeply".into(),
-            });
-        }
-        (bytes, digest) = document(session, &format!("manifests/{chosen}"), Some(&chosen)).await?;
-        document_ = manifest::parse(&digest, &bytes)?;
-    }
-    documents.push((digest, bytes));
-    let Some(config) = &document_.config else {
-        return Err(ImageError::Unsupported(format!("{name}: manifests of schema {}", document_.schema_version)));
-    };
-    let (config_bytes, _) = document(session, &format!("blobs/{}", config.digest), Some(&config.digest)).await?;
-    let config: ConfigFile = manifest::parse(&config.digest, &config_bytes)?;
-    config.check_platform(&name.to_string())?;
-    if config.rootfs.diff_ids.len() != document_.layers.len() {
-        let reason = format!("{} layers, {} diff ids", document_.layers.len(), config.rootfs.diff_ids.len());
-        return Err(ImageError::Malformed { what: name.to_string(), reason });
-    }
-    if document_.layers.len() > MAX_LAYERS {
-        let reason = format!("it has {} layers, and the kernel's limit is {MAX_LAYERS}", document_.layers.len());
-        return Err(ImageError::Malformed { what: name.to_string(), reason });
-    }
-    Ok(ResolvedImage { manifest: document_, documents, digest: top, config, config_bytes })
-}
-
-/// Fetches a small document and returns it with its digest, which is verified if `expected` is set.
-async fn document(session: &Session<'_>, path: &str, expected: Option<&str>) -> Result<(Vec<u8>, String), ImageError> {
-    let accept: &[&str] = if path.starts_with("manifests/") { &MEDIA_TYPES } else { &[] };
-    let response = session.get(path, accept, None).await?;
-    let limit = usize::try_from(MAX_DOCUMENT).unwrap_or(usize::MAX);
-    let bytes = read_body(response, limit).await?.to_vec();
-    let actual = digest::sha256(&bytes);
-    match expected {
-        Some(expected) if expected != actual => {
-            Err(ImageError::DigestMismatch { what: path.to_owned(), expected: expected.to_owned(), actual })
-        }
-        _ => Ok((bytes, actual)),
-    }
 }

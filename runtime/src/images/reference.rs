@@ -1,5 +1,6 @@
 //! Image names in their canonical form, as container engines normalise them (distribution's reference grammar).
 
+use super::digest::Digest;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -53,6 +54,25 @@ impl ImageRef {
     /// `domain/path:tag`, where there is a tag.
     pub fn tagged_name(&self) -> Option<String> {
         self.tag.as_ref().map(|tag| format!("{}/{}:{tag}", self.domain, self.path))
+    }
+
+    /// The repository and tag. `None` if there is no tag.
+    pub(super) fn without_digest(&self) -> Option<Self> {
+        self.tag.is_some().then(|| Self { digest: None, ..self.clone() })
+    }
+
+    /// The repository and this digest, without a tag.
+    pub(super) fn with_digest(&self, digest: Digest) -> Self {
+        Self { domain: self.domain.clone(), path: self.path.clone(), tag: None, digest: Some(digest.to_string()) }
+    }
+
+    pub(super) fn has_repository_of(&self, other: &Self) -> bool {
+        self.domain == other.domain && self.path == other.path
+    }
+
+    /// The total length of the parts.
+    pub(super) fn text_length(&self) -> usize {
+        self.domain.len() + self.path.len() + self.tag().map_or(0, str::len) + self.digest().map_or(0, str::len)
     }
 }
 

@@ -8,13 +8,14 @@ mod retry;
 use self::auth::Challenge;
 use self::retry::{response_error, retry_delay};
 use super::connect::{Dialer, Io, TransportSecurity};
+use super::digest::Digest;
 use super::endpoint::{Endpoint, PEERS, split_port};
 use super::peer_registry::{ARCHITECTURE_HEADER, MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, RANGE, USER_AGENT, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HOST, LOCATION, RANGE, USER_AGENT, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -149,11 +150,27 @@ impl RequestTemplate {
 impl Session<'_> {
     /// The manifest's current digest, or `None` if the registry does not report it. HEAD requests do not count toward
     /// pull rate limits.
-    pub(super) async fn digest(&self, path: &str, accept: &[&str]) -> Result<Option<String>, ImageError> {
+    pub(super) async fn digest(&self, path: &str, accept: &[&str]) -> Result<Option<Digest>, ImageError> {
         let pairs: Vec<_> = accept.iter().map(|a| (ACCEPT, *a)).collect();
         let target = self.endpoint.target(&self.repository, path);
         let response = self.request(&self.template(Method::HEAD, target, &pairs)).await?;
-        Ok(response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()).map(str::to_owned))
+        Ok(response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok()))
+    }
+
+    /// Whether the registry confirms that this identity can read the blob in this repository.
+    pub(super) async fn has_blob(&self, digest: Digest, size: u64) -> bool {
+        let target = self.endpoint.target(&self.repository, &format!("blobs/{digest}"));
+        let response = match self.request(&self.template(Method::HEAD, target, &[])).await {
+            Ok(response) => response,
+            Err(error) => {
+                tracing::debug!(%digest, %error, "the registry did not confirm access to a stored layer");
+                return false;
+            }
+        };
+
+        // A redirect can end at a login page, or at a web server that responds with 200 to every path.
+        let length = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        response.status() == StatusCode::OK && length == Some(size)
     }
 
     /// GETs a part of the repository, starting at byte offset `from` if given.
@@ -297,12 +314,13 @@ fn request(method: Method, target: &str, headers: &HeaderMap) -> Result<Request<
     Ok(request)
 }
 
-/// Reads a whole body of up to `limit` bytes.
-pub(super) async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Bytes, ImageError> {
+/// Reads a whole body. Returns `None` if it has more than `limit` bytes.
+pub(super) async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Option<Bytes>, ImageError> {
     let body = tokio::time::timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), limit).collect());
     let failed = |reason: String| ImageError::Unreachable { host: "registry".into(), reason };
     match body.await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Ok(body)) => Ok(Some(body.to_bytes())),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Ok(None),
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(_) => Err(failed("timed out reading the response body".into())),
     }

@@ -27,7 +27,7 @@ pub(super) fn tar_in<'a>(input: impl Read + 'a) -> io::Result<Result<Box<dyn Rea
     if let Some(other @ ("xz" | "bzip2")) = packed {
         return Ok(Err(format!("{other}-compressed data")));
     }
-    let (head, plain) = peek(compression::decompress(input)?, HEADER)?;
+    let (head, plain) = peek(compression::decompress_with(input, compression::Window::Large)?, HEADER)?;
     if may_be_tar(&head) {
         return Ok(Ok(Box::new(plain)));
     }

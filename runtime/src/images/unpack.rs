@@ -14,7 +14,7 @@ mod sparse;
 use super::ImageError;
 use super::archive_limits::{self, DiskBudget, HeaderLimit};
 use super::compression::decompress;
-use super::digest::Hashing;
+use super::digest::{Digest, Hashing};
 use crate::dir_tree;
 use crate::sys::fs::{get_xattr, set_xattr};
 use crate::tenant_files::{self, Confine};
@@ -41,13 +41,14 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 const META: &[u8] = b".wh..wh.";
 /// Marks a directory as hiding the lower layers.
 const OVERLAY_OPAQUE: &str = "trusted.overlay.opaque";
-/// Limits the directory names kept in memory until their times are set. Large images need about 10 MB.
-const MAX_DIR_NAME_BYTES: usize = 256 << 20;
+/// Limits the directory names kept in memory until their times are set. Large images need about 10 MB, and
+/// several layers are unpacked at once.
+const MAX_DIR_NAME_BYTES: usize = 32 << 20;
 const PAX_XATTR: &str = "SCHILY.xattr.";
 
 /// Unpacks into the new directory `into` and returns the total file size. `parents` are the lower layers, topmost
 /// first.
-pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: &str) -> Result<u64, ImageError> {
+pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: Digest) -> Result<u64, ImageError> {
     #[expect(clippy::disallowed_methods, reason = "the directory belongs to the node")]
     fs::create_dir_all(into).map_err(ImageError::io(into))?;
     let broken = |offset: u64, entry: &str, error: &io::Error| match error.kind() {
@@ -74,7 +75,7 @@ pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: 
     let passed = unpacker.budget.drain(&mut rest).and_then(|()| rest.finish());
     let (actual, _) = passed.map_err(|error| broken(last.0, &last.1, &error))?;
     if actual != diff_id {
-        return Err(ImageError::DigestMismatch { what: "layer".into(), expected: diff_id.to_owned(), actual });
+        return Err(ImageError::digest_mismatch("layer", diff_id, actual));
     }
     Ok(bytes)
 }
@@ -482,7 +483,6 @@ impl<'a> Unpacker<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::digest;
     use crate::tenant_files::tests::Tripwire;
     use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
     use tar::Builder;
@@ -503,7 +503,7 @@ mod tests {
     fn unpack_on(lower: &Path, tar: Builder<Vec<u8>>) -> Result<tempfile::TempDir, ImageError> {
         let tar = tar.into_inner().unwrap();
         let into = tempfile::tempdir().unwrap();
-        unpack(&tar[..], into.path(), &[lower.to_owned()], &digest::sha256(&tar)).map(|_| into)
+        unpack(&tar[..], into.path(), &[lower.to_owned()], Digest::of(&tar)).map(|_| into)
     }
 
     /// Tries each kind of entry on, below and towards a link that points outside, in the same layer and in a lower one.

@@ -3,6 +3,7 @@
 use super::{Inner, Result, Runtime, cleanup, io_error, spawn};
 use crate::block_in_place;
 use crate::dir_tree::discard;
+use crate::images::LayerName;
 use crate::pod::{Entry, Pod, unknown_exit};
 use crate::private_files;
 use crate::protocol::StateRecord;
@@ -45,6 +46,28 @@ pub(super) async fn finish_removals(runtime: &Runtime) {
             && let Err(error) = runtime.remove_container(&container.id).await
         {
             tracing::warn!(container = %container.id, %error, "cannot remove a container that was never started");
+        }
+    }
+}
+
+/// Removes the containers in which an earlier release mounted a directory that the image chose.
+pub(super) async fn remove_containers_with_invalid_layers(runtime: &Runtime) {
+    let pods: Vec<Arc<Pod>> = runtime.inner.pods.lock().values().cloned().collect();
+    for pod in pods {
+        for record in pod.container_ids().iter().filter_map(|id| pod.container_record(id)) {
+            let Some(layer) = record.layers.iter().find(|name| LayerName::parse(name).is_none()) else { continue };
+
+            let spec = &pod.record.spec;
+            tracing::warn!(
+                namespace = spec.namespace,
+                pod = spec.name,
+                container = record.spec.name,
+                ?layer,
+                "removing container whose image named a path as a layer; it may have been an attack on this node"
+            );
+            if let Err(error) = runtime.remove_container(&record.id).await {
+                tracing::error!(container = %record.id, %error, "cannot remove a container with an invalid layer");
+            }
         }
     }
 }
@@ -108,7 +131,7 @@ fn assemble(
     for directory in directories.flatten() {
         let id = ContainerId::new(directory.file_name().to_string_lossy());
         let container = pod.dir.container(&id);
-        let record: ContainerRecord = match records::read(&container.record()) {
+        let mut record: ContainerRecord = match records::read(&container.record()) {
             Ok(record) => record,
             Err(error) => {
                 tracing::warn!(container = %id, %error, "removing container directory without a readable record");
@@ -126,8 +149,11 @@ fn assemble(
             }
             (None, state) => lost(state.ok(), &phase),
         };
-        let layers = inner.images.lease(&record.layers);
-        pod.insert(Entry::new(record, state, layers));
+
+        // Earlier releases stored the image's labels in this record.
+        record.image.remove_metadata();
+        let layers: Vec<LayerName> = record.layers.iter().filter_map(|name| LayerName::parse(name)).collect();
+        pod.insert(Entry::new(record, state, inner.images.lease(&layers)));
     }
     Arc::new(pod)
 }

@@ -3,7 +3,7 @@
 use super::{Result, Runtime, cleanup, io_error};
 use crate::block_in_place;
 use crate::error::RuntimeError;
-use crate::images::ImageError;
+use crate::images::LayerName;
 use crate::lifecycle::Transition;
 use crate::pod::{Entry, Pod};
 use crate::private_files;
@@ -80,8 +80,7 @@ impl Runtime {
         let pod = self.inner.pod(pod)?;
         let apparmor = block_in_place::run(|| self.inner.profiles.profile_for(&spec))?;
         let images = &self.inner.images;
-        let image = images.get(&spec.image).ok_or_else(|| ImageError::NotPresent(spec.image.clone()))?;
-        let layers = images.layer_dirs(&image);
+        let (image, layers) = block_in_place::run(|| images.for_container(&spec.image))?;
         let lease = images.lease(&layers);
         let id = random_id();
         let record = ContainerRecord {
@@ -89,7 +88,7 @@ impl Runtime {
             pod_id: pod.record.spec.id.clone(),
             image_id: image.id,
             image: image.config,
-            layers,
+            layers: layers.iter().map(LayerName::to_string).collect(),
             snapshots: images.snapshots_dir(),
             writable: self.inner.containers_dir().join(id.as_str()),
             cgroup_path: format!("{}/{id}", pod.record.cgroup_path),

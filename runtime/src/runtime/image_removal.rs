@@ -9,7 +9,7 @@ impl Runtime {
     /// until they are removed. Returns those containers as `namespace/pod (container)`.
     pub fn remove_image(&self, name_or_id: &str, force: bool) -> Result<Vec<String>, ImageError> {
         let to_delete = self.images().image_to_delete(name_or_id)?;
-        let users = to_delete.map_or_else(Vec::new, |image| self.users(&image.id));
+        let users = to_delete.map_or_else(Vec::new, |id| self.users(&id));
         if !users.is_empty() && !force {
             return Err(ImageError::InUse { image: name_or_id.to_owned(), users });
         }

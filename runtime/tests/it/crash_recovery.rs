@@ -56,6 +56,30 @@ async fn half_removed_unstarted_container_does_not_count_as_failed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn container_with_a_path_as_its_layer_is_removed_at_start() {
+    if !can_run() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let pod = host.pod("layers").await;
+    let valid = host.start(&pod, crate::support::long_running("valid")).await;
+    let invalid = host.start(&pod, crate::support::long_running("invalid")).await;
+    let pid = host.runtime.container_status(&invalid).unwrap().pid;
+
+    // Earlier releases wrote such a record for an image with a path in `rootfs.diff_ids`.
+    let path = host.dir.path().join(format!("run/pods/{pod}/c/{invalid}/container.json"));
+    let mut record: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    record["layers"][0] = host.dir.path().join("outside").display().to_string().into();
+    std::fs::write(&path, record.to_string()).unwrap();
+
+    host.runtime = host.reopen().await;
+    let left: Vec<_> = host.runtime.pod_status(&pod).unwrap().containers.into_iter().map(|one| one.id).collect();
+    assert_eq!(left, [valid]);
+    assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pod_is_cleaned_up_when_its_shim_dies() {
     if !can_run() {
         return;

@@ -365,7 +365,7 @@ async fn rejects_self_referencing_index() {
     tar_entry(&mut tar, "index.json", 0o644, index.as_bytes());
     tar_link(&mut tar, &format!("blobs/sha256/{}", &digest[7..]), "../../index.json");
     let refused = import(host.runtime.images(), tar.into_inner().unwrap()).await;
-    assert!(matches!(refused, Err(ImageError::Malformed { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(ImageError::DigestMismatch { .. })), "{refused:?}");
     host.close().await;
 }
 

@@ -1,6 +1,7 @@
 //! Tests of pulls from a mock registry on loopback: plain and TLS, anonymous and authenticated, healthy and failing.
 
 mod local_addresses;
+mod tenants;
 mod transport;
 
 use crate::support::{Host, busybox_layer, can_run, config_json, gzip, sha256};
@@ -312,9 +313,10 @@ async fn download_resumes_after_restart() {
     let layer = gzip(&busybox_layer());
     let ingest = host.dir.path().join("fresh/ingest");
     std::fs::create_dir_all(&ingest).unwrap();
-    let begun = ingest.join(format!("{}.part", &sha256(&layer)[7..]));
-    std::fs::write(&begun, &layer[..layer.len() / 3]).unwrap();
     let registry = Registry::new(AuthMode::Open).listen(None).await;
+    let url = format!("{}/v2/team/app/blobs/{}", registry.address, sha256(&layer));
+    let begun = ingest.join(format!("{}.part", &sha256(url.as_bytes())[7..]));
+    std::fs::write(&begun, &layer[..layer.len() / 3]).unwrap();
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let least = Mutex::new(u64::MAX);
     let tell = |step| {
@@ -325,6 +327,13 @@ async fn download_resumes_after_restart() {
     };
     runtime.images().pull(&registry.name(), &Auth::Anonymous, tell).await.unwrap();
     assert!(*least.lock() >= layer.len() as u64 / 3);
+    assert!(!begun.exists());
+
+    // A partial download with wrong bytes costs one more request, and does not fail the pull.
+    runtime.images().remove(&registry.name().to_string()).unwrap();
+    std::fs::write(&begun, b"wrong").unwrap();
+    runtime.images().pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap();
+    assert_eq!(registry.count(&sha256(&layer)), 3);
     host.close().await;
 }
 

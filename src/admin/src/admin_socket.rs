@@ -19,8 +19,8 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use host::registries::parse_pair;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, BodyStream, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, BodyStream, Either, Full, Limited, StreamBody};
+use hyper::body::{Body, Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use node::Node;
@@ -104,7 +104,12 @@ pub async fn serve(listener: UnixListener, running: AdminState, stop: Cancellati
         tokio::spawn(async move {
             let service = service_fn(move |request| {
                 let running = running.clone();
-                async move { Ok::<_, Infallible>(handle(&running, request).await) }
+                async move {
+                    if request.method() == Method::GET && request.uri().path() == IMAGES {
+                        return Ok(Response::new(Either::Left(list_images(running.runtime.images().clone()))));
+                    }
+                    Ok::<_, Infallible>(handle(&running, request).await.map(Either::Right))
+                }
             });
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             if let Err(error) = connection.with_upgrades().await {
@@ -118,7 +123,6 @@ async fn handle(running: &AdminState, request: Request<Incoming>) -> Response<Fu
     let runtime = &running.runtime;
     let images = runtime.images().clone();
     let result = match (request.method(), request.uri().path()) {
-        (&Method::GET, IMAGES) => json(&images.list()),
         (&Method::POST, IMPORT) => import(images, request.into_body()).await.and_then(|records| json(&records)),
         (&Method::POST, PULL) => pull(images, request.into_body()).await.and_then(|records| json(&records)),
         (&Method::DELETE, IMAGES) => remove(runtime, request.uri().query().unwrap_or_default()),
@@ -140,6 +144,18 @@ async fn handle(running: &AdminState, request: Request<Incoming>) -> Response<Fu
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
     response
+}
+
+/// Streams a JSON array of all images. Their configurations can be large, so they are read one at a time.
+fn list_images(images: Images) -> impl Body<Data = Bytes, Error = serde_json::Error> {
+    let records = images.list_without_config().into_iter().filter_map(move |image| images.get(&image.id));
+    let items = records.enumerate().map(|(index, record)| {
+        let mut item = if index == 0 { Vec::new() } else { b",".to_vec() };
+        serde_json::to_writer(&mut item, &record).map(|()| item)
+    });
+
+    let chunks = [Ok(b"[".to_vec())].into_iter().chain(items).chain([Ok(b"]".to_vec())]);
+    StreamBody::new(futures::stream::iter(chunks).map_ok(|chunk| Frame::data(Bytes::from(chunk))))
 }
 
 fn json(value: &impl Serialize) -> anyhow::Result<Vec<u8>> {

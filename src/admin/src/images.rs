@@ -65,7 +65,7 @@ pub async fn list(store: &StoreOptions) -> anyhow::Result<()> {
     let access = open_as_root(store).await?;
     let records = match access {
         StoreAccess::Running(rk) => rk.images().await?,
-        StoreAccess::Direct(runtime, _) => runtime.images().list(),
+        StoreAccess::Direct(runtime, _) => runtime.images().list_without_config(),
     };
     print!("{}", table(&records));
     Ok(())

@@ -20,6 +20,7 @@ use client::{EventType, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use parking_lot::{Mutex, MutexGuard};
+use runtime::images::Requester;
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
@@ -28,8 +29,8 @@ use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::WaitingState;
 use crate::plan::backoff::Backoff;
 
-/// Images in this domain are built on the node and are never pulled, whatever the pull policy.
-const LOCAL_IMAGE_DOMAIN: &str = "rk.local";
+/// The limit on the text of a pull's error. The registry chooses parts of it, and each failing pod keeps a copy.
+const MAX_ERROR_CHARS: usize = 4096;
 
 /// How long a namespace with no pull in progress waits for a slot.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,7 +80,7 @@ impl PullFailure {
         PullFailure {
             backoff: Backoff::next(known.map(|known| &known.backoff), now, now),
             not_before: wait.and_then(|wait| now.checked_add(wait).ok()),
-            error: format_error(error),
+            error: format_error(error).chars().take(MAX_ERROR_CHARS).collect(),
         }
     }
 
@@ -199,19 +200,21 @@ pub(crate) async fn ensure(
         event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
         return Err(no_image("InvalidImageName", message, 60));
     };
-    let own = reference.domain() == LOCAL_IMAGE_DOMAIN;
-    let present = context.runtime.images().get_or_await_preload(&reference.to_string()).await;
+    let present = context.runtime.images().get_or_await_preload(&reference.to_string()).await.map(without_metadata);
     let credentials = credentials(&reference, pull_secrets);
     let grants: Vec<String> = credentials.iter().flat_map(|(_, grants)| grants.iter().cloned()).collect();
     let verification = &context.config.image_verification;
-    let accessible =
-        present.filter(|record| own || pull_authorization::may_use(verification, record, &reference, &grants));
-    let suffices = own || context.is_offline() || !should_pull(container, &reference, true);
-    if let Some(record) = accessible.filter(|_| suffices) {
+    let is_local = reference.domain() == pull_authorization::LOCAL_IMAGE_DOMAIN;
+    let needs_no_pull = is_local || context.is_offline() || !should_pull(container, &reference, true);
+    if let Some(record) = present
+        && needs_no_pull
+        && pull_authorization::may_use(verification, &record, &reference, &grants)
+    {
         let message = format!("Container image \"{image}\" already present on machine and can be accessed by the pod");
         event(EventType::Normal, "Pulled", message);
         return Ok(record);
     }
+
     // As upstream does, report an image that this pod may not use as not present.
     if !should_pull(container, &reference, false) {
         let message = format!("Container image \"{image}\" is not present with pull policy of Never");
@@ -220,6 +223,28 @@ pub(crate) async fn ensure(
         return Err(no_image("ErrImageNeverPull", message, 10));
     }
     pull(context, pod, container, &reference, &credentials).await
+}
+
+/// The pod worker holds the record while it waits for other images.
+fn without_metadata(mut record: ImageRecord) -> ImageRecord {
+    record.config.remove_metadata();
+    record
+}
+
+/// Returns `NAME@DIGEST` of the stored image `id` in the repository of `image`. Its other repositories may be those of
+/// another tenant.
+pub(crate) fn repo_digest(runtime: &Runtime, id: &str, image: &str) -> Option<String> {
+    let record = runtime.images().get_without_config(id)?;
+    let name: ImageRef = image.parse().ok()?;
+
+    let prefix = format!("{}@", name.repository());
+    let requested = name.digest().map(|digest| format!("{prefix}{digest}"));
+    if let Some(requested) = requested
+        && record.repo_digests.contains(&requested)
+    {
+        return Some(requested);
+    }
+    record.repo_digests.into_iter().find(|known| known.starts_with(&prefix))
 }
 
 /// A credential and the grants that a pull with it records.
@@ -302,9 +327,13 @@ async fn try_credentials(
 ) -> Result<ImageRecord, ImageError> {
     let mut last = None;
     for (auth, grants) in credentials {
-        let pull = context.runtime.images().pull_for(grants, reference, auth, |_| {});
+        let verification = &context.config.image_verification;
+        let may_use = |image: &ImageRecord| pull_authorization::may_use_layers(verification, image, grants);
+        let requester = Requester { marks: grants, may_use: &may_use };
+
+        let pull = context.runtime.images().pull_as(requester, reference, auth);
         match context.metrics.runtime_operation("pull_image", pull).await {
-            Ok(record) => return Ok(record),
+            Ok(record) => return Ok(without_metadata(record)),
             Err(error) => last = Some(error),
         }
     }

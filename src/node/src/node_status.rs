@@ -250,7 +250,7 @@ fn runtime_handlers(context: &NodeStatusContext) -> Vec<NodeRuntimeHandler> {
 }
 
 fn images(context: &NodeStatusContext) -> Vec<ContainerImage> {
-    let mut records = context.runtime.images().list();
+    let mut records = context.runtime.images().list_without_config();
     records.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     let images = records.into_iter().take(MAX_IMAGES).map(|record| {
         let names = record.repo_digests.into_iter().chain(record.names).take(MAX_IMAGE_NAMES).collect();

@@ -26,6 +26,7 @@ mod failover_traffic;
 mod features;
 mod gpu;
 mod high_availability;
+mod image_isolation;
 mod images;
 mod install;
 mod kill_all;

@@ -112,8 +112,11 @@ impl Session<'_> {
         if !status.is_success() {
             return Err(ImageError::Unauthorized(format!("{}/{}", self.endpoint.authority, self.repository)));
         }
+        let body = read_body(response, MAX_TOKEN).await?;
+        let body = body.ok_or_else(|| malformed("the response of the token service is larger than 1 MiB"))?;
+
         // Do not include serde's message, which could quote the token.
-        let token = serde_json::from_slice(&read_body(response, MAX_TOKEN).await?);
+        let token = serde_json::from_slice(&body);
         let token: Token = token.map_err(|_| malformed("the token service returned an invalid response"))?;
         token.token.or(token.access_token).ok_or_else(|| malformed("the token service returned no token"))
     }

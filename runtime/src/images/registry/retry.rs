@@ -23,7 +23,7 @@ pub(super) async fn response_error(response: Response<Incoming>, authority: &str
     if status == StatusCode::TOO_MANY_REQUESTS {
         return ImageError::TooManyRequests { registry: authority.to_owned(), retry_after };
     }
-    let body = explanation(&read_body(response, MAX_ERROR_BYTES).await.unwrap_or_default());
+    let body = explanation(&read_body(response, MAX_ERROR_BYTES).await.ok().flatten().unwrap_or_default());
     ImageError::Status { url: format!("{authority}{path}"), status: status.as_u16(), body, retry_after }
 }
 

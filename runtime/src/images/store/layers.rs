@@ -1,10 +1,13 @@
 //! Unpacked layers on disk, with their leases and garbage collection.
 
-use super::Store;
+use super::{EMPTY, LayerId, LayerName, Store};
 use crate::dir_tree::discard;
 use crate::images::ImageError;
-use crate::images::digest::chain_ids;
+use crate::images::archive_limits::DiskBudget;
+use crate::images::compression::{self, Window};
+use crate::images::digest::{Digest, Hashing};
 use crate::images::mount::mounted;
+use crate::images::pipeline::decompress_ahead;
 use crate::images::unpack::unpack;
 use crate::records;
 use nix::sys::statvfs::statvfs;
@@ -15,28 +18,32 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The lower directory of an image without layers, since an overlay needs one.
-pub(in crate::images) const EMPTY: &str = "empty";
-/// Hex digits in a layer's directory name: 96 bits, and short enough for many to fit in the mount options.
-const DIR_NAME_LENGTH: usize = 24;
-
 /// The record of an unpacked layer.
 #[derive(Debug, Serialize, Deserialize)]
 struct Layer {
-    chain_id: String,
-    diff_id: String,
+    chain_id: Digest,
+    diff_id: Digest,
     bytes: u64,
 }
 
-/// An unpacked layer without a name. Dropping it deletes its files.
+impl Layer {
+    fn id(&self) -> LayerId {
+        LayerId { chain_id: self.chain_id, diff_id: self.diff_id }
+    }
+}
+
+/// A verified layer that is not committed yet. Dropping it deletes its files.
 pub(in crate::images) struct StagedLayer {
-    dir: PathBuf,
-    chain_id: String,
+    /// `None` if the store already has the layer.
+    dir: Option<PathBuf>,
+    id: LayerId,
 }
 
 impl Drop for StagedLayer {
     fn drop(&mut self) {
-        discard(&self.dir);
+        if let Some(dir) = &self.dir {
+            discard(dir);
+        }
     }
 }
 
@@ -44,7 +51,7 @@ impl Drop for StagedLayer {
 #[derive(Debug)]
 pub(crate) struct LayerLease {
     store: Arc<Store>,
-    dirs: Vec<String>,
+    dirs: Vec<LayerName>,
 }
 
 impl Drop for LayerLease {
@@ -63,10 +70,6 @@ impl Drop for LayerLease {
     }
 }
 
-fn dir_name(chain_id: &str) -> String {
-    chain_id.trim_start_matches("sha256:").chars().take(DIR_NAME_LENGTH).collect()
-}
-
 /// Whether the layer's record is missing or torn. Release 0.1 left such layers after a power failure.
 fn is_damaged(layer: &Path) -> bool {
     match fs::read(layer.join("layer.json")) {
@@ -75,12 +78,8 @@ fn is_damaged(layer: &Path) -> bool {
     }
 }
 
-/// Returns the layers' directories, topmost first.
-pub(in crate::images) fn layer_dirs(diff_ids: &[String]) -> Vec<String> {
-    if diff_ids.is_empty() {
-        return vec![EMPTY.to_owned()];
-    }
-    chain_ids(diff_ids).iter().rev().map(|chain| dir_name(chain)).collect()
+fn layer_size(dir: &Path) -> u64 {
+    records::read::<Layer>(&dir.join("layer.json")).map_or(0, |layer| layer.bytes)
 }
 
 impl Store {
@@ -88,7 +87,11 @@ impl Store {
         self.root.join("snapshots")
     }
 
-    pub(in crate::images) fn lease(store: &Arc<Self>, layers: &[String]) -> LayerLease {
+    pub(in crate::images) fn layer_dir(&self, name: &LayerName) -> PathBuf {
+        self.snapshots_dir().join(name.as_str())
+    }
+
+    pub(in crate::images) fn lease(store: &Arc<Self>, layers: &[LayerName]) -> LayerLease {
         let mut state = store.state.lock();
         for layer in layers {
             *state.leases.entry(layer.clone()).or_default() += 1;
@@ -96,65 +99,108 @@ impl Store {
         LayerLease { store: Arc::clone(store), dirs: layers.to_vec() }
     }
 
-    /// Whether the layer with this chain ID is unpacked.
-    pub(in crate::images) fn has_layer(&self, chain_id: &str) -> bool {
-        let record = self.snapshots_dir().join(dir_name(chain_id)).join("layer.json");
-        records::read::<Layer>(&record).is_ok_and(|layer| layer.chain_id == chain_id)
+    fn stored_layer_at(&self, layer: LayerId) -> Option<LayerId> {
+        let record = self.layer_dir(&layer.name()).join("layer.json");
+        records::read::<Layer>(&record).ok().map(|stored| stored.id())
     }
 
-    /// Unpacks layer `index` of `diff_ids` from its tar, compressed or not, and checks it against its diff id.
-    pub(in crate::images) fn add_layer(
+    /// Whether the layer is unpacked. That does not permit its use.
+    pub(in crate::images) fn has_layer(&self, layer: LayerId) -> bool {
+        self.stored_layer_at(layer) == Some(layer)
+    }
+
+    /// Whether the directory of this layer holds a different layer.
+    pub(super) fn has_other_layer_at(&self, layer: LayerId) -> bool {
+        self.stored_layer_at(layer).is_some_and(|stored| stored != layer)
+    }
+
+    /// Verifies and stores layer `index` of `layers` from a tar file, compressed or not.
+    pub(in crate::images) fn add_layer(&self, layers: &[LayerId], index: usize, file: File) -> Result<(), ImageError> {
+        self.commit_layer(&self.stage_layer_file(layers, index, file)?)
+    }
+
+    /// Like [`Self::stage_layer`], for a complete file. It may need a large zstd window.
+    pub(in crate::images) fn stage_layer_file(
         &self,
-        diff_ids: &[String],
+        layers: &[LayerId],
         index: usize,
-        tar: impl Read,
-    ) -> Result<(), ImageError> {
-        self.commit_layer(self.stage_layer(diff_ids, index, tar)?)
+        file: File,
+    ) -> Result<StagedLayer, ImageError> {
+        let _large_window = compression::is_zstd_file(&file).then(|| self.large_window.lock());
+        self.stage_layer(layers, index, file, Window::Large)
     }
 
-    /// The first half of [`Self::add_layer`]. The layer is not used until it is committed.
+    /// Checks a blob against the diff ID of layer `index`, and unpacks it unless the store has the layer. The caller must
+    /// hold a lease on `layers`.
     pub(in crate::images) fn stage_layer(
         &self,
-        diff_ids: &[String],
+        layers: &[LayerId],
         index: usize,
-        tar: impl Read,
+        blob: impl Read + Send,
+        window: Window,
     ) -> Result<StagedLayer, ImageError> {
-        let chain = chain_ids(&diff_ids[..=index]);
-        let (chain_id, diff_id) = (&chain[index], &diff_ids[index]);
-        let dir = self.snapshots_dir();
-        let parents: Vec<PathBuf> =
-            chain[..index].iter().rev().map(|below| dir.join(dir_name(below)).join("fs")).collect();
-        let staged = StagedLayer { dir: self.temporary(&dir), chain_id: chain_id.clone() };
-        let bytes = unpack(tar, &staged.dir.join("fs"), &parents, diff_id).map_err(|error| match error {
+        let id = layers[index];
+        let staged = decompress_ahead(blob, window, |tar| {
+            if self.has_layer(id) { self.verify_layer(id, tar) } else { self.unpack_layer(id, &layers[..index], tar) }
+        });
+
+        staged.map_err(ImageError::io(&self.snapshots_dir()))?.map_err(|error| match error {
             ImageError::BrokenArchive { entry, offset, reason } => {
-                let reason = format!("{reason} (layer {} of {}, {diff_id})", index + 1, diff_ids.len());
+                let reason = format!("{reason} (layer {} of {}, {})", index + 1, layers.len(), id.diff_id);
                 ImageError::BrokenArchive { entry, offset, reason }
             }
             other => other,
-        })?;
-        let layer = Layer { chain_id: chain_id.clone(), diff_id: diff_id.clone(), bytes };
-        records::write(&staged.dir.join("layer.json"), &layer).map_err(ImageError::io(&staged.dir))?;
+        })
+    }
+
+    fn verify_layer(&self, id: LayerId, tar: impl Read) -> Result<StagedLayer, ImageError> {
+        let broken =
+            |error: io::Error| ImageError::BrokenArchive { entry: String::new(), offset: 0, reason: error.to_string() };
+
+        // Unpacking also accepts a tar that was compressed twice.
+        let mut hashing = Hashing::new(compression::decompress(tar).map_err(broken)?);
+        DiskBudget::new(&self.root).drain(&mut hashing).map_err(broken)?;
+        let (actual, _) = hashing.finish().map_err(broken)?;
+
+        if actual != id.diff_id {
+            return Err(ImageError::digest_mismatch("layer", id.diff_id, actual));
+        }
+        Ok(StagedLayer { dir: None, id })
+    }
+
+    fn unpack_layer(&self, id: LayerId, below: &[LayerId], tar: impl Read) -> Result<StagedLayer, ImageError> {
+        let parents: Vec<PathBuf> = below.iter().rev().map(|layer| self.layer_dir(&layer.name()).join("fs")).collect();
+        let dir = self.temporary(&self.snapshots_dir());
+        let staged = StagedLayer { dir: Some(dir.clone()), id };
+
+        let bytes = unpack(tar, &dir.join("fs"), &parents, id.diff_id)?;
+        let layer = Layer { chain_id: id.chain_id, diff_id: id.diff_id, bytes };
+        records::write(&dir.join("layer.json"), &layer).map_err(ImageError::io(&dir))?;
         Ok(staged)
     }
 
-    pub(in crate::images) fn commit_layer(&self, layer: StagedLayer) -> Result<(), ImageError> {
-        // A layer with a name is reused without verification, so its files must be on disk first.
-        let synced = File::open(&layer.dir).and_then(crate::sys::fs::sync_file_system);
-        synced.and_then(|()| self.publish_layer(&layer.dir, &layer.chain_id)).map_err(ImageError::io(&layer.dir))
+    pub(in crate::images) fn commit_layer(&self, layer: &StagedLayer) -> Result<(), ImageError> {
+        let Some(dir) = &layer.dir else { return Ok(()) };
+
+        // The files of a layer with a name are never verified again, so they must be on disk first.
+        let synced = File::open(dir).and_then(crate::sys::fs::sync_file_system);
+        synced.and_then(|()| self.publish_layer(dir, layer.id)).map_err(ImageError::io(dir))
     }
 
     /// Gives the complete layer in `new` its name.
-    fn publish_layer(&self, new: &Path, chain_id: &str) -> io::Result<()> {
-        let dir = self.snapshots_dir();
-        let (target, damaged) = (dir.join(dir_name(chain_id)), self.temporary(&dir));
+    fn publish_layer(&self, new: &Path, id: LayerId) -> io::Result<()> {
+        let target = self.layer_dir(&id.name());
+        let damaged = self.temporary(&self.snapshots_dir());
+
         let writing = self.writing.lock();
         let published = match fs::rename(new, &target) {
             // A concurrent pull unpacked the same layer first.
-            Err(_) if self.has_layer(chain_id) => Ok(()),
+            Err(_) if self.has_layer(id) => Ok(()),
             Err(_) if is_damaged(&target) => fs::rename(&target, &damaged).and_then(|()| fs::rename(new, &target)),
             result => result,
         };
         drop(writing);
+
         discard(&damaged);
         published
     }
@@ -165,13 +211,8 @@ impl Store {
         durable::sync(&dir).map_err(ImageError::io(&dir))
     }
 
-    pub(super) fn layers_size(&self, diff_ids: &[String]) -> u64 {
-        chain_ids(diff_ids).iter().map(|chain| self.layer_size(&dir_name(chain))).sum()
-    }
-
-    fn layer_size(&self, dir: &str) -> u64 {
-        let record = self.snapshots_dir().join(dir).join("layer.json");
-        records::read::<Layer>(&record).map_or(0, |layer| layer.bytes)
+    pub(super) fn layers_size(&self, diff_ids: &[Digest]) -> u64 {
+        LayerId::of_image(diff_ids).iter().map(|layer| layer_size(&self.layer_dir(&layer.name()))).sum()
     }
 
     /// Removes the layers that no image or lease needs. Returns the bytes freed.
@@ -201,7 +242,7 @@ impl Store {
             outcome = outcome.and(self.sync_layer_names());
         }
         let remove = |(_, away): (String, PathBuf)| {
-            let bytes = self.layer_size(&away.file_name().unwrap_or_default().to_string_lossy());
+            let bytes = layer_size(&away);
             discard(&away);
             bytes
         };
@@ -227,11 +268,15 @@ impl Store {
     /// The layers of images, leases and mounts. The order matters: an image mount holds a lease until the mount is
     /// visible.
     fn needed(&self) -> Result<HashSet<String>, ImageError> {
-        let mut needed: HashSet<String> = {
-            let state = self.state.lock();
-            let of_images = state.images.values().flat_map(|image| layer_dirs(&image.diff_ids));
-            of_images.chain(state.leases.keys().cloned()).collect()
-        };
+        let state = self.state.lock();
+        let images: Vec<_> = state.images.values().cloned().collect();
+        let mut needed: HashSet<String> = state.leases.keys().map(LayerName::to_string).collect();
+        drop(state);
+
+        for image in images {
+            needed.extend(LayerName::of_image(&image.diff_ids).iter().map(LayerName::to_string));
+        }
+
         let dir = self.snapshots_dir();
         needed.extend(mounted(&dir).map_err(ImageError::io(&dir))?);
         Ok(needed)
@@ -239,8 +284,7 @@ impl Store {
 
     pub(in crate::images) fn fs_usage(&self) -> io::Result<(u64, u64, u64)> {
         let dir = self.snapshots_dir();
-        let used =
-            fs::read_dir(&dir)?.flatten().map(|entry| self.layer_size(&entry.file_name().to_string_lossy())).sum();
+        let used = fs::read_dir(&dir)?.flatten().map(|entry| layer_size(&entry.path())).sum();
         let disk = statvfs(&dir)?;
         let unit = disk.fragment_size();
         Ok((used, disk.blocks_available() * unit, disk.blocks() * unit))
@@ -262,12 +306,13 @@ mod tests {
     fn an_image_with_empty_records_can_be_added_again() {
         let root = tempfile::tempdir().unwrap();
         let (images, image) = open_and_add(root.path());
-        let layer = images.snapshots_dir().join(&layer_dirs(&image.diff_ids)[0]);
+        let id = LayerId::of_image(&Digest::parse_all(&image.diff_ids).unwrap())[0];
+        let layer = images.store.layer_dir(&id.name());
         fs::write(layer.join("layer.json"), "").unwrap();
         fs::write(layer.join("fs/torn"), "").unwrap();
         fs::write(root.path().join(format!("images/{}.json", image.id.trim_start_matches("sha256:"))), "").unwrap();
         let (images, _) = open_and_add(root.path());
-        assert!(images.get("app:1").is_some() && images.store.has_layer(&image.diff_ids[0]));
+        assert!(images.get("app:1").is_some() && images.store.has_layer(id));
         assert!(!layer.join("fs/torn").exists());
     }
 
@@ -275,7 +320,7 @@ mod tests {
     fn garbage_collection_skips_an_image_that_was_pinned_after_its_selection() {
         let root = tempfile::tempdir().unwrap();
         let (images, image) = open_and_add(root.path());
-        images.store.drop_unless_pinned(&image.id).unwrap();
+        images.store.drop_unless_pinned(&[image.id.parse().unwrap()]).unwrap();
         assert!(images.get("app:1").is_some());
     }
 
@@ -283,21 +328,26 @@ mod tests {
     fn leased_layers_are_kept_and_queries_do_not_wait_for_disk() {
         let root = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(root.path().to_owned(), RegistriesConfig::default()).unwrap());
-        let layer = |name: &str| store.snapshots_dir().join(name);
-        for name in ["leased", "late", "free"] {
-            fs::create_dir(layer(name)).unwrap();
+        let names =
+            [b"leased".as_slice(), b"late", b"free"].map(|text| LayerId::of_image(&[Digest::of(text)])[0].name());
+        for name in &names {
+            fs::create_dir(store.layer_dir(name)).unwrap();
         }
-        let lease = |name: &str| Store::lease(&store, &[name.to_owned()]);
+        let [leased, late, _] = &names;
+
         let writing = store.writing.lock();
-        let _lease = lease("leased");
-        assert!(store.list().is_empty() && store.get("none").is_none());
+        let _lease = Store::lease(&store, std::slice::from_ref(leased));
+        assert!(store.select(|_| true).is_empty() && store.find("none").is_none());
+
         // A layer that was moved just before it was leased.
-        let mut moved = vec![("late".to_owned(), store.temporary(&store.snapshots_dir()))];
-        fs::rename(layer("late"), &moved[0].1).unwrap();
-        let _late = lease("late");
+        let mut moved = vec![(late.to_string(), store.temporary(&store.snapshots_dir()))];
+        fs::rename(store.layer_dir(late), &moved[0].1).unwrap();
+        let _late = Store::lease(&store, std::slice::from_ref(late));
         store.restore_needed(&mut moved);
         drop(writing);
+
         store.collect_layers().unwrap();
-        assert!(moved.is_empty() && layer("leased").exists() && layer("late").exists() && !layer("free").exists());
+        assert!(moved.is_empty());
+        assert_eq!(names.map(|name| store.layer_dir(&name).exists()), [true, true, false]);
     }
 }

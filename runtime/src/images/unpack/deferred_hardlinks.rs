@@ -25,6 +25,9 @@ impl Unpacker<'_> {
         if self.deferred_links.len() == MAX_DEFERRED_LINKS {
             return Err(invalid("too many hard links precede their targets"));
         }
+        self.remember(&target)?;
+        self.remember(dir)?;
+
         self.deferred_links.push(DeferredLink { target, dir: dir.to_path_buf(), name: name.to_os_string() });
         Ok(())
     }
@@ -91,7 +94,7 @@ mod tests {
     fn unpacked(tar: Builder<Vec<u8>>) -> (tempfile::TempDir, Result<u64, String>) {
         let tar = tar.into_inner().unwrap();
         let into = tempfile::tempdir().unwrap();
-        let result = unpack(&tar[..], into.path(), &[], &digest::sha256(&tar)).map_err(|error| error.to_string());
+        let result = unpack(&tar[..], into.path(), &[], digest::Digest::of(&tar)).map_err(|error| error.to_string());
         (into, result)
     }
 

@@ -78,7 +78,7 @@ impl StopRequest {
 
 /// Lists the pods, newest first.
 pub(crate) fn list_pods(runtime: &Runtime) -> Vec<Pod> {
-    let images = runtime.images().list().into_iter();
+    let images = runtime.images().list_without_config().into_iter();
     let names: HashMap<String, String> =
         images.filter_map(|image| Some((image.id, image.names.into_iter().next()?))).collect();
     let mut pods: Vec<Pod> = runtime.list_pods().into_iter().map(|pod| pod_from_status(&pod, &names)).collect();

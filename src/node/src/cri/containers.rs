@@ -125,7 +125,7 @@ impl Cri {
         let proto::Container { id, metadata, state, created_at, labels, annotations, image_id, .. } =
             summary(pod, container);
         let (spec, exit) = (&container.spec, container.exit.as_ref());
-        let digest = self.runtime.images().get(&image_id).and_then(|image| image.repo_digests.into_iter().next());
+        let digest = crate::images::repo_digest(&self.runtime, &image_id, &requested_image(container));
         let user = self.runtime.container_user(&container.id).map(|(uid, gid, groups)| {
             let supplemental_groups = groups.into_iter().map(i64::from).collect();
             proto::LinuxContainerUser { uid: uid.into(), gid: gid.into(), supplemental_groups }

@@ -10,6 +10,9 @@ use super::stats::value;
 use super::{Cri, nanoseconds, verbose_info};
 use crate::grpc::{Code, Status};
 
+/// Linux's limit on a user name. A list has the names of all images, and each image chooses its own.
+const MAX_USER_NAME_CHARS: usize = 256;
+
 impl From<ImageError> for Status {
     fn from(error: ImageError) -> Status {
         let code = match error {
@@ -25,7 +28,7 @@ fn describe(image: ImageRecord) -> proto::Image {
     let user = image.config.user.split(':').next().unwrap_or_default();
     let uid = user.parse().ok().map(|value| proto::Int64Value { value });
     proto::Image {
-        username: if uid.is_some() { String::new() } else { user.to_owned() },
+        username: if uid.is_some() { String::new() } else { user.chars().take(MAX_USER_NAME_CHARS).collect() },
         uid,
         id: image.id,
         repo_tags: image.names,
@@ -58,11 +61,14 @@ impl Cri {
 
     pub(super) fn list_images(&self, request: proto::ListImagesRequest) -> proto::ListImagesResponse {
         let filter = request.filter.filter(|filter| filter.image.as_ref().is_some_and(|spec| !spec.image.is_empty()));
-        let images = match filter {
-            Some(filter) => self.find_image(filter).into_iter().collect(),
-            None => self.runtime.images().list(),
-        };
-        proto::ListImagesResponse { images: images.into_iter().map(describe).collect() }
+        if let Some(filter) = filter {
+            return proto::ListImagesResponse { images: self.find_image(filter).into_iter().map(describe).collect() };
+        }
+
+        // The configurations can be large, so they are read one at a time.
+        let store = self.runtime.images();
+        let images = store.list_without_config().into_iter().filter_map(|image| store.get(&image.id));
+        proto::ListImagesResponse { images: block_in_place::run(|| images.map(describe).collect()) }
     }
 
     /// The response for a missing image is empty.

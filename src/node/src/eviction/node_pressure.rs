@@ -3,7 +3,7 @@
 
 mod message;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,9 @@ async fn run(context: Arc<EvictionContext>) {
             && sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100))
         {
             collect_images(&context, image_bytes_to_free(&context)).await;
+        }
+        if context.runtime.images().is_index_full() {
+            shrink_image_index(&context);
         }
         let now = Instant::now();
         let eviction = &context.config.eviction;
@@ -179,16 +182,36 @@ fn bytes_above_threshold(low_percent: u8, available: u64, capacity: u64) -> u64 
     (capacity / 100).saturating_mul(100 - u64::from(low_percent.min(100))).saturating_sub(available)
 }
 
+/// The IDs of the images that are in use, or too new to be removed.
+fn retained_images(context: &EvictionContext) -> HashSet<String> {
+    let pods = context.runtime.list_pods();
+    let containers = pods.iter().flat_map(|pod| &pod.containers);
+    let mut retained: HashSet<String> = containers.map(|container| container.image_id.clone()).collect();
+    retained.extend(context.volumes.images());
+
+    let minimum_age = jiff::SignedDuration::try_from(context.config.image_gc.minimum_age).unwrap_or_default();
+    let now = jiff::Timestamp::now();
+    let images = context.runtime.images().list_without_config().into_iter();
+    retained.extend(images.filter(|image| now.duration_since(image.added_at) < minimum_age).map(|image| image.id));
+    retained
+}
+
+/// Removes unused images, oldest first, because their records need too much memory.
+fn shrink_image_index(context: &EvictionContext) {
+    let retained = retained_images(context);
+    match runtime::block_in_place::run(|| context.runtime.images().shrink_index(&retained)) {
+        Ok(0) => {}
+        Ok(images) => {
+            tracing::info!(images, "removed unused images because the node has too many");
+            context.puller.notify_changed();
+        }
+        Err(error) => tracing::warn!(error = %format_error(&error), "cannot remove unused images"),
+    }
+}
+
 /// Removes unused images, oldest first, until this many bytes are freed.
 async fn collect_images(context: &Arc<EvictionContext>, bytes: u64) {
-    let pods = context.runtime.list_pods();
-    let mut used: std::collections::HashSet<String> =
-        pods.iter().flat_map(|p| p.containers.iter().map(|c| c.image_id.clone())).collect();
-    let young = jiff::SignedDuration::try_from(context.config.image_gc.minimum_age).unwrap_or_default();
-    let now = jiff::Timestamp::now();
-    let images = context.runtime.images().list();
-    used.extend(context.volumes.images());
-    used.extend(images.into_iter().filter(|i| now.duration_since(i.added_at) < young).map(|i| i.id));
+    let used = retained_images(context);
     let store = context.runtime.images().clone();
     match tokio::task::spawn_blocking(move || store.free(bytes, &used)).await {
         Ok(Ok(0)) => {}

@@ -1,22 +1,24 @@
 //! Decides whether a pod may use an image that is already present but that its registry might refuse. Pure.
 //!
 //! The runtime stores grants with each image that identify who it was pulled for: the pull secret's UID and name, which
-//! survive credential rotation, and a digest of the credentials, which also matches a copy of the secret. An image
-//! without grants was present before any pod requested it: it was imported, built here, pulled by hand, or pulled by an
-//! older rk. Upstream calls such an image preloaded.
+//! survive credential rotation, and a digest of the credentials, which also matches a copy of the secret. A preloaded image
+//! was imported, built here, pulled by hand, or pulled by a release that stored no grants.
+//!
+//! `NAME@ID` finds an image under any name. So every decision is about the repositories that the image itself has.
 
 use k8s_openapi::api::core::v1::Secret;
+use runtime::images::ANONYMOUS_MARK;
 use runtime::{Auth, ImageRecord, ImageRef};
 use sha2::{Digest, Sha256};
 
 use crate::config::ImageVerification;
 
-/// The grant for a pull without pod credentials, which any pod on the node could repeat.
-const ANONYMOUS_GRANT: &str = "*";
+/// Images in this domain are built or imported on the node. They are not pulled again, whatever the pull policy.
+pub(super) const LOCAL_IMAGE_DOMAIN: &str = "rk.local";
 
 /// The grants for a pull with these credentials from this secret.
 pub(super) fn grants_for(auth: &Auth, secret: Option<&Secret>) -> Vec<String> {
-    let (Some(secret), false) = (secret, *auth == Auth::Anonymous) else { return vec![ANONYMOUS_GRANT.to_owned()] };
+    let (Some(secret), false) = (secret, *auth == Auth::Anonymous) else { return vec![ANONYMOUS_MARK.to_owned()] };
     let meta = &secret.metadata;
     let [uid, namespace, name] =
         [&meta.uid, &meta.namespace, &meta.name].map(|text| text.as_deref().unwrap_or_default());
@@ -63,26 +65,29 @@ fn hash(parts: &[&str]) -> String {
 /// Whether the pod may use the image without asking the registry. `own` has the grants of all of the pod's credentials
 /// for the image.
 pub(super) fn may_use(verification: &ImageVerification, image: &ImageRecord, name: &ImageRef, own: &[String]) -> bool {
-    let preloaded = image.grants.is_empty() || is_preloaded_name(image, name);
-    let trusted = match verification {
+    let repository = name.repository();
+    let is_preloaded = image.is_preloaded_in(&repository);
+
+    let is_trusted = match verification {
         ImageVerification::Never => true,
-        ImageVerification::NotPreloaded => preloaded,
-        ImageVerification::NotListed(list) => {
-            preloaded && list.iter().any(|entry| is_listed(entry, &name.repository()))
-        }
+        _ if is_preloaded && name.domain() == LOCAL_IMAGE_DOMAIN => true,
+        ImageVerification::NotPreloaded => is_preloaded || is_nameless_import(image),
+        ImageVerification::NotListed(list) => is_preloaded && list.iter().any(|entry| is_listed(entry, &repository)),
         ImageVerification::Always => false,
     };
-    let granted = image.grants.get(&name.repository());
-    trusted || granted.into_iter().flatten().any(|grant| grant == ANONYMOUS_GRANT || own.contains(grant))
+
+    let mut grants = image.grants.get(&repository).into_iter().flatten();
+    is_trusted || grants.any(|grant| grant == ANONYMOUS_MARK || own.contains(grant))
 }
 
-/// Whether the image was imported or pulled by hand under this repository name. No pod pulled it from that repository,
-/// though one may have pulled the same image from another registry.
-fn is_preloaded_name(image: &ImageRecord, name: &ImageRef) -> bool {
-    let repository = name.repository();
-    let mut known = image.names.iter().chain(&image.repo_digests);
-    !image.grants.contains_key(&repository)
-        && known.any(|one| one.strip_prefix(&repository).is_some_and(|rest| rest.starts_with([':', '@'])))
+/// Whether the pod may use the image under any of its names, and therefore read its layers.
+pub(super) fn may_use_layers(verification: &ImageVerification, image: &ImageRecord, own: &[String]) -> bool {
+    image.repository_names().iter().any(|name| may_use(verification, image, name, own))
+}
+
+/// Only `NAME@ID` can refer to an image that was imported without a name, or whose name has moved to a newer import.
+fn is_nameless_import(image: &ImageRecord) -> bool {
+    image.names.is_empty() && image.repo_digests.is_empty() && image.grants.is_empty()
 }
 
 /// An entry is a repository, or a prefix followed by `/*`.
@@ -170,9 +175,50 @@ mod tests {
     }
 
     #[test]
+    fn an_id_under_another_name_gives_no_access() {
+        let grants = grants_for(&basic("p"), Some(&secret("1")));
+        let private = ImageRecord { names: vec!["reg.lab/app:1".into()], ..image(&[("reg.lab/app", &grants)]) };
+        let imported = ImageRecord { names: vec!["reg.lab/app:1".into()], ..image(&[]) };
+        let listed = ImageVerification::NotListed(vec!["listed.lab/*".to_owned()]);
+
+        for repository in ["rk.local/anything", "listed.lab/app"] {
+            let name: ImageRef = format!("{repository}@sha256:{}", "1".repeat(64)).parse().unwrap();
+            for verification in [&ImageVerification::NotPreloaded, &ImageVerification::Always, &listed] {
+                assert!(!may_use(verification, &private, &name, &[]), "{name}");
+                assert!(!may_use(verification, &imported, &name, &[]), "{name}");
+            }
+            assert!(may_use(&ImageVerification::NotPreloaded, &image(&[]), &name, &[]), "an import without a name");
+        }
+    }
+
+    #[test]
+    fn a_local_name_is_exempt_only_if_the_image_was_preloaded_under_it() {
+        let name: ImageRef = "rk.local/app:1".parse().unwrap();
+        let grants = grants_for(&basic("p"), Some(&secret("1")));
+        let built = ImageRecord { names: vec![name.to_string()], ..image(&[]) };
+        let pulled = ImageRecord { names: vec![name.to_string()], ..image(&[("rk.local/app", &grants)]) };
+
+        assert!(may_use(&ImageVerification::Always, &built, &name, &[]));
+        assert!(!may_use(&ImageVerification::NotPreloaded, &pulled, &name, &[]));
+    }
+
+    #[test]
+    fn layers_follow_the_same_rules_as_their_image() {
+        let grants = grants_for(&basic("p"), Some(&secret("1")));
+        let private = ImageRecord { names: vec!["reg.lab/app:1".into()], ..image(&[("reg.lab/app", &grants)]) };
+        let imported = ImageRecord { names: vec!["reg.lab/app:1".into()], ..image(&[]) };
+
+        assert!(may_use_layers(&ImageVerification::NotPreloaded, &private, &grants));
+        assert!(!may_use_layers(&ImageVerification::NotPreloaded, &private, &[ANONYMOUS_MARK.to_owned()]));
+        assert!(may_use_layers(&ImageVerification::NotPreloaded, &imported, &[]));
+        assert!(!may_use_layers(&ImageVerification::Always, &imported, &[]));
+    }
+
+    #[test]
     fn preloaded_images_follow_the_verification_policy() {
         let name: ImageRef = "reg.lab/team/app:1".parse().unwrap();
-        let may = |verification: ImageVerification| may_use(&verification, &image(&[]), &name, &[]);
+        let imported = ImageRecord { names: vec![name.to_string()], ..image(&[]) };
+        let may = |verification: ImageVerification| may_use(&verification, &imported, &name, &[]);
         let listed = |entry: &str| ImageVerification::NotListed(vec![entry.to_owned()]);
         assert!(may(ImageVerification::NotPreloaded) && !may(ImageVerification::Always));
         assert!(may(listed("reg.lab/team/app")) && may(listed("reg.lab/team/*")) && may(listed("reg.lab/*")));

@@ -11,6 +11,7 @@ use runtime::tenant_files::Handle;
 use runtime::{ContainerSpec, ContainerStatus, PodId};
 
 use super::container_users::ContainerUsers;
+use crate::images::repo_digest;
 use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
 use crate::pods::PodContext;
 use crate::spec::pod::labels;
@@ -70,9 +71,10 @@ impl PodObserver {
         });
         self.read = read.into_inner();
         for container in &mut view.containers {
-            let images = &mut self.images;
-            let known =
-                images.entry(container.image_id.clone()).or_insert_with(|| digest(context, &container.image_id));
+            let id = &container.image_id;
+            // An image that did not come from a registry is reported by its ID.
+            let look_up = || repo_digest(&context.runtime, id, &container.image).unwrap_or_else(|| id.clone());
+            let known = self.images.entry(id.clone()).or_insert_with(look_up);
             container.image_id.clone_from(known);
         }
         self.read.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
@@ -88,12 +90,6 @@ impl PodObserver {
 
 fn recorded_run(spec: &ContainerSpec) -> Option<u32> {
     spec.annotations.get(labels::RUN)?.parse().ok()
-}
-
-/// Returns `name@sha256:…` if the image came from a registry, and otherwise its ID.
-fn digest(context: &PodContext, id: &str) -> String {
-    let record = context.runtime.images().get(id);
-    record.and_then(|r| r.repo_digests.first().cloned()).unwrap_or_else(|| id.to_owned())
 }
 
 fn message(container: &ContainerStatus) -> Option<String> {
