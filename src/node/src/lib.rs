@@ -31,6 +31,7 @@ mod cri;
 mod data_plane_events;
 mod devices;
 mod eviction;
+mod file_name;
 mod grpc;
 pub mod http;
 mod images;

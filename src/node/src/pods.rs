@@ -13,6 +13,7 @@ mod container_users;
 mod critical_pod_preemption;
 mod deferred_resize;
 pub(crate) mod directory;
+mod file_names;
 pub(crate) mod graceful_node_shutdown;
 mod hooks;
 mod observe;

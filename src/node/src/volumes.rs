@@ -54,6 +54,7 @@ use self::referenced_objects::ReferenceCache;
 use self::selinux::Relabel;
 use self::volume_stats::MountedVolumes;
 use crate::context::{Context, deref_to_base};
+use crate::file_name::{FileName, InvalidFileName};
 use crate::images::ImageContext;
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::PodFailure;
@@ -86,6 +87,8 @@ deref_to_base!(VolumeContext);
 /// Why a volume could not be set up. It is reported as a `FailedMount` event.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
+    #[error(transparent)]
+    Name(#[from] InvalidFileName),
     #[error(transparent)]
     Payload(#[from] PayloadError),
     #[error(transparent)]
@@ -325,12 +328,12 @@ impl PodVolumes {
         if payload::is_data(volume) {
             let writing = self.write_data(context, pod, volume, root, inputs);
             context.metrics.volume_mount(data_kind(volume), writing).await?;
-            let mounted = MountedVolume::at(data_path(root, volume));
+            let mounted = MountedVolume::at(data_path(root, volume)?);
             return Ok(MountedVolume { read_only: true, relabel: Relabel::Private, ..mounted });
         }
-        let target = volume_plugins::VolumeTarget::new(pod, volume, root, self.adopted);
+        let target = volume_plugins::VolumeTarget::new(pod, volume.name.parse()?, root, self.adopted);
         if let Some(source) = &volume.csi {
-            let wanted = csi::CsiVolumeSpec::inline(pod, volume, source);
+            let wanted = csi::CsiVolumeSpec::inline(pod, &target.name, source)?;
             return context.metrics.volume_mount("csi", set_up_csi(context, pod, wanted)).await;
         }
         let Some(named) = pvc::pvc_reference(pod, volume) else {
@@ -343,7 +346,7 @@ impl PodVolumes {
             pvc::check(context, pod, &named, &found)?;
         }
         let group = pvc::group(&found);
-        if let Some(wanted) = csi::CsiVolumeSpec::persistent(&volume.name, named.read_only, &claim, &found) {
+        if let Some(wanted) = csi::CsiVolumeSpec::persistent(&volume.name, named.read_only, &claim, &found)? {
             let mounted = context.metrics.volume_mount("csi", set_up_csi(context, pod, wanted)).await?;
             volume_plugins::expose_for_backup(&found, &mounted, &target).await;
             return Ok(MountedVolume { group, ..mounted });
@@ -363,7 +366,7 @@ impl PodVolumes {
         root: &Path,
         inputs: &DownwardApiInputs,
     ) -> Result<bool, VolumeError> {
-        let path = data_path(root, volume);
+        let path = data_path(root, volume)?;
         self.tokens.fetch(context, pod, volume, &path).await.map_err(|error| VolumeError::Token(Box::new(error)))?;
         self.certificates.fetch(context, pod, volume, &path, &self.wake).await?;
         let files = payload::payload(
@@ -438,8 +441,9 @@ fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     all.filter(move |volume| volume.image.is_none() && used.contains(&volume.name))
 }
 
-fn data_path(root: &Path, volume: &Volume) -> PathBuf {
-    root.join(format!("volumes/kubernetes.io~{}", data_kind(volume))).join(&volume.name)
+fn data_path(root: &Path, volume: &Volume) -> Result<PathBuf, InvalidFileName> {
+    let name: FileName = volume.name.parse()?;
+    Ok(root.join(format!("volumes/kubernetes.io~{}", data_kind(volume))).join(name))
 }
 
 fn data_kind(volume: &Volume) -> &'static str {

@@ -28,8 +28,8 @@ use self::self_test::SelfTestSource;
 use self::source_merge::PodCandidates;
 pub(crate) use self::source_merge::mirrored;
 use crate::context::{Context, deref_to_base};
-use crate::pods::cleanup;
 use crate::pods::worker_registry::PodWorkers;
+use crate::pods::{cleanup, file_names};
 
 /// The source component of events about manifest files. `rk status` selects by it.
 const EVENT_SOURCE: &str = "manifests";
@@ -156,6 +156,8 @@ struct MergeState {
     /// The pods being stopped because their manifests were removed before rk started.
     stopping_orphans: BTreeSet<String>,
     orphans_stopped: bool,
+    /// The pods from the API that were reported as invalid.
+    invalid_pods: BTreeSet<ObjectKey>,
 }
 
 impl MergeState {
@@ -171,7 +173,8 @@ impl MergeState {
     fn merge(&mut self, context: &Arc<StaticPodContext>, files: &PodsByKey) {
         let by_name =
             |pods: Vec<Arc<Pod>>| -> PodsByKey { pods.into_iter().map(|pod| (ObjectKey::of(&*pod), pod)).collect() };
-        let api_pods = by_name(context.static_pods.api_pods.on_node(&context.config.name));
+        let mut api_pods = by_name(context.static_pods.api_pods.on_node(&context.config.name));
+        self.drop_invalid_pods(context, &mut api_pods);
         let all_now = by_name(context.pods.list());
         self.deleting_mirrors.retain(|uid| contains_uid(&api_pods, uid));
         let keys: BTreeSet<&ObjectKey> = files.keys().chain(api_pods.keys()).chain(all_now.keys()).collect();
@@ -198,6 +201,22 @@ impl MergeState {
                 None => drop(self.stale_mirrors.remove(key)),
             }
         }
+    }
+
+    /// Removes the pods whose names cannot be used in paths, and reports each once. This is the only way in which a
+    /// pod from the API reaches the rest of the node.
+    fn drop_invalid_pods(&mut self, context: &StaticPodContext, api_pods: &mut PodsByKey) {
+        let reported = std::mem::take(&mut self.invalid_pods);
+        api_pods.retain(|key, pod| {
+            let Err(error) = file_names::check(pod) else { return true };
+            if !reported.contains(key) {
+                tracing::warn!(pod = ?key, %error, "ignoring a pod with an invalid name or UID");
+                let message = format!("The node ignores this pod, because {error}: delete the pod with --force");
+                context.pod_event(pod, EventType::Warning, "FailedValidation", message);
+            }
+            self.invalid_pods.insert(key.clone());
+            false
+        });
     }
 
     /// Deletes the mirror pod of a static pod that has stopped.

@@ -370,7 +370,7 @@ mod tests {
         let claim = from_value(json!({"metadata": {"name": "data", "namespace": "ns"}})).unwrap();
         let bound = json!({"metadata": {"name": handle}, "spec": {"accessModes": ["ReadWriteMany"],
         "csi": {"driver": NAME, "volumeHandle": handle, "volumeAttributes": {"size": "small"}}}});
-        CsiVolumeSpec::persistent("v", false, &claim, &from_value(bound).unwrap()).unwrap()
+        CsiVolumeSpec::persistent("v", false, &claim, &from_value(bound).unwrap()).unwrap().unwrap()
     }
 
     fn unattached() -> Value {

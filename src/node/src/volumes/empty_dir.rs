@@ -134,9 +134,8 @@ mod tests {
         let own = std::fs::metadata(root.path()).unwrap().gid();
         let mut pod = pod(json!({}));
         pod.spec.as_mut().unwrap().security_context = serde_json::from_value(json!({"fsGroup": own})).unwrap();
-        let volume = k8s_openapi::api::core::v1::Volume { name: "data".to_owned(), ..Default::default() };
         let ready = |runs| {
-            let target = VolumeTarget::new(&pod, &volume, root.path(), runs);
+            let target = VolumeTarget::new(&pod, "data".parse().unwrap(), root.path(), runs);
             set_up(&pod, &EmptyDirVolumeSource::default(), &target, &Allocatable::default()).unwrap().path
         };
         let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o7777;

@@ -5,7 +5,7 @@
 //! opened (for its own disks, or for a CSI driver) has no such record and is left open. A target checks credentials
 //! only at login, so later pods are checked against the open session's credentials ([`check_session_credentials`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::net::IpAddr;
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use client::Api;
 use egress::{AddressPolicy, DialError};
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ISCSIPersistentVolumeSource, ISCSIVolumeSource, Secret};
 use nix::sys::stat::makedev;
 
@@ -23,6 +24,7 @@ use super::server_address::ServerResolver;
 use super::volume_plugins::VolumeTarget;
 use super::{MountedVolume, VolumeError, block, hung_io, io_error, mountinfo};
 use crate::context::Context;
+use crate::file_name::FileName;
 
 const TOOL: &str = "iscsiadm";
 const SESSIONS_DIR: &str = "/sys/class/iscsi_session";
@@ -34,6 +36,8 @@ const DEVICE_TIMEOUT: Duration = Duration::from_secs(15);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The prefix of the Secret keys that are session settings.
 const AUTH_SETTING_PREFIX: &str = "node.session.auth.";
+/// The settings that a Secret may contain. The others include the length of the buffer that holds the password.
+const AUTH_SETTINGS: [&str; 6] = ["authmethod", "chap_algs", "password", "password_in", "username", "username_in"];
 /// The host's default settings, used for volumes without a Secret.
 const ISCSID_CONF: &str = "/etc/iscsi/iscsid.conf";
 /// The session attributes in sysfs that hold credentials. Only root can read them.
@@ -65,6 +69,8 @@ pub(crate) enum IscsiError {
     Forbidden { portal: String, source: Box<DialError> },
     #[error("secret {0:?} not found")]
     NoSecret(String),
+    #[error("the value of {0} in the CHAP Secret contains a line break or a NUL byte")]
+    Setting(String),
     #[error("cannot query the API server for the iSCSI volume")]
     Api(#[source] Box<kube::Error>),
     #[error("{}", path.display())]
@@ -117,9 +123,11 @@ impl IscsiDisk {
 
     /// Rejects names that could redirect `iscsiadm`, which runs as root and uses them as file names.
     fn check(&self) -> Result<(), IscsiError> {
-        let is_invalid = |letter: char| letter == '/' || letter.is_whitespace() || letter.is_control();
+        let is_invalid = |name: &&String| {
+            name.parse::<FileName>().is_err() || name.starts_with(['-', '.']) || name.contains(char::is_whitespace)
+        };
         let mut names = self.portals.iter().chain([&self.iqn, &self.interface]);
-        let invalid = names.find(|name| name.starts_with(['-', '.']) || name.contains(is_invalid));
+        let invalid = names.find(is_invalid);
         invalid.map_or(Ok(()), |name| Err(IscsiError::Name(name.clone())))
     }
 }
@@ -217,9 +225,25 @@ async fn settings(context: &Context, disk: &IscsiDisk) -> Result<Vec<(String, St
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let found = secrets.get_opt(name).await.map_err(|error| IscsiError::Api(Box::new(error)))?;
     let data = found.ok_or_else(|| IscsiError::NoSecret(name.clone()))?.data.unwrap_or_default();
-    let own = data.into_iter().filter(|(key, _)| key.starts_with(AUTH_SETTING_PREFIX));
+    parse_settings(&data)
+}
+
+/// `iscsiadm` stores each setting as a line of the target's record, without escaping. A value with several lines could
+/// replace any other setting, such as the portal's address.
+fn parse_settings(secret: &BTreeMap<String, ByteString>) -> Result<Vec<(String, String)>, IscsiError> {
     let mut settings = vec![(format!("{AUTH_SETTING_PREFIX}authmethod"), "CHAP".to_owned())];
-    settings.extend(own.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())));
+    for name in AUTH_SETTINGS {
+        let key = format!("{AUTH_SETTING_PREFIX}{name}");
+        let Some(value) = secret.get(&key) else { continue };
+
+        // A Secret that was made from a file often ends with a line break.
+        let text = String::from_utf8_lossy(&value.0);
+        let line = text.trim_end_matches(['\r', '\n']);
+        if line.contains(['\n', '\0']) {
+            return Err(IscsiError::Setting(key));
+        }
+        settings.push((key, line.to_owned()));
+    }
     Ok(settings)
 }
 
@@ -543,6 +567,18 @@ mod tests {
         assert!(!check("10.0.0.1", "iqn/../../../cron.d", "default"));
         assert!(!check("../../x", "iqn.a:b", "default") && !check("10.0.0.1", "iqn.a:b", "../hosts"));
         assert!(!check("10.0.0.1", "iqn.a:b\nc", "default") && !check("--logout", "iqn.a:b", "default"));
+    }
+
+    #[test]
+    fn chap_secret_cannot_add_other_settings() {
+        let parse = |name: &str, value: &str| {
+            parse_settings(&BTreeMap::from([(format!("{AUTH_SETTING_PREFIX}{name}"), ByteString(value.into()))]))
+        };
+        assert_eq!(parse("password", "-a b,c\n").unwrap()[1].1, "-a b,c");
+        assert_eq!(parse("password_length", "4096").unwrap().len(), 1);
+
+        let error = parse("username", "ann\nnode.conn[0].address = 192.0.2.9").unwrap_err().to_string();
+        assert!(error.contains("node.session.auth.username") && !error.contains("192.0.2.9"), "{error}");
     }
 
     #[test]

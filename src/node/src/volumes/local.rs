@@ -9,6 +9,7 @@ mod directory;
 mod free_space;
 pub(crate) mod inventory;
 pub(crate) mod maintenance;
+mod nested;
 mod quiesce;
 pub(crate) mod snapshots;
 mod static_paths;
@@ -59,6 +60,8 @@ pub(crate) enum LocalVolumeError {
     NotShared { path: PathBuf, maker: String },
     #[error("{} is not a directory", .0.display())]
     NotADirectory(PathBuf),
+    #[error("{} is a symbolic link in another volume, which rk does not follow: replace it with a directory", .0.display())]
+    LinkInVolume(PathBuf),
     #[error("the volume requests {wanted} bytes, but the disk of {} has a capacity of only {disk}", directory.display())]
     TooLarge { directory: PathBuf, wanted: u64, disk: u64 },
     #[error("the data source {} no longer exists", .0.display())]
@@ -69,7 +72,7 @@ pub(crate) enum LocalVolumeError {
     Busy(PathBuf),
     #[error("{} contains the directories of other volumes, and will be removed after them", .0.display())]
     ContainsVolumes(PathBuf),
-    #[error("cannot determine yet whether {} is still needed; waiting for the API server", .0.display())]
+    #[error("cannot determine yet which volumes use {}; waiting for the API server", .0.display())]
     NotSynced(PathBuf),
     #[error("refusing to remove {}: it is still in use, or is not a volume directory", .0.display())]
     Refused(PathBuf),
@@ -226,6 +229,18 @@ pub(crate) async fn prepare(
     volume: &PersistentVolume,
 ) -> Result<Option<PathBuf>, LocalVolumeError> {
     let Some(dir) = path(volume).filter(|_| is_local(volume)).map(PathBuf::from) else { return Ok(None) };
+
+    // The other volumes decide whether this one is nested.
+    if !context.is_offline() && tokio::time::timeout(LOCK_TIMEOUT, context.local.volumes.synced()).await.is_err() {
+        return Err(LocalVolumeError::NotSynced(dir));
+    }
+    context.local.check_links(&dir).await?;
+    let was_created = non_empty_value(&volume.metadata, SIZE).is_some();
+    let source = non_empty_value(&volume.metadata, SOURCE).map(PathBuf::from);
+    if !was_created && let Some(source) = &source {
+        context.local.check_links(source).await?;
+    }
+
     let twins = context.local.volumes_sharing_dir(volume);
     if twins.iter().any(|twin| awaits_removal(&twin.metadata) && deletes(twin)) {
         return Err(LocalVolumeError::Busy(dir));
@@ -240,11 +255,11 @@ pub(crate) async fn prepare(
         volume: volume.metadata.name.clone().unwrap_or_default(),
         bytes: bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or_default(),
         // The offline cache may date from before the directory was created.
-        was_created: non_empty_value(&volume.metadata, SIZE).is_some() || context.is_offline(),
+        was_created: was_created || context.is_offline(),
         delete_with_volume: deletes(volume),
         is_shared: is_shared(volume),
         creator_node: maker.map(str::to_owned),
-        source: non_empty_value(&volume.metadata, SOURCE).map(PathBuf::from),
+        source,
         min_free_percent: context.config.eviction.nodefs_available_percent,
     };
     let (dir_lock, notes) = in_background(&dir, move || Ok((dir_lock, directory::ensure(&order)?))).await?;
@@ -425,6 +440,11 @@ async fn remove(context: &VolumeContext, dir: &str, is_kept: impl Fn() -> bool) 
     }
     if contains_other_volumes(&path, &known_dirs(&context.local)) {
         return Err(LocalVolumeError::ContainsVolumes(path));
+    }
+    match context.local.check_links(&path).await {
+        // A pod of the outer volume has replaced the directory. What the link leads to is not the volume's data.
+        Err(LocalVolumeError::LinkInVolume(_)) => return Ok(()),
+        checked => checked?,
     }
     let gone = path.clone();
     in_background(&path, move || {

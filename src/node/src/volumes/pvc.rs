@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::Api;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use objects::names::dns1123_subdomain;
 use objects::pods::is_terminal;
 
 use crate::context::Context;
@@ -61,6 +62,12 @@ pub(crate) async fn resolve(
     reference: &PvcReference,
 ) -> Result<(PersistentVolumeClaim, PersistentVolume), PvcError> {
     let claim = reference.claim.as_str();
+    // The API does not validate `claimName`. In a URL, `data?` would find the PVC `data`, and the pod would use a volume
+    // without counting as its user: during a restore, or beside another pod with ReadWriteOncePod.
+    if !dns1123_subdomain(claim).is_empty() {
+        return Err(PvcError::NotFound(claim.to_owned()));
+    }
+
     let api_error = |error| PvcError::Api(Box::new(error));
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(context.client.clone(), namespace);

@@ -20,6 +20,7 @@ use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
     mountinfo, nfs, payload, pvc, replicated, subpath,
 };
+use crate::file_name::FileName;
 use crate::pods::address_policy;
 use crate::volumes::VolumeContext;
 
@@ -28,7 +29,7 @@ pub(super) struct VolumeTarget {
     /// The pod's directory.
     pub(super) pod: PathBuf,
     /// The volume's name in the pod.
-    pub(super) name: String,
+    pub(super) name: FileName,
     pub(super) read_only: bool,
     /// A raw block device is requested, not a file system.
     pub(super) block: bool,
@@ -39,13 +40,13 @@ pub(super) struct VolumeTarget {
 }
 
 impl VolumeTarget {
-    pub(super) fn new(pod: &Pod, volume: &Volume, root: &Path, runs: bool) -> VolumeTarget {
+    pub(super) fn new(pod: &Pod, name: FileName, root: &Path, runs: bool) -> VolumeTarget {
         let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
         let on_mismatch = security.and_then(|s| s.fs_group_change_policy.as_deref()) == Some("OnRootMismatch");
         let group = payload::fs_group(pod).filter(|_| !runs);
         VolumeTarget {
             pod: root.to_owned(),
-            name: volume.name.clone(),
+            name,
             read_only: false,
             block: false,
             options: Vec::new(),
@@ -153,6 +154,7 @@ pub(super) async fn set_up_persistent(
     }
     // Create a local volume's directory before it is used.
     local::prepare(context, volume).await?;
+    let spec = &*Box::pin(context.local.bind_if_nested(volume, spec, target)).await?;
     if is_replicated(volume) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         Box::pin(replicated::access::prepare(context, name)).await.map_err(VolumeError::Replicated)?;
@@ -192,13 +194,13 @@ fn relabel(volume: &PersistentVolume, keeps_labels: bool) -> Relabel {
 /// Bind-mounts a PersistentVolume below the pod's directory under its own name, where backup tools look for it. A
 /// failure does not affect the pod.
 pub(super) async fn expose_for_backup(volume: &PersistentVolume, mounted: &MountedVolume, target: &VolumeTarget) {
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
-    let is_named = mounted.path.ends_with(name) || mounted.path.ends_with(Path::new(name).join("mount"));
+    let Ok(name) = volume.metadata.name.as_deref().unwrap_or_default().parse::<FileName>() else { return };
+    let is_named = mounted.path.ends_with(&name) || mounted.path.ends_with(Path::new(&*name).join("mount"));
     let is_there = mounted.path.starts_with(&target.pod) && is_named;
     if mounted.block || is_there {
         return;
     }
-    let at = target.pod.join(backup_path(volume));
+    let at = target.pod.join(backup_path(&name, volume));
     let (root, point) = (mounted.path.clone(), at.clone());
     // Do not access an existing mount, because its file server may be unresponsive.
     let bind = move || -> std::io::Result<()> {
@@ -209,14 +211,13 @@ pub(super) async fn expose_for_backup(volume: &PersistentVolume, mounted: &Mount
     };
     let shown = hung_io::run(&at, hung_io::STAT_TIMEOUT, bind).await;
     if let Err(error) = shown.and_then(|shown| shown) {
-        tracing::debug!(volume = name, %error, "cannot expose the volume in the pod's directory; backup tools will not find it");
+        tracing::debug!(volume = %name, %error, "cannot expose the volume in the pod's directory; backup tools will not find it");
     }
 }
 
 /// The path below the pod's directory. It has its own plugin directory, because the others use the pod's volume names,
 /// which could collide with PersistentVolume names.
-fn backup_path(volume: &PersistentVolume) -> String {
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
+fn backup_path(name: &FileName, volume: &PersistentVolume) -> String {
     let is_drivers = volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     format!("volumes/kubernetes.io~{PV_LINK_KIND}/{name}{}", if is_drivers { "/mount" } else { "" })
 }
@@ -286,7 +287,7 @@ mod tests {
     fn backup_tools_find_persistent_volumes_by_name() {
         let at = |spec: serde_json::Value| {
             let volume = json!({"metadata": {"name": "pv"}, "spec": spec});
-            backup_path(&serde_json::from_value(volume).unwrap())
+            backup_path(&"pv".parse().unwrap(), &serde_json::from_value(volume).unwrap())
         };
         let driver = json!({"csi": {"driver": "d", "volumeHandle": "h"}});
         assert_eq!(at(driver), "volumes/kubernetes.io~claim/pv/mount");
@@ -299,9 +300,9 @@ mod tests {
             json!({"metadata": {"name": "v"}, "spec": {"volumeMode": "Block", "mountOptions": ["hard"]}}),
         )
         .unwrap();
-        let of = Volume { name: "data".into(), ..Volume::default() };
+        let name = "data".parse().unwrap();
         let target =
-            VolumeTarget::new(&Pod::default(), &of, Path::new("/pods/u"), false).for_persistent_volume(&volume, true);
+            VolumeTarget::new(&Pod::default(), name, Path::new("/pods/u"), false).for_persistent_volume(&volume, true);
         assert!(target.block && target.read_only && target.options == ["hard"]);
         assert_eq!(target.dir("nfs"), Path::new("/pods/u/volumes/kubernetes.io~nfs/data"));
     }

@@ -1,12 +1,13 @@
 //! Volumes as a container sees them.
 
 use std::fs;
+use std::path::Path;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Secret};
 use objects::local_volumes::{FINALIZER, NODE as LABEL, PROVISIONED_BY, PROVISIONER, SIZE};
 use serde_json::json;
 
-use crate::test_host::{IMAGE, NODE, is_phase, on_test_host, shell};
+use crate::test_host::{IMAGE, NODE, TestHost, is_phase, on_test_host, shell};
 use crate::waits::vanishes;
 
 #[test]
@@ -153,6 +154,86 @@ fn unavailable_volume_is_reported_on_the_pod_that_mounts_it() {
         machine.event("pages", "FailedMount", "requires a container that requests huge pages").await;
         machine.event("host", "FailedMount", "hostPath type check failed: /no/such/file is not a file").await;
         machine.pod("unused", "success", is_phase("Succeeded")).await;
+        (machine, rk)
+    });
+}
+
+/// Creates a bound PVC and a volume of the built-in provisioner, both with this name.
+fn provision(machine: &TestHost, name: &str, dir: &Path) {
+    let owner = json!({"name": name, "namespace": "default", "uid": name});
+    let annotations = json!({PROVISIONED_BY: PROVISIONER, SIZE: "1Mi"});
+    let volume = json!({
+        "metadata": {"name": name, "labels": {LABEL: NODE}, "annotations": annotations},
+        "spec": {"claimRef": owner, "local": {"path": dir}, "capacity": {"storage": "1Mi"}}});
+    let claim = json!({"metadata": owner, "spec": {"volumeName": name}, "status": {"phase": "Bound"}});
+    machine.api.put(&serde_json::from_value::<PersistentVolume>(volume).unwrap()).unwrap();
+    machine.api.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+}
+
+/// The spec of a pod that lists the files of a PVC.
+fn listing_pod(claim: &str) -> serde_json::Value {
+    let mut container = shell("c", "busybox ls /data");
+    container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]);
+    json!({"restartPolicy": "Never", "containers": [container], "volumes": volumes})
+}
+
+#[test]
+fn a_link_in_an_outer_volume_does_not_redirect_a_nested_volume() {
+    on_test_host(|machine, rk| async move {
+        let host = machine.path("host");
+        let outer = machine.path("storage/outer");
+        fs::create_dir_all(host.join("private")).unwrap();
+        fs::create_dir_all(outer.join("inner/own")).unwrap();
+        provision(&machine, "outer", &outer);
+        provision(&machine, "inner", &outer.join("inner"));
+        provision(&machine, "deeper", &outer.join("inner/private"));
+        let rk = machine.restart(rk, |_| {}).await;
+
+        // The link appears after the node has set up the volume.
+        let script = format!("cd /outer && busybox mv inner moved && busybox ln -s {} inner", host.display());
+        let mut swap = shell("swap", &script);
+        swap["volumeMounts"] = json!([{"name": "outer", "mountPath": "/outer"}]);
+        let mut spec = listing_pod("inner");
+        spec["initContainers"] = json!([swap]);
+        spec["volumes"] =
+            json!([spec["volumes"][0], {"name": "outer", "persistentVolumeClaim": {"claimName": "outer"}}]);
+        machine.create("swaps", spec);
+        machine.pod("swaps", "success", is_phase("Succeeded")).await;
+        assert_eq!(machine.log("swaps", "c", 0), "own\n");
+
+        machine.create("follows", listing_pod("deeper"));
+        machine.event("follows", "FailedMount", "inner is a symbolic link in another volume").await;
+        (machine, rk)
+    });
+}
+
+#[test]
+fn a_claim_name_with_url_syntax_finds_no_pvc() {
+    on_test_host(|machine, rk| async move {
+        let dir = machine.path("storage/data");
+        fs::create_dir_all(&dir).unwrap();
+        provision(&machine, "data", &dir);
+        machine.create("alias", listing_pod("data?a=b"));
+        machine.event("alias", "FailedMount", "persistentvolumeclaim \"data?a=b\" not found").await;
+        (machine, rk)
+    });
+}
+
+#[test]
+fn a_stored_pod_with_a_path_as_its_uid_is_ignored() {
+    on_test_host(|machine, rk| async move {
+        let data = machine.path("host/volumes/data");
+        fs::create_dir_all(&data).unwrap();
+        let metadata = json!({"name": "stored", "namespace": "default", "uid": machine.path("host")});
+        let spec = json!({"nodeName": NODE, "containers": [shell("c", "exit 0")]});
+        let pod = json!({"metadata": metadata, "spec": spec, "status": {"phase": "Succeeded"}});
+        machine.api.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        machine.event("stored", "FailedValidation", "cannot be the name of a file").await;
+        assert!(data.exists());
+
+        let pods = client::Api::<Pod>::namespaced(machine.api.client(), "default");
+        drop(pods.delete("stored", &kube::api::DeleteParams::default().grace_period(0)).await);
         (machine, rk)
     });
 }

@@ -53,7 +53,7 @@ impl CsiMount {
             (MountStep::Stage, true) => "MapVolume.SetUpDevice",
             (MountStep::Publish, true) => "MapVolume.MapPodDevice",
         };
-        MountFailure { step, volume: self.spec.name.clone(), source }
+        MountFailure { step, volume: self.spec.name.to_string(), source }
     }
 
     /// The volume capability, including the mount group for a driver that applies fsGroup itself.
@@ -99,7 +99,7 @@ impl CsiManager {
             expansion: Mutex::default(),
         };
         mount.driver_spec = driver_spec.map_err(|error| mount.failed(MountStep::Publish, error))?;
-        let (mode, driver) = (mount.spec.lifecycle(), mount.spec.driver.clone());
+        let (mode, driver) = (mount.spec.lifecycle(), mount.spec.driver.to_string());
         if !request::supports_lifecycle(&mount.driver_spec, mode) {
             return Err(mount.failed(MountStep::Publish, CsiError::Lifecycle { driver, mode }));
         }
@@ -109,7 +109,8 @@ impl CsiManager {
             self.attach_and_mount(&mount).await?;
         }
         let target = mount.paths.target.clone();
-        self.mounts.send_modify(|all| drop(all.insert((mount.uid.clone(), mount.spec.name.clone()), mount.clone())));
+        self.mounts
+            .send_modify(|all| drop(all.insert((mount.uid.clone(), mount.spec.name.to_string()), mount.clone())));
         Ok(target)
     }
 
@@ -146,7 +147,7 @@ impl CsiManager {
     async fn await_driver(&self, mount: &CsiMount) {
         let (name, mut delay) = (&mount.spec.driver, FIRST_WARNING_DELAY);
         while timeout(delay, self.wait_for_driver(name)).await.is_err() {
-            let missing = mount.failed(MountStep::Publish, CsiError::NoDriver(name.clone()));
+            let missing = mount.failed(MountStep::Publish, CsiError::NoDriver(name.to_string()));
             self.warn(&mount.pod, "FailedMount", missing.event_message());
             delay = WARNING_INTERVAL;
         }
@@ -193,7 +194,7 @@ impl CsiManager {
         }
         let device = |error| mount.failed(MountStep::Stage, error);
         let pod = |error| mount.failed(MountStep::Publish, error);
-        let driver = self.driver(&spec.driver).ok_or_else(|| device(CsiError::NoDriver(spec.driver.clone())))?;
+        let driver = self.driver(&spec.driver).ok_or_else(|| device(CsiError::NoDriver(spec.driver.to_string())))?;
         let AttachmentInfo { uid, context } = self.attachment(mount).await.map_err(device)?;
         let record = VolumeRecord { attached_as: uid, ..record };
         let staged = driver.has_capability(proto::STAGE) && !spec.is_inline();
@@ -244,7 +245,7 @@ impl CsiManager {
         match VolumeRecord::read(&stage.record).filter(|before| before.done == now || before.done == PENDING) {
             Some(before) if before.is_outdated(record) => {
                 if self.is_published(&mount.uid, record) {
-                    return Err(CsiError::Detached(spec.name.clone()));
+                    return Err(CsiError::Detached(spec.name.to_string()));
                 }
                 self.unstage(driver, &before, spec.block).await?;
             }

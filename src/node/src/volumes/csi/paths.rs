@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::vol_data::VolumeRecord;
+use crate::file_name::FileName;
 
 const RECORD_FILE: &str = "vol_data.json";
 const FILESYSTEM_DIR: &str = "volumes/kubernetes.io~csi";
@@ -56,7 +57,7 @@ impl CsiPaths {
 
     /// The paths of volume `name` of pod `uid`. `name` is a PersistentVolume's name, or an inline volume's name in the
     /// pod spec.
-    pub(super) fn publish(&self, uid: &str, name: &str, block: bool) -> PublishPaths {
+    pub(super) fn publish(&self, uid: &str, name: &FileName, block: bool) -> PublishPaths {
         let pod = self.root.join("pods").join(uid);
         if block {
             let target = self.devices().join("publish").join(name).join(uid);
@@ -87,7 +88,7 @@ impl CsiPaths {
 
     /// The UIDs of all pod directories.
     pub(super) fn pods(&self) -> Vec<String> {
-        names(&self.root.join("pods"))
+        names(&self.root.join("pods")).iter().map(FileName::to_string).collect()
     }
 
     /// The pods for which rk has or had CSI volumes.
@@ -136,9 +137,9 @@ impl CsiPaths {
     }
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn names(dir: &Path) -> Vec<FileName> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
 /// The volume handle of an inline ephemeral volume.
@@ -153,13 +154,8 @@ mod tests {
     #[test]
     fn paths_match_the_kubelet_layout() {
         let all_paths = CsiPaths::new("/var/lib/kubelet".into());
-        let record = VolumeRecord {
-            name: "pv".into(),
-            driver: "d.example".into(),
-            handle: "h".into(),
-            ..VolumeRecord::default()
-        };
-        let mount = all_paths.publish("u1", "pv", false);
+        let record = VolumeRecord::for_test("pv", "h");
+        let mount = all_paths.publish("u1", &record.name, false);
         assert_eq!(mount.target, Path::new("/var/lib/kubelet/pods/u1/volumes/kubernetes.io~csi/pv/mount"));
         assert_eq!(mount.record(), Path::new("/var/lib/kubelet/pods/u1/volumes/kubernetes.io~csi/pv/vol_data.json"));
         // The hash is that of `printf h | sha256sum`.
@@ -167,7 +163,7 @@ mod tests {
         let staged = format!("/var/lib/kubelet/plugins/kubernetes.io/csi/d.example/{hash}/globalmount");
         assert_eq!(all_paths.stage(&record, false).target, Path::new(&staged));
         let device = "/var/lib/kubelet/plugins/kubernetes.io/csi/volumeDevices/publish/pv/u1";
-        assert_eq!(all_paths.publish("u1", "pv", true).target, Path::new(device));
+        assert_eq!(all_paths.publish("u1", &record.name, true).target, Path::new(device));
     }
 
     #[test]
@@ -175,16 +171,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let all_paths = CsiPaths::new(dir.path().to_owned());
         for (name, block, done) in [("files", false, "asked"), ("device", true, "asked"), ("others", false, "")] {
-            let record = VolumeRecord {
-                name: name.into(),
-                driver: "d.example".into(),
-                handle: name.into(),
-                done: done.into(),
-                ..VolumeRecord::default()
-            };
+            let record = VolumeRecord { done: done.into(), ..VolumeRecord::for_test(name, name) };
             record.write(&all_paths.stage(&record, block).record).unwrap();
         }
-        let found: Vec<_> = all_paths.staged().into_iter().map(|(record, block)| (record.name, block)).collect();
+        let found: Vec<_> =
+            all_paths.staged().into_iter().map(|(record, block)| (record.name.to_string(), block)).collect();
         assert_eq!(found, [("device".to_owned(), true), ("files".to_owned(), false)]);
     }
 }

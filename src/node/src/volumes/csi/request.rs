@@ -116,12 +116,9 @@ mod tests {
 
     fn volume_spec(modes: &[&str], fs_type: &str) -> CsiVolumeSpec {
         let access_modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
-        CsiVolumeSpec {
-            access_modes,
-            fs_type: fs_type.to_owned(),
-            claim: Some(Default::default()),
-            ..CsiVolumeSpec::default()
-        }
+        let source = from_value(json!({"driver": "d"})).unwrap();
+        let inline = CsiVolumeSpec::inline(&Pod::default(), &"v".parse().unwrap(), &source).unwrap();
+        CsiVolumeSpec { access_modes, fs_type: fs_type.to_owned(), claim: Some(Default::default()), ..inline }
     }
 
     #[test]

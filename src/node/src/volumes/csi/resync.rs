@@ -117,7 +117,7 @@ impl CsiManager {
     }
 
     fn is_mounted(&self, mount: &CsiMount) -> bool {
-        let key = (mount.uid.clone(), mount.spec.name.clone());
+        let key = (mount.uid.clone(), mount.spec.name.to_string());
         mount.paths.record().exists() && self.mounts.borrow().contains_key(&key)
     }
 

@@ -90,7 +90,7 @@ impl CsiManager {
 
     async fn driver_of(&self, record: &VolumeRecord) -> Result<DriverClient, CsiError> {
         let registered = timeout(LONG_CALL_TIMEOUT, self.wait_for_driver(&record.driver)).await;
-        registered.map_err(|_| CsiError::NoDriver(record.driver.clone()))
+        registered.map_err(|_| CsiError::NoDriver(record.driver.to_string()))
     }
 
     async fn unpublish(

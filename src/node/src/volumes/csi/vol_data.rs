@@ -7,33 +7,34 @@ use std::{fs, io};
 use runtime::block_in_place;
 use serde::{Deserialize, Serialize};
 
+use crate::file_name::FileName;
+
 pub(super) const EPHEMERAL: &str = "Ephemeral";
 pub(super) const PERSISTENT: &str = "Persistent";
 pub(super) const PENDING: &str = "asked";
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VolumeRecord {
     #[serde(rename = "specVolID")]
-    pub(super) name: String,
-    #[serde(rename = "volumeHandle")]
+    pub(super) name: FileName,
+    #[serde(default, rename = "volumeHandle")]
     pub(super) handle: String,
     #[serde(rename = "driverName")]
-    pub(super) driver: String,
-    #[serde(rename = "nodeName")]
+    pub(super) driver: FileName,
+    #[serde(default, rename = "nodeName")]
     pub(super) node: String,
     /// Empty if the volume needs no attachment.
-    #[serde(rename = "attachmentID")]
+    #[serde(default, rename = "attachmentID")]
     pub(super) attachment: String,
-    #[serde(rename = "volumeLifecycleMode")]
+    #[serde(default, rename = "volumeLifecycleMode")]
     pub(super) lifecycle: String,
     /// Specific to rk: the UID of the VolumeAttachment that the driver was called with. Empty if there is none, or if
     /// an older version wrote the record.
-    #[serde(rename = "rk.io/attachment-uid", skip_serializing_if = "String::is_empty")]
+    #[serde(default, rename = "rk.io/attachment-uid", skip_serializing_if = "String::is_empty")]
     pub(super) attached_as: String,
     /// Specific to rk: [`PENDING`] at first, and the [`mount_epoch`] once the driver has succeeded. Empty if another
     /// kubelet wrote the record.
-    #[serde(rename = "rk.io/done", skip_serializing_if = "String::is_empty")]
+    #[serde(default, rename = "rk.io/done", skip_serializing_if = "String::is_empty")]
     pub(super) done: String,
 }
 
@@ -50,9 +51,15 @@ impl VolumeRecord {
         is_known && self.attached_as != now.attached_as
     }
 
+    /// `None` if the record is missing or invalid. Drivers can write to its directory.
     pub(super) fn read(path: &Path) -> Option<VolumeRecord> {
-        let record: VolumeRecord = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        Some(record).filter(|record| !record.driver.is_empty())
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    }
+
+    #[cfg(test)]
+    pub(super) fn for_test(name: &str, handle: &str) -> VolumeRecord {
+        let fields = serde_json::json!({"specVolID": name, "driverName": "d.example", "volumeHandle": handle});
+        serde_json::from_value(fields).unwrap()
     }
 
     /// Writes the record atomically and durably.
@@ -79,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_record_of_another_attachment_is_outdated() {
-        let record = |uid: &str| VolumeRecord { attached_as: uid.to_owned(), ..VolumeRecord::default() };
+        let record = |uid: &str| VolumeRecord { attached_as: uid.to_owned(), ..VolumeRecord::for_test("pv", "h") };
         assert!(record("a").is_outdated(&record("b")) && !record("a").is_outdated(&record("a")));
         assert!(!record("").is_outdated(&record("b")), "an earlier version did not write it down");
         assert!(!record("a").is_outdated(&record("")), "it needs no attachment any more");
@@ -97,5 +104,15 @@ mod tests {
         assert_eq!(VolumeRecord::read(&path), Some(record));
         fs::write(&path, "{\"driverNa").unwrap();
         assert_eq!(VolumeRecord::read(&path), None);
+    }
+
+    #[test]
+    fn a_record_with_a_path_in_a_name_is_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("vol_data.json");
+        for (name, driver) in [("/etc", "d"), ("pv", "../../x"), ("", "d"), ("pv", "")] {
+            fs::write(&path, serde_json::json!({"specVolID": name, "driverName": driver}).to_string()).unwrap();
+            assert_eq!(VolumeRecord::read(&path), None, "{name} {driver}");
+        }
     }
 }

@@ -120,6 +120,10 @@ async fn restore_size(context: &VolumeContext, content: &VolumeSnapshotContent) 
 /// Copies a volume's files, unless they are there already.
 async fn copy(context: &VolumeContext, dir: PathBuf, source: Option<PathBuf>) -> Result<(), LocalVolumeError> {
     let dir_lock = context.local.try_lock(&dir)?;
+    for path in source.iter().chain([&dir]) {
+        context.local.check_links(path).await?;
+    }
+
     let (destination, min_free_percent) = (dir.clone(), context.config.eviction.nodefs_available_percent);
     in_background(&dir, move || {
         let _guard = dir_lock;

@@ -25,6 +25,7 @@ use super::quiesce::{Hook, VolumePods};
 use super::static_paths::StaticDir;
 use super::transfer_slots::{Slot, TransferSlots};
 use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
+use crate::file_name::FileName;
 use crate::pods::probes::freezes::PodFreezes;
 use crate::volumes::replicated::access::Mounted;
 use crate::volumes::{VolumeContext, mountinfo, pvc};
@@ -112,7 +113,8 @@ fn recover(context: &VolumeContext) {
 }
 
 fn remove_work_dir(dir: &Path) -> io::Result<()> {
-    if !dir.exists() {
+    // In a replicated volume, a pod may have left a dangling link with this name.
+    if dir.symlink_metadata().is_err() {
         return Ok(());
     }
     drop(project_quota::release(dir));
@@ -160,6 +162,9 @@ impl Handler<'_> {
         if context.is_offline() || !context.pods.is_synced() {
             return Err(io::Error::other("the node has not listed its pods yet: try again"));
         }
+        if let Some(nested) = context.local.nested_dir(&request.path) {
+            nested.check_links().map_err(refused)?;
+        }
         if self.is_replicated() && matches!(request.operation, Operation::Read | Operation::Write) {
             return self.transfer_replicated(session);
         }
@@ -206,7 +211,9 @@ impl Handler<'_> {
         } else {
             self.wait_for_volume(false)?;
             self.check_exists()?;
-            (request.path.clone(), request.path.parent().unwrap_or(&request.path).to_owned())
+            // Pods keep running, so the temporary directory must not be in a volume.
+            let top = context.local.nested_dir(&request.path).map_or_else(|| request.path.clone(), |dir| dir.outer);
+            (request.path.clone(), top.parent().unwrap_or(&top).to_owned())
         };
         let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
         self.with_work_dir_in(&work_parent, |work| {
@@ -470,7 +477,7 @@ impl Handler<'_> {
 fn check_request(request: &Request) -> io::Result<()> {
     let Request { volume, path, .. } = request;
     let is_normal = path.is_absolute() && path.components().skip(1).all(|part| matches!(part, Component::Normal(_)));
-    if !is_normal || path.file_name().is_none() || volume.is_empty() || volume.contains('/') {
+    if !is_normal || path.file_name().is_none() || volume.parse::<FileName>().is_err() {
         return Err(io::Error::other(format!("volume {volume:?} in {path:?} is not a valid local volume")));
     }
     Ok(())
@@ -489,5 +496,18 @@ mod tests {
         assert!(is_valid("pvc-1", "/srv/pvc-1"));
         assert!(!is_valid("a/../b", "/srv/pvc-1") && !is_valid("", "/srv/pvc-1"));
         assert!(["", "/", "srv/pvc-1", "/srv/../pvc-1"].iter().all(|path| !is_valid("pvc-1", path)));
+    }
+
+    #[test]
+    fn a_link_in_place_of_the_work_directory_is_removed_and_not_followed() {
+        let top = tempfile::tempdir().unwrap();
+        let work = top.path().join(".rk-transfer");
+        fs::create_dir(top.path().join("host")).unwrap();
+        for target in ["host", "missing"] {
+            std::os::unix::fs::symlink(target, &work).unwrap();
+            remove_work_dir(&work).unwrap();
+            assert!(!work.is_symlink(), "{target}");
+        }
+        assert!(top.path().join("host").is_dir());
     }
 }
