@@ -1,5 +1,6 @@
 //! The plain data types of the [`crate::Net`] API: configuration, pods and peers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -264,6 +265,25 @@ impl Peer {
     /// The peer's node IPs.
     pub(crate) fn ips(&self) -> impl Iterator<Item = IpAddr> {
         [self.node_ip].into_iter().chain(self.node_ip6.map(IpAddr::V6))
+    }
+}
+
+/// The exceptions to the rule that a node's VXLAN endpoint and MAC address follow from its node IP. Peers are identified
+/// by [`Peer::pod_cidr`], because hosts behind separate routers can have the same node IP.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VxlanOverrides {
+    /// The peers that are reached at an external IP.
+    pub endpoints: BTreeMap<IpNet, IpAddr>,
+    /// The peers whose MAC address is derived from their pod CIDR.
+    pub cidr_macs: BTreeSet<IpNet>,
+    /// This node's pod CIDR, if its own MAC address is derived from it.
+    pub own_cidr_mac: Option<IpNet>,
+}
+
+impl VxlanOverrides {
+    /// The address to which VXLAN packets for the peer are sent.
+    pub(crate) fn endpoint(&self, peer: &Peer) -> IpAddr {
+        self.endpoints.get(&peer.pod_cidr).copied().unwrap_or(peer.node_ip)
     }
 }
 

@@ -54,6 +54,8 @@ pub use compat::*;
 pub use config::DNS_LISTEN_PORT;
 #[doc(hidden)]
 pub use config::ReplicationPorts;
+#[doc(hidden)]
+pub use config::VxlanOverrides;
 pub use config::{
     Backend, Bandwidth, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol,
     Tunnel,
@@ -69,6 +71,8 @@ pub use kernel_features::{MissingFeature, probe, probe_wireguard};
 pub use l2_announcer::virtual_ip::{VirtualIp, VirtualIpError};
 pub use l2_announcer::{Announcer, AnnouncerRole, Role};
 pub use links::dummy_interface::ALIAS as STAND_ALIAS;
+#[doc(hidden)]
+pub use links::mac_of_node;
 pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
 pub use policies::{
     AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
@@ -81,7 +85,7 @@ pub use service::{
 pub use wireguard::OwnTunnel;
 pub use wireguard::key::{NoKey, PublicKey};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -114,7 +118,7 @@ struct Inner {
     /// The current node IP. `config` has the value from startup.
     node_ip: Mutex<IpAddr>,
     /// See [`Net::set_peers_behind_nat`].
-    vxlan_endpoints: Mutex<BTreeMap<IpAddr, IpAddr>>,
+    vxlan_overrides: Mutex<VxlanOverrides>,
     host: Netns,
     route: RouteSocket,
     /// Short critical sections, never across an await.
@@ -190,7 +194,7 @@ impl Net {
         let net = Net {
             inner: Arc::new(Inner {
                 node_ip: Mutex::new(config.address()),
-                vxlan_endpoints: Mutex::default(),
+                vxlan_overrides: Mutex::default(),
                 config,
                 host,
                 route,

@@ -50,7 +50,7 @@ pub(crate) fn mac_of(ip: Ipv4Addr) -> [u8; 6] {
 }
 
 /// A node's MAC address on the overlay. For IPv6, it uses 40 bits of the address's hash.
-pub(crate) fn mac_of_node(ip: IpAddr) -> [u8; 6] {
+pub fn mac_of_node(ip: IpAddr) -> [u8; 6] {
     match ip {
         IpAddr::V4(ip) => mac_of(ip),
         IpAddr::V6(ip) => {
@@ -59,6 +59,13 @@ pub(crate) fn mac_of_node(ip: IpAddr) -> [u8; 6] {
             mac
         }
     }
+}
+
+/// The overlay MAC address of a node that cannot use [`mac_of_node`]. The first byte keeps the two kinds apart.
+pub(crate) fn mac_of_pod_cidr(cidr: IpNet) -> [u8; 6] {
+    let mut mac = mac_of_node(cidr.network());
+    mac[0] = 0x0e;
+    mac
 }
 
 /// FNV-1a.

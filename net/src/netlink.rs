@@ -50,6 +50,10 @@ impl Error {
         self.is(Errno::ENOENT) || self.is(Errno::ENODEV)
     }
 
+    pub(crate) fn is_invalid(&self) -> bool {
+        self.is(Errno::EINVAL)
+    }
+
     pub(crate) fn is_already_exists(&self) -> bool {
         self.is(Errno::EEXIST)
     }

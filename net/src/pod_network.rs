@@ -1,12 +1,11 @@
 //! Sets up the pod network: the bridge, and the overlay or routes to other nodes.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use tracing::info;
 
-use crate::config::{NetConfig, Peer};
+use crate::config::{NetConfig, Peer, VxlanOverrides};
 use crate::error::NetError;
 use crate::ipam::{self, Ipam};
 use crate::links::{self, bridge, pod, uplink};
@@ -126,30 +125,20 @@ impl Net {
 
     /// Replaces the list of other nodes. It is applied once the pod CIDR is known.
     pub async fn set_peers(&self, peers: Vec<Peer>) -> Result<(), NetError> {
-        self.set_peers_behind_nat(peers, BTreeMap::new()).await
-    }
-
-    pub(crate) fn vxlan_endpoints(&self) -> BTreeMap<IpAddr, IpAddr> {
-        self.inner.vxlan_endpoints.lock().clone()
+        self.set_peers_behind_nat(peers, VxlanOverrides::default()).await
     }
 
     /// The peers with the addresses that their VXLAN packets have.
     fn at_endpoints(&self, peers: &[Peer]) -> Vec<Peer> {
-        let endpoints = self.vxlan_endpoints();
-        let moved =
-            |peer: &Peer| Peer { node_ip: *endpoints.get(&peer.node_ip).unwrap_or(&peer.node_ip), ..peer.clone() };
-        peers.iter().map(moved).collect()
+        let overrides = self.inner.vxlan_overrides.lock();
+        peers.iter().map(|peer| Peer { node_ip: overrides.endpoint(peer), ..peer.clone() }).collect()
     }
 
-    /// Like [`Net::set_peers`]. VXLAN packets for the node IPs in `endpoints` go to the corresponding external IP.
+    /// Like [`Net::set_peers`], for clusters in which a node IP does not identify or reach every node.
     #[doc(hidden)]
-    pub async fn set_peers_behind_nat(
-        &self,
-        peers: Vec<Peer>,
-        endpoints: BTreeMap<IpAddr, IpAddr>,
-    ) -> Result<(), NetError> {
+    pub async fn set_peers_behind_nat(&self, peers: Vec<Peer>, overrides: VxlanOverrides) -> Result<(), NetError> {
         let mut fabric = self.inner.fabric.lock().await;
-        *self.inner.vxlan_endpoints.lock() = endpoints;
+        *self.inner.vxlan_overrides.lock() = overrides;
         if let Some(up) = &fabric.up {
             self.connect(&up.uplink, up.overlay, &peers, self.gateway6()).await?;
             self.inner.host_firewall.open(Some(self.at_endpoints(&peers))).await;

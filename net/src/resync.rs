@@ -131,10 +131,9 @@ impl Net {
         if services.is_none_or(|way| way.interface != up.bridge) {
             return false;
         }
-        match fabric.peers.iter().flatten().next() {
-            Some(peer) => overlay::is_connected(route, config.backend, &up.uplink, up.overlay, peer).await,
-            None => true,
-        }
+        let Some(peer) = fabric.peers.iter().flatten().next() else { return true };
+        let overrides = self.inner.vxlan_overrides.lock().clone();
+        overlay::is_connected(route, config.backend, &up.uplink, up.overlay, &overrides, peer).await
     }
 
     async fn repair_policies(&self) -> Result<(), NetError> {

@@ -167,8 +167,11 @@ impl Net {
             tunnels.state.lock().await.sync_peers(config, peers).await?;
             tunnels.changed.notify_one();
         }
-        let endpoints = self.vxlan_endpoints();
-        overlay::set_peers(route, config.backend, uplink, overlay, (peers, &endpoints), source).await?;
+        let overrides = self.inner.vxlan_overrides.lock().clone();
+        if config.backend != Backend::Wireguard {
+            overlay::set_own_mac(route, overlay, self.node_ip(), &overrides).await?;
+        }
+        overlay::set_peers(route, config.backend, uplink, overlay, (peers, &overrides), source).await?;
         // The other backend's device has no routes any more.
         let (former, kind) = config.other_device();
         links::remove(route, former, |link| link.kind == kind).await

@@ -11,8 +11,10 @@ use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::LinkVxlan;
 
 use super::uplink::Uplink;
-use super::{NetlinkContext as _, ROUTE_LOCALNET, ROUTE_OWNER, index_of, mac_of_node, own_link, set_address};
-use crate::config::{Backend, NetConfig, Peer};
+use super::{
+    NetlinkContext as _, ROUTE_LOCALNET, ROUTE_OWNER, index_of, mac_of_node, mac_of_pod_cidr, own_link, set_address,
+};
+use crate::config::{Backend, NetConfig, Peer, VxlanOverrides};
 use crate::error::NetError;
 use crate::netlink::route::{Neighbour, RouteEntry};
 use crate::netlink::{self, RouteSocket};
@@ -71,56 +73,78 @@ pub(crate) async fn ensure(
     Ok(index)
 }
 
+/// Gives the VXLAN device the MAC address that the peers send to. A change drops the device's neighbor entries, so call
+/// [`set_peers`] afterwards.
+pub(crate) async fn set_own_mac(
+    route: &RouteSocket,
+    overlay: u32,
+    node_ip: IpAddr,
+    overrides: &VxlanOverrides,
+) -> Result<(), NetError> {
+    let doing = || "set the MAC address of the overlay".to_owned();
+    let wanted = overrides.own_cidr_mac.map_or_else(|| mac_of_node(node_ip), mac_of_pod_cidr);
+    if route.link_at(overlay).await.doing(doing)?.is_some_and(|link| link.mac != wanted) {
+        route.change(overlay, |link| link.address(wanted.into())).await.doing(doing)?;
+    }
+    Ok(())
+}
+
 /// How a peer is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hop {
     Direct(IpAddr),
-    Tunnel(IpAddr),
+    Tunnel(TunnelEnd),
 }
 
-fn hop(backend: Backend, uplink: &Uplink, peer: &Peer) -> Hop {
-    match backend {
-        Backend::HostGw if uplink.is_on_link(peer.node_ip) => Hop::Direct(peer.node_ip),
-        _ => Hop::Tunnel(peer.node_ip),
-    }
+/// A peer's end of the VXLAN tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct TunnelEnd {
+    mac: [u8; 6],
+    endpoint: IpAddr,
 }
 
-/// The hop for the peer's IPv6 pod CIDR in a dual-stack cluster.
-fn hop6(backend: Backend, uplink: &Uplink, peer: &Peer) -> Hop {
-    let near = peer.node_ip6.map(IpAddr::V6).filter(|ip| uplink.is_on_link(*ip));
-    match (backend, near) {
-        (Backend::HostGw, Some(ip)) => Hop::Direct(ip),
-        _ => Hop::Tunnel(peer.node_ip),
+/// The hop for the peer's pods in the IP family of `node_ip`, which is the peer's address in that family.
+fn hop(backend: Backend, uplink: &Uplink, overrides: &VxlanOverrides, peer: &Peer, node_ip: Option<IpAddr>) -> Hop {
+    let has_cidr_mac = overrides.cidr_macs.contains(&peer.pod_cidr);
+    // An address that two sites use only appears to be on the link.
+    let may_be_direct = backend == Backend::HostGw && !has_cidr_mac && overrides.own_cidr_mac.is_none();
+    match node_ip {
+        Some(ip) if may_be_direct && uplink.is_on_link(ip) => Hop::Direct(ip),
+        _ => Hop::Tunnel(TunnelEnd {
+            mac: if has_cidr_mac { mac_of_pod_cidr(peer.pod_cidr) } else { mac_of_node(peer.node_ip) },
+            endpoint: overrides.endpoint(peer),
+        }),
     }
 }
 
 /// Programs exactly these peers in the kernel. `source` is the node's IPv6 address in its pod CIDR; without it, IPv6
-/// entries are left unchanged. `endpoints` has the external IP for each node IP that is not reached directly.
+/// entries are left unchanged.
 pub(crate) async fn set_peers(
     route: &RouteSocket,
     backend: Backend,
     uplink: &Uplink,
     overlay: u32,
-    (peers, endpoints): (&[Peer], &BTreeMap<IpAddr, IpAddr>),
+    (peers, overrides): (&[Peer], &VxlanOverrides),
     source: Option<Ipv6Addr>,
 ) -> Result<(), NetError> {
-    let mut hops: BTreeMap<IpNet, Hop> =
-        peers.iter().map(|peer| (peer.pod_cidr.trunc(), hop(backend, uplink, peer))).collect();
-    if source.is_some() {
-        let ranges = peers.iter().filter_map(|peer| Some((IpNet::from(peer.pod_cidr6?.trunc()), peer)));
-        hops.extend(ranges.map(|(range, peer)| (range, hop6(backend, uplink, peer))));
+    let mut hops: BTreeMap<IpNet, Hop> = BTreeMap::new();
+    for peer in peers {
+        hops.insert(peer.pod_cidr.trunc(), hop(backend, uplink, overrides, peer, Some(peer.node_ip)));
+        if let (Some(range), Some(_)) = (peer.pod_cidr6, source) {
+            hops.insert(range.trunc().into(), hop(backend, uplink, overrides, peer, peer.node_ip6.map(IpAddr::V6)));
+        }
     }
-    let tunnels: BTreeMap<IpAddr, IpAddr> = hops
+    let tunnels: BTreeMap<IpAddr, TunnelEnd> = hops
         .iter()
         .filter_map(|(range, hop)| match hop {
-            Hop::Tunnel(node) => Some((range.network(), *node)),
+            Hop::Tunnel(end) => Some((range.network(), *end)),
             Hop::Direct(_) => None,
         })
         .collect();
     // Add before removing, and add FDB and neighbor entries before their routes. WireGuard needs neither: it selects
     // the peer by destination address.
     if backend != Backend::Wireguard {
-        set_forwarding(route, overlay, &tunnels, endpoints).await?;
+        set_forwarding(route, overlay, &tunnels).await?;
         set_neighbours(route, overlay, &tunnels, source.is_some()).await?;
     }
     set_routes(route, (uplink.index, overlay), &hops, source).await
@@ -132,10 +156,11 @@ pub(crate) async fn is_connected(
     backend: Backend,
     uplink: &Uplink,
     overlay: u32,
+    overrides: &VxlanOverrides,
     peer: &Peer,
 ) -> bool {
     let range = peer.pod_cidr.trunc();
-    let (via, dev) = match hop(backend, uplink, peer) {
+    let (via, dev) = match hop(backend, uplink, overrides, peer, Some(peer.node_ip)) {
         Hop::Direct(node) => (node, uplink.index),
         Hop::Tunnel(_) => (range.network(), overlay),
     };
@@ -146,15 +171,13 @@ pub(crate) async fn is_connected(
 async fn set_forwarding(
     route: &RouteSocket,
     overlay: u32,
-    tunnels: &BTreeMap<IpAddr, IpAddr>,
-    endpoints: &BTreeMap<IpAddr, IpAddr>,
+    tunnels: &BTreeMap<IpAddr, TunnelEnd>,
 ) -> Result<(), NetError> {
     let entry = |mac: [u8; 6], node| Neighbour { interface: overlay, ip: Some(node), mac: mac.into() };
     let entries = route.forwarding(overlay).await.doing(|| "list forwarding entries".into())?;
     let known = entries.into_iter().filter_map(|entry| Some((<[u8; 6]>::try_from(entry.mac).ok()?, entry.ip)));
     let current: BTreeMap<[u8; 6], Option<IpAddr>> = known.collect();
-    let wanted: BTreeMap<[u8; 6], IpAddr> =
-        tunnels.values().map(|node| (mac_of_node(*node), *endpoints.get(node).unwrap_or(node))).collect();
+    let wanted: BTreeMap<[u8; 6], IpAddr> = tunnels.values().map(|end| (end.mac, end.endpoint)).collect();
     for (mac, node) in &wanted {
         if current.get(mac) != Some(&Some(*node)) {
             route.replace_forwarding(&entry(*mac, *node)).await.doing(|| format!("add peer {node}"))?;
@@ -172,16 +195,16 @@ async fn set_forwarding(
 async fn set_neighbours(
     route: &RouteSocket,
     overlay: u32,
-    tunnels: &BTreeMap<IpAddr, IpAddr>,
+    tunnels: &BTreeMap<IpAddr, TunnelEnd>,
     both: bool,
 ) -> Result<(), NetError> {
     let current = route.neighbours(overlay).await.doing(|| "list neighbours".into())?;
     let known = current.into_iter().filter_map(|entry| Some((entry.ip?, entry.mac)));
     let known: BTreeMap<IpAddr, Vec<u8>> = known.filter(|(ip, _)| both || ip.is_ipv4()).collect();
     let entry = |ip, mac| Neighbour { interface: overlay, ip: Some(ip), mac };
-    for (ip, node) in tunnels {
-        if known.get(ip).is_none_or(|mac| *mac != mac_of_node(*node)) {
-            let wanted = entry(*ip, mac_of_node(*node).into());
+    for (ip, end) in tunnels {
+        if known.get(ip).is_none_or(|mac| *mac != end.mac) {
+            let wanted = entry(*ip, end.mac.into());
             route.replace_neighbour(&wanted).await.doing(|| format!("add neighbour {ip}"))?;
         }
     }
@@ -214,7 +237,13 @@ async fn set_routes(
         }
         let source = source.filter(|_| via.is_ipv6()).map(IpAddr::from);
         let wanted = RouteEntry { source, ..RouteEntry::new(*range, dev).via(via).onlink().with_protocol(ROUTE_OWNER) };
-        route.replace_route(wanted).await.doing(|| format!("add the route to {range}"))?;
+        match route.replace_route(wanted).await {
+            // A peer can report the link's broadcast address or one of this host's. That must not block other peers.
+            Err(error) if error.is_invalid() && matches!(hop, Hop::Direct(_)) => {
+                tracing::warn!(%range, %via, %error, "cannot route to a node's pods: its address is not a valid gateway");
+            }
+            result => result.doing(|| format!("add the route to {range}"))?,
+        }
     }
     let stale = current.iter().filter(|(range, (via, _))| {
         via.is_some() && !hops.contains_key(*range) && (source.is_some() || matches!(range, IpNet::V4(_)))
@@ -280,10 +309,20 @@ mod tests {
             tunnel: None,
         };
         let (near, far) = (peer("192.0.2.9", "2001:db8::9"), peer("198.51.100.9", "2001:db8:1::9"));
-        assert_eq!(hop(Backend::HostGw, &uplink, &near), Hop::Direct(near.node_ip));
-        assert_eq!(hop6(Backend::HostGw, &uplink, &near), Hop::Direct(near.node_ip6.unwrap().into()));
-        assert_eq!(hop6(Backend::HostGw, &uplink, &far), Hop::Tunnel(far.node_ip));
-        assert_eq!(hop(Backend::HostGw, &uplink, &far), Hop::Tunnel(far.node_ip));
-        assert_eq!(hop(Backend::Vxlan, &uplink, &near), Hop::Tunnel(near.node_ip));
+        let mut overrides = VxlanOverrides::default();
+        let hop4 = |backend, overrides: &_, peer: &Peer| hop(backend, &uplink, overrides, peer, Some(peer.node_ip));
+        let hop6 = |peer: &Peer| hop(Backend::HostGw, &uplink, &overrides, peer, peer.node_ip6.map(IpAddr::V6));
+        let tunnel = |peer: &Peer| Hop::Tunnel(TunnelEnd { mac: mac_of_node(peer.node_ip), endpoint: peer.node_ip });
+        assert_eq!(hop4(Backend::HostGw, &overrides, &near), Hop::Direct(near.node_ip));
+        assert_eq!(hop6(&near), Hop::Direct(near.node_ip6.unwrap().into()));
+        assert_eq!(hop6(&far), tunnel(&far));
+        assert_eq!(hop4(Backend::HostGw, &overrides, &far), tunnel(&far));
+        assert_eq!(hop4(Backend::Vxlan, &overrides, &near), tunnel(&near));
+
+        let endpoint = "203.0.113.9".parse().unwrap();
+        overrides.endpoints.insert(near.pod_cidr, endpoint);
+        overrides.cidr_macs.insert(near.pod_cidr);
+        let at_another_site = Hop::Tunnel(TunnelEnd { mac: [0x0e, 0x58, 10, 42, 1, 0], endpoint });
+        assert_eq!(hop4(Backend::HostGw, &overrides, &near), at_another_site);
     }
 }

@@ -146,3 +146,15 @@ fn peers_are_added_removed_and_survive_restart() {
     one.with(async |net| net.set_peers(Vec::new()).await).unwrap();
     assert!(!one.ns.ip(&["route"]).contains("10.42.2.0/24"));
 }
+
+#[test]
+fn peer_whose_address_is_no_gateway_does_not_block_other_peers() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let one = segment.host_with(1, |config| config.backend = Backend::HostGw);
+    let broadcast = Peer { node_ip: Ipv4Addr::new(192, 0, 2, 255).into(), ..peer(2) };
+    one.with(async move |net| net.set_peers(vec![broadcast, peer(3)]).await).unwrap();
+    assert!(one.ns.ip(&["route"]).contains("10.42.3.0/24"));
+}

@@ -240,6 +240,7 @@ async fn mutate_built_in(review: &mut AdmissionContext<'_>, draft: &mut Draft) -
             reserved_ports::mutate(review, draft.edit()?, old.as_ref()).await;
         } else if review.is("", "nodes") {
             node_restriction::load_balancer_labels::mutate(review, draft)?;
+            node_restriction::claims::mutate(review, draft)?;
         }
         if review.operation == AdmissionOperation::Create { defaults::mutate(review, draft) } else { Ok(()) }
     }

@@ -4,6 +4,7 @@
 //! `pod_cidrs` validates the CIDRs first.
 
 pub(crate) mod cni_networks;
+pub(crate) mod conflicts;
 pub mod dns;
 pub(crate) mod dual_stack;
 pub(crate) mod external_ip;
@@ -24,7 +25,6 @@ pub mod services;
 mod wireguard_key;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use client::backoff::Backoff;
 use client::format_error;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use k8s_openapi::api::core::v1::Node as NodeObject;
-use net::{Net, NetConfig, Peer};
+use net::{Net, NetConfig, Peer, VxlanOverrides};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tokio::sync::watch;
 
@@ -102,13 +102,13 @@ async fn run(context: Arc<NetworkContext>) {
 /// addresses and the node's readiness does not change.
 pub(crate) async fn resume(context: &NetworkContext) {
     context.node.synced().await;
-    let ValidatedCidrs { own, own6, peers, endpoints, .. } = validated_cidrs(context, &context.node.list());
+    let ValidatedCidrs { own, own6, peers, vxlan, .. } = validated_cidrs(context, &context.node.list());
     let mut applied = AppliedNetwork::default();
     if own6.is_some() {
         context.pods.synced().await;
     }
     applied.apply_pod_cidrs(context, own, own6).await;
-    if applied.pod_cidr == own && applied.apply_peers(context, (peers, endpoints)).await {
+    if applied.pod_cidr == own && applied.apply_peers(context, (peers, vxlan)).await {
         crate::network::dns::reject_queries_until_started(context, &context.net).await;
     }
 }
@@ -151,13 +151,13 @@ fn network(interface: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(address.into(), mask.into()).ok()
 }
 
-type PeersAndEndpoints = (Vec<Peer>, BTreeMap<IpAddr, IpAddr>);
+type PeersAndOverrides = (Vec<Peer>, VxlanOverrides);
 
 /// The configuration that has been applied to the network.
 #[derive(Default)]
 struct AppliedNetwork {
     pod_cidr: Option<Ipv4Net>,
-    peers: Option<PeersAndEndpoints>,
+    peers: Option<PeersAndOverrides>,
     ignored: BTreeMap<(String, IpNet), CidrRejection>,
     /// Whether setting the IPv6 pod CIDR failed, as it does on a host without IPv6.
     ipv6_failed: bool,
@@ -172,7 +172,7 @@ impl AppliedNetwork {
         }
         self.ignored = ranges.ignored;
         self.apply_pod_cidrs(context, ranges.own, ranges.own6).await
-            & self.apply_peers(context, (ranges.peers, ranges.endpoints)).await
+            & self.apply_peers(context, (ranges.peers, ranges.vxlan)).await
     }
 
     /// Applies this node's pod CIDRs. Returns false if one failed. If only IPv6 fails, the node continues with IPv4.
@@ -232,7 +232,7 @@ impl AppliedNetwork {
     }
 
     /// Applies the list of peer nodes. Returns false if that failed.
-    async fn apply_peers(&mut self, context: &NetworkContext, wanted: PeersAndEndpoints) -> bool {
+    async fn apply_peers(&mut self, context: &NetworkContext, wanted: PeersAndOverrides) -> bool {
         if self.peers.as_ref() == Some(&wanted) {
             return true;
         }

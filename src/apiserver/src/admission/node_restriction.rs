@@ -4,10 +4,12 @@
 //! of a pod or Service ([`addresses`]). It may update the status of its own pods and create only [`mirror`] pods. It
 //! may write its own Lease, CSINode and ResourceSlices, and request certificates in its own name. See also [`token`]
 //! for service account tokens and [`certificate`] for pod certificates. Only the node itself may set its WireGuard
-//! public key. See [`load_balancer_labels`] for the labels that select load balancer nodes.
+//! public key. See [`load_balancer_labels`] for the labels that select load balancer nodes, and [`claims`] for
+//! values that several nodes report.
 
 mod addresses;
 mod certificate;
+pub(super) mod claims;
 pub(super) mod load_balancer_labels;
 mod mirror;
 mod node;

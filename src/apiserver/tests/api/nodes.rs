@@ -1,6 +1,8 @@
 //! What a node may read and write with its own certificate, which must be no more than upstream allows.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use k8s_openapi::api::core::v1::Node;
+use objects::nodes::{WIREGUARD, claims};
 use objects::replicated_volumes::{ReplicaState, Replication, placement_patch, source_patch};
 use serde_json::{Value, json};
 
@@ -94,6 +96,47 @@ async fn node_cannot_claim_pod_or_service_addresses() {
     // Hosts behind NAT often share an address.
     let (code, _) = agent.patch("/api/v1/nodes/n1/status", MERGE, json!({"status": status("10.0.2.15")})).await;
     assert_eq!(code, 200);
+}
+
+/// Which of the nodes owns the address 192.168.1.2, and which owns their WireGuard key.
+async fn owners(admin: &Client) -> [String; 2] {
+    let (_, list) = admin.get("/api/v1/nodes").await;
+    let nodes: Vec<Node> = serde_json::from_value(list["items"].clone()).unwrap();
+    let by_address = nodes.iter().min_by_key(|node| claims::address_rank(node, [192, 168, 1, 2].into()));
+    let by_key = nodes.iter().min_by_key(|node| claims::wireguard_rank(node));
+    [by_address, by_key].map(|node| node.unwrap().metadata.name.clone().unwrap())
+}
+
+#[tokio::test]
+async fn address_and_key_belong_to_the_node_that_reported_them_first() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    let older = node(&server, "a-older");
+    let newer = node(&server, "b-newer");
+    let report = |name: &str, ip: &str, key: &str| {
+        json!({"metadata": {"name": name, "annotations": {WIREGUARD: key}},
+            "status": {"addresses": [{"type": "InternalIP", "address": ip}]}})
+    };
+    older.create("/api/v1/nodes", report("a-older", "192.0.2.1", "other:1")).await;
+    newer.create("/api/v1/nodes", report("b-newer", "192.168.1.2", "key:1")).await;
+
+    let record = |value: Value| json!({"metadata": {"annotations": {claims::ANNOTATION: value}}});
+    for (subresource, patch) in [
+        ("/status", report("a-older", "::ffff:192.168.1.2", "key:2")),
+        ("/status", record(Value::Null)),
+        ("", record(json!(r#"{"192.168.1.2":0,"key":0}"#))),
+        ("", json!({"status": {"addresses": null}})),
+    ] {
+        let (code, answer) = older.patch(&format!("/api/v1/nodes/a-older{subresource}"), MERGE, patch.clone()).await;
+        assert_eq!(code, 200, "{answer}");
+        assert_eq!(owners(&admin).await, ["b-newer", "b-newer"], "{patch}");
+    }
+
+    // A node that gives a value up and reports it again is the newcomer.
+    for patch in [report("b-newer", "192.0.2.2", "next:1"), report("b-newer", "192.168.1.2", "key:1")] {
+        assert_eq!(newer.patch("/api/v1/nodes/b-newer/status", MERGE, patch).await.0, 200);
+    }
+    assert_eq!(owners(&admin).await, ["a-older", "a-older"]);
 }
 
 #[tokio::test]

@@ -1,15 +1,19 @@
 //! Decides whether a node may get a serving certificate for an address. No I/O.
 //!
 //! Nodes report their own addresses, so a match is not enough: a node must never get a trusted certificate for an API
-//! server's address.
+//! server's address. An address that several nodes report belongs to the one that reported it first.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use objects::nodes::claims;
 use pki::request::Request;
 
 use super::not_kubelet_serving;
+
+/// A node cannot set this label on itself.
+const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// `servers` are the addresses of the API servers.
 pub(super) fn is_own(
@@ -23,14 +27,21 @@ pub(super) fn is_own(
     let own = request.subject.node_name().filter(|_| proper && requester == Some(request.subject.user.as_str()));
     let Some(own) = own else { return false };
     request.addresses.iter().all(|ip| {
-        let mut owners = nodes.iter().filter(|node| has(node, *ip)).map(|node| node.metadata.name.as_deref());
-        owners.next() == Some(Some(own)) && owners.next().is_none() && !servers.contains(ip)
+        let reporters = nodes.iter().filter(|node| has(node, *ip));
+        // A server behind NAT is also reached at its Node's external IP, whoever reported that first.
+        let owner = reporters.min_by_key(|node| (!is_server(node), claims::address_rank(node, *ip)));
+        owner.is_some_and(|owner| owner.metadata.name.as_deref() == Some(own)) && !servers.contains(&ip.to_canonical())
     })
+}
+
+fn is_server(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONTROL_PLANE_LABEL))
 }
 
 fn has(node: &Node, ip: IpAddr) -> bool {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    addresses.into_iter().any(|address| address.address.parse() == Ok(ip))
+    let mut ips = addresses.filter_map(|address| address.address.parse::<IpAddr>().ok());
+    ips.any(|reported| reported.to_canonical() == ip.to_canonical())
 }
 
 #[cfg(test)]
@@ -50,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn approves_only_address_unique_to_node() {
+    fn approves_only_addresses_that_the_node_owns() {
         let nodes = [node("a", "192.0.2.1"), node("b", "192.0.2.2"), node("c", "192.0.2.1")];
         let servers = [IpAddr::from([192, 0, 2, 9])];
         let may = |request: &Request, who, nodes: &[Arc<Node>]| {
@@ -59,7 +70,17 @@ mod tests {
         let own = request([192, 0, 2, 1], &[]);
         assert!(may(&own, "system:node:a", &nodes[..2]));
         assert!(!may(&own, "system:node:b", &nodes[..2]), "asked by another");
-        assert!(!may(&own, "system:node:a", &nodes), "another has it too");
+        let since = |node: &Arc<Node>, revision: u64| {
+            let mut node = Node::clone(node);
+            let record = serde_json::json!({"192.0.2.1": revision}).to_string();
+            node.metadata.annotations = Some([(claims::ANNOTATION.to_owned(), record)].into());
+            Arc::new(node)
+        };
+        assert!(may(&own, "system:node:a", &[since(&nodes[0], 5), since(&nodes[2], 6)]), "another has copied it");
+        assert!(!may(&own, "system:node:a", &[since(&nodes[0], 6), since(&nodes[2], 5)]), "another had it first");
+        let mut server = since(&nodes[2], 6);
+        Arc::make_mut(&mut server).metadata.labels = Some([(CONTROL_PLANE_LABEL.to_owned(), "true".to_owned())].into());
+        assert!(!may(&own, "system:node:a", &[since(&nodes[0], 5), server]), "a server has it too");
         assert!(!may(&request([192, 0, 2, 2], &[]), "system:node:a", &nodes[..2]), "another's");
         assert!(!may(&request([192, 0, 2, 1], &["api.lab"]), "system:node:a", &nodes[..2]), "a name");
         let claimed = [node("a", "192.0.2.9")];

@@ -127,15 +127,7 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
                 .into_iter()
                 .flatten()
         });
-        let mut nodes: Vec<&'a Node> = view.nodes.iter().map(|node| &**node).collect();
-        // A host that was reinstalled under another name leaves a NotReady Node with the same address.
-        nodes.sort_by_cached_key(|node| (!objects::nodes::is_ready(node), node.metadata.creation_timestamp.clone()));
-        let mut node_addresses = BTreeMap::new();
-        for node in nodes {
-            for ip in [reported(node, "ExternalIP"), reported(node, "InternalIP")].concat() {
-                node_addresses.entry(ip).or_insert(name(node));
-            }
-        }
+        let node_addresses = node_address_owners(view.nodes);
         let reserved = requested.chain(node_addresses.keys().copied()).collect();
         let taken: BTreeMap<&str, BTreeSet<Port>> = view.nodes.iter().map(|node| (name(node), taken(node))).collect();
         let pool: &'a AddressPool = view.pool;
@@ -239,6 +231,21 @@ fn ports(service: &Service) -> impl Iterator<Item = Port> {
 
 fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
+}
+
+/// The name of the node that owns each node address.
+fn node_address_owners(nodes: &[Arc<Node>]) -> BTreeMap<IpAddr, &str> {
+    // A host that was reinstalled under another name leaves a NotReady Node with the same address.
+    let rank = |node, ip| (!objects::nodes::is_ready(node), objects::nodes::claims::address_rank(node, ip));
+    let mut owners: BTreeMap<IpAddr, &Node> = BTreeMap::new();
+    for node in nodes {
+        for ip in [reported(node, "ExternalIP"), reported(node, "InternalIP")].concat() {
+            if owners.get(&ip).is_none_or(|owner| rank(node, ip) < rank(owner, ip)) {
+                owners.insert(ip, node);
+            }
+        }
+    }
+    owners.into_iter().map(|(ip, node)| (ip, name(node))).collect()
 }
 
 /// A node's IP addresses of one type.

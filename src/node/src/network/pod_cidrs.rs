@@ -1,6 +1,7 @@
 //! Validates the pod CIDRs in Node objects. The control plane gives each node a part of the cluster CIDR. A route to
 //! anything else would hijack traffic, so no host creates one, regardless of who set the CIDR. If a node reports an
-//! address inside a pod CIDR, that node is ignored, not the node that owns the CIDR. Pure.
+//! address inside a pod CIDR, that node is ignored, not the node that owns the CIDR. Addresses and keys
+//! that several nodes report are resolved by [`conflicts`]. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -8,10 +9,11 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use k8s_openapi::api::core::v1::Node;
-use net::{Peer, PublicKey, Tunnel};
+use net::{Peer, PublicKey, Tunnel, VxlanOverrides};
 use objects::nodes::WIREGUARD;
 
-use crate::network::external_ip;
+use crate::network::conflicts;
+use crate::network::external_ip::ExternalEndpoints;
 use crate::network::ip_family::Family;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -24,8 +26,7 @@ pub(super) struct ValidatedCidrs {
     pub(super) own: Option<Ipv4Net>,
     pub(super) own6: Option<Ipv6Net>,
     pub(super) peers: Vec<Peer>,
-    /// The external IP for each peer's node IP that VXLAN does not use.
-    pub(super) endpoints: BTreeMap<IpAddr, IpAddr>,
+    pub(super) vxlan: VxlanOverrides,
     /// The node that owns each of the peers' CIDRs.
     pub(super) owners: BTreeMap<IpNet, String>,
     /// The rejected CIDRs, by node.
@@ -45,6 +46,8 @@ pub(super) enum CidrRejection {
     AddressInPodCidr(IpAddr),
     #[error("the node's address {0} is the same as this host's")]
     SameAddress(IpAddr),
+    #[error("the node's address {0} is not a unicast address")]
+    NotUnicast(IpAddr),
 }
 
 /// An accepted pod CIDR of a node.
@@ -57,11 +60,17 @@ struct AcceptedCidr<'a> {
 /// Validates the nodes' pod CIDRs and addresses. `cluster` has the cluster CIDR of each IP family. `host` has this
 /// host's networks, except those that rk created.
 pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: &[IpNet]) -> ValidatedCidrs {
+    // Tunnels use IPv4 if the cluster has it.
+    let Some(family) = cluster.iter().map(IpNet::addr).min() else { return ValidatedCidrs::default() };
+    let external = ExternalEndpoints::new(nodes);
+    let cidr_macs = conflicts::nodes_with_cidr_mac(nodes, family);
+    let copied_keys = conflicts::copied_keys(nodes);
+
     let mut nodes: Vec<_> = nodes.iter().map(|node| (name(node), &**node)).collect();
     // If two CIDRs overlap, the older node wins.
     nodes.sort_by_key(|(name, node)| (node.metadata.creation_timestamp.as_ref().map(|at| at.0), *name));
     let here = nodes.iter().find(|(name, _)| *name == own).map(|(_, node)| *node);
-    let local = LocalHost { node: here, cluster, host };
+    let local = LocalHost { node: here, cluster, host, family, external };
     let mut sorted = ValidatedCidrs::default();
     let mut accepted: Vec<AcceptedCidr<'_>> = Vec::new();
     for (name, node, all) in nodes.iter().flat_map(|(name, node)| cluster.iter().map(move |all| (*name, *node, all))) {
@@ -80,11 +89,16 @@ pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: 
         if let Some(ip) = ip.filter(|ip| accepted.iter().any(|other| other.range.contains(ip))) {
             sorted.ignored.insert((one.name.to_owned(), one.range), CidrRejection::AddressInPodCidr(ip));
         } else if one.name == own {
+            if cidr_macs.contains(own) && is_same_family(&one.range, family) {
+                sorted.vxlan.own_cidr_mac = Some(one.range);
+            }
             match one.range {
                 IpNet::V4(range) => sorted.own = Some(range),
                 IpNet::V6(range) => sorted.own6 = Some(range),
             }
-        } else if let Some(ip) = ip.filter(|ip| !local.is_identified_by_key(one.node) && local.has_ip(*ip)) {
+        } else if let Some(ip) = ip.filter(|ip| !is_unicast(*ip)) {
+            sorted.ignored.insert((one.name.to_owned(), one.range), CidrRejection::NotUnicast(ip));
+        } else if let Some(ip) = ip.filter(|ip| local.has_ip(*ip) && !local.can_tell_apart(one.node)) {
             // A tunnel to this host would loop each packet until its TTL expires.
             sorted.ignored.insert((one.name.to_owned(), one.range), CidrRejection::SameAddress(ip));
         } else {
@@ -92,19 +106,17 @@ pub(super) fn validate(nodes: &[Arc<Node>], own: &str, cluster: &[IpNet], host: 
             others.entry(one.name).or_insert_with(|| RemoteNode::new(one.node)).add(one.range, ip);
         }
     }
-    let all_use_external_ips = nodes.iter().any(|(_, node)| is_server(node) && external_ip::is_set(node));
-    for other in others.into_values() {
+    for (name, other) in others {
         let node = other.node;
-        let Some(peer) = other.peer(&local) else { continue };
-        if all_use_external_ips || external_ip::is_set(node) {
-            sorted.endpoints.extend(local.external_endpoint(node, peer.node_ip).map(|ip| (peer.node_ip, ip)));
+        let Some(mut peer) = other.peer(&local) else { continue };
+        sorted.vxlan.endpoints.extend(local.external_endpoint(node).map(|ip| (peer.pod_cidr, ip)));
+        if cidr_macs.contains(name) {
+            sorted.vxlan.cidr_macs.insert(peer.pod_cidr);
+        }
+        if copied_keys.contains_key(name) {
+            peer.tunnel = None;
         }
         sorted.peers.push(peer);
-    }
-    // A node can report another node's address, and must not redirect that node's traffic.
-    let mut reported = std::collections::BTreeSet::new();
-    for peer in sorted.peers.iter().filter(|peer| !reported.insert(peer.node_ip)) {
-        sorted.endpoints.remove(&peer.node_ip);
     }
     // Some resolvers query all their nameservers at once and trust the first response, so a worker node must not be
     // among them. If this host is the only server, any other node is better than none.
@@ -120,6 +132,9 @@ struct LocalHost<'a> {
     node: Option<&'a Node>,
     cluster: &'a [IpNet],
     host: &'a [IpNet],
+    /// An address in the IP family of the tunnels.
+    family: IpAddr,
+    external: ExternalEndpoints,
 }
 
 impl LocalHost<'_> {
@@ -127,18 +142,19 @@ impl LocalHost<'_> {
         self.node.and_then(|node| address(node, &ip.into())) == Some(ip)
     }
 
-    /// The node's external IP in the family of `internal`. Nodes behind the same router use their internal IPs.
-    fn external_endpoint(&self, node: &Node, internal: IpAddr) -> Option<IpAddr> {
-        let external = |node: &Node| address_of_type(node, "ExternalIP", &internal.into());
+    /// The external IP at which this host reaches the node. Nodes behind the same router use their internal IPs.
+    fn external_endpoint(&self, node: &Node) -> Option<IpAddr> {
+        let own = self.node.and_then(|own| address_of_type(own, "ExternalIP", &self.family.into()));
         let is_usable = |ip: &IpAddr| {
             !self.has_ip(*ip) && !egress::is_special(*ip) && !self.cluster.iter().any(|range| range.contains(ip))
         };
-        external(node).filter(|ip| is_usable(ip) && self.node.and_then(external) != Some(*ip))
+        self.external.of(node, self.family).filter(|ip| is_usable(ip) && own != Some(*ip))
     }
 
-    /// Hosts behind separate routers can have the same address. WireGuard distinguishes them by their keys.
-    fn is_identified_by_key(&self, node: &Node) -> bool {
-        self.node.and_then(key).and(key(node)).is_some()
+    /// Hosts behind separate routers can have the same address. WireGuard distinguishes them by their keys, and VXLAN
+    /// by their external IPs.
+    fn can_tell_apart(&self, node: &Node) -> bool {
+        self.node.and_then(key).and(key(node)).is_some() || self.external_endpoint(node).is_some()
     }
 
     fn tunnel(&self, node: &Node) -> Option<Tunnel> {
@@ -171,7 +187,7 @@ impl LocalHost<'_> {
 }
 
 /// The WireGuard key and port that a node has published.
-fn key(node: &Node) -> Option<(PublicKey, u16)> {
+pub(super) fn key(node: &Node) -> Option<(PublicKey, u16)> {
     let (key, port) = node.metadata.annotations.as_ref()?.get(WIREGUARD)?.split_once(':')?;
     Some((key.parse().ok()?, port.parse().ok().filter(|port| *port != 0)?))
 }
@@ -229,16 +245,20 @@ fn rejection(
     address(node, &range).filter(|ip| range.contains(ip)).map(CidrRejection::AddressInPodCidr)
 }
 
+fn is_unicast(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast() && ip != IpAddr::from([u8::MAX; 4])
+}
+
 fn overlap(one: IpNet, other: IpNet) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
 }
 
-fn name(node: &Node) -> &str {
+pub(super) fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
 
 /// A node cannot set this label on itself.
-fn is_server(node: &Node) -> bool {
+pub(super) fn is_server(node: &Node) -> bool {
     node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONTROL_PLANE_LABEL))
 }
 
@@ -258,7 +278,7 @@ fn address(node: &Node, range: &IpNet) -> Option<IpAddr> {
     address_of_type(node, "InternalIP", range)
 }
 
-fn address_of_type(node: &Node, kind: &str, range: &IpNet) -> Option<IpAddr> {
+pub(super) fn address_of_type(node: &Node, kind: &str, range: &IpNet) -> Option<IpAddr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let mut all = addresses.iter().filter(|address| address.type_ == kind);
     all.find_map(|address| address.address.parse().ok().filter(|ip| is_same_family(range, *ip)))
@@ -270,6 +290,7 @@ mod tests {
     use std::str::FromStr;
 
     use super::*;
+    use crate::network::external_ip;
     use k8s_openapi::api::core::v1::NodeAddress;
     use serde_json::json;
 
@@ -364,7 +385,7 @@ mod tests {
             own.metadata.labels = Some([(CONTROL_PLANE_LABEL.to_owned(), "true".to_owned())].into());
             own.metadata.annotations = Some([(external_ip::ANNOTATION.to_owned(), is_requested.to_string())].into());
             let other = with_wireguard(&node("b", 2, "10.42.1.0/24", "10.0.9.16"), 1, external);
-            let endpoints = validate(&[Arc::new(own), other], "a", &[net("10.42.0.0/16")], &[]).endpoints;
+            let endpoints = validate(&[Arc::new(own), other], "a", &[net("10.42.0.0/16")], &[]).vxlan.endpoints;
             endpoints.into_values().next().map(|ip| ip.to_string())
         };
         assert_eq!(endpoint(true, "203.0.113.2").as_deref(), Some("203.0.113.2"));
@@ -372,16 +393,6 @@ mod tests {
         for unusable in ["203.0.113.1", "10.0.2.15", "10.42.7.7", "127.0.0.1"] {
             assert_eq!(endpoint(true, unusable), None, "{unusable}");
         }
-    }
-
-    #[test]
-    fn a_node_cannot_set_the_endpoint_of_another_nodes_address() {
-        let mut thief = (*with_wireguard(&node("c", 2, "10.42.2.0/24", "10.0.9.16"), 1, "203.0.113.9")).clone();
-        thief.metadata.annotations = Some([(external_ip::ANNOTATION.to_owned(), "true".to_owned())].into());
-        let (own, victim) = (node("a", 1, "10.42.0.0/24", "10.0.2.15"), node("b", 3, "10.42.1.0/24", "10.0.9.16"));
-        let nodes = [own, Arc::new(thief), victim];
-        let endpoints = |nodes: &[Arc<Node>]| validate(nodes, "a", &[net("10.42.0.0/16")], &[]).endpoints.len();
-        assert_eq!([endpoints(&nodes[..2]), endpoints(&nodes)], [1, 0]);
     }
 
     #[test]

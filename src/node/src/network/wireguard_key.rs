@@ -1,9 +1,10 @@
 //! Publishes this node's WireGuard public key in a Node annotation. The key is rotated once a year, and when an
-//! administrator rotates certificates and keys.
+//! administrator rotates certificates and keys. It is replaced if another node published it first, as happens with a
+//! cloned disk.
 
 use std::time::{Duration, SystemTime};
 
-use client::Api;
+use client::{Api, EventType};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
@@ -13,7 +14,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::format_error;
-use crate::network::NetworkContext;
+use crate::network::{NetworkContext, conflicts};
 
 pub(super) const KEY_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Added to the requested rotation time to allow for clock granularity.
@@ -32,6 +33,14 @@ pub(super) async fn sync_key(context: &NetworkContext) -> Option<Duration> {
         let is_left = published.is_some() && context.net.config().backend != Backend::Wireguard;
         return (!is_left || publish_key(context, None).await).then_some(KEY_LIFETIME);
     };
+    if published == Some(annotation_value(&own).as_str())
+        && let Some(owner) = conflicts::copied_keys(&context.node.list()).get(context.config.name.as_str())
+    {
+        let message = format!("this node's WireGuard key belongs to node {owner}; generating a new key");
+        tracing::warn!("{message}");
+        context.node_event(EventType::Warning, "WireGuardKeyConflict", message);
+        return rotate_key(context).await.then_some(KEY_LIFETIME);
+    }
     let remaining =
         remaining_lifetime(own.made, annotation(KEYS_FROM).and_then(|from| from.parse().ok()), SystemTime::now());
     if remaining.is_zero() {

@@ -1,12 +1,15 @@
 //! Restricts the addresses that a node reports. Every host trusts them, so a new address must not belong to a pod or
 //! Service, whose traffic it would cut off, or be the API server's virtual IP. Another node's address is allowed,
-//! because hosts behind NAT often share one.
+//! because hosts behind NAT often share one; [`super::claims`] records which node had it first.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
-use objects::{load_balancers::REASON_POOL_ADDRESS, status::Status};
+use objects::{
+    load_balancers::{REASON_NODE_ADDRESSES, REASON_POOL_ADDRESS},
+    status::Status,
+};
 use serde_json::Value;
 
 use super::{AdmissionContext, AdmissionOperation};
@@ -91,16 +94,21 @@ fn new_addresses(new: Option<&Value>, old: Option<&Value>) -> Vec<IpAddr> {
     all
 }
 
-fn addresses(node: &Value) -> Vec<IpAddr> {
+pub(super) fn addresses(node: &Value) -> Vec<IpAddr> {
     let list = node.pointer("/status/addresses").and_then(Value::as_array).into_iter().flatten();
     let texts = list.filter_map(|address| address["address"].as_str());
     texts.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical()).collect()
 }
 
 /// A load balancer may publish node addresses, so a node that registers again may find its own address there. That
-/// does not apply to pool addresses, which the other nodes would stop forwarding.
+/// does not apply to pool addresses, which the other nodes would stop forwarding. The node addresses that rk's own
+/// load balancer publishes are never reserved: two nodes that swap addresses would wait for each other forever.
 fn service_addresses(service: &Service, operation: AdmissionOperation) -> Vec<IpNet> {
-    let may_be_own = operation == AdmissionOperation::Create && address_source(service) != Some(REASON_POOL_ADDRESS);
+    let may_be_own = match address_source(service) {
+        Some(REASON_NODE_ADDRESSES) => true,
+        Some(REASON_POOL_ADDRESS) => false,
+        _ => operation == AdmissionOperation::Create,
+    };
     let balanced = if may_be_own { Vec::new() } else { load_balancer_ips(service) };
     let all = external_ips(service).into_iter().chain(balanced);
     all.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| IpNet::from(ip.to_canonical())).collect()
@@ -122,6 +130,15 @@ mod tests {
         assert_eq!(new_addresses(Some(&new), Some(&old)), ["10.42.0.77".parse::<IpAddr>().unwrap()]);
         assert_eq!(new_addresses(Some(&old), None), ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(new_addresses(None, Some(&old)).is_empty());
+    }
+
+    #[test]
+    fn node_may_move_to_an_address_that_a_load_balancer_took_from_another_node() {
+        let condition = json!({"type": "rk.io/LoadBalancer", "status": "True", "reason": REASON_NODE_ADDRESSES,
+            "lastTransitionTime": "2026-01-01T00:00:00Z", "message": ""});
+        let status = json!({"conditions": [condition], "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        let service = serde_json::from_value(json!({"status": status})).unwrap();
+        assert_eq!(service_addresses(&service, AdmissionOperation::Update), []);
     }
 
     #[test]
