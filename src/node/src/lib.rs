@@ -57,6 +57,8 @@ pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
 pub use network::dual_stack::lasting as lasting_ipv6;
 pub use network::self_test::SelfTestMarker;
 pub use node::{ContainerHandle, LookupError, Node, StartError};
+#[doc(hidden)]
+pub use node_status::heartbeat::lease_check::{LeaseCheck, LeaseVerdict};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 #[doc(hidden)]

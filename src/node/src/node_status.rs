@@ -50,6 +50,7 @@ const DECLARED_FEATURES: [&str; 3] = [
 /// The minimum interval between updates caused by devices. A plugin may flap, and every update is sent to the whole
 /// cluster.
 const MIN_DEVICE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The handles that node registration and status updates need.
 pub(crate) struct NodeStatusContext {
@@ -117,7 +118,7 @@ async fn run(context: Arc<NodeStatusContext>) {
             }
             Err(error) => {
                 log_write_error(&context.config.name, &error, &mut deleted);
-                Duration::from_secs(2)
+                RETRY_DELAY
             }
         };
         let last = Instant::now();
@@ -157,7 +158,7 @@ fn log_write_error(node: &str, error: &kube::Error, deleted: &mut bool) {
 }
 
 /// Resolves when the stored conditions differ from the written ones (the control plane marked the node unreachable), or
-/// when advertised extended resources are not allocatable yet.
+/// when advertised extended resources are not allocatable yet, or when the node's addresses were overwritten.
 async fn stored_status_diverges(
     context: &NodeStatusContext,
     nodes: &mut Subscription<NodeObject>,
@@ -165,6 +166,10 @@ async fn stored_status_diverges(
 ) {
     while nodes.next().await.is_some() {
         let stored = context.own_node().and_then(|node| node.status.clone());
+        if !context.config.cloud && stored.is_some() && !registration::has_addresses(&context.ips(), stored.as_ref()) {
+            // The other writer may be a clone that does the same.
+            return tokio::time::sleep(RETRY_DELAY).await;
+        }
         if let (Some(stored), Some(written)) = (stored, written)
             && (differ(written, &stored)
                 || !extended_resource_changes(&context.devices, &stored).is_empty()

@@ -33,6 +33,7 @@ mod serving_certificate;
 mod shutdown_kind;
 mod upgrade_routes;
 pub(crate) mod witness;
+mod write_gate;
 
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -39,6 +39,7 @@ mod leader_election;
 mod manual;
 mod namespace_restore;
 mod node_certificates;
+mod node_conflicts;
 mod node_layout;
 mod offline_start;
 mod ownership;

@@ -1,7 +1,11 @@
-//! Renews the node's Lease on a dedicated task, so that no other work can delay it. If another machine renews the same
-//! Lease and did so first, this machine is a clone of it ([`duplicate_node`]).
+//! Renews the node's Lease on a dedicated task, so that no other work can delay it.
+//!
+//! The Lease also detects cloned disks. An agent checks it before its first write ([`lease_check`]). If two machines
+//! get past that, because they could not see each other, the later one stops ([`duplicate_node`]).
 
 mod duplicate_node;
+pub(crate) mod lease_check;
+mod machine_id;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::duplicate_node::{ANNOTATION, DuplicateDetector};
+use self::machine_id::MachineId;
 use crate::context::{Context, deref_to_base};
 
 const NAMESPACE: &str = "kube-node-lease";
@@ -44,7 +49,7 @@ async fn run(context: Arc<HeartbeatContext>) {
     let api: Api<Lease> = Api::namespaced(context.client.clone(), NAMESPACE);
     let mut current: Option<Lease> = None;
     let mut backoff = Backoff::without_jitter(Duration::from_millis(400), Duration::from_secs(7));
-    let mut detector = DuplicateDetector::new(format!("{:016x}", rand::random::<u64>()));
+    let mut detector = DuplicateDetector::new(MachineId::probe(&context.config.root, context.config.ip).to_string());
     let mut renewed: Option<Instant> = None;
     loop {
         let request = async {

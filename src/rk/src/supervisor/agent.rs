@@ -6,6 +6,7 @@ use super::node_startup::{self, Worker};
 use super::reaper;
 use super::registry_mirror;
 use super::shutdown_kind;
+use super::write_gate::WriteGate;
 use crate::address;
 use crate::config::AgentConfig;
 use anyhow::{Context, bail};
@@ -21,10 +22,10 @@ use membership::join::client::{
 use membership::join::client_certificate::RotatingClientCert;
 use membership::join::renewal;
 use membership::server_list;
-use membership::tunnel::connections::{self, ClientFactory};
+use membership::tunnel::connections::{self, ClientFactory, TunnelFn};
 use node::http::kubelet_port::ServingCertIssuer;
 use node::offline::Store;
-use node::{RegistrationError, StartError};
+use node::{LeaseCheck, RegistrationError, StartError};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -94,18 +95,22 @@ async fn run_node(
         Informers::with_offline_cache(client.clone(), store.clone().map(|store| OfflineCache::new(Arc::new(store))));
     tokio::spawn(server_list::watch(servers.clone(), informers.clone(), Some(kept)));
     tokio::spawn(heap_trim::trim_after_startup(stop.clone()));
-    let worker = node_startup::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
+    let gate = WriteGate::new(lease_check(&config), client);
+    let duplicate =
+        || DuplicateNode { name: config.node.name.clone(), data_dir: config.node.data_dir.display().to_string() };
+    let worker =
+        node_startup::start(&config.node, &membership.network, gate.client(), informers.clone(), None, stop.clone());
     let started = tokio::select! {
         started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache(), &stop)) => started?,
+        () = gate.refused() => bail!(duplicate()),
         stopped = &mut shutdown => return stopped.map(|()| ExitAction::Success),
     };
     let Some(worker) = started else { return Ok(ExitAction::Restart) };
     crate::process::notify::ready();
     worker.runtime.images().share_with(registry_mirror::peers(caller(&membership, &presented), servers.clone()));
     worker.node.serve_kubelet_port(ServingCertIssuer::ControlPlane(membership.ca_pem.clone()));
-    let serving = connections::serve(caller(&membership, &presented), worker.node.clone());
+    let serving = after_gate(&gate, connections::serve(caller(&membership, &presented), worker.node.clone()));
     tokio::spawn(upgrade_worker(machine, &worker.node, &servers, caller(&membership, &presented)).run(stop.clone()));
-    let (name, data_dir) = (config.node.name.clone(), config.node.data_dir.display().to_string());
     let own = watch::Sender::new(config.node.ip);
     tokio::spawn(address::follow(
         config.node.address_source.clone(),
@@ -131,7 +136,8 @@ async fn run_node(
     let next = tokio::select! {
         stopped = &mut shutdown => stopped.map(|()| ExitAction::Success)?,
         ended = &mut renewing => ended?,
-        () = worker.node.duplicate_detected() => bail!(DuplicateNode { name, data_dir }),
+        () = worker.node.duplicate_detected() => bail!(duplicate()),
+        () = gate.refused() => bail!(duplicate()),
     };
     store.iter().for_each(Store::freeze_network_state);
     let what =
@@ -148,6 +154,24 @@ async fn run_node(
         return Ok(ExitAction::Success);
     }
     Ok(next)
+}
+
+fn lease_check(config: &AgentConfig) -> LeaseCheck {
+    let node = &config.node;
+    LeaseCheck::new(&node.name, &node.data_dir.join("agent"), node.ip, node.timings.node_lease_renewal)
+}
+
+/// Opens tunnels only once the gate is open, because a new tunnel replaces the node's current one.
+fn after_gate(gate: &WriteGate, serve: TunnelFn) -> TunnelFn {
+    let gate = gate.clone();
+    Arc::new(move |server| {
+        let gate = gate.clone();
+        let tunnel = serve(server);
+        Box::pin(async move {
+            gate.opened().await;
+            tunnel.await
+        })
+    })
 }
 
 fn upgrade_worker(

@@ -16,7 +16,7 @@ const LIVENESS_WINDOW: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeaseHolder {
     generation: u64,
-    id: String,
+    pub(super) id: String,
 }
 
 impl fmt::Display for LeaseHolder {
@@ -26,7 +26,7 @@ impl fmt::Display for LeaseHolder {
 }
 
 impl LeaseHolder {
-    fn parse(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> Option<Self> {
         let (generation, id) = text.split_once('/')?;
         Some(Self { generation: generation.parse().ok()?, id: id.to_owned() })
     }
