@@ -10,6 +10,7 @@ mod containers;
 mod crash_recovery;
 mod devices;
 mod file_permissions;
+mod hostile_images;
 mod image;
 mod image_forms;
 mod limits;
