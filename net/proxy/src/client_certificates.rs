@@ -47,8 +47,8 @@ pub(crate) const MISDIRECTED: &str =
 pub(crate) struct ClientCertPolicy {
     config: ClientAuthConfig,
     checker: Arc<ChainVerifier>,
-    /// The pattern that certificate subjects must match, and its matching cost.
-    subject: Option<(Regex, usize)>,
+    /// The pattern that certificate subjects must match.
+    subject: Option<Regex>,
     /// Fails the handshake without a valid certificate.
     strict: TlsAcceptor,
     /// Like `strict`, for non-HTTP connections, which are not checked later.
@@ -121,9 +121,7 @@ impl ClientCertPolicy {
 
     fn refuse_name(&self, visitor: &ClientConnection) -> Option<LocalResponse> {
         let name = visitor.client_address.as_ref().map(|client| client.subject.as_str()).unwrap_or_default();
-        let fits = |(wanted, weight): &(Regex, usize)| {
-            MatchBudget::default().charge(name.len(), *weight).is_ok() && wanted.is_match(name)
-        };
+        let fits = |wanted: &Regex| wanted.is_match(name, &mut MatchBudget::default()) == Ok(true);
         let is_strange = self.subject.as_ref().is_some_and(|wanted| !fits(wanted));
         is_strange.then(|| LocalResponse::new(StatusCode::FORBIDDEN, UNAUTHORIZED_SUBJECT))
     }

@@ -57,32 +57,21 @@ pub(crate) struct MatchRequest<'a> {
 
 enum Check {
     Exact(String),
-    /// A regular expression and its matching cost.
-    Pattern(Regex, usize),
+    Pattern(Regex),
 }
 
 impl Check {
     fn new(value: &Value, press: &RegexCompiler<'_>) -> Option<Self> {
         Some(match value {
             Value::Exact(text) => Self::Exact(text.clone()),
-            Value::Pattern(pattern) => {
-                let (regex, weight) = press.whole(pattern)?;
-                Self::Pattern(regex, weight)
-            }
+            Value::Pattern(pattern) => Self::Pattern(press.whole(pattern)?),
         })
     }
 
-    fn weight(&self) -> usize {
+    fn matches(&self, text: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
         match self {
-            Self::Exact(_) => SCAN_WEIGHT,
-            Self::Pattern(_, weight) => *weight,
-        }
-    }
-
-    fn matches(&self, text: &str) -> bool {
-        match self {
-            Self::Exact(wanted) => wanted == text,
-            Self::Pattern(pattern, _) => pattern.is_match(text),
+            Self::Exact(wanted) => work.charge(text.len(), SCAN_WEIGHT).map(|()| wanted == text),
+            Self::Pattern(pattern) => pattern.is_match(text, work),
         }
     }
 
@@ -98,12 +87,12 @@ impl Check {
             return Ok(true);
         }
         if name == HOST {
-            work.charge(request.host.len(), self.weight())?;
-            return Ok(self.matches(request.host));
+            return self.matches(request.host, work);
         }
         for value in request.headers.get_all(name) {
-            work.charge(value.len(), self.weight())?;
-            if (is_traefik || value.to_str().is_ok()) && self.matches(&String::from_utf8_lossy(value.as_bytes())) {
+            work.charge(value.len(), SCAN_WEIGHT)?;
+            let is_readable = is_traefik || value.to_str().is_ok();
+            if is_readable && self.matches(&String::from_utf8_lossy(value.as_bytes()), work)? {
                 return Ok(true);
             }
         }
@@ -115,8 +104,8 @@ impl Check {
         work.charge(query.len(), SCAN_WEIGHT)?;
         let mut pairs = query.split('&').map(key_and_value);
         let Some((_, value)) = pairs.find(|(key, _)| *key == name) else { return Ok(false) };
-        work.charge(value.len(), self.weight())?;
-        Ok(self.matches(&path::decoded(value)))
+        work.charge(value.len(), DECODE_WEIGHT)?;
+        self.matches(&path::decoded(value), work)
     }
 
     /// Whether the check matches any occurrence of a query parameter. As in Traefik, names and values are decoded,
@@ -125,11 +114,10 @@ impl Check {
         work.charge(query.len(), DECODE_WEIGHT)?;
         let query = query.replace('+', " ");
         for (key, value) in query.split(['&', ';']).map(key_and_value) {
-            if percent_decode_str(key).eq(name.bytes()) {
-                work.charge(value.len(), self.weight())?;
-                if self.matches(&percent_decode_str(value).decode_utf8_lossy()) {
-                    return Ok(true);
-                }
+            if percent_decode_str(key).eq(name.bytes())
+                && self.matches(&percent_decode_str(value).decode_utf8_lossy(), work)?
+            {
+                return Ok(true);
             }
         }
         Ok(false)

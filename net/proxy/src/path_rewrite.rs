@@ -38,8 +38,8 @@ impl RewriteStep {
     }
 }
 
-/// A step's compiled patterns and their weights.
-pub(crate) type CompiledStep = Vec<(Regex, usize)>;
+/// A step's compiled patterns.
+pub(crate) type CompiledStep = Vec<Regex>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RewrittenPath {
@@ -90,11 +90,10 @@ impl RewrittenPath {
     }
 
     /// The first match of these patterns that is a prefix of the path.
-    fn beginning(&self, patterns: &[(Regex, usize)], work: &mut MatchBudget) -> Result<Option<String>, TooLong> {
+    fn beginning(&self, patterns: &[Regex], work: &mut MatchBudget) -> Result<Option<String>, TooLong> {
         let path = DecodedPath::new(&self.path);
-        for (pattern, weight) in patterns {
-            work.charge(self.path.len(), *weight)?;
-            let found = pattern.find(path.as_str()).map(|found| found.as_str());
+        for pattern in patterns {
+            let found = pattern.find(path.as_str(), work)?.map(|found| found.as_str());
             if let Some(found) = found.filter(|found| !found.is_empty() && path.as_str().starts_with(found)) {
                 return Ok(Some(path.original(0..found.len()).to_owned()));
             }

@@ -1,9 +1,9 @@
-//! Compiles user-supplied regular expressions for a table. Each comes with its weight, which is the cost of matching one
-//! byte against it.
+//! Compiles user-supplied regular expressions for a table.
 
 pub(crate) mod fuzz;
 pub(crate) mod lookahead;
 pub(crate) mod regex;
+mod word_list;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,20 +17,13 @@ use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path_rewrite::RewriteStep;
 use super::table::{Conditions, PathRule, Route, Value};
 
-/// Compiles a pattern and returns its weight.
-fn compile_with_weight(pattern: &str, ignore_case: bool) -> Result<(Regex, usize), PatternError> {
-    let regex = Regex::new(pattern, ignore_case)?;
-    let weight = regex.weight();
-    Ok((regex, weight))
+/// Compiles an unanchored pattern.
+pub(super) fn anywhere(pattern: &str) -> Result<Regex, PatternError> {
+    Regex::new(pattern, false)
 }
 
-/// Compiles an unanchored pattern and returns its weight.
-pub(super) fn anywhere(pattern: &str) -> Result<(Regex, usize), PatternError> {
-    compile_with_weight(pattern, false)
-}
-
-/// Compiled patterns and their weights, keyed by source text and case insensitivity.
-pub(crate) type RegexCache = HashMap<(String, bool), (Regex, usize)>;
+/// Compiled patterns, keyed by source text and case insensitivity.
+pub(crate) type RegexCache = HashMap<(String, bool), Regex>;
 
 /// Compiled patterns by source text.
 pub(crate) type SnippetPatterns = HashMap<String, Pattern>;
@@ -52,37 +45,34 @@ impl<'b> RegexCompiler<'b> {
     }
 
     /// `None` if the pattern is invalid.
-    fn compile(&self, pattern: String, ignore_case: bool) -> Option<(Regex, usize)> {
+    fn compile(&self, pattern: String, ignore_case: bool) -> Option<Regex> {
         let key = (pattern, ignore_case);
         let known = self.now.borrow().get(&key).or_else(|| self.before.get(&key)).cloned();
-        let found = known.or_else(|| compile_with_weight(&key.0, ignore_case).ok())?;
+        let found = known.or_else(|| Regex::new(&key.0, ignore_case).ok())?;
         self.now.borrow_mut().entry(key).or_insert_with(|| found.clone());
         Some(found)
     }
 
     /// Case-insensitive and anchored at the start, for paths.
-    pub(super) fn beginning(&self, pattern: &str) -> Option<(Regex, usize)> {
+    pub(super) fn beginning(&self, pattern: &str) -> Option<Regex> {
         self.compile(format!("^(?:{pattern})"), true)
     }
 
     /// Like [`Self::beginning`], with lookahead.
-    pub(super) fn route_path(&self, pattern: &str) -> Option<(Pattern, usize)> {
-        let pattern = self.with_lookahead(pattern, true)?;
-        let weight = pattern.weight;
-        Some((pattern, weight))
+    pub(super) fn route_path(&self, pattern: &str) -> Option<Pattern> {
+        self.with_lookahead(pattern, true)
     }
 
     /// Compiles a pattern that may contain lookahead. A route's path is case-insensitive and anchored at the start.
     fn with_lookahead(&self, pattern: &str, is_path: bool) -> Option<Pattern> {
         let parts = lookahead::split(pattern)?;
-        let (main, mut weight) = if is_path { self.beginning(&parts.main) } else { self.anywhere(&parts.main) }?;
+        let main = if is_path { self.beginning(&parts.main) } else { self.anywhere(&parts.main) }?;
         let mut lookaheads = Vec::new();
         for Lookahead { pattern, marker, is_positive } in parts.lookaheads {
-            let (pattern, more) = self.compile(pattern, is_path)?;
-            weight += more;
+            let pattern = self.compile(pattern, is_path)?;
             lookaheads.push(Lookahead { pattern, marker, is_positive });
         }
-        Some(Pattern { main, lookaheads, weight })
+        Some(Pattern { main, lookaheads })
     }
 
     /// The regular expressions of a route's nginx snippets.
@@ -92,29 +82,23 @@ impl<'b> RegexCompiler<'b> {
     }
 
     /// Anchored at both ends, for header and query values.
-    pub(super) fn whole(&self, pattern: &str) -> Option<(Regex, usize)> {
+    pub(super) fn whole(&self, pattern: &str) -> Option<Regex> {
         self.compile(format!("^(?:{pattern})$"), false)
     }
 
     /// Unanchored.
-    pub(super) fn anywhere(&self, pattern: &str) -> Option<(Regex, usize)> {
+    pub(super) fn anywhere(&self, pattern: &str) -> Option<Regex> {
         self.compile(pattern.to_owned(), false)
     }
 }
 
 /// Replaces all matches in `text`. `$1` and so on in `to` refer to capture groups.
-pub(super) fn replace_all(
-    (pattern, weight): &(Regex, usize),
-    to: &str,
-    text: &str,
-    work: &mut MatchBudget,
-) -> Result<String, TooLong> {
-    work.charge(text.len(), *weight)?;
+pub(super) fn replace_all(pattern: &Regex, to: &str, text: &str, work: &mut MatchBudget) -> Result<String, TooLong> {
+    let Some(program) = pattern.program_for(text, work)? else { return Ok(text.to_owned()) };
     let (mut made, mut end, mut is_changed) = (Expansion::path(), 0, false);
-    let searcher = pattern.searcher();
-    for found in searcher.captures_iter(text) {
+    for found in program.regex.captures_iter(text) {
         // Each search may scan the whole remaining text.
-        work.charge(text.len() - end, *weight)?;
+        work.charge(text.len() - end, program.weight())?;
         let range = found.get(0).map(|whole| whole.range()).unwrap_or_default();
         work.charge(to.len(), SCAN_WEIGHT)?;
         made.push(&text[end..range.start])?;
@@ -174,21 +158,22 @@ mod tests {
 
     #[test]
     fn reuses_patterns_from_previous_table() {
-        let other = compile_with_weight("b", false).unwrap();
+        let other = Regex::new("b", false).unwrap();
         let before = RegexCache::from([
             (("a".to_owned(), false), other),
-            (("gone".to_owned(), false), compile_with_weight("c", false).unwrap()),
+            (("gone".to_owned(), false), Regex::new("c", false).unwrap()),
         ]);
         let press = RegexCompiler::new(&before);
-        assert!(press.anywhere("a").unwrap().0.is_match("b"), "it is the one from before");
-        assert!(press.beginning("A").unwrap().0.is_match("a") && !press.whole("A").unwrap().0.is_match("a"));
+        let is_match = |regex: Option<Regex>, text| regex.unwrap().is_match(text, &mut MatchBudget::default()).unwrap();
+        assert!(is_match(press.anywhere("a"), "b"), "it is the one from before");
+        assert!(is_match(press.beginning("A"), "a") && !is_match(press.whole("A"), "a"));
         assert!(press.anywhere("(").is_none());
         assert_eq!(press.into_cache().len(), 3);
     }
 
     #[test]
     fn an_oversized_replacement_is_rejected() {
-        let (pattern, text) = (compile_with_weight("(a+)(b?)", false).unwrap(), "a".repeat(8000));
+        let (pattern, text) = (Regex::new("(a+)(b?)", false).unwrap(), "a".repeat(8000));
         let replace = |to: &str| replace_all(&pattern, to, &text, &mut MatchBudget::default()).map(|made| made.len());
         assert_eq!(replace("$1$1"), Ok(16_000));
         assert_eq!(replace(&"$1".repeat(100_000)), Err(TooLong));

@@ -71,6 +71,11 @@ pub(crate) fn is_path(template: &str) -> bool {
     matches!(template.strip_prefix('$').and_then(split_name), Some(("uri" | "document_uri", "")))
 }
 
+/// Whether the template is only a request header, such as `$http_user_agent`.
+pub(crate) fn is_header(template: &str) -> bool {
+    matches!(template.strip_prefix('$').and_then(split_name), Some((name, "")) if name.starts_with("http_"))
+}
+
 /// Expands `$name` and `${name}`. Returns an empty string if a variable is unknown or there are too many.
 pub(crate) fn fill(text: &str, request: &RequestInfo<'_>) -> Result<String, TooLong> {
     fill_with(text, request, |_, value, _| value)

@@ -74,7 +74,7 @@ fn is_lookahead(token: &str) -> bool {
     matches!(token, "(?=" | "(?!")
 }
 
-fn is_capture(token: &str) -> bool {
+pub(super) fn is_capture(token: &str) -> bool {
     token == "(" || is_named_group(token)
 }
 
@@ -122,7 +122,7 @@ fn is_optional(after: &str) -> bool {
 }
 
 /// Splits the text after the opening of a group into its contents and the text after its end.
-fn split_group(text: &str) -> Option<(&str, &str)> {
+pub(super) fn split_group(text: &str) -> Option<(&str, &str)> {
     let (mut depth, mut at) = (0_usize, 0);
     for token in tokens(text) {
         match token {
@@ -171,7 +171,6 @@ pub(super) fn split(pattern: &str) -> Option<Parts> {
 pub(crate) struct Pattern {
     pub(super) main: Regex,
     pub(super) lookaheads: Vec<Lookahead<Regex>>,
-    pub(super) weight: usize,
 }
 
 /// The capture groups of a match, numbered as in the original pattern.
@@ -200,14 +199,8 @@ impl Pattern {
     }
 
     /// For patterns that are anchored at the start.
-    pub(crate) fn is_match(&self, text: &str) -> bool {
-        if self.lookaheads.is_empty() { self.main.is_match(text) } else { self.captures(text).is_some() }
-    }
-
-    /// For patterns that are anchored at the start.
-    pub(crate) fn captures<'t>(&self, text: &'t str) -> Option<Groups<'_, 't>> {
-        let captures = self.main.captures_at(text, 0).filter(|captures| self.lookaheads_hold(text, captures))?;
-        Some(Groups { pattern: self, captures })
+    pub(crate) fn is_match(&self, text: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
+        if self.lookaheads.is_empty() { self.main.is_match(text, work) } else { Ok(self.search(text, work)?.is_some()) }
     }
 
     /// Finds the leftmost match. Each attempt is charged.
@@ -216,24 +209,29 @@ impl Pattern {
             // The caller has copied and decoded the text.
             return work.charge(text.len(), 16 * SCAN_WEIGHT).map(|()| None);
         }
+        let Some(program) = self.main.program_for(text, work)? else { return Ok(None) };
+
         let mut start = 0;
         loop {
-            work.charge(text.len() - start, self.weight)?;
-            let Some(captures) = self.main.captures_at(text, start) else { return Ok(None) };
-            if self.lookaheads_hold(text, &captures) {
+            let Some(captures) = program.regex.captures_at(text, start) else { return Ok(None) };
+            if self.lookaheads_hold(text, &captures, work)? {
                 return Ok(Some(Groups { pattern: self, captures }));
             }
             start = captures.get(0).map_or(text.len(), |whole| whole.start());
             let Some(first) = text[start..].chars().next() else { return Ok(None) };
             start += first.len_utf8();
+            work.charge(text.len() - start, program.weight())?;
         }
     }
 
-    fn lookaheads_hold(&self, text: &str, captures: &Captures<'_>) -> bool {
-        self.lookaheads.iter().all(|lookahead| {
-            let marker = captures.get(lookahead.marker);
-            marker.is_some_and(|marker| lookahead.pattern.is_match(&text[marker.start()..]) == lookahead.is_positive)
-        })
+    fn lookaheads_hold(&self, text: &str, captures: &Captures<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
+        for lookahead in &self.lookaheads {
+            let Some(marker) = captures.get(lookahead.marker) else { return Ok(false) };
+            if lookahead.pattern.is_match(&text[marker.start()..], work)? != lookahead.is_positive {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -256,8 +254,9 @@ mod tests {
             ("/api(?=/|$)", "/apis", 0, None),
             ("/[^/]+/(?!a)[(?=]", "/b/=", 0, Some("/b/=")),
         ] {
-            let (compiled, _) = RegexCompiler::new(&cache).route_path(pattern).unwrap();
-            let found = compiled.captures(path).and_then(|groups| groups.get(last_group));
+            let compiled = RegexCompiler::new(&cache).route_path(pattern).unwrap();
+            let found =
+                compiled.search(path, &mut MatchBudget::default()).unwrap().and_then(|groups| groups.get(last_group));
             assert_eq!(found.map(|found| found.as_str()), wanted, "{pattern} {path}");
         }
     }

@@ -66,14 +66,13 @@ impl AuthGrant {
 
     /// Adds the headers whose names match the route's pattern. Clients cannot set those either.
     pub(super) fn add_matching_headers(&mut self, entry: &CompiledRoute, request: &HeaderMap) -> Result<(), TooLong> {
-        let Some((pattern, weight)) = &entry.auth_headers else { return Ok(()) };
+        let Some(pattern) = &entry.auth_headers else { return Ok(()) };
         let mut work = MatchBudget::default();
         // A client must not be able to remove the headers that the proxy sets.
         let from_client = request.keys().filter(|name| !FORWARDING_HEADERS.contains(&canonical(name).as_str()));
         for name in self.response_headers.keys().chain(from_client) {
-            work.charge(name.as_str().len(), *weight)?;
             let is_settable = !headers::is_framing(name) && *name != header::HOST;
-            if is_settable && !self.names.contains(name) && pattern.is_match(&canonical(name)) {
+            if is_settable && !self.names.contains(name) && pattern.is_match(&canonical(name), &mut work)? {
                 self.names.push(name.clone());
             }
         }

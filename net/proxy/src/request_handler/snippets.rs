@@ -350,7 +350,7 @@ pub(super) fn set_auth_headers(
 #[cfg(test)]
 mod tests {
     use crate::extension::{
-        LocationPath, RewriteFlag, SnippetBlock, SnippetLocation, SnippetRewrite, SnippetStatement,
+        LocationPath, RewriteFlag, SnippetBlock, SnippetLocation, SnippetRewrite, SnippetStatement, SnippetTest,
     };
     use crate::tests::*;
 
@@ -396,6 +396,37 @@ mod tests {
         let request = get("/%40caf%C3%A9/%26%0A").replace("close", "close\r\nC: #");
         let response = exchange(&listener, &request).await;
         assert!(response.contains("GET /find?a=%26%0A&b=%26%0A&c=%23&d=1 "), "{response}");
+    }
+
+    #[tokio::test]
+    async fn a_block_list_denies_only_its_crawlers() {
+        let words: Vec<String> = (0..1200).map(|number| format!(r"Crawler{number}\ Bot")).collect();
+        let condition = |words: &[String]| {
+            let statements = vec![SnippetStatement::Return { status: 403, text: String::new() }];
+            SnippetStatement::If {
+                value: "$http_user_agent".to_owned(),
+                test: SnippetTest::Matches(format!("(?i)({})", words.join("|"))),
+                negated: false,
+                block: SnippetBlock { statements, ..SnippetBlock::default() },
+            }
+        };
+        // nginx accepts a header of up to 8 KiB.
+        let long = "Mozilla/5.0 (X11; Linux x86_64) Chrome/126.0 ".repeat(175);
+
+        for words_per_condition in [1200, 12, 3] {
+            let mut options = Options::default();
+            options.nginx.server.block.statements = words.chunks(words_per_condition).map(condition).collect();
+            let (_proxy, listener) = proxy(table(&[reflecting().await], Protocol::Http, options)).await;
+            for (agent, status) in [
+                ("Browser/1.0".to_owned(), "200"),
+                ("crawler77 bot/2".to_owned(), "403"),
+                (format!("{long}Crawler1200 Bot"), "200"),
+                (format!("{long}Crawler1199 Bot"), "403"),
+            ] {
+                let request = get("/").replace("close", &format!("close\r\nUser-Agent: {agent}"));
+                assert_eq!(&exchange(&listener, &request).await[9..12], status, "{words_per_condition}: {agent:.50}");
+            }
+        }
     }
 
     #[tokio::test]

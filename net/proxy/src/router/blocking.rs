@@ -26,6 +26,11 @@ pub fn is_blocking_path(path: &PathRule) -> bool {
     matches!(path, PathRule::Pattern(pattern) if pattern.ends_with(PADDING_END))
 }
 
+/// Whether a [`blocking_pattern`] stands for a pattern that is longer than it can be padded to.
+pub(super) fn is_padded_to_limit(pattern: &str) -> bool {
+    pattern.len() == MAX_PADDED_BYTES && pattern.ends_with(PADDING_END)
+}
+
 /// A route without expensive patterns that denies every request that `route` could match.
 pub fn blocking_route(route: &Route) -> Route {
     let mut options = Options { allow: vec![NO_CLIENTS], ..Options::default() };
@@ -57,10 +62,17 @@ mod tests {
         let options = Arc::new(Options { allow: vec!["10.0.0.0/8".parse().unwrap()], ..Options::default() });
         let headers = vec![("x-role".to_owned(), Value::Pattern(groups.clone()))];
         let conditions = Conditions { headers, ..Conditions::default() };
+        let words = ["word"; 2000].join("|");
         table.routes.extend([
             Route { path: PathRule::Prefix("/admin/a/shorter/path/than/the/pattern".to_owned()), ..open.clone() },
             Route { path: PathRule::Pattern(format!("/admin/{groups}")), options: options.clone(), ..open.clone() },
             Route { path: PathRule::Pattern(format!("/open/{groups}")), ..open.clone() },
+            Route { path: PathRule::Pattern(format!("/list/(?:{words})")), ..open.clone() },
+            Route {
+                path: PathRule::Pattern(format!("/list/{groups}(?:{words})")),
+                options: options.clone(),
+                ..open.clone()
+            },
             Route { conditions, options, ..open },
         ]);
         let (_proxy, listener) = proxy(table).await;
@@ -68,6 +80,7 @@ mod tests {
             (get("/ADMIN/x"), "403"),
             (get("/admin/a/shorter/path/than/the/pattern"), "403"),
             (get("/").replace("close", "close\r\nX-Role: a"), "403"),
+            (get("/list/word"), "403"),
             (get("/open/x"), "200"),
             (get("/"), "200"),
         ] {

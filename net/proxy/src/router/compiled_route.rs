@@ -21,15 +21,13 @@ pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
     pub(crate) snippet_patterns: SnippetPatterns,
     pattern: Option<Pattern>,
-    /// The pattern's weight.
-    weight: usize,
     checks: Checks,
     exclusions: Exclusions,
-    /// The compiled pattern for the names of the headers that are copied from the auth response, with its weight.
-    pub(crate) auth_headers: Option<(Regex, usize)>,
-    /// The compiled patterns of the route's options, with their weights.
-    moves: Vec<(Regex, usize)>,
-    closed: Vec<(Regex, usize)>,
+    /// The compiled pattern for the names of the headers that are copied from the auth response.
+    pub(crate) auth_headers: Option<Regex>,
+    /// The compiled patterns of the route's options.
+    moves: Vec<Regex>,
+    closed: Vec<Regex>,
     steps: Vec<CompiledStep>,
     /// Canaries that may take requests from this route. The lists are shared between routes.
     pub(super) canaries: Vec<Canaries>,
@@ -46,9 +44,9 @@ impl CompiledRoute {
     }
 
     fn compile(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
-        let (pattern, weight) = match &route.path {
-            PathRule::Pattern(pattern) => compiler.route_path(pattern).map(|(regex, size)| (Some(regex), size))?,
-            _ => (None, 0),
+        let pattern = match &route.path {
+            PathRule::Pattern(pattern) => Some(compiler.route_path(pattern)?),
+            _ => None,
         };
         let Options { nginx, traefik, .. } = &*route.options;
         let checks = Checks::new(&route.conditions, compiler)?.for_traefik(traefik.rule.is_some());
@@ -69,7 +67,6 @@ impl CompiledRoute {
             snippet_patterns,
             route,
             pattern,
-            weight,
             checks,
             exclusions,
             auth_headers,
@@ -127,7 +124,7 @@ impl CompiledRoute {
             (None, PathRule::Exact(exact)) => exact == path,
             (None, PathRule::Prefix(prefix)) => path::is_below(path, prefix),
             (None, PathRule::Pattern(_)) => match self.pattern.as_ref().filter(|pattern| pattern.may_match(path)) {
-                Some(pattern) => work.charge(path.len(), self.weight).map(|()| pattern.is_match(path))?,
+                Some(pattern) => pattern.is_match(path, work)?,
                 None => false,
             },
             (None, PathRule::Rest) => true,
@@ -140,6 +137,8 @@ impl CompiledRoute {
     pub(super) fn rank(&self) -> (Reverse<bool>, Reverse<usize>, u8, Reverse<[usize; 3]>) {
         let (length, kind) = match &self.route.path {
             PathRule::Exact(path) => (path.len() + 1, 0),
+            // A valid list of words can be longer than the replacement, but shorter than the refused pattern.
+            PathRule::Pattern(path) if blocking::is_padded_to_limit(path) => (usize::MAX, 1),
             PathRule::Pattern(path) => (length(path) + 1, 1),
             // With and without a trailing slash rank the same, so the first wins.
             PathRule::Prefix(path) => (path.trim_end_matches('/').len() + 1, 1),
@@ -153,12 +152,12 @@ impl CompiledRoute {
 
     /// The rewritten path, if any. The template may add a query.
     pub(crate) fn rewritten(&self, path: &str) -> Result<Option<String>, TooLong> {
-        if self.route.options.rewrite.is_some() {
-            MatchBudget::default().charge(path.len(), self.weight)?;
-        }
         let Some(template) = self.route.options.rewrite.as_deref() else { return Ok(None) };
         let path = path::DecodedPath::new(path);
-        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path.as_str()));
+        let groups = match &self.pattern {
+            Some(pattern) => pattern.search(path.as_str(), &mut MatchBudget::default())?,
+            None => None,
+        };
         let below = match &self.route.path {
             PathRule::Prefix(prefix) => path.strip_prefix(prefix.trim_end_matches('/')),
             _ => None,
@@ -193,9 +192,8 @@ impl CompiledRoute {
 
     /// Whether access to the path is blocked.
     pub(crate) fn is_closed(&self, path: &str, work: &mut MatchBudget) -> Result<bool, TooLong> {
-        for (pattern, weight) in self.closed.iter().filter(|(pattern, _)| pattern.may_match(path)) {
-            work.charge(path.len(), *weight)?;
-            if pattern.is_match(path) {
+        for pattern in self.closed.iter().filter(|pattern| pattern.may_match(path)) {
+            if pattern.is_match(path, work)? {
                 return Ok(true);
             }
         }

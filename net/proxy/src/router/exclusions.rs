@@ -9,8 +9,7 @@ use crate::table::PathRule;
 enum PathCheck {
     Exact(String),
     Prefix(String),
-    /// A regular expression and its matching cost.
-    Pattern((Regex, usize)),
+    Pattern(Regex),
 }
 
 struct CompiledExclusion {
@@ -47,10 +46,8 @@ impl Exclusions {
             let path_matches = match &one.path {
                 PathCheck::Exact(path) => request.path == path.as_str(),
                 PathCheck::Prefix(path) => request.path.starts_with(path.as_str()),
-                PathCheck::Pattern((pattern, _)) if !pattern.may_match(request.path) => false,
-                PathCheck::Pattern((pattern, weight)) => {
-                    work.charge(request.path.len(), *weight)?;
-                    pattern.is_match(request.path)
+                PathCheck::Pattern(pattern) => {
+                    pattern.may_match(request.path) && pattern.is_match(request.path, work)?
                 }
             };
             if path_matches && one.checks.match_all(request, work)? && !one.unless.match_any(request, work)? {

@@ -334,6 +334,32 @@ mod tests {
     }
 
     #[test]
+    fn a_block_list_fits_a_site_with_many_paths() {
+        let words: Vec<String> = (0..1500).map(|number| format!(r"Crawler{number}\-Bot")).collect();
+        for words_per_condition in [1500, 10, 3] {
+            let condition =
+                |words: &[String]| format!("if ($http_user_agent ~* ({})) {{ return 403; }}", words.join("|"));
+            let snippet: String = words.chunks(words_per_condition).take(200).map(condition).collect();
+            let rules = (0..50).map(|number| rule("a", &format!("/{number}"), "web", json!({"number": 80})));
+            let spec = json!({"ingressClassName": "nginx", "rules": rules.collect::<Vec<_>>()});
+            let made = compiled(&[ingress("web", 1, json!({format!("{PREFIX}server-snippet"): snippet}), spec)]);
+
+            assert_eq!(reasons(&made), [], "{words_per_condition}");
+            let options = route(&made, "web").unwrap().options;
+            assert!(options.blocked_paths.is_empty() && !options.nginx.snippet_patterns().is_empty());
+        }
+    }
+
+    #[test]
+    fn the_patterns_of_snippets_count_toward_the_limit_of_their_namespace() {
+        let snippet = |count: usize| (0..count).map(|at| format!("rewrite \"{at}a{{1000}}\" /;")).collect::<Vec<_>>();
+        for (count, wanted) in [(10, vec![]), (20, vec![("web", "TooLarge")])] {
+            let annotations = [("configuration-snippet", &*snippet(count).concat())];
+            assert_eq!(reasons(&compiled(&[site("web", "nginx", ("Prefix", "/"), &annotations)])), wanted);
+        }
+    }
+
+    #[test]
     fn host_without_paths_redirects() {
         let spec = json!({"ingressClassName": "nginx", "rules": [{"host": "a"}]});
         for (name, has_route) in [("permanent-redirect", true), ("rewrite-target", true), ("upstream-vhost", false)] {

@@ -257,7 +257,10 @@ impl<'a> Interpreter<'a> {
 
     fn test(&mut self, template: &str, test: &SnippetTest) -> Result<bool, TooLong> {
         let is_path = variables::is_path(template);
-        let value = self.expand(template)?;
+        // The value is not kept, so it does not count as text that the snippet produces. A block list can test the same
+        // header hundreds of times.
+        let value = self.substitute(template)?;
+        self.work.charge(value.len(), if variables::is_header(template) { SCAN_WEIGHT } else { EXPANSION_WEIGHT })?;
         let value = if is_path { DecodedPath::new(&value) } else { DecodedPath::verbatim(&value) };
         match test {
             SnippetTest::IsSet => Ok(!matches!(value.as_str(), "" | "0")),
@@ -316,6 +319,14 @@ impl<'a> Interpreter<'a> {
     }
 
     fn expand(&mut self, template: &str) -> Result<String, TooLong> {
+        let text = self.substitute(template)?;
+        self.work.charge(text.len(), EXPANSION_WEIGHT)?;
+        self.work.charge_expansion(text.len())?;
+        Ok(text)
+    }
+
+    /// Replaces the variables of a template. The caller charges for the result.
+    fn substitute(&mut self, template: &str) -> Result<String, TooLong> {
         let references = template.matches('$').count();
         if references > 0 {
             // Looking up a cookie or an argument scans the request.
@@ -334,10 +345,7 @@ impl<'a> Interpreter<'a> {
             };
             Some((value.unwrap_or_default(), rest))
         })?;
-        let text = text.finish([])?;
-        self.work.charge(text.len(), EXPANSION_WEIGHT)?;
-        self.work.charge_expansion(text.len())?;
-        Ok(text)
+        text.finish([])
     }
 
     fn respond(&mut self, status: u16, text: String) -> Result<Step, TooLong> {
