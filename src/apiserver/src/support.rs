@@ -8,6 +8,7 @@ pub(crate) mod dial;
 pub(crate) mod encoded;
 pub(crate) mod keys;
 pub(crate) mod limits;
+pub(crate) mod long_errors;
 pub(crate) mod memory_budget;
 pub(crate) mod metrics;
 pub(crate) mod negotiate;

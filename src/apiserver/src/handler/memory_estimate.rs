@@ -12,7 +12,7 @@ use crate::{
     persistence::{cache::CacheEntry, convert, crd::converter, registry::Resource},
     support::{
         keys,
-        memory_budget::{MAX_ESTIMATE, json_tree_size, tree_of},
+        memory_budget::{MAX_ESTIMATE, check_depth, json_tree_size, tree_of},
         negotiate::{self, BodyKind, Encoding, View},
         path::ResourcePath,
     },
@@ -32,6 +32,11 @@ pub(super) fn estimate(
 ) -> Result<usize, Status> {
     let kind = negotiate::body_kind(call.headers());
     let sent = tree_of(kind, body);
+    if sent > MAX_ESTIMATE {
+        // The estimate counts all levels. But a body with too many is malformed, and not too large.
+        check_depth(body)?;
+    }
+
     let resource = call.api.registry.load().find(at.group_version, at.resource).cloned();
     let Some(resource) = resource.filter(|resource| resource.kind.is_stored()) else { return Ok(sent) };
     let stored = match verb {

@@ -27,7 +27,7 @@ use http_body::{Frame, SizeHint};
 use objects::status::Status;
 use parking_lot::{Mutex, MutexGuard};
 
-pub(crate) use self::tree_size::{MAX_ESTIMATE, body_tree_size as tree_of, json_tree_size};
+pub(crate) use self::tree_size::{MAX_ESTIMATE, body_tree_size as tree_of, check_depth, json_tree_size};
 use crate::support::body::{Body, BoxError, RequestBody, request_body};
 
 /// The budget for all requests together.

@@ -52,8 +52,12 @@ const STREAM_WINDOW: u32 = 256 * 1024;
 /// The send buffer per stream, which fills when a client does not read.
 const STREAM_BUFFER: usize = 64 * 1024;
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
-/// The HTTP/1.1 read buffer, and so the header size limit: twice the longest possible URI.
+/// The limit on an HTTP/1.1 request's line and headers: twice the longest possible URI.
 const MAX_HEADER_BYTES: usize = 128 * 1024;
+/// The limit for HTTP/1.1. An impersonating proxy sends one header for each group of its user.
+const MAX_HEADER_COUNT: usize = 1000;
+/// Smaller than for HTTP/1.1, because each stream of a connection has its own headers.
+const MAX_HTTP2_HEADER_BYTES: u32 = 16 * 1024;
 const HTTP2: &[u8] = b"h2";
 
 /// The state that the listener and its connections share.
@@ -222,6 +226,7 @@ where
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+            .max_header_list_size(MAX_HTTP2_HEADER_BYTES)
             .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -238,7 +243,9 @@ where
     } else {
         let mut builder = http1::Builder::new();
         // `drive` closes stalled connections, even within the headers, without a timer per request.
-        builder.half_close(true).max_buf_size(MAX_HEADER_BYTES).header_read_timeout(None::<Duration>);
+        builder.half_close(true).header_read_timeout(None::<Duration>);
+        // The buffer's size alone is no limit, because one read can exceed it.
+        builder.max_buf_size(MAX_HEADER_BYTES).max_header_size(MAX_HEADER_BYTES).max_headers(MAX_HEADER_COUNT);
         let connection = builder.serve_connection(io, service).with_upgrades();
         drive(port, end, (&activity, &tracked), connection, http1::UpgradeableConnection::graceful_shutdown).await
     };

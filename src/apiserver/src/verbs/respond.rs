@@ -22,7 +22,7 @@ use crate::{
     support::{
         body::Body,
         chunks::{Chunks, Gzipped, unpacked},
-        encoded,
+        encoded, long_errors,
         memory_budget::MAX_REQUEST_BYTES,
         negotiate::{self, Encoding, ResponseFormat, View, words},
         protobuf_envelope,
@@ -43,7 +43,8 @@ const YAML: HeaderValue = HeaderValue::from_static("application/yaml");
 
 /// A Status, failure or success, as a response.
 pub(crate) fn status(status: &Status) -> Response<Body> {
-    let mut response = Response::new(Body::from(status.to_json()));
+    let json = long_errors::shortened(status).map_or_else(|| status.to_json(), |error| error.to_string().into_bytes());
+    let mut response = Response::new(Body::from(json));
     *response.status_mut() = StatusCode::from_u16(status.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     if let Some(seconds) = status.retry_after() {
@@ -59,7 +60,7 @@ pub(crate) fn status(status: &Status) -> Response<Body> {
 pub(crate) fn error_response(call: &RequestContext, status: &Status) -> Response<Body> {
     let mut response = self::status(status);
     if matches!(negotiate::whole(call.headers(), &call.query), Ok(Encoding::Yaml))
-        && let Ok(value) = serde_json::to_value(status)
+        && let Some(value) = long_errors::shortened(status).or_else(|| serde_json::to_value(status).ok())
     {
         *response.body_mut() = Body::from(yaml::emit::write(&value).into_bytes());
         response.headers_mut().insert(CONTENT_TYPE, YAML);

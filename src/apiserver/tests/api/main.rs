@@ -30,6 +30,7 @@ mod non_resource;
 mod objects;
 mod policies;
 mod quota;
+mod request_limits;
 mod resource_claims;
 mod resource_metrics;
 mod server;

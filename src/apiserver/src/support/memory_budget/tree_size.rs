@@ -1,7 +1,11 @@
 //! Estimates the memory of a parsed document. A tree can take two hundred times the size of its text, so body size
 //! limits alone are not enough. No I/O. The constants describe `serde_json::Value` and overestimate.
 
-use objects::{patch::MAX_COPIED_VALUES, yaml::Node};
+use objects::{
+    patch::MAX_COPIED_VALUES,
+    status::Status,
+    yaml::{self, Node},
+};
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{TOTAL_BUDGET, yaml_aliases};
@@ -24,6 +28,8 @@ const BINARY_EXPANSION_FACTOR: usize = 170;
 pub(crate) const MAX_ESTIMATE: usize = TOTAL_BUDGET / 2;
 /// Documents up to this size are covered by a request's base cost.
 const SMALL_DOCUMENT_BYTES: usize = 2 << 10;
+/// The limit on the estimated size of the part that [`check_depth`] parses.
+const DEPTH_CHECK_BYTES: usize = 32 << 20;
 
 /// The estimated tree size of a request body.
 pub(crate) fn body_tree_size(kind: Option<BodyKind>, bytes: &[u8]) -> usize {
@@ -40,6 +46,22 @@ pub(crate) fn body_tree_size(kind: Option<BodyKind>, bytes: &[u8]) -> usize {
             yaml_tree_size(bytes).max(yaml_aliases::expanded(bytes, ITEM_BYTES + OBJECT_BYTES / 4))
         }
         _ => yaml_tree_size(bytes),
+    }
+}
+
+/// Rejects a JSON or YAML document that is nested too deeply. Parses only its start, so that the memory is bounded.
+pub(crate) fn check_depth(document: &[u8]) -> Result<(), Status> {
+    let mut size = 0;
+    let fitting = document.chunks(4096).take_while(|chunk| {
+        size += yaml_tree_size(chunk);
+        size <= DEPTH_CHECK_BYTES
+    });
+    let start = yaml::lossy_text(&document[..fitting.map(<[u8]>::len).sum()]);
+
+    // Counting brackets is not enough: they can be in YAML's strings and comments, and YAML can nest without them.
+    match yaml::read(&start, 1) {
+        Err(error @ yaml::Error::Depth { .. }) => Err(Status::bad_request(format!("error decoding the body: {error}"))),
+        _ => Ok(()),
     }
 }
 
