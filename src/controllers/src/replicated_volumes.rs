@@ -3,6 +3,7 @@
 //!
 //! The nodes decide which replica may be written. Nothing here can lose a write, and volumes work without this module.
 
+mod expansion;
 mod lifecycle;
 mod placement;
 mod plan;

@@ -4,6 +4,7 @@
 //! As upstream, the binder requests a volume from a provisioner through annotations on the PVC, and accepts any PV that
 //! references the PVC. There is no periodic resync: the indexes here map each change to the affected objects.
 
+pub(crate) mod allocation;
 mod attributes_class_protection;
 mod binder;
 mod ephemeral;

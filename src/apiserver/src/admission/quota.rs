@@ -136,12 +136,14 @@ impl Json for &Bytes {
 fn is_counted(review: &AdmissionContext<'_>, source: &Source, object: &Value) -> bool {
     let sub = review.scope.subresource;
     let ends = |pod: &Value| pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0);
+    let allocated = |claim: &Value| claim["status"]["allocatedResources"]["storage"].clone();
     match review.operation {
         AdmissionOperation::Create => sub.is_empty(),
         AdmissionOperation::Update => match source {
             // Setting a deadline moves the pod into other quota scopes.
             Source::Pods if sub.is_empty() => review.old.is_some_and(|old| ends(old) != ends(object)),
             Source::Pods => sub == "resize",
+            Source::Claims if sub == "status" => review.old.is_some_and(|old| allocated(old) != allocated(object)),
             Source::Services | Source::Claims => sub.is_empty(),
             Source::DeviceClaims | Source::Objects { .. } => false,
         },

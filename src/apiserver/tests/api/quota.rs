@@ -212,3 +212,19 @@ async fn pods_and_resource_claims_share_the_quota_of_an_extended_resource() {
     let annotations = json!({"resource.kubernetes.io/extended-resource-claim": "true"});
     admin.create(CLAIMS, claim(json!({"name": "own", "ownerReferences": [owner], "annotations": annotations}))).await;
 }
+
+#[tokio::test]
+async fn allocated_size_of_a_pvc_cannot_exceed_a_quota() {
+    let (_server, admin) = start().await;
+    limit(&admin, json!({"hard": {"requests.storage": "20Mi"}})).await;
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}});
+    admin.create(claims, json!({"metadata": {"name": "c"}, "spec": spec})).await;
+    let allocate = async |size: &str| {
+        let patch = json!({"status": {"allocatedResources": {"storage": size}}});
+        admin.patch(&format!("{claims}/c/status"), "application/merge-patch+json", patch).await
+    };
+    assert_eq!(allocate("16Mi").await.0, 200);
+    let refused = allocate("21Mi").await;
+    assert!(message(&refused).contains("exceeded quota: q, requested: requests.storage=5Mi"), "{refused:?}");
+}

@@ -20,6 +20,7 @@ use crate::context::{Context, synced};
 use crate::controller_ref::has_finalizer;
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
+use crate::volumes::allocation::{allocated, patch_status};
 
 /// Conditions of a PVC that is being expanded.
 const RESIZE_CONDITIONS: [&str; 2] = ["Resizing", "FileSystemResizePending"];
@@ -83,6 +84,10 @@ impl VolumeState<'_> {
         let claim = self.claim?;
         let status = claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
         let (wanted, given) = (requested(claim)?, Wire(capacity(self.volume)?.to_owned()));
+        // As upstream, an expansion that has started is completed, even if the request is lower by now.
+        if allocated(claim) > Quantity::of(&given) {
+            return Some(Step::Grow(Wire(allocated(claim).to_string())));
+        }
         if self.may_grow && Quantity::of(wanted) > Quantity::of(&given) {
             return Some(Step::Grow(wanted.clone()));
         }
@@ -249,24 +254,18 @@ impl LifecycleController {
             self.events.event(claim, EventType::Warning, "VolumeResizeFailed", text.clone());
             return Err(ReconcileError::Blocked(text));
         }
-        self.patch(volume, json!({"spec": {"capacity": {"storage": size}}})).await?;
-        let text = format!("External resizer is resizing volume {name}");
-        self.events.event(claim, EventType::Normal, "Resizing", text);
-        self.patch_status(claim, growing(claim, size, Timestamp::now())).await
+
+        if allocated(claim) < Quantity::of(size) {
+            patch_status(&self.context, claim, growing(claim, size, Timestamp::now())).await?;
+            let text = format!("External resizer is resizing volume {name}");
+            self.events.event(claim, EventType::Normal, "Resizing", text);
+        }
+        self.patch(volume, json!({"spec": {"capacity": {"storage": size}}})).await
     }
 
     async fn grown(&self, claim: &PersistentVolumeClaim, size: &Wire) -> Result<(), ReconcileError> {
-        self.patch_status(claim, grown(claim, size)).await?;
+        patch_status(&self.context, claim, grown(claim, size)).await?;
         self.events.event(claim, EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded");
-        Ok(())
-    }
-
-    async fn patch_status(&self, claim: &PersistentVolumeClaim, status: Value) -> Result<(), ReconcileError> {
-        let meta = &claim.metadata;
-        let api = self.context.api::<PersistentVolumeClaim>(meta.namespace.as_deref().unwrap_or_default());
-        let patch = json!({"metadata": {"uid": meta.uid}, "status": status});
-        let name = meta.name.as_deref().unwrap_or_default();
-        client::retry::optional(api.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await)?;
         Ok(())
     }
 }
@@ -342,5 +341,32 @@ mod tests {
         let status = grown(&claim, &size);
         assert_eq!(status["allocatedResources"], status["capacity"]);
         assert_eq!(status["conditions"], conditions);
+    }
+
+    #[tokio::test]
+    async fn records_the_size_in_the_pvc_before_it_grows_the_volume() {
+        let fake = client::testing::FakeApi::new();
+        let stop = tokio_util::sync::CancellationToken::new();
+        let class = json!({"metadata": {"name": "local"}, "provisioner": PROVISIONER, "allowVolumeExpansion": true});
+        fake.put(&serde_json::from_value::<StorageClass>(class).unwrap()).unwrap();
+        let claim = json!({"metadata": {"name": "c", "namespace": "shop", "uid": "u"},
+            "spec": {"volumeName": "pvc-1", "resources": {"requests": {"storage": "2Gi"}}},
+            "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
+        fake.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+        let mut volume = volume(json!({"finalizers": [FINALIZER], "annotations": {SIZE: "1Gi"}}), "Bound", "Delete");
+        let spec = volume.spec.as_mut().unwrap();
+        spec.storage_class_name = Some("local".to_owned());
+        spec.claim_ref = serde_json::from_value(json!({"namespace": "shop", "name": "c", "uid": "u"})).unwrap();
+        fake.put(&volume).unwrap();
+
+        let config = crate::Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), client::Informers::new(fake.client()), config, stop.clone());
+        start(&context, &context.recorder(PROVISIONER));
+        let is_grown = |volume: &PersistentVolume| capacity(volume) == Some("2Gi");
+        fake.wait_for(|fake| fake.list().into_iter().find(is_grown)).await.expect("the PV grows");
+
+        let first = fake.writes().into_iter().find(|write| write.contains("/persistentvolume")).unwrap();
+        assert!(first.contains("/persistentvolumeclaims/c/status"), "{first}");
+        stop.cancel();
     }
 }

@@ -13,11 +13,12 @@ use objects::pods::CachedPod;
 use objects::replicated_volumes::{
     self as shared, DEGRADED, FINALIZER, NODE_LABELS, Replica, ReplicaState, Replication,
 };
-use objects::volumes::{annotation, are_bound, capacity, class_of_volume, requested, volume_of};
+use objects::volumes::{annotation, are_bound, class_of_volume, volume_of};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::expansion::{self, Step};
 use super::placement::Placement;
 use super::plan::{self, Stranded};
 use crate::context::{Context, synced};
@@ -25,7 +26,7 @@ use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
 use crate::pvc_protection::{BY_CLAIM, claims_of};
 use crate::runner::{Next, Reconcile};
-use crate::volumes::owner;
+use crate::volumes::{allocation, owner};
 
 /// Deleting a Node is also the usual way to register it again.
 const NODE_DELETION_GRACE: Duration = Duration::from_secs(60);
@@ -135,9 +136,18 @@ impl Reconcile for Lifecycle {
                 Err(reason) => degradation = degradation.map(|text| format!("{text}; cannot rebuild it: {reason}")),
             }
         }
-        match patch.or_else(|| self.expansion(&volume, &record, claim.as_deref()?)) {
-            Some(patch) => self.patch(&volume, patch).await?,
-            None => self.report(&volume, &record, claim.as_deref(), degradation).await?,
+        if let Some(patch) = patch {
+            self.patch(&volume, patch).await?;
+            return Ok(Next::soonest([wait]));
+        }
+
+        // A changed annotation starts another round, with the PV's new version.
+        let has_reported = self.report(&volume, &record, claim.as_deref(), degradation).await?;
+        if !has_reported
+            && shared::is_replicated(&volume)
+            && let Some(claim) = &claim
+        {
+            Box::pin(self.expand(&volume, &record, claim)).await?;
         }
         Ok(Next::soonest([wait]))
     }
@@ -262,34 +272,44 @@ impl Lifecycle {
         Ok(if shared::is_replicated(volume) { shared::source_patch(&record) } else { shared::placement_patch(&record) })
     }
 
-    /// First the nodes grow the device. The PV's new capacity then makes the pod's node grow the file system.
-    fn expansion(
+    async fn expand(
         &self,
         volume: &PersistentVolume,
         record: &Replication,
         claim: &PersistentVolumeClaim,
-    ) -> Option<Value> {
-        let wanted =
-            Some(requested(claim)).filter(|wanted| shared::is_replicated(volume) && *wanted > capacity(volume))?;
-        let bytes = shared::device_size(wanted.value());
-        if record.device_bytes >= bytes {
-            return Some(json!({"spec": {"capacity": {"storage": wanted.to_string()}}}));
+    ) -> Result<(), ReconcileError> {
+        match expansion::next_step(volume, record, claim) {
+            None => Ok(()),
+            Some(Step::GrowReplicas(bytes)) => {
+                self.patch(volume, shared::record_patch(volume, &Replication { bytes, ..record.clone() })).await
+            }
+            Some(Step::Capacity(size)) => {
+                self.patch(volume, json!({"spec": {"capacity": {"storage": size.to_string()}}})).await
+            }
+            Some(Step::ClaimStatus(status)) => {
+                // With an outdated record, the status could release quota that the replicas use.
+                let current = self.context.cluster_api::<PersistentVolume>().get(&ObjectKey::of(volume).name).await?;
+                if current.metadata.resource_version != volume.metadata.resource_version {
+                    return Ok(());
+                }
+                allocation::patch_status(&self.context, claim, status).await
+            }
         }
-        (record.bytes != bytes).then(|| shared::record_patch(volume, &Replication { bytes, ..record.clone() }))
     }
 
+    /// Returns whether it has changed the PV.
     async fn report(
         &self,
         volume: &PersistentVolume,
         record: &Replication,
         claim: Option<&PersistentVolumeClaim>,
         degradation: Option<String>,
-    ) -> Result<(), ReconcileError> {
+    ) -> Result<bool, ReconcileError> {
         // A new volume needs a moment to connect, and a pod that waits for it gets its own event.
         let has_problem = record.replicas.iter().any(|replica| replica.problem.is_some());
         let degradation = degradation.filter(|_| record.epoch > 0 || has_problem);
         if annotation(&volume.metadata, DEGRADED) == degradation.as_deref() {
-            return Ok(());
+            return Ok(false);
         }
         self.patch(volume, json!({"metadata": {"annotations": {DEGRADED: degradation}}})).await?;
         match (claim, degradation) {
@@ -299,6 +319,6 @@ impl Lifecycle {
             }
             (None, _) => {}
         }
-        Ok(())
+        Ok(true)
     }
 }

@@ -12,12 +12,13 @@ use objects::volumes::{SELECTED_NODE, annotation, class_of, requested, volume_of
 use serde_json::json;
 use tokio::sync::Mutex;
 
+use super::expansion;
 use super::placement::Placement;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::pvc_protection::{BY_CLAIM, claims_of};
 use crate::runner::{Next, Reconcile};
-use crate::volumes::owner;
+use crate::volumes::{allocation, owner};
 
 /// The StorageClass parameter for the directory of the replicas.
 const DIRECTORY: &str = "directory";
@@ -78,6 +79,17 @@ impl Reconcile for Provisioner {
             ReconcileError::Blocked(text)
         };
         check(&claim, &class).map_err(failure)?;
+
+        // A replica has a minimum size, which a quota must allow too.
+        if let Some(status) = expansion::missing_allocation(&claim, shared::device_size(requested(&claim).value())) {
+            match allocation::patch_status(&self.context, &claim, status).await {
+                Err(ReconcileError::Api(kube::Error::Api(refusal))) if refusal.code == 403 => {
+                    return Err(failure(refusal.message));
+                }
+                other => other?,
+            }
+        }
+
         let (_turn, api) = (self.allocation.lock().await, self.context.cluster_api::<PersistentVolume>());
         // The informer may lack the last volume.
         let volumes = api.list(&ListParams::default().labels(NODE_LABELS[0])).await?;

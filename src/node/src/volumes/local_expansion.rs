@@ -12,6 +12,7 @@ use std::time::Duration;
 use client::{Api, EventType, format_error, retry_on_conflict};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use objects::quantity::Quantity;
 use objects::volumes::volume_of;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -118,7 +119,9 @@ async fn expand(context: &VolumeContext, volume: &MountedVolume) -> Result<(), V
         context.events.event(&claim, EventType::Warning, "VolumeResizeFailed", text);
         return Err(error);
     }
-    let change = |claim: &PersistentVolumeClaim| Some(finished_patch(claim, &step.to));
+    // Replicas can have more space allocated than their device uses.
+    let reached = size.filter(|size| Quantity::of(size) < Quantity::of(&step.to)).unwrap_or(&step.to);
+    let change = |claim: &PersistentVolumeClaim| Some(finished_patch(claim, reached));
     retry_on_conflict(|| patch_claim_status(&claims, name, &change)).await.map_err(api)?;
     let text = format!("MountVolume.NodeExpandVolume succeeded for volume \"{bound}\" {}", context.config.name);
     context.events.event(&claim, EventType::Normal, "FileSystemResizeSuccessful", text);
