@@ -33,8 +33,11 @@ use crate::{admission::Api, handler::filter_chain::ApiHandler, persistence::encr
 
 /// The delay before a new leader retries its cache sync, and between checks of the write volume.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The write volume that triggers an early compaction. History of up to twice this size is kept.
-const COMPACTION_THRESHOLD_BYTES: u64 = 128 << 20;
+fn compaction_threshold(storage_quota: u64) -> u64 {
+    (storage_quota / 8).clamp(32 << 20, 128 << 20)
+}
 
 /// Starts all background tasks.
 pub(crate) fn spawn(handler: &Arc<ApiHandler>) {
@@ -124,13 +127,13 @@ async fn compact(api: Arc<Api>) {
     }
 }
 
-/// Completes when [`COMPACTION_THRESHOLD_BYTES`] have been written since the call. Checks once a second, and only while
+/// Completes when [`compaction_threshold`] bytes have been written since the call. Checks once a second, and only while
 /// there are changes.
 async fn write_threshold_reached(api: &Api) {
     let written = || api.config.store.stats().written_bytes;
     let (mut revisions, before) = (api.watch_cache.revisions(), written());
     while revisions.changed().await.is_ok() {
-        if written().saturating_sub(before) > COMPACTION_THRESHOLD_BYTES {
+        if written().saturating_sub(before) > compaction_threshold(api.config.limits.stored) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -123,6 +123,8 @@ fn store(responses: &[(String, Fetched<String>)], metrics: Fetched<String>) -> C
     let [used, quota] = ["apiserver_storage_size_bytes", "rk_storage_quota_bytes"]
         .map(|name| check.read(gauge(&metrics, name).ok_or(format!("the server has no metric {name}"))));
     check.summary = used.map(format_size);
+    // Servers of earlier releases count only the stored bytes.
+    let used = gauge(&metrics, "rk_storage_quota_used_bytes").or(used);
     if let Some((used, quota)) = used.zip(quota).filter(|(used, quota)| *used >= quota / 100 * QUOTA_WARNING_PERCENT) {
         let (used, quota) = (format_size(used), format_size(quota));
         check.findings.push(Finding::new(

@@ -68,6 +68,7 @@ pub(crate) async fn dispatch(handler: &ApiHandler, call: &mut RequestContext) ->
         "/metrics" => {
             let (stored, _) = call.api.config.store.live_bytes("");
             call.api.metrics.stored.set(stored.cast_signed());
+            call.api.metrics.storage_quota_used.set(crate::verbs::storage_quota::used(&call.api).cast_signed());
             call.api.metrics.storage_quota.set(i64::try_from(call.api.config.limits.stored).unwrap_or(i64::MAX));
             let text = call.api.metrics.render(services(handler)).map_err(Status::internal)?;
             Ok(respond::text(StatusCode::OK, text))

@@ -4,6 +4,7 @@
 //! a cache in revision order, and only from the committed log. Cached values share the store's `Bytes`, unless they are
 //! encrypted at rest. LIST, WATCH, authorization and admission read the cache; GET reads the store.
 
+pub(crate) mod decoded_size;
 pub(crate) mod encodings;
 pub(crate) mod entry;
 pub(crate) mod event_history;
@@ -16,18 +17,25 @@ pub(crate) mod projection;
 mod recent_writes;
 mod sync;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use objects::status::Status;
+use objects::{kinds::KINDS, status::Status};
 use parking_lot::{RwLock, RwLockReadGuard};
 use storage::{RangeRequest, Revision, Store, StoreError};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::{decoded_size::DecodedForm, recent_writes::RecentWrites, sync::PendingLog};
 pub(crate) use self::{
     encodings::ProtobufBudget, entry::CacheEntry, event_history::Change, kind::KindCache, projection::Projector,
 };
-use self::{recent_writes::RecentWrites, sync::PendingLog};
 use crate::{
     persistence::{encryption::Encryption, registry::Resource},
     support::keys,
@@ -64,6 +72,7 @@ pub(crate) struct WatchCache {
     /// The memory budget for cached protobuf encodings.
     protobuf_budget: Arc<ProtobufBudget>,
     recent_writes: RecentWrites,
+    has_built_in_kinds: AtomicBool,
 }
 
 impl WatchCache {
@@ -73,7 +82,18 @@ impl WatchCache {
         let encryption = Arc::new(encryption);
         let (kinds, log, behind) = (RwLock::default(), std::sync::Mutex::default(), Notify::new());
         let recent_writes = RecentWrites::new(protobuf_budget.limit() / RECENT_WRITES_DIVISOR);
-        Arc::new(WatchCache { store, encryption, kinds, revision, log, behind, protobuf_budget, recent_writes })
+        let has_built_in_kinds = AtomicBool::new(false);
+        Arc::new(WatchCache {
+            store,
+            encryption,
+            kinds,
+            revision,
+            log,
+            behind,
+            protobuf_budget,
+            recent_writes,
+            has_built_in_kinds,
+        })
     }
 
     /// The parsed objects of recent updates.
@@ -121,10 +141,21 @@ impl WatchCache {
             return Ok(cache.clone());
         }
         // No batch is applied while the lock is held, so no change is missed between this read and the next batch.
-        let cache = Arc::new(KindCache::new(projector(), self.encryption.clone()));
+        let cache = Arc::new(KindCache::new(projector().decoded_as(DecodedForm::of(prefix)), self.encryption.clone()));
         self.fill(prefix, &cache, self.revision())?;
         kinds.insert(prefix.into(), cache.clone());
         Ok(cache)
+    }
+
+    /// The estimated memory of all decoded objects, or of those of one namespace.
+    pub(crate) fn decoded_bytes(&self, namespace: Option<&str>) -> u64 {
+        // The leader's controllers read all kinds, but on other servers a kind may have had no reader yet.
+        if !self.has_built_in_kinds.load(Ordering::Relaxed) {
+            let mut namespaced = KINDS.iter().filter(|kind| kind.is_namespaced() && kind.is_stored());
+            let is_filled = namespaced.all(|kind| self.kind(&kind.storage_prefix).is_ok());
+            self.has_built_in_kinds.store(is_filled, Ordering::Relaxed);
+        }
+        self.kinds().values().map(|cache| cache.decoded_bytes(namespace) as u64).sum()
     }
 
     fn kinds(&self) -> RwLockReadGuard<'_, Kinds> {

@@ -104,6 +104,7 @@ pub(crate) struct Metrics {
     /// Set on each scrape.
     pub(crate) stored: Gauge,
     pub(crate) storage_quota: Gauge,
+    pub(crate) storage_quota_used: Gauge,
     /// The remaining validity of client certificates, observed for each connection.
     pub(crate) certificates: Histogram,
     /// A counter that is registered as a gauge, because the library would otherwise give it the same name as
@@ -158,6 +159,9 @@ impl Metrics {
         registry.register("apiserver_storage_size_bytes", "Total size of all stored objects in bytes", stored.clone());
         let storage_quota = Gauge::default();
         registry.register("rk_storage_quota_bytes", "Limit for the size of all stored objects", storage_quota.clone());
+        let storage_quota_used = Gauge::default();
+        let help = "Used part of the storage quota: the stored bytes and half of the estimated decoded size";
+        registry.register("rk_storage_quota_used_bytes", help, storage_quota_used.clone());
         let certificates = Histogram::new(CERT_EXPIRY_BUCKETS);
         let help = "Remaining lifetime of client certificates in seconds";
         registry.register("apiserver_client_certificate_expiration_seconds", help, certificates.clone());
@@ -188,6 +192,7 @@ impl Metrics {
             connections,
             stored,
             storage_quota,
+            storage_quota_used,
             certificates,
             unavailable_total,
             unavailable,

@@ -2,6 +2,9 @@
 //! ([`crate::support::limits::Limits::stored`]), as with etcd's `--quota-backend-bytes`. At the limit nothing may grow,
 //! but objects can still be read and deleted.
 //!
+//! An object counts as its JSON, and a namespaced one also as half of its
+//! [decoded size](crate::persistence::cache::decoded_size). The server's memory then grows by up to twice the usage.
+//!
 //! The quota is shared like [`crate::support::memory_budget`]: a namespace may use at most three times the space that
 //! remains free, so that one namespace cannot starve the others. Each cluster-scoped kind counts like a separate
 //! namespace, even if a namespace has the same name.
@@ -12,12 +15,14 @@
 use std::collections::BTreeSet;
 
 use objects::status::{Reason, Status};
+use serde_json::Value;
 
 use crate::{
     access::authn::{
         User,
         user::{INTERNAL, MASTERS, NODES},
     },
+    persistence::cache::decoded_size::{DecodedForm, size_of_lists},
     state::{ServerState, alloc::PORTS, request_scope::RequestScope},
     support::keys,
 };
@@ -25,27 +30,47 @@ use crate::{
 /// A Lease up to this size can always be renewed or taken over.
 const MAX_EXEMPT_LEASE_BYTES: usize = 4 << 10;
 
-/// Rejects a write that exceeds the quota. `new` is the object's size, and `old` its previous size if it existed.
+/// The largest decoded size of one object. Controllers and nodes make further copies of an object that they work on.
+const MAX_DECODED_BYTES: usize = 16 << 20;
+/// The part of the decoded size that counts.
+const DECODED_DIVISOR: u64 = 2;
+
+/// The part of the quota that is in use.
+pub(crate) fn used(state: &ServerState) -> u64 {
+    state.config.store.live_bytes("").0 + state.watch_cache.decoded_bytes(None) / DECODED_DIVISOR
+}
+
+/// Rejects a write that exceeds the quota. `new` is the object's JSON, and `old` its previous JSON if it existed.
 pub(crate) fn check(
     state: &ServerState,
     user: &User,
     scope: &RequestScope<'_>,
-    old: Option<usize>,
-    new: usize,
+    old: Option<&[u8]>,
+    new: &[u8],
 ) -> Result<(), Status> {
-    let more = new.saturating_sub(old.unwrap_or(0)) as u64;
-    if more == 0 || is_exempt(user, scope, old.map(|_| new)) {
+    if is_exempt(user, scope, old.map(|_| new.len())) {
         return Ok(());
     }
+    let more = if scope.namespace.is_empty() {
+        new.len().saturating_sub(old.map_or(0, <[u8]>::len)) as u64
+    } else {
+        growth(state.watch_cache.for_resource(&scope.resource)?.projector().decoded_form, old, new)?
+    };
+    if more == 0 {
+        return Ok(());
+    }
+
     let owner: &str = if scope.namespace.is_empty() { &scope.resource.kind.plural } else { scope.namespace };
     let bound = state.config.limits.stored;
-    let (all, named) = state.config.store.live_bytes(scope.namespace);
-    // The keys under the namespace's name are an upper bound for its usage. That is almost always enough, without
-    // checking each kind.
-    if !scope.namespace.is_empty() && fits(bound, all, named, more) {
+    let decoded = |namespace| state.watch_cache.decoded_bytes(namespace) / DECODED_DIVISOR;
+    let (stored, named) = state.config.store.live_bytes(scope.namespace);
+    let all_decoded = decoded(None);
+    let all = stored + all_decoded;
+    // This is an upper bound for the namespace's usage. That is almost always enough, without checking each kind.
+    if !scope.namespace.is_empty() && fits(bound, all, named + all_decoded, more) {
         return Ok(());
     }
-    let own = usage(state, scope, named);
+    let own = usage(state, scope, named) + decoded(Some(scope.namespace));
     if fits(bound, all, own, more) {
         return Ok(());
     }
@@ -60,7 +85,43 @@ pub(crate) fn check(
     Err(Status::custom(500, Reason::Unknown, message))
 }
 
-/// The usage of the namespace or cluster-scoped kind of this request. `named` is the size of all keys under the
+/// Rejects an object whose decoding would take too much memory. `old` is its previous version.
+pub(crate) fn check_before_decoding(
+    user: &User,
+    scope: &RequestScope<'_>,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
+    if scope.resource.kind.custom || user.in_group(MASTERS) {
+        return Ok(());
+    }
+    let size = size_of_lists(new);
+    if size > MAX_DECODED_BYTES && old.is_none_or(|old| size > size_of_lists(old)) {
+        return Err(too_large(size));
+    }
+    Ok(())
+}
+
+fn too_large(decoded: usize) -> Status {
+    Status::too_large(&format!(
+        "the object would need {} MiB of the server's memory, but the limit is {} MiB: use fewer list items and keys",
+        decoded.div_ceil(1 << 20),
+        MAX_DECODED_BYTES >> 20
+    ))
+}
+
+/// The usage that a write of a namespaced object adds.
+fn growth(form: DecodedForm, old: Option<&[u8]>, new: &[u8]) -> Result<u64, Status> {
+    let old_decoded = old.map_or(0, |old| form.size(old));
+    let new_decoded = form.size(new);
+    if new_decoded > MAX_DECODED_BYTES.max(old_decoded) {
+        return Err(too_large(new_decoded));
+    }
+    let usage = |json: usize, decoded: usize| json as u64 + decoded as u64 / DECODED_DIVISOR;
+    Ok(usage(new.len(), new_decoded).saturating_sub(usage(old.map_or(0, <[u8]>::len), old_decoded)))
+}
+
+/// The stored bytes of the namespace or cluster-scoped kind of this request. `named` is the size of all keys under the
 /// namespace's name.
 fn usage(state: &ServerState, scope: &RequestScope<'_>, named: u64) -> u64 {
     let store = &state.config.store;

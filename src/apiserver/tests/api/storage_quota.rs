@@ -47,8 +47,8 @@ async fn full_namespace_leaves_space_for_others() {
         assert!(answer.0 == 201 || is_full(&answer), "{answer:?}");
         stored += usize::from(answer.0 == 201);
     }
-    assert!((4..=6).contains(&stored), "{stored}");
-    tenant.create(RED, config_map("c", 1_000_000)).await;
+    assert!((3..=4).contains(&stored), "{stored}");
+    tenant.create(RED, config_map("c", 800_000)).await;
     for name in ["c0", "c1"] {
         assert_eq!(tenant.delete(&format!("{BLUE}/{name}")).await.0, 200);
     }
@@ -110,4 +110,29 @@ async fn namespace_named_like_a_kind_has_own_quota_and_tenant_leases_count() {
         refused |= is_full(&tenant.post(leases, json!({"metadata": metadata})).await);
     }
     assert!(refused, "Leases take no room");
+}
+
+#[tokio::test]
+async fn objects_count_with_their_decoded_size() {
+    let (_server, admin, tenant) = start(8 << 20).await;
+    let rules = json!([{"verbs": ["*"], "apiGroups": [""], "resources": ["configmaps", "serviceaccounts"]}]);
+    let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/tenant";
+    assert_eq!(admin.patch(role, MERGE, json!({"rules": rules})).await.0, 200);
+    let accounts = "/api/v1/namespaces/blue/serviceaccounts";
+    let create = async |name: &str, items: usize| {
+        tenant.post(accounts, json!({"metadata": {"name": name}, "secrets": vec![json!({}); items]})).await
+    };
+
+    let refused = create("huge", 70_000).await;
+    assert_eq!(refused.0, 413, "{refused:?}");
+    // Each has 50 kB of JSON.
+    for name in ["a", "b"] {
+        assert_eq!(create(name, 16_000).await.0, 201);
+    }
+    let refused = create("c", 16_000).await;
+    assert!(is_full(&refused), "{refused:?}");
+
+    tenant.create(RED, config_map("c", 500_000)).await;
+    assert_eq!(tenant.delete(&format!("{accounts}/a")).await.0, 200);
+    assert_eq!(create("c", 12_000).await.0, 201);
 }

@@ -31,6 +31,8 @@ pub(crate) struct CacheEntry {
     pub(crate) value: Bytes,
     pub(crate) revision: Revision,
     pub(crate) projection: Projection,
+    /// The [estimated memory](super::decoded_size) of a namespaced object in its stored version. Otherwise zero.
+    pub(super) decoded_bytes: usize,
     /// Whether decryption failed, in which case only the name is known.
     pub(crate) undecryptable: bool,
     /// Its cached protobuf and JSON encodings.
@@ -55,6 +57,7 @@ impl CacheEntry {
             key: key.into(),
             revision: kv.mod_revision,
             projection: projector.project(&value),
+            decoded_bytes: if key.contains('/') { projector.decoded_form.size(&value) } else { 0 },
             value,
             undecryptable,
             encodings: CachedEncodings::default(),
@@ -69,6 +72,7 @@ impl CacheEntry {
             key: self.key.clone(),
             revision: self.revision,
             projection: projector.project(&value),
+            decoded_bytes: 0,
             value,
             undecryptable: self.undecryptable,
             encodings: CachedEncodings::default(),

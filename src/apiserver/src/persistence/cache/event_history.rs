@@ -11,6 +11,8 @@ const MAX_CHANGES: usize = 4096;
 const MAX_BYTES: usize = 4 << 20;
 /// This many changes are kept regardless of their size.
 const MIN_CHANGES: usize = 128;
+/// Replaced objects share their JSON with the store, which limits it. Their parsed labels need a limit here.
+const MAX_LABELS: usize = 50_000;
 /// The buffer is never shrunk if its capacity is at most this.
 const MIN_CAPACITY: usize = 64;
 
@@ -25,6 +27,10 @@ pub(crate) struct Change {
 impl Change {
     fn size(&self) -> usize {
         self.after.as_ref().or(self.before.as_ref()).map_or(0, |entry| entry.value.len())
+    }
+
+    fn replaced_labels(&self) -> usize {
+        self.before.as_ref().map_or(0, |entry| entry.projection.labels.len())
     }
 }
 
@@ -49,12 +55,13 @@ pub(crate) struct EventHistory {
     /// All changes after this revision are retained.
     complete_after: Revision,
     bytes: usize,
+    replaced_labels: usize,
 }
 
 impl EventHistory {
     /// An empty history that is complete from `revision` on. Sequence numbers continue at `first`.
     pub(crate) fn new(revision: Revision, first: u64) -> EventHistory {
-        EventHistory { changes: VecDeque::new(), first, complete_after: revision, bytes: 0 }
+        EventHistory { changes: VecDeque::new(), first, complete_after: revision, bytes: 0, replaced_labels: 0 }
     }
 
     /// Sequence number that the next change will get.
@@ -64,8 +71,12 @@ impl EventHistory {
 
     pub(crate) fn push(&mut self, change: Change) {
         self.bytes += change.size();
+        self.replaced_labels += change.replaced_labels();
         self.changes.push_back(change);
-        while self.changes.len() > MAX_CHANGES || (self.bytes > MAX_BYTES && self.changes.len() > MIN_CHANGES) {
+        while self.changes.len() > MAX_CHANGES
+            || (self.bytes > MAX_BYTES && self.changes.len() > MIN_CHANGES)
+            || (self.replaced_labels > MAX_LABELS && self.changes.len() > 1)
+        {
             self.drop_first();
         }
     }
@@ -88,6 +99,7 @@ impl EventHistory {
     fn drop_first(&mut self) {
         if let Some(change) = self.changes.pop_front() {
             self.bytes -= change.size();
+            self.replaced_labels -= change.replaced_labels();
             self.first += 1;
             self.complete_after = change.revision;
         }
@@ -192,5 +204,21 @@ mod tests {
         window.trim(3990, window.next());
         assert!(window.changes.capacity() <= MIN_CAPACITY, "{}", window.changes.capacity());
         assert_eq!(window.read(3990, 99).unwrap().count(), 10);
+    }
+
+    #[test]
+    fn labels_of_replaced_objects_are_limited() {
+        use crate::persistence::{cache::Projector, encryption::Encryption};
+
+        let labels: serde_json::Map<_, _> = (0..20_000).map(|key| (key.to_string(), "".into())).collect();
+        let value = serde_json::json!({"metadata": {"labels": labels}}).to_string().into();
+        let kv =
+            storage::KeyValue { key: "k".into(), value, create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
+        let entry = Arc::new(CacheEntry::new("n/a", &kv, &Projector::default(), &Encryption::none()));
+        let mut history = EventHistory::new(0, 0);
+        for revision in 1..=10 {
+            history.push(Change { revision, before: Some(entry.clone()), after: None });
+        }
+        assert_eq!(history.superseded().count(), 2);
     }
 }

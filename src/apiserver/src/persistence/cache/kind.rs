@@ -1,11 +1,11 @@
 //! The cache of one kind: its objects sorted by key, and their recent changes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     ops::Bound,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -43,7 +43,33 @@ pub(crate) enum Candidates<'c> {
     Node(&'c str),
 }
 
+/// The sums of the objects' decoded sizes.
+#[derive(Default)]
+struct DecodedBytes {
+    total: usize,
+    namespaces: HashMap<Box<str>, usize>,
+}
+
+impl DecodedBytes {
+    fn change(&mut self, before: Option<&Arc<CacheEntry>>, after: Option<&Arc<CacheEntry>>) {
+        let Some(namespace) = after.or(before).map(|entry| entry.namespace()) else { return };
+        let removed = before.map_or(0, |entry| entry.decoded_bytes);
+        let added = after.map_or(0, |entry| entry.decoded_bytes);
+        if added == removed {
+            return;
+        }
+        self.total = self.total + added - removed;
+
+        let sum = self.namespaces.entry(namespace.into()).or_default();
+        *sum = *sum + added - removed;
+        if *sum == 0 {
+            self.namespaces.remove(namespace);
+        }
+    }
+}
+
 struct KindState {
+    decoded: DecodedBytes,
     objects: BTreeMap<Box<str>, Arc<CacheEntry>>,
     nodes: NodeIndex,
     history: EventHistory,
@@ -62,7 +88,9 @@ impl KindState {
         first: u64,
     ) -> KindState {
         let (nodes, history) = (NodeIndex::build(&objects, projector), EventHistory::new(revision, first));
-        KindState { objects, nodes, history, revision, filled_at: revision, trimmed: first }
+        let mut decoded = DecodedBytes::default();
+        objects.values().for_each(|entry| decoded.change(None, Some(entry)));
+        KindState { decoded, objects, nodes, history, revision, filled_at: revision, trimmed: first }
     }
 
     /// Applies an event and returns the resulting change, if any.
@@ -76,6 +104,7 @@ impl KindState {
             None => self.objects.remove(key),
         };
         self.nodes.change(before.as_ref(), after.as_ref());
+        self.decoded.change(before.as_ref(), after.as_ref());
         self.revision = revision;
         let change = (before.is_some() || after.is_some()).then_some(Change { revision, before, after })?;
         self.history.push(change.clone());
@@ -90,6 +119,8 @@ pub(crate) struct KindCache {
     state: RwLock<KindState>,
     notifier: Arc<ChangeNotifier>,
     closed: AtomicBool,
+    /// A copy of the state's total, because each write reads that of every kind.
+    decoded_total: AtomicUsize,
 }
 
 impl KindCache {
@@ -100,6 +131,7 @@ impl KindCache {
             encryption,
             notifier: ChangeNotifier::new(),
             closed: AtomicBool::new(false),
+            decoded_total: AtomicUsize::new(0),
         }
     }
 
@@ -133,6 +165,7 @@ impl KindCache {
         let mut state = self.write();
         let first = state.history.next() + 1;
         *state = KindState::new(objects, &self.projector, revision, first);
+        self.decoded_total.store(state.decoded.total, Ordering::Relaxed);
         self.notifier.reset(first);
         drop(state);
         self.notifier.notify_all();
@@ -153,9 +186,18 @@ impl KindCache {
         let first = state.history.next();
         let changes = read.into_iter().filter_map(|(key, revision, after)| state.apply(key, revision, after));
         let changes: Vec<Change> = changes.collect();
+        self.decoded_total.store(state.decoded.total, Ordering::Relaxed);
         self.notifier.record(&changes, first, state.history.oldest());
         drop(state);
         self.notifier.notify(&changes);
+    }
+
+    /// The estimated memory of all decoded objects, or of those of one namespace.
+    pub(super) fn decoded_bytes(&self, namespace: Option<&str>) -> usize {
+        match namespace {
+            Some(namespace) => self.read().decoded.namespaces.get(namespace).copied().unwrap_or(0),
+            None => self.decoded_total.load(Ordering::Relaxed),
+        }
     }
 
     /// Whether applying a change would be slow: the cache is being read, or has many watchers.

@@ -8,7 +8,10 @@ use objects::{
 };
 use serde_json::Value;
 
-use super::field_extract::{Path, extract};
+use super::{
+    decoded_size::DecodedForm,
+    field_extract::{Path, extract},
+};
 
 /// Labels and selectable fields of one object.
 #[derive(Debug, Default)]
@@ -29,6 +32,7 @@ pub(crate) struct Projector {
     aliases: Vec<(&'static str, usize)>,
     /// The paths of all projected values.
     paths: Vec<Path>,
+    pub(crate) decoded_form: DecodedForm,
 }
 
 impl Default for Projector {
@@ -44,7 +48,12 @@ impl Projector {
     /// A projector for a kind with these selectable fields.
     pub(crate) fn new(fields: &[SelectableField]) -> Projector {
         let in_key = |label: &str| matches!(label, "metadata.name" | "metadata.namespace");
-        let mut projector = Projector { fields: Vec::new(), aliases: Vec::new(), paths: METADATA.into() };
+        let mut projector = Projector {
+            fields: Vec::new(),
+            aliases: Vec::new(),
+            paths: METADATA.into(),
+            decoded_form: DecodedForm::default(),
+        };
         for field in fields.iter().filter(|f| !in_key(f.label)) {
             match projector.fields.iter().position(|known| known.path == field.path) {
                 Some(at) if projector.fields[at].label != field.label => projector.aliases.push((field.label, at)),
@@ -67,6 +76,10 @@ impl Projector {
         let stored = rows().take(1).filter_map(for_kind).map(|strategy| strategy.selectable_fields());
         let fields: Vec<SelectableField> = stored.chain(rows().map(fields_of)).flatten().copied().collect();
         Projector::new(&fields)
+    }
+
+    pub(super) fn decoded_as(self, decoded_form: DecodedForm) -> Projector {
+        Projector { decoded_form, ..self }
     }
 
     /// The position of a field's value in a projection.

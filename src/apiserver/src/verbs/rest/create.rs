@@ -159,7 +159,7 @@ async fn create_with(
         }
         // Upstream's storage layer makes these checks after admission. A dry run skips them.
         version_check.clone()?;
-        storage_quota::check(api, user, scope, None, bytes.len())?;
+        storage_quota::check(api, user, scope, None, &bytes)?;
         let key = keys::object(resource.prefix(), scope.namespace, &name);
         let mut extra = api.allocators.record_changes(resource, Some(&value), None)?;
         quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
@@ -209,6 +209,7 @@ async fn prepare(
     // Recent writes through any server must be visible: namespaces, LimitRanges, quotas and allocated addresses.
     api.watch_cache.barrier().await?;
     let strategy = &*scope.resource.strategy;
+    storage_quota::check_before_decoding(user, scope, None, &object)?;
     let mut draft = strategy.draft(object)?;
     let metadata = draft.metadata_mut()?;
     scope.set_namespace(metadata);

@@ -279,6 +279,7 @@ async fn prepare(
     }
     let strategy = &*scope.resource.strategy;
     let is_patched = change.mode == UpdateMode::Patched;
+    storage_quota::check_before_decoding(change.user, scope, Some(old), &new)?;
     let mut draft =
         strategy.draft(new).map_err(|refusal| if is_patched { invalid_patch(scope, &refusal) } else { refusal })?;
     let metadata = draft.metadata_mut()?;
@@ -397,7 +398,7 @@ async fn write(
         return Ok(Some(UpdateOutcome::Stored(kv.value.clone(), kv.mod_revision)));
     }
     if change.mode != UpdateMode::Direct {
-        storage_quota::check(api, change.user, scope, Some(kv.value.len()), bytes.len())?;
+        storage_quota::check(api, change.user, scope, Some(&kv.value), &bytes)?;
     }
     let mut extra = api.allocators.record_changes(resource, Some(&value), Some(old))?;
     quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
