@@ -52,6 +52,7 @@ impl Ipv6Network {
         ranges: Ipv6Cidrs,
         host: &Netns,
         filter: PacketFilter,
+        policy_backend: crate::PolicyBackend,
     ) -> Result<Self, NetError> {
         let opening = || "open a netlink socket".to_owned();
         let node_ip = config.node_ip6.unwrap_or(Ipv6Addr::UNSPECIFIED);
@@ -59,7 +60,7 @@ impl Ipv6Network {
         let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip6, config.table.clone(), filter);
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, true);
         let pods = PodNetwork::new(config, ranges.cluster_cidr, ranges.service_cidr, filter);
-        let policies = Policies::new(host, &config.table, pods, config.ipv6_alone).doing(opening)?;
+        let policies = Policies::new(host, &config.table, pods, policy_backend, config.ipv6_alone).doing(opening)?;
         Ok(Self {
             ranges,
             state: Mutex::default(),

@@ -46,7 +46,7 @@ pub(crate) struct HostFirewall {
     conflicts: watch::Sender<Vec<FirewallConflict>>,
     changes: Arc<Notify>,
     /// Whether rk's own rules are in legacy iptables.
-    pub(crate) uses_iptables: bool,
+    uses_iptables: bool,
 }
 
 struct State {

@@ -70,6 +70,12 @@ pub(crate) fn prefix(name: &str) -> String {
     if name.len() <= MAX_LENGTH { format!("{name}.") } else { format!("rk-{:08x}.", hash(name.bytes()) >> 32) }
 }
 
+/// The number of rules that a ruleset becomes.
+#[cfg(test)]
+pub(crate) fn count_rules(ruleset: &Ruleset) -> usize {
+    translate(ruleset, "rk.", Extensions::default()).unwrap().rules.values().map(Vec::len).sum()
+}
+
 /// One ruleset's chains in one IP family.
 pub(crate) struct Iptables {
     family: Family,

@@ -5,6 +5,7 @@
 //! explain a failure.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 
@@ -23,7 +24,7 @@ use crate::netns::Netns;
 use crate::nft::apply::append;
 use crate::nft::diff::Change;
 use crate::nft::encode::TableRef;
-use crate::nft::model::{Action, ChainKind, Fields, Hook, Match, Rule, SetName};
+use crate::nft::model::{Action, ChainKind, Data, Fields, Hook, Match, Rule, SetName, key};
 
 /// A required kernel feature that is missing. Displays as one line with the feature, the error and the fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -147,6 +148,17 @@ pub(crate) async fn try_nftables(connection: &Nftables, family: Family) -> netli
         _ => None,
     });
     try_rules(connection, family, &rules.collect::<Vec<_>>()).await
+}
+
+/// Whether the kernel has sets of concatenated intervals.
+pub(crate) async fn has_interval_sets(connection: &Nftables) -> bool {
+    let table_ref = TableRef { family: Family::Ip, table: "rk-probe-intervals" };
+    let first = key::peer(1, Ipv4Addr::new(192, 0, 2, 1));
+    let last = Data::Through(Ipv4Addr::new(192, 0, 2, 9).into());
+    let changes =
+        [Change::AddSet(SetName::PeerRanges), Change::AddElements(SetName::PeerRanges, vec![(&first, &last)])];
+    let batch = append(Batch::new().add_table(Family::Ip, table_ref.table), table_ref, &changes);
+    connection.commit(batch.delete_table(Family::Ip, table_ref.table)).await.is_ok()
 }
 
 /// Adds the rules to a table that the same transaction deletes, so that they never apply to a packet.

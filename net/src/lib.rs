@@ -74,6 +74,8 @@ pub use links::dummy_interface::ALIAS as STAND_ALIAS;
 #[doc(hidden)]
 pub use links::mac_of_node;
 pub use peer_probes::{PROBE_PORT, ProbeKey, ProbeTarget, Prober};
+#[doc(hidden)]
+pub use policies::size::{PolicyBackend, PolicySize};
 pub use policies::{
     AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
 };
@@ -128,6 +130,7 @@ struct Inner {
     /// Set once the conntrack limits are raised, which is only possible after rules exist.
     conntrack_tuned: tokio::sync::OnceCell<()>,
     policies: tokio::sync::Mutex<Policies>,
+    policy_backend: PolicyBackend,
     ipv6: Option<Ipv6Network>,
     tunnels: WireguardState,
     host_firewall: Arc<HostFirewall>,
@@ -185,10 +188,18 @@ impl Net {
         let alone = config.ipv6_alone;
         let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, alone);
         let pods = PodNetwork::new(&config, config.cluster_cidr, config.service_cidr, filter);
-        let policies = Policies::new(&host, &config.table, pods, !alone).doing(opening)?;
-        let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host, filter6)).transpose()?;
-        let pod_cidr = config.pod_cidr;
         let uses_iptables = [filter, filter6] != [PacketFilter::Nftables; 2];
+        let policy_backend = if uses_iptables {
+            PolicyBackend::Iptables
+        } else if kernel_features::has_interval_sets(&host.nftables().doing(opening)?).await {
+            PolicyBackend::Nftables
+        } else {
+            PolicyBackend::NftablesWithoutIntervals
+        };
+        let policies = Policies::new(&host, &config.table, pods, policy_backend, !alone).doing(opening)?;
+        let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host, filter6, policy_backend));
+        let ipv6 = ipv6.transpose()?;
+        let pod_cidr = config.pod_cidr;
         let (host_firewall, listening) = HostFirewall::start(&config, &host, uses_iptables).doing(opening)?;
         let (rulesets, interfaces, stop) = (host_firewall.changes(), Changes::watch().ok(), CancellationToken::new());
         let net = Net {
@@ -203,6 +214,7 @@ impl Net {
                 rules: tokio::sync::Mutex::new(rules),
                 conntrack_tuned: tokio::sync::OnceCell::new(),
                 policies: tokio::sync::Mutex::new(policies),
+                policy_backend,
                 ipv6,
                 tunnels: WireguardState::default(),
                 host_firewall,
@@ -233,10 +245,10 @@ impl Net {
         &self.inner.config
     }
 
-    /// Whether the rules of an IP family are in legacy iptables.
+    /// How the policy rules of both IP families match peers.
     #[doc(hidden)]
-    pub fn uses_iptables(&self) -> bool {
-        self.inner.host_firewall.uses_iptables
+    pub fn policy_backend(&self) -> PolicyBackend {
+        self.inner.policy_backend
     }
 
     /// The bridge's address, which is every pod's gateway, once the pod CIDR is known. With a third-party CNI, the

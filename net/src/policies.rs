@@ -11,18 +11,19 @@ mod anti_spoofing;
 mod l2_isolation;
 mod render;
 mod reverse_path;
+pub(crate) mod size;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use tracing::debug;
 
 pub use self::admin_rules::{AdminRuleAction, AdminRuleGroup, AdminRuleList, PodAdminTiers, Tiers};
 use self::anti_spoofing::{AntiSpoofing, SUFFIXES};
 use self::l2_isolation::L2Isolation;
-use self::render::{ChainIds, render, without_ranges};
+use self::render::{ChainIds, render};
+use self::size::PolicyBackend;
 use crate::config::{NetConfig, Protocol};
 use crate::error::NetError;
 use crate::family::{self, Address};
@@ -189,8 +190,7 @@ pub(crate) struct Policies<A: Address = Ipv4Addr> {
     /// `None` until the first update; a previous process's rules stay in effect until then.
     desired: Option<PolicyTable<A>>,
     numbers: ChainIds,
-    /// Whether the kernel lacks concatenated interval sets.
-    lacks_interval_sets: bool,
+    backend: PolicyBackend,
     /// Whether the table is known not to exist.
     is_removed: bool,
     /// Whether this instance manages layer 2 isolation, which is shared by both IP families.
@@ -203,6 +203,7 @@ impl<A: Address> Policies<A> {
         host: &Netns,
         table: &str,
         network: PodNetwork,
+        backend: PolicyBackend,
         manages_l2_isolation: bool,
     ) -> netlink::Result<Self> {
         let filter = network.filter;
@@ -214,7 +215,7 @@ impl<A: Address> Policies<A> {
             firewall: Firewall::new(host.nftables()?, family::tables::<A>(), table, filter),
             desired: None,
             numbers: ChainIds::default(),
-            lacks_interval_sets: false,
+            backend,
             is_removed: false,
             manages_l2_isolation,
         })
@@ -244,15 +245,7 @@ impl<A: Address> Policies<A> {
         if self.manages_l2_isolation {
             self.l2_isolation.ensure(desired, attached).await;
         }
-        if !self.lacks_interval_sets {
-            let rules = render(desired, &attached.pods, &mut self.numbers);
-            let Err(error) = self.firewall.apply(rules).await else { return Ok(()) };
-            debug!(%error, "cannot write the NetworkPolicy rules; retrying without interval sets");
-        }
-        let rules = without_ranges(render(desired, &attached.pods, &mut self.numbers));
-        self.firewall.apply(rules).await?;
-        self.lacks_interval_sets = true;
-        Ok(())
+        self.firewall.apply(render(desired, &attached.pods, self.backend, &mut self.numbers)).await
     }
 
     async fn remove_rules(&mut self) -> Result<(), NetError> {
@@ -289,7 +282,8 @@ impl<A: Address> Policies<A> {
 /// Removes the policy tables, given the Service table's name. Succeeds if they do not exist.
 pub(crate) async fn remove(host: &Netns, table: &str) -> netlink::Result<()> {
     remove6(host, table).await?;
-    let mut policies = Policies::<Ipv4Addr>::new(host, table, PodNetwork::unused::<Ipv4Net>(), true)?;
+    let mut policies =
+        Policies::<Ipv4Addr>::new(host, table, PodNetwork::unused::<Ipv4Net>(), PolicyBackend::default(), true)?;
     policies.firewall.clear().await?;
     policies.anti_spoofing.clear().await?;
     policies.l2_isolation.clear().await
@@ -297,7 +291,8 @@ pub(crate) async fn remove(host: &Netns, table: &str) -> netlink::Result<()> {
 
 /// Removes only the IPv6 tables.
 pub(crate) async fn remove6(host: &Netns, table: &str) -> netlink::Result<()> {
-    let mut policies = Policies::<Ipv6Addr>::new(host, table, PodNetwork::unused::<Ipv6Net>(), false)?;
+    let mut policies =
+        Policies::<Ipv6Addr>::new(host, table, PodNetwork::unused::<Ipv6Net>(), PolicyBackend::default(), false)?;
     policies.firewall.clear().await?;
     policies.anti_spoofing.clear().await
 }

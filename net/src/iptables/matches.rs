@@ -9,7 +9,7 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 
 use super::translate::Translation;
 use crate::config::Protocol;
-use crate::nft::model::{Data, End, Fields, MASQUERADE_BIT, Match, SetName};
+use crate::nft::model::{End, Fields, MASQUERADE_BIT, Match};
 
 /// The arguments that select the packets with a set element's key, and their protocol if the key has one.
 pub(super) fn of_key(fields: Fields, key: &[u8]) -> Option<(String, Option<Protocol>)> {
@@ -94,18 +94,12 @@ fn of_match(translation: &Translation<'_>, condition: &Match) -> Vec<String> {
             return (133..=137).map(|kind| format!("-p icmpv6 --icmpv6-type {kind} ")).collect();
         }
         Match::Ports(protocol, first, last) => ports(*protocol, *first, *last),
-        Match::Peer(end, group, set) => return select(*end, peers(translation, *group, *set)),
+        Match::Peer(..) => {
+            debug_assert!(false, "policies for iptables have no sets of peers");
+            return Vec::new();
+        }
     };
     vec![one]
-}
-
-fn peers(translation: &Translation<'_>, group: u32, set: SetName) -> Vec<IpNet> {
-    let group = group.to_be_bytes();
-    let ranges = translation.elements(set, &group).filter_map(|(key, data)| {
-        let first = address(key.get(group.len()..)?)?;
-        Some(range(first, if let Data::Through(last) = data { *last } else { first }))
-    });
-    IpNet::aggregate(&ranges.flatten().collect())
 }
 
 /// The smallest list of CIDRs that covers the addresses from `first` to `last`.

@@ -116,7 +116,9 @@ fn add_set(batch: Batch, table_ref: TableRef<'_>, name: SetName) -> Batch {
         SetName::HostAddressPorts => (&by_address, to_endpoint),
         SetName::Endpoints | SetName::MoreEndpoints(_) => (&[T::MARK, T::MARK], to_endpoint),
         SetName::EndpointChains => (&[T::MARK, T::MARK], Maps::Verdicts),
-        SetName::IngressPods | SetName::EgressPods => (&[address], Maps::Verdicts),
+        SetName::IngressPods | SetName::EgressPods | SetName::IngressPassed | SetName::EgressPassed => {
+            (&[address], Maps::Verdicts)
+        }
         // The group ID is stored as an IPv4-typed field.
         SetName::PeerAddresses | SetName::PeerRanges => (&[T::IPV4, address], Maps::Nothing),
         SetName::Affinity => (&[T::MARK, address], Maps::Nothing),

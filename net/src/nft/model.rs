@@ -111,7 +111,7 @@ pub(crate) enum Match {
     Peer(End, u32, SetName),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum End {
     Source,
     Destination,
@@ -193,6 +193,9 @@ pub(crate) enum SetName {
     IngressPods,
     /// Pod IP → its egress chain.
     EgressPods,
+    /// Like `IngressPods` and `EgressPods`, for connections that the admin tier does not decide.
+    IngressPassed,
+    EgressPassed,
     /// Each pod's address paired with itself.
     Themselves,
     /// Group, address.
@@ -250,8 +253,15 @@ impl SetName {
     ];
 
     /// The sets of the policy table.
-    pub(crate) const OF_POLICIES: [SetName; 5] =
-        [SetName::IngressPods, SetName::EgressPods, SetName::Themselves, SetName::PeerAddresses, SetName::PeerRanges];
+    pub(crate) const OF_POLICIES: [SetName; 7] = [
+        SetName::IngressPods,
+        SetName::EgressPods,
+        SetName::IngressPassed,
+        SetName::EgressPassed,
+        SetName::Themselves,
+        SetName::PeerAddresses,
+        SetName::PeerRanges,
+    ];
 
     pub(crate) fn as_str(self) -> &'static str {
         match self {
@@ -269,6 +279,8 @@ impl SetName {
             SetName::Affinity => "affinity",
             SetName::IngressPods => "ingress-pods",
             SetName::EgressPods => "egress-pods",
+            SetName::IngressPassed => "ingress-passed",
+            SetName::EgressPassed => "egress-passed",
             SetName::Themselves => "themselves",
             SetName::PeerAddresses => "peer-addresses",
             SetName::PeerRanges => "peer-ranges",

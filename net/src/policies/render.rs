@@ -4,14 +4,18 @@
 //! The first packet of a connection costs two address lookups, regardless of the number of pods and policies. A
 //! restricted pod's chain has one or two rules per port range, each with a lookup in a set shared by all chains. Pods
 //! with the same rules share a chain. An allowed packet returns, so that the other direction is checked next.
+//!
+//! Peers for which the [`PolicyBackend`] has no set need a rule for each CIDR. They get a chain that port ranges share,
+//! so that the number of rules is the sum of ports and CIDRs, and not their product.
 
 mod tiers;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 
+use super::size::PolicyBackend;
 use super::{Allowed, Peers, PolicyTable, Ports};
 use crate::config::{DNS_LISTEN_PORT, Protocol};
 use crate::family::Address;
@@ -38,6 +42,10 @@ struct Rendering<'a, A: Address> {
     numbers: &'a mut ChainIds,
     /// Peer groups by their members, so that a group used by many policies is stored once.
     groups: HashMap<&'a BTreeSet<A>, u32>,
+    range_groups: HashMap<&'a [(A, A)], u32>,
+    /// The names of the chains that compare one end of a packet with CIDRs.
+    cidr_chains: HashMap<(CidrPeers<'a, A>, End), String>,
+    backend: PolicyBackend,
     out: Ruleset,
 }
 
@@ -45,12 +53,22 @@ struct Rendering<'a, A: Address> {
 pub(super) fn render<'a, A: Address>(
     table: &'a PolicyTable<A>,
     attached: &[(String, A)],
+    backend: PolicyBackend,
     numbers: &'a mut ChainIds,
 ) -> Ruleset {
     let previous = std::mem::take(&mut numbers.known);
-    let sets = SetName::OF_POLICIES.map(|name| (name, Elements::new())).into();
+    let has_set = |name: &SetName| *name != SetName::PeerRanges || backend == PolicyBackend::Nftables;
+    let sets = SetName::OF_POLICIES.into_iter().filter(has_set).map(|name| (name, Elements::new())).collect();
     let out = Ruleset { chains: base_chains::<A>(), sets };
-    let mut rendering = Rendering { previous, numbers, groups: HashMap::new(), out };
+    let mut rendering = Rendering {
+        previous,
+        numbers,
+        groups: HashMap::new(),
+        range_groups: HashMap::new(),
+        cidr_chains: HashMap::new(),
+        backend,
+        out,
+    };
     for (pod_id, ip) in attached {
         let Some(rules) = table.pods.get(pod_id) else { continue };
         let sides = [
@@ -66,6 +84,70 @@ pub(super) fn render<'a, A: Address>(
     }
     tiers::add(&mut rendering, table, attached);
     rendering.out
+}
+
+/// One port range of a list.
+pub(super) struct PortRules<'a, A: Address> {
+    ports: Ports,
+    pub(super) peers: &'a Peers<A>,
+    /// The alternative conditions for a packet to these ports.
+    pub(super) conditions: Vec<Vec<Match>>,
+    /// Whether a packet to these ports is rejected if it matches none of the peers, so that it need not return.
+    pub(super) is_decisive: bool,
+}
+
+/// `rejects_rest` says whether the list rejects the connections that it does not contain.
+pub(super) fn port_rules<A: Address>(
+    connections: &BTreeMap<Ports, Peers<A>>,
+    peer: End,
+    rejects_rest: bool,
+) -> impl Iterator<Item = PortRules<'_, A>> {
+    let following = connections.keys().skip(1).map(Some).chain([None]);
+    connections.iter().zip(following).map(move |((ports, peers), next)| {
+        // The ranges are sorted, so if any later one overlaps, the next one does.
+        let is_overlapped = match next {
+            Some(Ports::Range { protocol, first, .. }) => ports.contain(*protocol, *first),
+            Some(Ports::All) | None => false,
+        };
+        let conditions = port_conditions(*ports, peer);
+        PortRules { ports: *ports, peers, conditions, is_decisive: rejects_rest && !is_overlapped }
+    })
+}
+
+/// The peers for which the backend has no set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct CidrPeers<'a, A: Address> {
+    addresses: Option<&'a BTreeSet<A>>,
+    ranges: &'a [(A, A)],
+}
+
+impl<'a, A: Address> CidrPeers<'a, A> {
+    /// `None` if there are none.
+    pub(super) fn of(peers: &'a Peers<A>, backend: PolicyBackend) -> Option<Self> {
+        let has_addresses = backend == PolicyBackend::Iptables && !peers.addresses.is_empty();
+        let has_ranges = backend != PolicyBackend::Nftables && !peers.ranges.is_empty();
+        (has_addresses || has_ranges)
+            .then(|| Self { addresses: has_addresses.then_some(&peers.addresses), ranges: &peers.ranges })
+    }
+
+    pub(super) fn cidrs(self) -> impl Iterator<Item = IpNet> {
+        let addresses = self.addresses.into_iter().flatten().map(|ip| (*ip, *ip));
+        let ranges: Vec<(A, A)> = addresses.chain(self.ranges.iter().copied()).collect();
+        disjoint(&ranges).into_iter().flat_map(range_cidrs)
+    }
+
+    /// A rule for each CIDR.
+    fn rules(self, conditions: &[Match], peer: End, action: &Action) -> Vec<Rule> {
+        let rule = |cidr: IpNet| {
+            let mut matches = conditions.to_vec();
+            // A /0 needs no match.
+            if cidr.prefix_len() > 0 {
+                matches.push(if peer == End::Source { Match::Source(cidr) } else { Match::Destination(cidr) });
+            }
+            Rule::new(matches, action.clone())
+        };
+        self.cidrs().map(rule).collect()
+    }
 }
 
 /// The conditions for packets to these ports. A query to port 53 of the node's DNS server arrives at another port.
@@ -128,7 +210,7 @@ impl<'a, A: Address> Rendering<'a, A> {
         if self.out.chains.contains_key(&name) {
             return name;
         }
-        let mut rules = self.connection_rules(&allowed.name, &allowed.connections, peer, &Action::Return);
+        let mut rules = self.connection_rules(&allowed.name, &allowed.connections, peer, &Action::Return, true);
         rules.push(Rule::new([], Action::Reject).comment(&allowed.name));
         self.out.chains.insert(name.clone(), Chain { kind: ChainKind::Regular, rules });
         name
@@ -141,24 +223,50 @@ impl<'a, A: Address> Rendering<'a, A> {
         connections: &'a BTreeMap<Ports, Peers<A>>,
         peer: End,
         action: &Action,
+        rejects_rest: bool,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for (ports, peers) in connections {
-            let groups = if peers.everybody { Vec::new() } else { self.groups(name, *ports, peers) };
-            for to_ports in port_conditions(*ports, peer) {
-                rules.extend(peers.everybody.then(|| Rule::new(to_ports.clone(), action.clone())));
-                let to_peers =
-                    groups.iter().map(|(set, group)| [&to_ports[..], &[Match::Peer(peer, *group, *set)]].concat());
-                rules.extend(to_peers.map(|matches| Rule::new(matches, action.clone())));
+        for PortRules { ports, peers, conditions, is_decisive } in port_rules(connections, peer, rejects_rest) {
+            if peers.everybody {
+                rules.extend(conditions.into_iter().map(|to_ports| Rule::new(to_ports, action.clone())));
+                continue;
+            }
+
+            let groups = self.groups(name, ports, peers);
+            for to_ports in conditions {
+                for (set, group) in &groups {
+                    let matches = [&to_ports[..], &[Match::Peer(peer, *group, *set)]].concat();
+                    rules.push(Rule::new(matches, action.clone()));
+                }
+                match CidrPeers::of(peers, self.backend) {
+                    Some(cidrs) if is_decisive => {
+                        rules.push(Rule::new(to_ports, Action::Goto(self.cidr_chain(name, ports, cidrs, peer))));
+                    }
+                    Some(cidrs) => rules.extend(cidrs.rules(&to_ports, peer, action)),
+                    None => {}
+                }
             }
         }
         rules
     }
 
+    /// Creates the chain that allows these peers and rejects all others, and returns its name.
+    fn cidr_chain(&mut self, list: &str, ports: Ports, cidrs: CidrPeers<'a, A>, peer: End) -> String {
+        if let Some(name) = self.cidr_chains.get(&(cidrs, peer)) {
+            return name.clone();
+        }
+        let name = format!("peers-{}", self.number(list, Some(ports)));
+        let mut rules = cidrs.rules(&[], peer, &Action::Return);
+        rules.push(Rule::new([], Action::Reject));
+        self.out.chains.insert(name.clone(), Chain { kind: ChainKind::Regular, rules });
+        self.cidr_chains.insert((cidrs, peer), name.clone());
+        name
+    }
+
     /// Fills the peers' groups and returns them.
     fn groups(&mut self, name: &str, ports: Ports, peers: &'a Peers<A>) -> Vec<(SetName, u32)> {
         let mut groups = Vec::new();
-        if !peers.addresses.is_empty() {
+        if self.backend != PolicyBackend::Iptables && !peers.addresses.is_empty() {
             let known = self.groups.get(&peers.addresses).copied();
             let group = match known {
                 Some(group) => group,
@@ -166,14 +274,21 @@ impl<'a, A: Address> Rendering<'a, A> {
             };
             groups.push((SetName::PeerAddresses, group));
         }
-        if !peers.ranges.is_empty() {
-            let group = self.number(name, Some(ports));
-            for (first, last) in disjoint(&peers.ranges) {
-                self.insert(SetName::PeerRanges, key::peer(group, first), Data::Through(last.into()));
-            }
+        if self.backend == PolicyBackend::Nftables && !peers.ranges.is_empty() {
+            let known = self.range_groups.get(&peers.ranges[..]).copied();
+            let group = known.unwrap_or_else(|| self.fill_ranges(name, ports, &peers.ranges));
             groups.push((SetName::PeerRanges, group));
         }
         groups
+    }
+
+    fn fill_ranges(&mut self, name: &str, ports: Ports, ranges: &'a [(A, A)]) -> u32 {
+        let group = self.number(name, Some(ports));
+        for (first, last) in disjoint(ranges) {
+            self.insert(SetName::PeerRanges, key::peer(group, first), Data::Through(last.into()));
+        }
+        self.range_groups.insert(ranges, group);
+        group
     }
 
     fn fill(&mut self, name: &str, ports: Ports, addresses: &'a BTreeSet<A>) -> u32 {
@@ -186,48 +301,18 @@ impl<'a, A: Address> Rendering<'a, A> {
     }
 }
 
-/// Rewrites the ruleset without the interval set, for kernels before 5.6, using one rule per CIDR.
-pub(super) fn without_ranges(mut out: Ruleset) -> Ruleset {
-    let ranges = out.sets.remove(&SetName::PeerRanges).unwrap_or_default();
-    for chain in out.chains.values_mut() {
-        chain.rules = std::mem::take(&mut chain.rules).into_iter().flat_map(|rule| by_blocks(rule, &ranges)).collect();
-    }
-    out
-}
-
-fn by_blocks(rule: Rule, ranges: &Elements) -> Vec<Rule> {
-    let peer = rule.matches.iter().find_map(|one| match one {
-        Match::Peer(end, group, SetName::PeerRanges) => Some((*end, *group)),
+/// The smallest list of CIDRs that covers the range.
+pub(super) fn range_cidrs<A: Address>((first, last): (A, A)) -> impl Iterator<Item = IpNet> {
+    let cidrs: Option<IpSubnets> = match (first.into(), last.into()) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4Subnets::new(first, last, 0).into()),
+        (IpAddr::V6(first), IpAddr::V6(last)) => Some(Ipv6Subnets::new(first, last, 0).into()),
         _ => None,
-    });
-    let Some((end, group)) = peer else { return vec![rule] };
-    let others: Vec<Match> = rule.matches.iter().filter(|one| !matches!(one, Match::Peer(..))).cloned().collect();
-    let of_group = ranges.iter().filter_map(|(key, data)| match (key.strip_prefix(&group.to_be_bytes()), data) {
-        (Some(first), Data::Through(last)) => blocks(first, *last),
-        _ => None,
-    });
-    let by_block = of_group.flatten().map(|block| {
-        // A /0 needs no match.
-        let condition = match end {
-            End::Source => Match::Source(block),
-            End::Destination => Match::Destination(block),
-        };
-        let condition = Some(condition).filter(|_| block.prefix_len() > 0);
-        Rule { matches: others.iter().cloned().chain(condition).collect(), ..rule.clone() }
-    });
-    by_block.collect()
-}
-
-/// The smallest list of CIDRs that covers the range from `first` to `last`.
-fn blocks(first: &[u8], last: IpAddr) -> Option<IpSubnets> {
-    Some(match last {
-        IpAddr::V4(last) => Ipv4Subnets::new(Ipv4Addr::from(*first.first_chunk::<4>()?), last, 0).into(),
-        IpAddr::V6(last) => Ipv6Subnets::new(Ipv6Addr::from(*first.first_chunk::<16>()?), last, 0).into(),
-    })
+    };
+    cidrs.into_iter().flatten()
 }
 
 /// Merges overlapping and adjacent ranges, which the kernel rejects.
-fn disjoint<A: Address>(ranges: &[(A, A)]) -> Vec<(A, A)> {
+pub(super) fn disjoint<A: Address>(ranges: &[(A, A)]) -> Vec<(A, A)> {
     let mut sorted = ranges.to_vec();
     sorted.sort_unstable();
     let mut merged: Vec<(A, A)> = Vec::with_capacity(sorted.len());
@@ -251,6 +336,7 @@ fn as_number<A: Address>(ip: A) -> u128 {
 /// Evaluates the rendered rules as the kernel would, and compares the result with the policy table.
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
     use std::sync::Arc;
 
     use super::super::{AdminRuleAction as Said, AdminRuleGroup, AdminRuleList, PodAdminTiers, PodRules, Tiers};
@@ -264,6 +350,7 @@ mod tests {
     const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
     const WEB: Ports = Ports::Range { protocol: Protocol::Tcp, first: 80, last: 80 };
+    const LOW: Ports = Ports::Range { protocol: Protocol::Tcp, first: 1, last: 1000 };
     const HIGH: Ports = Ports::Range { protocol: Protocol::Udp, first: 4000, last: 5000 };
 
     fn allowed(name: &str, connections: &[(Ports, Peers)]) -> Option<Arc<Allowed>> {
@@ -294,6 +381,15 @@ mod tests {
                 assert_eq!(matches(first, last, port, false), (first..=last).contains(&port));
             }
         }
+    }
+
+    fn render<A: Address>(table: &PolicyTable<A>, attached: &[(String, A)], numbers: &mut ChainIds) -> Ruleset {
+        super::render(table, attached, PolicyBackend::Nftables, numbers)
+    }
+
+    fn for_each_backend(table: &PolicyTable) -> [Ruleset; 3] {
+        [PolicyBackend::Nftables, PolicyBackend::NftablesWithoutIntervals, PolicyBackend::Iptables]
+            .map(|backend| super::render(table, &attached(), backend, &mut ChainIds::default()))
     }
 
     fn attached() -> Vec<(String, Ipv4Addr)> {
@@ -388,13 +484,15 @@ mod tests {
                 ingress: allowed("in blocks", &[(WEB, blocks.clone())]),
                 egress: allowed("out b", &[(Ports::All, some(&[B]))]),
             },
+            PodRules {
+                ingress: allowed("overlap", &[(Ports::All, some(&[REMOTE])), (LOW, some(&[B])), (WEB, blocks.clone())]),
+                egress: None,
+            },
             PodRules { ingress: None, egress: allowed("out blocks", &[(WEB, blocks), (HIGH, some(&[B]))]) },
         ];
         let all = [A, B, REMOTE, OUTSIDE, Ipv4Addr::new(192, 0, 2, 8)];
         for (of_a, of_b) in rules.iter().flat_map(|a| rules.iter().map(move |b| (a, b))) {
-            let out =
-                render(&table(&[("a", of_a.clone()), ("b", of_b.clone())]), &attached(), &mut ChainIds::default());
-            let on_old_kernels = without_ranges(out.clone());
+            let rulesets = for_each_backend(&table(&[("a", of_a.clone()), ("b", of_b.clone())]));
             let rules_of = |ip| if ip == A { of_a } else { of_b };
             let is_here = |ip| ip == A || ip == B;
             for (from, to) in all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to))) {
@@ -407,8 +505,8 @@ mod tests {
                     let sent = !is_here(from) || may(&rules_of(from).egress, to);
                     let received = !is_here(to) || may(&rules_of(to).ingress, from);
                     let packet = Packet { from, to, protocol, port };
-                    let verdicts = [&out, &on_old_kernels].map(|out| passes(out, packet));
-                    assert_eq!(verdicts, [from == to || (sent && received); 2], "{packet:?} {of_a:?} {of_b:?}");
+                    let verdicts = rulesets.each_ref().map(|out| passes(out, packet));
+                    assert_eq!(verdicts, [from == to || (sent && received); 3], "{packet:?} {of_a:?} {of_b:?}");
                 }
             }
         }
@@ -456,6 +554,21 @@ mod tests {
     }
 
     #[test]
+    fn ports_share_their_ranges_and_pods_share_their_admin_tier() {
+        let outside = Peers { ranges: vec![(OUTSIDE, OUTSIDE)], ..Peers::default() };
+        let connections = [(WEB, outside.clone()), (HIGH, outside)];
+        let rules = |name| PodRules { ingress: allowed(name, &connections), egress: None };
+        let mut table = table(&[("a", rules("in a")), ("b", rules("in b"))]);
+        let first = Some(Arc::new(AdminRuleList { name: "first".into(), steps: Vec::new() }));
+        let tiers = PodAdminTiers { ingress: Tiers { first, last: None }, egress: Tiers::default() };
+        table.rulings = [("a".to_owned(), tiers.clone()), ("b".to_owned(), tiers)].into();
+
+        let out = render(&table, &attached(), &mut ChainIds::default());
+        assert_eq!(out.sets[&SetName::PeerRanges].len(), 1);
+        assert_eq!(out.chains.keys().filter(|name| name.starts_with("ruled-")).count(), 1);
+    }
+
+    #[test]
     fn merges_overlapping_and_adjacent_ranges() {
         let ip = |last| Ipv4Addr::new(10, 0, 0, last);
         let ranges = [(ip(20), ip(29)), (ip(0), ip(9)), (ip(5), ip(6)), (ip(10), ip(12)), (ip(14), ip(14))];
@@ -478,7 +591,9 @@ mod tests {
         assert_eq!(to_node[1], &Action::Accept);
         let Data::Goto(chain) = &out.sets[&SetName::EgressPods][&key::address(pod)] else { panic!("{out:?}") };
         // Old kernels get CIDR matches instead.
-        let old = without_ranges(out.clone());
+        let backend = PolicyBackend::NftablesWithoutIntervals;
+        let old = super::render(&table, &[("a".to_owned(), pod)], backend, &mut ChainIds::default());
+        let Action::Goto(chain) = &old.chains[chain].rules[0].action else { panic!("{old:?}") };
         let block = Match::Destination("2001:db8::/64".parse().unwrap());
         assert_eq!(old.chains[chain].rules[0].matches.last(), Some(&block));
     }
@@ -514,16 +629,15 @@ mod tests {
                     own.iter().map(|own| ("a".to_owned(), PodRules { ingress: Some(own.clone()), egress: None }));
                 let rulings = PodAdminTiers { ingress: tiers.clone(), egress: Tiers::default() };
                 let table = PolicyTable { pods: pods.collect(), rulings: [("a".to_owned(), rulings)].into() };
-                let out = render(&table, &attached(), &mut ChainIds::default());
-                let on_old_kernels = without_ranges(out.clone());
+                let rulesets = for_each_backend(&table);
                 for (from, protocol, port) in [REMOTE, B, OUTSIDE].into_iter().flat_map(|from| {
                     [(Protocol::Tcp, 80), (Protocol::Tcp, 81), (Protocol::Udp, 4500)]
                         .map(|(kind, port)| (from, kind, port))
                 }) {
                     let packet = Packet { from, to: A, protocol, port };
                     let wanted = tiers.permit(own.as_deref(), from, protocol, port);
-                    let verdicts = [&out, &on_old_kernels].map(|out| passes(out, packet));
-                    assert_eq!(verdicts, [wanted; 2], "{packet:?} {own:?} {tiers:?}");
+                    let verdicts = rulesets.each_ref().map(|out| passes(out, packet));
+                    assert_eq!(verdicts, [wanted; 3], "{packet:?} {own:?} {tiers:?}");
                 }
             }
         }

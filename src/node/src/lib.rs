@@ -42,6 +42,7 @@ mod node_status;
 pub mod offline;
 pub mod plan;
 mod plugin_watcher;
+mod pod_memory;
 mod pods;
 pub mod spec;
 pub mod status;

@@ -9,6 +9,7 @@ pub(crate) mod admission;
 mod admission_step;
 pub(crate) mod cleanup;
 mod condition_admission;
+mod container_memory;
 mod container_users;
 mod critical_pod_preemption;
 mod deferred_resize;

@@ -58,6 +58,7 @@ use crate::file_name::{FileName, InvalidFileName};
 use crate::images::ImageContext;
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::PodFailure;
+use crate::pod_memory::{PodMemoryError, Reservation};
 use crate::spec::containers;
 use crate::spec::downward_api::{Allocatable, PodAddresses};
 use payload::{PayloadError, PayloadInput};
@@ -68,11 +69,18 @@ pub(crate) const PV_LINK_KIND: &str = "claim";
 /// The plugin directory of CSI volumes. Only their drivers unmount them, and only `csi` deletes their files.
 pub(crate) const CSI_KIND_DIR: &str = "kubernetes.io~csi";
 
+/// The size above which a volume needs [`VolumeContext::large_payload`].
+const LARGE_PAYLOAD_BYTES: usize = 1 << 20;
+/// The limit for all env files of one container.
+const MAX_ENV_FILES_BYTES: usize = 16 << 20;
+
 /// The handles that the volume manager needs.
 pub(crate) struct VolumeContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
     pub(crate) references: ReferenceCache,
+    /// Held while the files of a large volume are in memory, so that many pods cannot build theirs at once.
+    pub(crate) large_payload: tokio::sync::Mutex<()>,
     pub(crate) volumes: Arc<MountedVolumes>,
     pub(crate) local: LocalVolumes,
     pub(crate) replicated: replicated::ReplicatedVolumes,
@@ -91,6 +99,8 @@ pub(crate) enum VolumeError {
     Name(#[from] InvalidFileName),
     #[error(transparent)]
     Payload(#[from] PayloadError),
+    #[error(transparent)]
+    NodeMemory(#[from] PodMemoryError),
     #[error(transparent)]
     HostPath(#[from] host_path::HostPathError),
     #[error(transparent)]
@@ -198,6 +208,7 @@ pub(crate) struct PodVolumes {
     certificates: pod_certificates::PodCertificates,
     pub(crate) mounted: BTreeMap<String, MountedVolume>,
     tmpfs_volumes: payload::TmpfsUsage,
+    tmpfs_memory: Option<Reservation>,
     wake: Arc<Notify>,
     /// The pod was already running, so its volumes have been set up before.
     pub(crate) adopted: bool,
@@ -217,6 +228,7 @@ impl PodVolumes {
             certificates: pod_certificates::PodCertificates::default(),
             mounted: BTreeMap::new(),
             tmpfs_volumes: payload::TmpfsUsage::default(),
+            tmpfs_memory: None,
             wake,
             adopted: false,
         }
@@ -233,6 +245,12 @@ impl PodVolumes {
     pub(crate) fn try_watch_references(&mut self, context: &VolumeContext, pod: &Pod) -> bool {
         self.referenced.update(&context.references, pod, &self.wake);
         self.referenced.is_synced()
+    }
+
+    /// Releases the memory of the volumes, after they have been torn down.
+    pub(crate) fn release_memory(&mut self) {
+        self.tmpfs_volumes = payload::TmpfsUsage::default();
+        self.tmpfs_memory = None;
     }
 
     /// Forces the tokens to be replaced at the next [`Self::refresh`].
@@ -256,13 +274,23 @@ impl PodVolumes {
     pub(crate) fn env_files(&self, container: &Container) -> BTreeMap<(String, String), Result<String, String>> {
         let sources = container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref());
         let mut files = BTreeMap::new();
+        let mut bytes = 0;
         for wanted in sources.filter_map(|source| source.file_key_ref.as_ref()) {
             let Some(volume) = self.mounted.get(&wanted.volume_name) else { continue };
+            let key = (wanted.volume_name.clone(), wanted.path.clone());
+            if files.contains_key(&key) {
+                continue;
+            }
+            if bytes > MAX_ENV_FILES_BYTES {
+                files.insert(key, Err("the container's env files exceed the limit of 16 MiB in total".to_owned()));
+                continue;
+            }
             let text = match subpath::read(&volume.path, &wanted.path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(|error| error.to_string()),
             };
-            files.insert((wanted.volume_name.clone(), wanted.path.clone()), text);
+            bytes += text.as_ref().map_or(0, String::len);
+            files.insert(key, text);
         }
         files
     }
@@ -358,6 +386,20 @@ impl PodVolumes {
         Ok(MountedVolume { read_only: mounted.read_only || named.read_only, claim, group, ..mounted })
     }
 
+    fn files(&self, pod: &Pod, volume: &Volume, inputs: &DownwardApiInputs) -> Result<payload::Payload, PayloadError> {
+        let input = PayloadInput {
+            pod,
+            config_map: &|name| self.referenced.config_map(name),
+            secret: &|name| self.referenced.secret(name),
+            trust_bundles: &|| self.referenced.trust_bundles(),
+            token: &|path| self.tokens.get(&volume.name, path),
+            certificate: &|wanted| self.certificates.get(&volume.name, wanted),
+            addresses: &inputs.addresses,
+            allocatable: &inputs.allocatable,
+        };
+        payload::payload(&input, volume)
+    }
+
     async fn write_data(
         &mut self,
         context: &VolumeContext,
@@ -369,23 +411,28 @@ impl PodVolumes {
         let path = data_path(root, volume)?;
         self.tokens.fetch(context, pod, volume, &path).await.map_err(|error| VolumeError::Token(Box::new(error)))?;
         self.certificates.fetch(context, pod, volume, &path, &self.wake).await?;
-        let files = payload::payload(
-            &PayloadInput {
-                pod,
-                config_map: &|name| self.referenced.config_map(name),
-                secret: &|name| self.referenced.secret(name),
-                trust_bundles: &|| self.referenced.trust_bundles(),
-                token: &|path| self.tokens.get(&volume.name, path),
-                certificate: &|wanted| self.certificates.get(&volume.name, wanted),
-                addresses: &inputs.addresses,
-                allocatable: &inputs.allocatable,
-            },
-            volume,
-        )?;
+        let mut files = self.files(pod, volume, inputs)?;
+        let _turn = if payload::size(&files) > LARGE_PAYLOAD_BYTES {
+            files.clear();
+            let turn = context.large_payload.lock().await;
+            files = self.files(pod, volume, inputs)?;
+            Some(turn)
+        } else {
+            None
+        };
+
         // Secrets are never written to disk unencrypted.
         let in_memory = volume.config_map.is_none();
         if in_memory {
-            self.tmpfs_volumes.reserve(&volume.name, &files)?;
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let memory = self.tmpfs_memory.get_or_insert_with(|| context.pod_memory.reservation(namespace));
+            let exists = self.adopted && !self.mounted.contains_key(&volume.name);
+            self.tmpfs_volumes.reserve(&volume.name, &files, |bytes| {
+                if exists {
+                    memory.adopt(bytes);
+                }
+                memory.resize(bytes)
+            })?;
         }
         let write = || {
             // As upstream. Containers mount it read-only.

@@ -34,6 +34,7 @@ use tokio::sync::watch;
 use self::admin_policies::ClusterPolicy;
 use self::admin_policy_stream::AdminPolicyStream;
 use self::compile::PolicyName;
+use self::compile::capacity::Capacity;
 use self::model::PolicyModel;
 use self::peer_filter::PeerFilter;
 use self::peer_info::{NodePeerInfo, PodPeerInfo};
@@ -47,7 +48,7 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long a pod waits for its policies to be evaluated.
 const COVERAGE_TIMEOUT: Duration = Duration::from_secs(30);
-const TOO_LARGE_MESSAGE: &str = "the policy exceeds this node's limits (too many ports times peers, or too many policies), so the affected \
+const TOO_LARGE_MESSAGE: &str = "the policy exceeds this node's limits (too many ports, peers or policies), so the affected \
      rules allow no traffic: use port ranges, fewer and broader peers, and fewer policies";
 
 /// The handles that NetworkPolicy enforcement needs.
@@ -350,7 +351,8 @@ impl PolicyInputs {
         let peers = pods.into_iter().chain(dns).chain(proxies);
         let model = PolicyModel::new(namespaces, [], &here);
         let mut model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
-        model.uses_iptables = context.net.uses_iptables();
+        model.backend = context.net.policy_backend();
+        model.capacity = Capacity::for_memory(context.usable_memory);
         let filter = PeerFilter::new(&model, own.iter().map(|(_, pod)| pod));
         if let Some(filter) = &filter {
             filter.apply(&mut model, peers.map(PodChange::Added));

@@ -32,8 +32,9 @@ use crate::network::self_test::RuntimeReadiness;
 use crate::network::services::ServiceContext;
 use crate::node_status::NodeStatusContext;
 use crate::node_status::heartbeat::HeartbeatContext;
-use crate::node_status::machine::MachineInfo;
+use crate::node_status::machine::{self, MachineInfo};
 use crate::plugin_watcher::PluginContext;
+use crate::pod_memory::PodMemory;
 use crate::pods::admission::PodAdmission;
 use crate::pods::probes::ProbeContext;
 use crate::pods::static_pods::{PodSources, StaticPodContext};
@@ -82,6 +83,7 @@ impl Subsystems {
     ) -> Self {
         let own_pods = Scope::fields(format!("spec.nodeName={}", config.name));
         let (statics, pods) = PodSources::new(informers.scoped(config.pods.clone().unwrap_or(own_pods)));
+        let usable_memory = machine::usable_memory(&runtime);
         let base = Arc::new(Context {
             ip: watch::Sender::new(config.ip),
             dual_stack: watch::Sender::new(Ipv6State::initial(&net)),
@@ -89,6 +91,8 @@ impl Subsystems {
             pods,
             node: informers.of(),
             tasks: TaskTracker::new(),
+            usable_memory,
+            pod_memory: PodMemory::new(usable_memory),
             runtime_handlers: runtime_class::handlers(runtime_handler_aliases),
             config,
             client,
@@ -206,7 +210,9 @@ fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<V
     Arc::new(VolumeContext {
         base: images.base.clone(),
         runtime: images.runtime.clone(),
-        references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone()),
+        references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone())
+            .limited_by(images.base.pod_memory.clone()),
+        large_payload: tokio::sync::Mutex::default(),
         volumes: Arc::default(),
         local: LocalVolumes::new(informers, &config.name),
         replicated: ReplicatedVolumes::new(network.net.clone(), network.peer_addresses.subscribe()),

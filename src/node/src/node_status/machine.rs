@@ -123,6 +123,16 @@ pub(crate) fn file_system(path: &Path) -> Option<(u64, u64, u64, u64)> {
     Some((stat.blocks() * block, stat.blocks_available() * block, stat.files(), stat.files_available()))
 }
 
+/// The machine's memory in bytes, or the lowest limit of this process's cgroup and its ancestors.
+pub(crate) fn usable_memory(runtime: &runtime::Runtime) -> u64 {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let in_hierarchy = |separator: &str| groups.lines().find_map(|line| Some(line.split_once(separator)?.1));
+    let own = in_hierarchy(":memory:").or_else(|| in_hierarchy("0::")).unwrap_or("/");
+    let limits = Path::new(own).ancestors().filter_map(|group| runtime.cgroup_memory(group.to_str()?).limit);
+    let total = meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "MemTotal");
+    limits.chain(total).min().unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

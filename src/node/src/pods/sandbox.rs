@@ -227,6 +227,9 @@ impl PodWorker {
         let held =
             tokio::time::timeout(OBJECTS_TIMEOUT, self.volumes.watch_references(&self.context.volume_context, pod))
                 .await;
+        if let Some((name, error)) = self.volumes.referenced.refusal() {
+            return Err(VolumesError(Some((name, error.into()))));
+        }
         held.map_err(|_| VolumesError(None))?;
         let env = self.volume_env();
         self.volumes.set_up(&self.context.volume_context, pod, &env).await.map_err(|e| VolumesError(Some(e)))?;

@@ -23,6 +23,7 @@ use crate::plan::WaitingState;
 use crate::plan::actions::ContainerToStart;
 use crate::plan::backoff::Backoff;
 use crate::plan::restart_all;
+use crate::pod_memory::PodMemoryError;
 use crate::spec::container::{self as spec, ContainerInput};
 use crate::spec::env::{self, EnvError, EnvInput, EnvSources};
 use crate::spec::pod::{has_user_namespace, labels};
@@ -40,6 +41,8 @@ type EnvAndMounts = (BTreeMap<String, String>, Vec<Mount>);
 enum ContainerConfigError {
     #[error(transparent)]
     Env(#[from] EnvError),
+    #[error(transparent)]
+    Memory(#[from] PodMemoryError),
     #[error(transparent)]
     Security(#[from] SecurityError),
     #[error("failed to prepare subPath or volume for volumeMount of container \"{container}\"")]
@@ -105,20 +108,17 @@ impl PodWorker {
         self.volumes.watch_references_briefly(&self.context.volume_context, pod).await;
         let image = self.ensure_images(pod, container).await?;
         let prepared = self.env_and_mounts(pod, container).await;
+        let context = self.context.clone();
         let fail = |reason: &str, message: String| {
-            self.context.container_event(
-                pod,
-                &container.name,
-                EventType::Warning,
-                "Failed",
-                format!("Error: {message}"),
-            );
+            context.container_event(pod, &container.name, EventType::Warning, "Failed", format!("Error: {message}"));
             Some(StartFailure::new(reason, message))
         };
         let prepared =
             prepared.map_err(|error| error.and_then(|(reason, error)| fail(reason, format_error(&error))))?;
         let wanted = block_in_place::run(|| self.container_spec(pod, container, start, &image, prepared));
         let mut wanted = wanted.map_err(|error| fail("CreateContainerConfigError", format_error(&error)))?;
+        let reserved = self.container_memory.reserve(&wanted);
+        reserved.map_err(|error| fail("CreateContainerConfigError", error.to_string()))?;
         let ending = self.termination_requested();
         let equipped = tokio::select! {
             equipped = self.context.claims.apply_edits(pod, &mut wanted) => equipped,
@@ -297,6 +297,8 @@ impl PodWorker {
         const MISCONFIGURED: &str = "CreateContainerConfigError";
         let env = self.environment(pod, container);
         let env = env.map_err(|error| Some((MISCONFIGURED, ContainerConfigError::Env(error))))?;
+        let reserved = self.container_memory.reserve_variables(&container.name, env::size_of_variables(&env));
+        reserved.map_err(|error| Some((MISCONFIGURED, error.into())))?;
         let ending = self.termination_requested();
         let mounts = tokio::select! {
             mounts = mounts::container_mounts(&self.context.config, pod, container, &env, &self.volumes.mounted) => mounts,

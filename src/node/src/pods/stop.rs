@@ -339,6 +339,7 @@ impl PodWorker {
             runtime::block_in_place::run(|| bound_files::truncate(&self.context.config.pod_root(&self.uid)));
         self.warn_on_error("cannot truncate the pod's hosts file and termination logs", truncated);
         tear_down::volumes(&self.context.volume_context, &self.uid).await;
+        self.volumes.release_memory();
         self.context.csi.tear_down(&self.uid).await;
     }
 

@@ -16,6 +16,7 @@ use net::PodAddr;
 use runtime::PodId;
 use tokio::sync::{Notify, watch};
 
+use super::container_memory::ContainerMemory;
 use super::observe::PodObserver;
 use super::resize::AppliedResources;
 use super::status_reporter::StatusReporter;
@@ -60,6 +61,7 @@ pub(super) struct PodWorker {
     /// When to refresh tokens or look for missing volumes again.
     pub(super) refresh_at: Option<Timestamp>,
     pub(super) applied_resources: AppliedResources,
+    pub(super) container_memory: ContainerMemory,
     /// The pod's resource version that the volumes reflect.
     volumes_revision: Option<String>,
     /// The wall clock and the monotonic clock at the last sync.
@@ -86,7 +88,11 @@ impl PodWorker {
         let pod = desired.borrow().pod.clone();
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let sync_state = PodSyncState { last_status: offline::last_status(&context, &pod), ..PodSyncState::default() };
+        let existing = context.runtime.pod_status(&PodId::new(uid.clone())).map(|status| status.containers);
+        let specs = existing.iter().flatten().map(|container| &*container.spec);
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         PodWorker {
+            container_memory: ContainerMemory::new(&context.pod_memory, namespace, specs),
             reporter: StatusReporter::start(&context, &pod),
             probes: PodProbes::new(&context.probe_context, &pod, wake.clone()),
             volumes: PodVolumes::new(wake.clone()),

@@ -12,6 +12,8 @@ use super::expand::expand;
 
 /// Linux's limit on the total size of arguments and environment variables.
 const MAX_ENV_BYTES: usize = 6 << 20;
+/// What a variable costs in addition to its name and value.
+const VARIABLE_BYTES: usize = 32;
 
 /// Why the environment cannot be built. The container waits with `CreateContainerConfigError`.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +76,7 @@ pub fn references(container: &Container) -> (Vec<&str>, Vec<&str>) {
 /// The variables, sorted by name. Later sources win: service variables, `envFrom` in order, `env` in order.
 pub fn environment(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, EnvError> {
     let mut own = env_from(input)?;
-    let mut size = own.values().map(String::len).sum();
+    let mut size = size_of_variables(&own);
     for variable in input.container.env.iter().flatten() {
         let value = match (variable.value.as_deref().filter(|v| !v.is_empty()), &variable.value_from) {
             (Some(text), _) => {
@@ -85,18 +87,24 @@ pub fn environment(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, Env
         };
         // A missing optional source keeps the value from earlier sources.
         if let Some(value) = value {
-            grow(&mut size, &value)?;
+            grow(&mut size, variable.name.len() + value.len())?;
             own.insert(variable.name.clone(), value);
         }
     }
     for (name, value) in input.service_env {
+        grow(&mut size, name.len() + value.len())?;
         own.entry(name.clone()).or_insert_with(|| value.clone());
     }
     Ok(own)
 }
 
-fn grow(size: &mut usize, value: &str) -> Result<(), EnvError> {
-    *size += value.len();
+pub(crate) fn size_of_variables(env: &BTreeMap<String, String>) -> usize {
+    env.iter().map(|(name, value)| VARIABLE_BYTES + name.len() + value.len()).sum()
+}
+
+/// Adds a variable whose name and value have this many bytes.
+fn grow(size: &mut usize, bytes: usize) -> Result<(), EnvError> {
+    *size += VARIABLE_BYTES + bytes;
     if *size > MAX_ENV_BYTES { Err(EnvError::TooLarge) } else { Ok(()) }
 }
 
@@ -113,7 +121,7 @@ fn env_from(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, EnvError> 
             match input.sources.config_maps.get(&reference.name) {
                 Some(map) => {
                     for (key, value) in map.data.iter().flatten().filter(|(k, _)| is_variable_name(k)) {
-                        grow(&mut size, value)?;
+                        grow(&mut size, prefix.len() + key.len() + value.len())?;
                         out.insert(format!("{prefix}{key}"), value.clone());
                     }
                 }
@@ -126,7 +134,7 @@ fn env_from(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, EnvError> 
                 Some(secret) => {
                     for (key, value) in secret.data.iter().flatten().filter(|(k, _)| is_variable_name(k)) {
                         let value = text(input, &reference.name, key, &value.0)?;
-                        grow(&mut size, &value)?;
+                        grow(&mut size, prefix.len() + key.len() + value.len())?;
                         out.insert(format!("{prefix}{key}"), value);
                     }
                 }
@@ -266,6 +274,10 @@ fn add_service(out: &mut BTreeMap<String, String>, name: &str, service: &Service
     out.insert(format!("{prefix}_SERVICE_HOST"), ip.to_owned());
     out.insert(format!("{prefix}_SERVICE_PORT"), ports[0].port.to_string());
     for (index, port) in ports.iter().enumerate() {
+        // The environment will be rejected anyway.
+        if out.len() * VARIABLE_BYTES > MAX_ENV_BYTES {
+            return;
+        }
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let lower = protocol.to_ascii_lowercase();
         if let Some(port_name) = port.name.as_deref().filter(|n| !n.is_empty()) {
@@ -340,6 +352,16 @@ mod tests {
             .extend((1..100).map(|n| json!({"name": format!("A{n}"), "value": format!("$(A{})", n - 1).repeat(8)})));
         let error = compute(json!({"name": "c", "env": variables}), &[]).unwrap_err();
         assert!(matches!(error, EnvError::TooLarge), "{error}");
+    }
+
+    #[test]
+    fn names_and_service_variables_count_towards_the_limit() {
+        let from =
+            |at: usize| json!({"prefix": format!("{at}{}", "P".repeat(1 << 20)), "configMapRef": {"name": "cm"}});
+        let prefixed = compute(json!({"name": "c", "envFrom": Vec::from_iter((0..7).map(from))}), &[]);
+        assert!(matches!(prefixed, Err(EnvError::TooLarge)));
+        let linked = compute(json!({"name": "c"}), &[("A", &"x".repeat(MAX_ENV_BYTES))]);
+        assert!(matches!(linked, Err(EnvError::TooLarge)));
     }
 
     #[test]

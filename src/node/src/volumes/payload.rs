@@ -9,10 +9,15 @@ use k8s_openapi::api::core::v1::{
 
 use super::pod_certificates::Credentials;
 use super::trust_bundles;
+use crate::pod_memory::PodMemoryError;
 use crate::spec::downward_api::{self, Allocatable, FieldError, PodAddresses};
 
 /// The maximum total size of one volume's files. A key can be projected to any number of paths.
 const MAX_PAYLOAD_BYTES: usize = 32 << 20;
+/// What a file costs in a [`Payload`], in addition to its path and content.
+const ENTRY_BYTES: usize = 256;
+/// The kernel's memory for a directory in a tmpfs.
+const DIRECTORY_BYTES: usize = 1 << 10;
 /// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
 
@@ -43,6 +48,8 @@ pub(crate) enum PayloadError {
          32 MiB in total"
     )]
     TooMuchMemory,
+    #[error(transparent)]
+    NodeMemory(#[from] PodMemoryError),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,18 +73,32 @@ pub(crate) struct TmpfsUsage {
 
 impl TmpfsUsage {
     /// Accounts for a volume's new files in place of its previous ones.
-    pub(crate) fn reserve(&mut self, volume: &str, files: &Payload) -> Result<(), PayloadError> {
+    /// `charge` gets the new size of all volumes, and can refuse it.
+    pub(crate) fn reserve(
+        &mut self,
+        volume: &str,
+        files: &Payload,
+        charge: impl FnOnce(usize) -> Result<(), PodMemoryError>,
+    ) -> Result<(), PayloadError> {
         // Beyond its content, a file uses the rest of its last page, and kernel metadata.
-        let overhead = runtime::arch::page_size();
-        let wanted: usize = files.values().map(|file| file.content.len() + overhead).sum();
+        let overhead = |path: &str| runtime::arch::page_size() + path.matches('/').count() * DIRECTORY_BYTES;
+        let wanted: usize = files.iter().map(|(path, file)| file.content.len() + overhead(path)).sum();
+        // An empty volume is a file system too.
+        let wanted = wanted.max(runtime::arch::page_size());
         let all = self.total - self.volumes.get(volume).copied().unwrap_or(0) + wanted;
         if all > MAX_PAYLOAD_BYTES {
             return Err(PayloadError::TooMuchMemory);
         }
+        charge(all)?;
         self.total = all;
         self.volumes.insert(volume.to_owned(), wanted);
         Ok(())
     }
+}
+
+/// The memory that the payload takes in this process.
+pub(crate) fn size(files: &Payload) -> usize {
+    files.iter().map(|(path, file)| ENTRY_BYTES + path.len() + file.content.len()).sum()
 }
 
 /// The files collected so far, and their total size.
@@ -280,7 +301,7 @@ fn add(
     if bad {
         return Err(PayloadError::BadPath(path.to_owned()));
     }
-    out.bytes += content.len();
+    out.bytes += ENTRY_BYTES + path.len() + content.len();
     if out.bytes > MAX_PAYLOAD_BYTES {
         return Err(PayloadError::TooLarge);
     }
@@ -403,14 +424,16 @@ mod tests {
             (0..number).map(|n| (n.to_string(), file.clone())).collect()
         };
         let mut memory = TmpfsUsage::default();
-        memory.reserve("a", &files(1, 20 << 20)).unwrap();
-        assert!(matches!(memory.reserve("b", &files(1, 20 << 20)), Err(PayloadError::TooMuchMemory)));
-        memory.reserve("a", &files(1, 10 << 20)).unwrap();
-        memory.reserve("b", &files(1, 20 << 20)).unwrap();
+        memory.reserve("a", &files(1, 20 << 20), |_| Ok(())).unwrap();
+        assert!(matches!(memory.reserve("b", &files(1, 20 << 20), |_| Ok(())), Err(PayloadError::TooMuchMemory)));
+        memory.reserve("a", &files(1, 10 << 20), |_| Ok(())).unwrap();
+        memory.reserve("b", &files(1, 20 << 20), |_| Ok(())).unwrap();
         assert!(
-            matches!(memory.reserve("c", &files(1_000, 1)), Err(PayloadError::TooMuchMemory)),
+            matches!(memory.reserve("c", &files(1_000, 1), |_| Ok(())), Err(PayloadError::TooMuchMemory)),
             "small ones count too"
         );
+        let deep = Payload::from([("d/".repeat(2_100) + "f", files(1, 0).remove("0").unwrap())]);
+        assert!(memory.reserve("c", &deep, |_| Ok(())).is_err(), "directories count too");
     }
 
     #[test]

@@ -6,15 +6,17 @@
 //! holder is dropped, and a change wakes the holders' pod workers. A pod can refer to thousands of objects, but a
 //! server handles only a limited number of concurrent requests on the node's connection, which heartbeats share.
 //! Objects that get no slot in the [`WatchBudget`] are therefore polled.
+//!
+//! ConfigMaps and Secrets count towards [`PodMemory`]. A version that does not fit is dropped, and read again later.
 
+mod follower;
 mod watch_budget;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use client::informer::{Endpoint, Feed, Observed};
+use client::informer::{Endpoint, Observed};
 use client::{Informer, ObjectKey, OfflineCache, Scope};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret};
@@ -23,23 +25,24 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use self::follower::{Follower, Refusal};
 use self::watch_budget::{WatchBudget, WatchPermit};
+use crate::pod_memory::{PodMemory, PodMemoryError};
 use crate::spec::env::{self, EnvSources};
 
 /// Half of the concurrent requests that a server allows on one connection.
 const MAX_WATCHES: usize = 500;
-/// The number of objects that are polled concurrently, and the polling interval.
+/// The number of objects that are polled concurrently.
 const MAX_CONCURRENT_POLLS: usize = 4;
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout of one poll, and the delay after a poll without a result. An object that the node may not read blocks no
-/// other.
-const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of watches that read their object for the first time. Its size is unknown until then.
+const MAX_STARTING_WATCHES: usize = 32;
 
 /// One watched or polled object.
 pub(crate) struct WatchedObject<K: Observed> {
     namespace: String,
     name: String,
     informer: Informer<K>,
+    refusal: Refusal,
     holders: Mutex<Vec<Weak<Notify>>>,
     _stop: DropGuard,
     /// `None` if the object is polled.
@@ -66,6 +69,8 @@ pub(crate) struct ReferenceCache {
     entries: Mutex<HashMap<ObjectId, Box<dyn Any + Send + Sync>>>,
     watches: WatchBudget,
     poll_slots: Arc<Semaphore>,
+    start_slots: Arc<Semaphore>,
+    memory: PodMemory,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -83,9 +88,15 @@ impl ReferenceCache {
             entries: Mutex::default(),
             watches,
             poll_slots,
+            start_slots: Arc::new(Semaphore::new(MAX_STARTING_WATCHES)),
+            memory: PodMemory::new(u64::MAX),
             tasks: TaskTracker::new(),
             stop,
         }
+    }
+
+    pub(crate) fn limited_by(self, memory: PodMemory) -> ReferenceCache {
+        ReferenceCache { memory, ..self }
     }
 
     fn entries(&self) -> MutexGuard<'_, HashMap<ObjectId, Box<dyn Any + Send + Sync>>> {
@@ -123,16 +134,30 @@ impl ReferenceCache {
     fn start<K: Observed<DynamicType = ()>>(&self, namespace: &str, name: &str) -> Arc<WatchedObject<K>> {
         let stop = self.stop.child_token();
         let watch_permit = self.watches.try_acquire(namespace);
-        let informer = if watch_permit.is_some() || name.is_empty() {
-            self.watch(namespace, name, stop.clone())
+        let refusal = Refusal::default();
+        let informer = if name.is_empty() {
+            let endpoint = endpoint::<K>(namespace, name);
+            Informer::start_with_cache(&self.client, endpoint, &self.tasks, stop.clone(), self.offline_cache.clone())
         } else {
-            self.poll(ObjectKey::new(namespace, name), stop.clone())
+            let follower = Follower {
+                client: self.client.clone(),
+                offline_cache: self.offline_cache.clone(),
+                tasks: self.tasks.clone(),
+                stop: stop.clone(),
+                key: ObjectKey::new(namespace, name),
+                is_watched: watch_permit.is_some(),
+                slots: if watch_permit.is_some() { &self.start_slots } else { &self.poll_slots }.clone(),
+                memory: self.memory.reservation(namespace),
+                refusal: refusal.clone(),
+            };
+            follower.spawn()
         };
         let mut changes = informer.subscribe();
         let entry = Arc::new(WatchedObject {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             informer,
+            refusal,
             holders: Mutex::default(),
             _stop: stop.clone().drop_guard(),
             watch_permit,
@@ -154,50 +179,6 @@ impl ReferenceCache {
         });
         entry
     }
-
-    fn watch<K: Observed<DynamicType = ()>>(
-        &self,
-        namespace: &str,
-        name: &str,
-        stop: CancellationToken,
-    ) -> Informer<K> {
-        let endpoint = endpoint::<K>(namespace, name);
-        Informer::start_with_cache(&self.client, endpoint, &self.tasks, stop, self.offline_cache.clone())
-    }
-
-    /// Like [`Self::watch`], but polls with short-lived watches.
-    fn poll<K: Observed<DynamicType = ()>>(&self, key: ObjectKey, stop: CancellationToken) -> Informer<K> {
-        let (feed, informer) = Feed::open();
-        let (client, offline_cache, tasks, poll_slots) =
-            (self.client.clone(), self.offline_cache.clone(), self.tasks.clone(), self.poll_slots.clone());
-        let (known, end) = (informer.clone(), stop.clone());
-        let poll_loop = async move {
-            loop {
-                if let Ok(_permit) = poll_slots.acquire().await {
-                    let (end, endpoint) = (end.child_token(), endpoint::<K>(&key.namespace, &key.name));
-                    let _end = end.clone().drop_guard();
-                    let now = Informer::<K>::start_with_cache(&client, endpoint, &tasks, end, offline_cache.clone());
-                    if tokio::time::timeout(POLL_TIMEOUT, now.synced()).await.is_ok() {
-                        copy_state(&feed, &known, &now, &key);
-                    }
-                }
-                tokio::time::sleep(if known.is_synced() { POLL_INTERVAL } else { POLL_TIMEOUT }).await;
-            }
-        };
-        self.tasks.spawn(async move { stop.run_until_cancelled(poll_loop).await });
-        informer
-    }
-}
-
-/// Copies the object's state from the informer `now` to `known`.
-fn copy_state<K: Observed>(feed: &Feed<K>, known: &Informer<K>, now: &Informer<K>, key: &ObjectKey) {
-    match (known.get_key(key), now.get_key(key)) {
-        (Some(old), Some(new)) if old.meta().resource_version == new.meta().resource_version => {}
-        (_, Some(new)) => feed.put(new),
-        (Some(_), None) => feed.remove(key),
-        (None, None) => {}
-    }
-    feed.complete(now.is_synced_from_server());
 }
 
 fn is_any_held(entry: &(dyn Any + Send + Sync)) -> bool {
@@ -275,6 +256,13 @@ impl PodReferences {
         self.config_maps.values().all(|e| e.informer.is_synced())
             && self.secrets.values().all(|e| e.informer.is_synced())
             && self.trust_bundles.iter().all(|e| e.informer.is_synced())
+    }
+
+    /// The name of an object whose current version does not fit into the node's memory, and the error.
+    pub(crate) fn refusal(&self) -> Option<(String, PodMemoryError)> {
+        let maps = self.config_maps.iter().map(|(name, entry)| (name, &entry.refusal));
+        let secrets = self.secrets.iter().map(|(name, entry)| (name, &entry.refusal));
+        maps.chain(secrets).find_map(|(name, refusal)| Some((name.clone(), refusal.lock().clone()?)))
     }
 
     pub(crate) fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>> {
@@ -385,7 +373,7 @@ mod tests {
                     wake.notified().await;
                 }
             };
-            tokio::time::timeout(3 * POLL_INTERVAL, followed).await.expect("it is looked at again");
+            tokio::time::timeout(3 * follower::POLL_INTERVAL, followed).await.expect("it is looked at again");
         }
         put("newer");
         let later = references.track::<ConfigMap>("configmaps", "ns", "m", &wake);

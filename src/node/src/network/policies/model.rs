@@ -12,10 +12,11 @@ use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use net::{AdminRuleAction, Protocol};
+use net::{AdminRuleAction, PolicyBackend, Protocol};
 use objects::selector::Selector;
 
 use super::admin_policies::{AdminPolicy, AdminRule, Tier};
+use super::compile::capacity::Capacity;
 use super::peer_info::PodPeerInfo;
 use crate::network::services::endpoints::protocol;
 
@@ -30,15 +31,15 @@ pub struct PolicyModel {
     policies: BTreeMap<String, Vec<Policy>>,
     /// The admin policies, in evaluation order.
     pub(super) admin_policies: Vec<AdminPolicy>,
-    /// Whether each entry becomes a rule of its own.
-    pub(super) uses_iptables: bool,
+    pub(super) backend: PolicyBackend,
+    pub(super) capacity: Capacity,
 }
 
 #[derive(Debug)]
 pub struct Policy {
     pub namespace: String,
     pub name: String,
-    pods: Selector,
+    pub(super) pods: Selector,
     ingress: Option<Vec<ParsedRule>>,
     egress: Option<Vec<ParsedRule>>,
 }
@@ -598,7 +599,7 @@ mod tests {
         let near = json!({"from": [{"podSelector": {}}]});
         // The first case exceeds the namespace budget by itself. The second would keep the kernel from loading other
         // namespaces' rules.
-        for (ports, blocks, others_count) in [(2000, 2000, true), (1000, 1500, false)] {
+        for (ports, blocks, others_count) in [(2000, 2000, true), (1, 40_000, false)] {
             let rules = json!([large(ports, blocks), near]);
             let world = model_with(&[
                 policy("x", "large", json!({"podSelector": {}, "ingress": rules})),
@@ -657,21 +658,6 @@ mod tests {
                 assert_eq!(judged, wanted.contains(&client), "{client} {from}");
                 assert_eq!(ingress.permits(ip(client), TCP, 80), judged, "{client} {from}");
             }
-        }
-    }
-
-    #[test]
-    fn fewer_entries_fit_into_iptables() {
-        let ports: Vec<_> = (1..=200).map(|port| json!({"port": port * 2})).collect();
-        let from: Vec<_> = (0..200).map(|net| json!({"ipBlock": {"cidr": format!("10.{net}.0.0/24")}})).collect();
-        let spec = json!({"podSelector": {}, "ingress": [{"ports": ports, "from": from}]});
-        let server = pod(0, 0);
-        let mut model = PolicyModel::new([], [server.clone()], &[policy("x", "large", spec)]);
-        for uses_iptables in [false, true] {
-            model.uses_iptables = uses_iptables;
-            let (table, too_large): (PolicyTable, _) = compile::table_within_budgets(&model, [("uid", &*server)]);
-            let is_closed = table.pods["uid"].ingress.as_ref().unwrap().connections.is_empty();
-            assert_eq!([is_closed, !too_large.is_empty()], [uses_iptables; 2]);
         }
     }
 

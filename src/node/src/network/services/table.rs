@@ -29,6 +29,8 @@ const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 /// whole table. Unready endpoints also count, because they must be examined. A port without endpoints counts as one
 /// address.
 pub(super) const MAX_ADDRESSES_PER_NAMESPACE: usize = 100_000;
+/// With session affinity, an endpoint needs a chain and three rules in addition to its set element.
+const AFFINITY_COST: usize = 4;
 
 /// The node's name and topology zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -167,7 +169,8 @@ fn rows<A: Family>(
         let draining = sets.draining.iter().copied().collect();
         let row = ServicePort { name, protocol, port: number, node_port, lasting: draining, ..base.clone() };
         let outside = row.external_ips.len() + row.load_balancer_ips.len() + row.source_ranges.len();
-        *addresses += (outside + sets.cost()).max(1);
+        let endpoint_cost = if row.affinity.is_some() { AFFINITY_COST } else { 1 };
+        *addresses += (outside + endpoint_cost * sets.cost()).max(1);
         if *addresses > MAX_ADDRESSES_PER_NAMESPACE {
             return (rows, false);
         }
@@ -673,6 +676,16 @@ mod tests {
         );
         let last = table.ports.last().map(|port| port.name.as_str());
         assert_eq!((table.ports.len(), last), (1_001, Some("zz/a:http")), "other namespaces keep theirs");
+    }
+
+    #[test]
+    fn endpoints_with_session_affinity_count_as_their_rules() {
+        let ports: Vec<Value> = (1..=500).map(|n| json!({"name": format!("p-{n}"), "port": n})).collect();
+        let endpoints: Vec<Value> = (0..100).map(|n| endpoint(&format!("10.42.1.{n}"), "there")).collect();
+        let mut many = (*slice(port(), json!(endpoints))).clone();
+        many.ports = serde_json::from_value(json!(ports)).unwrap();
+        let sticky = service(json!({"clusterIP": "10.43.0.5", "sessionAffinity": "ClientIP", "ports": ports}));
+        assert_eq!(build_one(sticky, &[Arc::new(many)]).len(), 250);
     }
 
     #[test]

@@ -1,24 +1,22 @@
 //! Compiles the tiers of admin network policies. They have their own budget, several times that of a namespace, so
 //! namespace users cannot exhaust it.
 //!
-//! Like an unsupported rule, a rule that exceeds the budget accepts nothing or denies everything. If the rules are too
-//! large for the kernel, they all deny everything.
+//! Like an unsupported rule, a rule that exceeds the budget accepts nothing or denies everything. The rules can use half
+//! of the node's capacity. Above that, they deny everything for the pods of the namespaces that need the most.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use net::{AdminRuleAction, AdminRuleGroup, AdminRuleList, Peers, PodAdminTiers, Ports, Tiers};
+use net::{AdminRuleAction, AdminRuleGroup, AdminRuleList, Peers, PodAdminTiers, PolicySize, Ports, Tiers};
 
-use super::{CompileState, MAX_KERNEL_ENTRIES, NAMESPACE_BUDGET, PORT_RANGE_COST, PolicyName, add_rule};
+use super::{CompileState, NAMESPACE_BUDGET, NamespaceRules, PolicyName, add_rule};
 use crate::network::ip_family::Family;
 use crate::network::policies::admin_policies::{AdminPolicy, AdminRule, Tier};
 use crate::network::policies::model::{Direction, PolicyModel, PortMatch};
 use crate::network::policies::peer_info::PodPeerInfo;
 
 /// The counterpart of [`NAMESPACE_BUDGET`] for all admin policies together.
-const ADMIN_BUDGET: usize = 4 * NAMESPACE_BUDGET;
-/// The admin policies' share of the kernel's capacity. The namespaces share the rest.
-const ADMIN_KERNEL_SHARE: usize = MAX_KERNEL_ENTRIES / 2;
+pub(super) const ADMIN_BUDGET: usize = 4 * NAMESPACE_BUDGET;
 
 /// The admin rules for the pod. `own` says whether NetworkPolicies isolate it for ingress and for egress.
 pub(super) fn admin_rules_for_pod<A: Family>(
@@ -53,7 +51,7 @@ fn tier_rules<A: Family>(
     if let Some(admin_rules) = state.admin_rules.get(&name) {
         return Some(admin_rules.clone());
     }
-    let budget = state.budgets.entry(String::new()).or_insert(ADMIN_BUDGET);
+    let budget = &mut state.admin_budget;
     let mut steps: Vec<AdminRuleGroup<A>> = Vec::new();
     for (policy, clause) in clauses {
         let mut connections = BTreeMap::new();
@@ -120,35 +118,27 @@ fn rule_set_name(
     name
 }
 
-/// Makes the rule sets fit into their share of the kernel's capacity, and returns their size.
-pub(super) fn fit<A: Family>(
-    model: &PolicyModel,
-    state: &mut CompileState<A>,
-    rulings: &mut BTreeMap<String, PodAdminTiers<A>>,
-) -> usize {
-    let size = size(state.admin_rules.values().map(AsRef::as_ref));
-    if size <= ADMIN_KERNEL_SHARE {
-        return size;
+/// Adds the rule sets of a namespace's pods.
+pub(super) fn add_to<'a, A: Family>(size: &mut PolicySize<'a, A>, namespace: &'a NamespaceRules<'_, A>) {
+    for PodAdminTiers { ingress, egress } in namespace.admin_tiers.values() {
+        ingress.first.iter().chain(&ingress.last).for_each(|rules| size.add_admin_rules(rules, false));
+        egress.first.iter().chain(&egress.last).for_each(|rules| size.add_admin_rules(rules, true));
     }
-    state.too_large.extend(model.admin_policies.iter().map(policy_name));
-    let deny_all = |admin_rules: &mut Option<Arc<AdminRuleList<A>>>| {
-        if let Some(admin_rules) = admin_rules {
-            *admin_rules = Arc::new(AdminRuleList { name: admin_rules.name.clone(), steps: vec![deny_all_step()] });
-        }
-    };
-    for PodAdminTiers { ingress, egress } in rulings.values_mut() {
-        [&mut ingress.first, &mut ingress.last, &mut egress.first, &mut egress.last].into_iter().for_each(deny_all);
-    }
-    0
 }
 
-/// The size in addresses. Identical address sets are counted once.
-fn size<'a, A: Family>(rulings: impl Iterator<Item = &'a AdminRuleList<A>>) -> usize {
-    let mut seen = HashSet::new();
-    let peers = rulings.flat_map(|admin_rules| &admin_rules.steps).flat_map(|step| step.connections.values());
-    let sizes = peers.map(|peers| {
-        let addresses = if seen.insert(&peers.addresses) { peers.addresses.len() } else { 0 };
-        PORT_RANGE_COST + peers.ranges.len() + addresses
-    });
-    sizes.sum()
+/// Makes the rule sets of a namespace's pods deny everything, and reports the policies.
+pub(super) fn close<A: Family>(
+    model: &PolicyModel,
+    namespace: &mut NamespaceRules<'_, A>,
+    too_large: &mut BTreeSet<PolicyName>,
+) {
+    too_large.extend(model.admin_policies.iter().map(policy_name));
+    for PodAdminTiers { ingress, egress } in namespace.admin_tiers.values_mut() {
+        let tiers = [&mut ingress.first, &mut ingress.last, &mut egress.first, &mut egress.last];
+        for rules in tiers.into_iter().flatten() {
+            // Other namespaces may still use the rule set with the original name.
+            *rules =
+                Arc::new(AdminRuleList { name: format!("too large: {}", rules.name), steps: vec![deny_all_step()] });
+        }
+    }
 }
