@@ -37,6 +37,7 @@ mod kubectl_pod_commands;
 mod layering;
 mod leader_election;
 mod manual;
+mod memory_limits;
 mod namespace_restore;
 mod node_certificates;
 mod node_conflicts;
