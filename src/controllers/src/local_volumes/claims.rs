@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::node_paths::LocalPathConfig;
 use super::provision::{DataSource, ProvisionError, ProvisionRequest};
-use super::shared;
+use super::{path_pattern, shared};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
@@ -197,11 +197,13 @@ impl ClaimProvisioner {
             origin,
         }
         .volume()?;
+        let others = self.volumes.list();
+        path_pattern::check_overlap(class, &volume, &others)?;
         if !is_shared(&volume) {
             return Ok(volume);
         }
         let is_there = |name: &str| self.nodes.get("", name).is_some();
-        shared::assign_node(volume, &self.volumes.list(), holder.as_deref(), is_there)
+        shared::assign_node(volume, &others, holder.as_deref(), is_there)
     }
 
     /// The node that manages a volume on a shared filesystem. A ready node is preferred, because the others wait for it

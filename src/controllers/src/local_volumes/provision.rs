@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::boolean;
 use objects::local_volumes::{FINALIZER, NODE, PROVISIONED_BY, PROVISIONER, SOURCE, may_remove, non_empty_value};
 use objects::quantity::Quantity;
 
@@ -177,9 +176,7 @@ impl ProvisionRequest<'_> {
             let whole = format!("{volume}_{}_{}", namespace.unwrap_or_default(), name.unwrap_or_default());
             return Ok(whole.chars().take(MAX_DIR_NAME_BYTES).collect());
         };
-        let free = parameters.get("allowUnsafePathPattern").map(String::as_str);
-        let free = free.or_else(|| non_empty_value(&self.class.metadata, "allowUnsafePathPattern"));
-        path_pattern::expand(pattern, volume, meta, free.and_then(boolean::parse).unwrap_or(false))
+        path_pattern::expand(pattern, volume, meta, path_pattern::is_unsafe_allowed(self.class))
     }
 
     /// A shared-filesystem volume uses `hostPath`, because a `local` volume requires node affinity.
