@@ -2,13 +2,16 @@
 //! under maintenance, so that a move or restore can point it to another node with one atomic write. The node affinity
 //! of a replicated volume follows its replicas.
 
-use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER};
+use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SOURCE};
 use objects::replicated_volumes;
 use serde_json::Value;
 
 use crate::access::{authn::User, authz::Attributes};
 
 const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
+/// The annotations that name a directory that a node reads, writes or deletes. `rk volume move` writes the last one.
+const PATH_ANNOTATIONS: [&str; 4] =
+    [SOURCE, replicated_volumes::RECORD, replicated_volumes::CONVERTED_FROM, "rk.io/local-volume-move"];
 
 /// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance
 /// and its location changes.
@@ -39,8 +42,13 @@ pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
 
 /// Whether the update changes an annotation that selects files on a node. NodeRestriction checks the changes of nodes.
 pub(super) fn selects_files(user: &User, old: &Value, new: &Value) -> bool {
-    let differs = |name: &&str| old["metadata"]["annotations"][*name] != new["metadata"]["annotations"][*name];
-    user.node_name().is_none() && [replicated_volumes::RECORD, replicated_volumes::CONVERTED_FROM].iter().any(differs)
+    user.node_name().is_none() && changes_path_annotation(old, new)
+}
+
+/// A label of the same name counts too, because nodes read it if the annotation is missing.
+fn changes_path_annotation(old: &Value, new: &Value) -> bool {
+    let differs = |map: &str, name: &str| old["metadata"][map][name] != new["metadata"][map][name];
+    PATH_ANNOTATIONS.iter().any(|name| differs("annotations", name) || differs("labels", name))
 }
 
 /// Choosing a volume's path gives access to the host, so it needs the permission to create a volume with that path.
@@ -65,5 +73,15 @@ mod tests {
         assert_eq!(baseline(&volume(PROVISIONER, "", "a", "Filesystem"), &new), None);
         assert_eq!(baseline(&new, &new), None);
         assert_eq!(baseline(&volume("other", "move", "a", "Filesystem"), &new), None);
+    }
+
+    #[test]
+    fn the_data_source_and_the_plan_of_a_move_select_files() {
+        let with = |map: &str, name: &str| json!({"metadata": {map: {name: "etc"}}});
+        let old = with("annotations", MAINTENANCE);
+        assert!(changes_path_annotation(&old, &with("annotations", SOURCE)));
+        assert!(changes_path_annotation(&old, &with("labels", SOURCE)));
+        assert!(changes_path_annotation(&old, &with("annotations", "rk.io/local-volume-move")));
+        assert!(!changes_path_annotation(&old, &with("annotations", "example.com/owner")));
     }
 }
