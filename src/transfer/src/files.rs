@@ -1,20 +1,20 @@
 //! File operations that reading and writing share: confined access, sparse data, free space and the atomic replacement.
 
 use std::ffi::OsStr;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, RenameFlags, renameat2};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Whence, lseek64};
+use runtime::tenant_files::{self, Confine, Handle};
 
 use crate::entry::Entry;
 use crate::protocol::CHUNK_BYTES;
-use crate::sys;
 
 /// Free space is checked after this many bytes.
 pub(crate) const SPACE_CHECK_BYTES: u64 = 16 << 20;
@@ -76,12 +76,11 @@ pub(crate) fn is_gone(error: &io::Error) -> bool {
 }
 
 pub(crate) fn open_root(path: &Path) -> io::Result<File> {
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path);
-    opened.map_err(failed("open the directory", path))
+    tenant_files::open_host_dir(path).map_err(failed("open the directory", path))
 }
 
 pub(crate) fn open_dir(root: &File, path: &Path) -> io::Result<File> {
-    sys::open_beneath(root, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
+    tenant_files::open_dir(root, path, Confine::OneMount)
 }
 
 /// A path to `name` in an open directory. It stays valid if the directory is renamed.
@@ -91,16 +90,16 @@ pub(crate) fn at(dir: &File, name: impl AsRef<OsStr>) -> PathBuf {
 
 /// Opens the regular file that `entry` describes. `None` if the path no longer leads to it.
 pub(crate) fn open_file(root: &File, entry: &Entry) -> io::Result<Option<File>> {
-    // `O_PATH` does not open the file, which by now could be a FIFO or a device.
-    let handle = match sys::open_beneath(root, &entry.path, OFlag::O_PATH) {
+    let handle = match Handle::find(root, &entry.path, Confine::OneMount) {
         Err(error) if is_gone(&error) => return Ok(None),
         handle => handle?,
     };
-    let metadata = handle.metadata()?;
+    let metadata = handle.metadata();
     if !metadata.is_file() || metadata.ino() != entry.inode {
         return Ok(None);
     }
-    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd())).map(Some)
+    // Waits for a lease, so that a file server in the pod does not fail the backup.
+    handle.open_file_with(OFlag::O_RDONLY).map(Some)
 }
 
 /// The first range of data at or after `offset`, limited to `size`. It is empty if only a hole remains.

@@ -1,35 +1,17 @@
-//! System calls that neither the standard library nor `nix` offers safely: confined lookups and extended attributes.
+//! System calls that neither the standard library nor `nix` offers safely: extended attributes.
 
 use std::ffi::{CString, OsStr, OsString};
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
 /// The name and value of an extended attribute.
 type Xattr = (OsString, Vec<u8>);
 
 /// The kernel's limit for the list of names, and for one value.
 const MAX_XATTR_BYTES: usize = 1 << 16;
-
-/// Opens `path` below `root` without following a symbolic link or crossing a mount point. The empty path is `root`.
-pub(crate) fn open_beneath(root: &File, path: &Path, flags: OFlag) -> io::Result<File> {
-    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV;
-    loop {
-        match openat2(root.as_raw_fd(), path, OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(resolve)) {
-            // The kernel could not rule out a concurrent rename.
-            Err(Errno::EAGAIN | Errno::EINTR) => {}
-            Err(errno) => return Err(errno.into()),
-            // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
-            Ok(fd) => return Ok(unsafe { File::from_raw_fd(fd) }),
-        }
-    }
-}
 
 fn c_string(text: &OsStr) -> io::Result<CString> {
     CString::new(text.as_bytes()).map_err(|_| Errno::EINVAL.into())
