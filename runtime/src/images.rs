@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[doc(hidden)]
-pub use access::{ANONYMOUS_MARK, Requester};
+pub use access::{ANONYMOUS_MARK, PRELOADED_MARK, Requester};
 pub use archive_dir::open_archive;
 pub(crate) use archive_limits::DiskBudget;
 pub use peer_registry::{

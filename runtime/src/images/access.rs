@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 #[doc(hidden)]
 pub const ANONYMOUS_MARK: &str = "*";
 /// Keeps a repository preloaded when it also has the grants of pods.
-pub(super) const PRELOADED_MARK: &str = "preloaded";
+#[doc(hidden)]
+pub const PRELOADED_MARK: &str = "preloaded";
 
 /// The party for which an image is pulled.
 #[doc(hidden)]

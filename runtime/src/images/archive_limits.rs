@@ -51,7 +51,8 @@ pub(crate) struct DiskBudget {
 
 impl DiskBudget {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_path_buf(), written: 0, since_check: 0, zeroes: 0, buffer: Vec::new() }
+        // The first write checks the free space, because many small layers would otherwise fill the disk unchecked.
+        Self { dir: dir.to_path_buf(), written: 0, since_check: CHECK_INTERVAL_BYTES, zeroes: 0, buffer: Vec::new() }
     }
 
     /// Copies all of `from`.

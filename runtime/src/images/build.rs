@@ -56,7 +56,7 @@ fn register(
     let _lease = Store::lease(store, &LayerName::of_image(&config.diff_ids));
     if !store.has_layer(layers[0]) {
         tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
-        store.add_layer(&layers, 0, tar)?;
+        store.add_layer(&layers, 0, &tar)?;
     }
 
     let addition = Addition {

@@ -290,7 +290,7 @@ impl Contents {
         let public = store.usable_layers(&config.diff_ids, &|stored| stored.is_public_or_granted_to(&[]));
         for (index, path) in image.layers.iter().enumerate() {
             if index >= public || !store.has_layer(layers[index]) {
-                store.add_layer(&layers, index, self.open(path)?)?;
+                store.add_layer(&layers, index, &self.open(path)?)?;
             }
         }
 

@@ -41,9 +41,9 @@ impl Store {
         self.blob_path(digest).exists()
     }
 
-    /// Whether the image's blobs and this manifest are available. They are not if it was pulled before sharing was enabled.
-    pub(super) fn can_serve(&self, image: &StoredImage, manifest: Digest) -> bool {
-        image.shared.contains(&manifest) && image.shared.iter().all(|digest| self.has_blob(*digest))
+    /// Whether all of the image's blobs are available, which they are not if it was pulled before sharing was enabled.
+    pub(super) fn can_serve(&self, image: &StoredImage) -> bool {
+        !image.shared.is_empty() && image.shared.iter().all(|digest| self.has_blob(*digest))
     }
 
     /// Keeps a verified blob for sharing. A failure only affects other nodes. Blocks.

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// How far the decompression may be ahead of the unpacking.
@@ -82,6 +83,21 @@ impl Read for Chunks {
             self.current = Cursor::new(self.receiver.recv().unwrap_or(Ok(Vec::new()))?);
         }
         self.current.read(buffer)
+    }
+}
+
+/// A reader that fails after the cancellation. A small layer can take many minutes to decompress.
+pub(super) struct Cancellable<'a, R> {
+    pub inner: R,
+    pub cancellation: &'a CancellationToken,
+}
+
+impl<R: Read> Read for Cancellable<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.cancellation.is_cancelled() {
+            return Err(io::Error::other("the pull was cancelled"));
+        }
+        self.inner.read(buffer)
     }
 }
 

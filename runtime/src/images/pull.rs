@@ -11,13 +11,17 @@ use super::endpoint::Endpoint;
 use super::manifest::MEDIA_TYPES;
 use super::peer_registry::Peers;
 use super::registry::{ATTEMPTS, Client, Session};
-use super::store::{Addition, LayerName, Store};
+use super::store::{Addition, LayerName, Store, StoredImage};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig, Requester};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+/// The limit on the indexes and manifest that a pod's pull adds to an image that is already shared.
+const MAX_FURTHER_DOCUMENT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Puller {
@@ -132,6 +136,10 @@ impl Puller {
 
         // If the registry denies access, other nodes may only provide public images.
         let marks = if error.is_unauthorized() { &[] } else { pull.requester.marks };
+        if error.is_unauthorized() && self.is_name_of_forbidden_image(pull) {
+            return Err(error);
+        }
+
         match self.pull_from_peers(pull, marks).await {
             Ok(record) => {
                 tracing::info!(image = %name, %error, "cannot pull image from its registry; pulled it from another node");
@@ -139,6 +147,15 @@ impl Puller {
             }
             Err(_) => Err(error),
         }
+    }
+
+    /// Whether the name belongs to a stored image that the requester may not use. The requester must not be able to move
+    /// that tag to an image of another node.
+    fn is_name_of_forbidden_image(&self, pull: &Pull<'_>) -> bool {
+        let is_pod = !pull.requester.marks.is_empty();
+        let stored = self.store.find(&pull.name.to_string());
+
+        is_pod && stored.is_some_and(|image| !(pull.requester.may_use)(&image.without_config()))
     }
 
     async fn pull_from_peers(&self, pull: &Pull<'_>, marks: &[String]) -> Result<ImageRecord, ImageError> {
@@ -281,10 +298,21 @@ impl Puller {
         peers: Option<Source>,
         session: &Session<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let is_shared = self.config.shares(pull.name.domain());
         let image = resolve(session, pull.name).await?;
         let resolved = Progress::Resolved { digest: image.digest.to_string(), layers: image.layers.len() };
         report_progress(&pull.progress, resolved);
+
+        // Blobs stay for as long as anyone uses the image, and a tenant can compress the same layers in endless ways. So a
+        // pod's pull keeps no second set of layers.
+        let is_shared = self.config.shares(pull.name.domain());
+        let stored = self.store.by_id(Digest::of(image.config.bytes()));
+        let is_pod = !pull.requester.marks.is_empty();
+        let served = stored.filter(|stored| is_pod && self.store.can_serve(stored));
+        let keeps_documents = is_shared && served.as_ref().is_none_or(|served| adds_only_documents(&image, served));
+
+        // Unpacking runs on other threads, and must end when this future is dropped.
+        let cancellation = CancellationToken::new();
+        let _cancel_on_drop = cancellation.clone().drop_guard();
 
         let _lease = Store::lease(&self.store, &LayerName::of_image(&image.config.diff_ids));
         let fetcher = LayerFetcher {
@@ -293,7 +321,8 @@ impl Puller {
             peers,
             authorization: session.authorization.lock().clone(),
             registry: pull.name.domain().to_owned(),
-            is_shared,
+            is_shared: is_shared && served.is_none(),
+            cancellation,
             usable_layers: self.store.usable_layers(&image.config.diff_ids, pull.requester.may_use),
             progress: pull.progress.clone(),
         };
@@ -302,7 +331,7 @@ impl Puller {
         let store = Arc::clone(&self.store);
         let mut addition = pull.addition(image.digest);
         blocking(move || {
-            if is_shared {
+            if keeps_documents {
                 addition.shared = keep_for_sharing(&store, &image)?;
             }
             store.register(&image.config, &addition)
@@ -332,31 +361,49 @@ impl Puller {
             return Ok(None);
         }
 
-        let requested: Option<Digest> = name.digest().map(str::parse).transpose()?;
         let reference = name.digest().or(name.tag()).unwrap_or("latest");
         let digest = match session.digest(&format!("manifests/{reference}"), &MEDIA_TYPES).await {
-            Ok(reported) => requested.or(reported),
+            Ok(reported) => reported,
             // Some registries only support GET, which also returns better errors.
             Err(ImageError::NotFound(_) | ImageError::Status { status: 400..500, .. }) => None,
             Err(error) => return Err(error),
         };
+
+        // A status of 200 alone proves nothing, because a redirect can end at a login page.
         let Some(digest) = digest else { return Ok(None) };
+        if name.digest().is_some_and(|requested| requested != digest.to_string()) {
+            return Ok(None);
+        }
 
         let wanted = name.with_digest(digest);
         let Some(image) = candidates.into_iter().find(|image| image.repo_digests.contains(&wanted)) else {
             return Ok(None);
         };
 
+        // Another node cannot authorize the use of this node's image. It must send the content.
+        if session.endpoint.is_peers() && !(pull.requester.may_use)(&image.without_config()) {
+            return Ok(None);
+        }
+
+        // A pod's pull adds little to an image that is already shared, but an administrator's adds its manifest.
+        let is_complete = !pull.requester.marks.is_empty() || image.shared.contains(&digest);
         let store = Arc::clone(&self.store);
         let addition = pull.addition(digest);
         blocking(move || match store.extend(image.id, &addition) {
-            Ok(record) => Ok(Some(UnchangedImage { record, can_be_served: store.can_serve(&image, digest) })),
+            Ok(record) => Ok(Some(UnchangedImage { record, can_be_served: is_complete && store.can_serve(&image) })),
             // It was just garbage-collected, so pull it again.
             Err(ImageError::NotPresent(_)) => Ok(None),
             Err(error) => Err(error),
         })
         .await
     }
+}
+
+/// Whether `served` already shares the image's layers, and the image's indexes and manifest are small.
+fn adds_only_documents(image: &ResolvedImage, served: &StoredImage) -> bool {
+    let document_bytes: usize = image.documents.iter().map(Vec::len).sum();
+    document_bytes <= MAX_FURTHER_DOCUMENT_BYTES
+        && image.layers.iter().all(|layer| served.shared.contains(&layer.digest))
 }
 
 /// Stores the image's indexes and manifest. Returns their digests, topmost first, and those of its layers.

@@ -285,7 +285,7 @@ impl Store {
         Ok(image.to_record(self.read_config(image.id)?))
     }
 
-    fn by_id(&self, id: Digest) -> Option<Arc<StoredImage>> {
+    pub(super) fn by_id(&self, id: Digest) -> Option<Arc<StoredImage>> {
         self.state.lock().images.get(&id).cloned()
     }
 

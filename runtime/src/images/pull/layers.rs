@@ -15,6 +15,7 @@ use http::HeaderValue;
 use std::fs::File;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Per image.
@@ -31,6 +32,7 @@ pub(super) struct LayerFetcher {
     pub registry: String,
     /// Whether the blobs are kept for other nodes.
     pub is_shared: bool,
+    pub cancellation: CancellationToken,
     /// How many layers, from the lowest, belong to stored images that the requester may use.
     pub usable_layers: usize,
     pub progress: mpsc::UnboundedSender<Progress>,
@@ -79,6 +81,11 @@ impl LayerFetcher {
             return false;
         }
 
+        // Another node can confirm anything, like a tenant's own registry.
+        if self.source.endpoint.is_peers() && index >= self.usable_layers {
+            return false;
+        }
+
         let sources = self.store.layer_sources(layer);
         let request = LayerRequest {
             registry: &self.registry,
@@ -120,9 +127,11 @@ impl LayerFetcher {
     ) -> Result<Progress, ImageError> {
         let mut early = None;
         if let Some(arriving) = GrowingFile::open(download.arriving).await {
-            let store = Arc::clone(&self.store);
+            let fetcher = Arc::clone(self);
             let layers = Arc::clone(layers);
-            early = Some(blocking(move || store.stage_layer(&layers, index, arriving, Window::Small)).await);
+            let stage =
+                move || fetcher.store.stage_layer(&layers, index, arriving, Window::Small, &fetcher.cancellation);
+            early = Some(blocking(stage).await);
         }
 
         // An error of the download comes first: it may be the cause, and another endpoint may have the right blob.
@@ -138,19 +147,17 @@ impl LayerFetcher {
             let size = opened.metadata().map_err(ImageError::io(&file.path))?.len();
 
             let staged = match early {
-                Some(Ok(staged)) => {
-                    drop(opened);
-                    staged
-                }
+                Some(Ok(staged)) => staged,
                 Some(Err(error)) if error.is_local() => return Err(error),
                 // The early attempt may have read wrong bytes of a download that started over, or needed a large window.
-                _ => store.stage_layer_file(&layers, index, opened)?,
+                _ => store.stage_layer_file(&layers, index, &opened, &fetcher.cancellation)?,
             };
 
             // Deleting the blob before the commit saves writing it to disk.
             if fetcher.is_shared {
                 store.keep_file(blob.digest, &file.path);
             }
+            drop(opened);
             drop(file);
 
             store.commit_layer(&staged)?;

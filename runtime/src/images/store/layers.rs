@@ -7,16 +7,17 @@ use crate::images::archive_limits::DiskBudget;
 use crate::images::compression::{self, Window};
 use crate::images::digest::{Digest, Hashing};
 use crate::images::mount::mounted;
-use crate::images::pipeline::decompress_ahead;
+use crate::images::pipeline::{Cancellable, decompress_ahead};
 use crate::images::unpack::unpack;
 use crate::records;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 
 /// The record of an unpacked layer.
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,8 +116,8 @@ impl Store {
     }
 
     /// Verifies and stores layer `index` of `layers` from a tar file, compressed or not.
-    pub(in crate::images) fn add_layer(&self, layers: &[LayerId], index: usize, file: File) -> Result<(), ImageError> {
-        self.commit_layer(&self.stage_layer_file(layers, index, file)?)
+    pub(in crate::images) fn add_layer(&self, layers: &[LayerId], index: usize, file: &File) -> Result<(), ImageError> {
+        self.commit_layer(&self.stage_layer_file(layers, index, file, &CancellationToken::new())?)
     }
 
     /// Like [`Self::stage_layer`], for a complete file. It may need a large zstd window.
@@ -124,10 +125,18 @@ impl Store {
         &self,
         layers: &[LayerId],
         index: usize,
-        file: File,
+        mut file: &File,
+        cancellation: &CancellationToken,
     ) -> Result<StagedLayer, ImageError> {
-        let _large_window = compression::is_zstd_file(&file).then(|| self.large_window.lock());
-        self.stage_layer(layers, index, file, Window::Large)
+        match self.stage_layer(layers, index, file, Window::Small, cancellation) {
+            Err(ImageError::BrokenArchive { .. })
+                if compression::is_zstd_file(file) && !cancellation.is_cancelled() => {}
+            result => return result,
+        }
+
+        let _large_window = self.large_window.lock();
+        file.rewind().map_err(ImageError::io(&self.ingest_dir()))?;
+        self.stage_layer(layers, index, file, Window::Large, cancellation)
     }
 
     /// Checks a blob against the diff ID of layer `index`, and unpacks it unless the store has the layer. The caller must
@@ -138,9 +147,11 @@ impl Store {
         index: usize,
         blob: impl Read + Send,
         window: Window,
+        cancellation: &CancellationToken,
     ) -> Result<StagedLayer, ImageError> {
         let id = layers[index];
         let staged = decompress_ahead(blob, window, |tar| {
+            let tar = Cancellable { inner: tar, cancellation };
             if self.has_layer(id) { self.verify_layer(id, tar) } else { self.unpack_layer(id, &layers[..index], tar) }
         });
 
@@ -314,6 +325,18 @@ mod tests {
         let (images, _) = open_and_add(root.path());
         assert!(images.get("app:1").is_some() && images.store.has_layer(id));
         assert!(!layer.join("fs/torn").exists());
+    }
+
+    #[test]
+    fn a_cancelled_pull_stops_unpacking() {
+        let root = tempfile::tempdir().unwrap();
+        let store = Store::open(root.path().to_owned(), RegistriesConfig::default()).unwrap();
+        let layers = LayerId::of_image(&[Digest::of(b"endless")]);
+        let cancellation = CancellationToken::new();
+        cancellation.cancel();
+
+        let staged = store.stage_layer(&layers, 0, io::repeat(0), Window::Small, &cancellation);
+        assert!(staged.is_err_and(|error| error.to_string().contains("cancelled")));
     }
 
     #[test]

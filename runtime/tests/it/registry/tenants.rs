@@ -10,14 +10,15 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use runtime::images::RegistriesConfig;
+use runtime::images::{PEERS_PATH, PeerStream, RegistriesConfig};
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Images};
 use serde_json::json;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io::Write;
 use std::sync::Arc;
-use tokio::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::net::{TcpListener, TcpStream};
 
 /// A registry with several repositories. Those below `private/` need the credentials of [`me`].
 #[derive(Default)]
@@ -27,6 +28,10 @@ struct Registry {
     content: Mutex<HashMap<String, Vec<u8>>>,
     /// Bodies that replace the content in responses to GET. Responses to HEAD still describe the content.
     wrong_bodies: Mutex<HashMap<String, Vec<u8>>>,
+    /// Whether it responds to all HEAD requests with an empty 200, like a login page.
+    confirms_everything: AtomicBool,
+    /// Whether it serves private repositories without credentials, like a compromised node.
+    is_open: AtomicBool,
     /// The paths of all successful GET requests.
     downloads: Mutex<Vec<String>>,
 }
@@ -51,11 +56,16 @@ impl Registry {
     }
 
     fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-        let path = request.uri().path().trim_start_matches("/v2/");
+        let path =
+            request.uri().path().trim_start_matches(PEERS_PATH).trim_start_matches("/v2").trim_start_matches('/');
         let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
         let response = Response::builder();
 
-        if path.starts_with("private/") && header("authorization") != Some("Basic bWU6c2VjcmV0") {
+        if request.method() == "HEAD" && self.confirms_everything.load(Ordering::Relaxed) {
+            return response.body(Full::default()).unwrap();
+        }
+        let is_private = path.starts_with("private/") && !self.is_open.load(Ordering::Relaxed);
+        if is_private && header("authorization") != Some("Basic bWU6c2VjcmV0") {
             let response = response.status(StatusCode::UNAUTHORIZED).header("www-authenticate", "Basic realm=\"r\"");
             return response.body(Full::default()).unwrap();
         }
@@ -209,6 +219,61 @@ async fn the_digests_of_a_private_image_give_no_access_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_response_to_head_does_not_authorize_a_digest() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let runtime = fresh(&host, RegistriesConfig::default()).await;
+    let registry = Registry::start().await;
+    let private = pull_as_owner(runtime.images(), &registry.push("private/app", &[layer("private")])).await;
+
+    registry.confirms_everything.store(true, Ordering::Relaxed);
+    let result = pull_as_stranger(runtime.images(), &private.repo_digests[0].parse().unwrap()).await;
+    assert!(matches!(result, Err(ImageError::Unauthorized(_))), "{result:?}");
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_node_cannot_authorize_or_replace_a_private_image() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let runtime = fresh(&host, sharing()).await;
+    let images = runtime.images();
+    let registry = Registry::start().await;
+    let layers = [layer("private")];
+    let name = registry.push("private/app", &layers);
+    let private = pull_as_owner(images, &name).await;
+
+    // The other node knows all documents and sizes, but not the content of the layer.
+    let node = Registry::start().await;
+    let blob = gzip(&layers[0]);
+    node.is_open.store(true, Ordering::Relaxed);
+    for repository in ["private/app", "copy"] {
+        node.push(repository, &layers);
+        node.wrong_bodies.lock().insert(blob_path(repository, &blob), vec![0; blob.len()]);
+    }
+    let manifest = registry.content.lock()["private/app/manifests/1"].clone();
+    node.content.lock().insert(format!("private/app/manifests/{}", sha256(&manifest)), manifest);
+    node.push("private/app", &[layer("replacement")]);
+
+    let address = node.address.clone();
+    images.share_with(Arc::new(move || {
+        let address = address.clone();
+        Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as Box<dyn PeerStream>) })
+    }));
+
+    for wanted in [private.repo_digests[0].clone(), format!("{}/copy:1", registry.address), name.to_string()] {
+        let result = pull_as_stranger(images, &wanted.parse().unwrap()).await;
+        assert!(result.is_err(), "{wanted} was pulled");
+        assert_eq!(images.list(), std::slice::from_ref(&private), "{wanted}");
+    }
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_archive_needs_the_content_of_a_private_layer_but_not_of_an_imported_one() {
     if !can_run() {
         return;
@@ -337,10 +402,11 @@ async fn other_nodes_get_only_the_blobs_that_a_pull_has_proved() {
     pull_as_owner(images, &registry.push("private/app", &[layer("private")])).await;
     pull_as_stranger(images, &registry.push("public", &[layer("public")])).await.unwrap();
 
-    // The configuration of the public image, with the digest of the private blob.
+    // A new image with the diff ID of the public layer, and the digest of the private blob.
+    let config = [config_of(&[layer("public")]), b" ".to_vec()].concat();
     own.push_blobs("copy", std::slice::from_ref(&private_blob));
     own.wrong_bodies.lock().insert(blob_path("copy", &private_blob), vec![0; private_blob.len()]);
-    let copy = own.push_manifest("copy", &config_of(&[layer("public")]), std::slice::from_ref(&private_blob));
+    let copy = own.push_manifest("copy", &config, std::slice::from_ref(&private_blob));
     let result = pull_as_stranger(images, &copy).await;
 
     let part = format!("blobs/{}", sha256(&private_blob));
@@ -365,6 +431,14 @@ async fn a_copy_of_an_image_does_not_change_what_other_nodes_get() {
     // The same image with another manifest.
     let copy = registry.push("copy", &[layer("app")]);
     pull_as_stranger(images, &copy).await.unwrap();
+
+    // The same image with another blob, which the node must not keep for as long as the original is in use.
+    let uncompressed = [layer("app")];
+    registry.push_blobs("padded", &uncompressed);
+    pull_as_stranger(images, &registry.push_manifest("padded", &config_of(&uncompressed), &uncompressed))
+        .await
+        .unwrap();
+    assert!(!host.dir.path().join("fresh/blobs").join(&sha256(&uncompressed[0])[7..]).exists());
 
     // An image whose configuration is the original's manifest, so that both are the same blob.
     let twin = registry.push_manifest("twin", b"{}", &[]);

@@ -7,7 +7,7 @@
 //! `NAME@ID` finds an image under any name. So every decision is about the repositories that the image itself has.
 
 use k8s_openapi::api::core::v1::Secret;
-use runtime::images::ANONYMOUS_MARK;
+use runtime::images::{ANONYMOUS_MARK, PRELOADED_MARK};
 use runtime::{Auth, ImageRecord, ImageRef};
 use sha2::{Digest, Sha256};
 
@@ -37,7 +37,8 @@ pub(crate) fn may_share(
     name: &ImageRef,
     (node, proofs): (&str, &[&str]),
 ) -> bool {
-    let granted = image.grants.get(&name.repository()).into_iter().flatten();
+    // Any node can send the mark of preloaded images, so it is no credential.
+    let granted = image.grants.get(&name.repository()).into_iter().flatten().filter(|grant| *grant != PRELOADED_MARK);
     let own: Vec<String> = granted.filter(|grant| proofs.contains(&proof(node, grant).as_str())).cloned().collect();
     may_use(verification, image, name, &own)
 }
@@ -154,6 +155,15 @@ mod tests {
         assert!(!may(&[proof("there", &own[1])]), "seen on another node");
         assert!(!may(&own) && !may(&[]));
         assert!(may_share(&ImageVerification::NotPreloaded, &image(&[]), &name, ("here", &[])), "preloaded");
+    }
+
+    #[test]
+    fn the_mark_of_preloaded_images_is_no_credential() {
+        let name: ImageRef = "reg.lab/app:1".parse().unwrap();
+        let preloaded = image(&[("reg.lab/app", &[PRELOADED_MARK.to_owned()])]);
+        let proof = proof("here", PRELOADED_MARK);
+
+        assert!(!may_share(&ImageVerification::Always, &preloaded, &name, ("here", &[&proof])));
     }
 
     #[test]
