@@ -426,13 +426,20 @@ impl PodVolumes {
         if in_memory {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             let memory = self.tmpfs_memory.get_or_insert_with(|| context.pod_memory.reservation(namespace));
-            let exists = self.adopted && !self.mounted.contains_key(&volume.name);
-            self.tmpfs_volumes.reserve(&volume.name, &files, |bytes| {
-                if exists {
-                    memory.adopt(bytes);
+            let existing =
+                if self.adopted && !self.mounted.contains_key(&volume.name) { tmpfs_size(&path) } else { None };
+            if let Some(bytes) = existing {
+                memory.adopt(self.tmpfs_volumes.adopt(&volume.name, bytes));
+            }
+
+            match self.tmpfs_volumes.reserve(&volume.name, &files, |bytes| memory.resize(bytes)) {
+                // The pod is running, so its other volumes must still be recovered.
+                Err(PayloadError::NodeMemory(error)) if existing.is_some() => {
+                    tracing::warn!(namespace, volume = volume.name, %error, "cannot update a volume; keeping its files");
+                    return Ok(false);
                 }
-                memory.resize(bytes)
-            })?;
+                reserved => reserved?,
+            }
         }
         let write = || {
             // As upstream. Containers mount it read-only.
@@ -444,6 +451,16 @@ impl PodVolumes {
             atomic_writer::write(&path, &files, payload::fs_group(pod), &stamp)
         };
         block_in_place::run(write).map_err(io_error(&path))
+    }
+
+    /// Renews the tokens of an adopted pod whose volumes cannot be recovered, because an object does not fit into memory.
+    pub(crate) async fn renew_tokens_only(&mut self, context: &VolumeContext, pod: &Pod, inputs: &DownwardApiInputs) {
+        let root = context.config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
+        for volume in used_volumes(pod).filter(|volume| has_token_and_no_optional_source(volume)) {
+            if let Err(error) = self.write_data(context, pod, volume, &root, inputs).await {
+                tracing::debug!(volume = volume.name, %error, "cannot renew the tokens of a volume");
+            }
+        }
     }
 
     /// Rewrites the projected volumes whose sources have changed. Returns when tokens and certificates are next due.
@@ -486,6 +503,30 @@ fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     }
     let all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     all.filter(move |volume| volume.image.is_none() && used.contains(&volume.name))
+}
+
+/// An object that the node has not read looks as if it did not exist. The files of an optional one would then be deleted.
+fn has_token_and_no_optional_source(volume: &Volume) -> bool {
+    let mut sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+    let has_token = sources.clone().any(|source| source.service_account_token.is_some());
+    let has_optional = sources.any(|source| {
+        source.config_map.as_ref().is_some_and(|map| map.optional == Some(true))
+            || source.secret.as_ref().is_some_and(|secret| secret.optional == Some(true))
+            || source.cluster_trust_bundle.is_some()
+    });
+
+    has_token && !has_optional
+}
+
+/// The memory of the tmpfs at `path`, where each inode counts as one page. `None` if nothing is mounted there.
+fn tmpfs_size(path: &Path) -> Option<usize> {
+    if !mountinfo::is_mounted(path) {
+        return None;
+    }
+
+    let (size, free, inodes, free_inodes) = crate::node_status::machine::file_system(path)?;
+    let bytes = size.saturating_sub(free) + inodes.saturating_sub(free_inodes) * runtime::arch::page_size() as u64;
+    usize::try_from(bytes).ok()
 }
 
 fn data_path(root: &Path, volume: &Volume) -> Result<PathBuf, InvalidFileName> {

@@ -27,9 +27,6 @@ use crate::{
     support::keys,
 };
 
-/// A Lease up to this size can always be renewed or taken over.
-const MAX_EXEMPT_LEASE_BYTES: usize = 4 << 10;
-
 /// The largest decoded size of one object. Controllers and nodes make further copies of an object that they work on.
 const MAX_DECODED_BYTES: usize = 16 << 20;
 /// The part of the decoded size that counts.
@@ -48,7 +45,7 @@ pub(crate) fn check(
     old: Option<&[u8]>,
     new: &[u8],
 ) -> Result<(), Status> {
-    if is_exempt(user, scope, old.map(|_| new.len())) {
+    if is_exempt(user, scope, old.is_some()) {
         return Ok(());
     }
     let more = if scope.namespace.is_empty() {
@@ -140,17 +137,15 @@ fn prefixes_named<'p>(prefixes: impl Iterator<Item = &'p str>, name: &str) -> BT
     prefixes.filter(|prefix| prefix.rsplit('/').next() == Some(name)).collect()
 }
 
-/// Whether a write is exempt; `updated` is the new size of an existing object. Administrators must be able to repair
-/// the cluster. Controllers need their Leases, and deletions complete only if nodes and controllers can update existing
-/// objects.
-fn is_exempt(user: &User, scope: &RequestScope<'_>, updated: Option<usize>) -> bool {
+/// Whether a write is exempt. Administrators must be able to repair the cluster. Controllers need their Leases, and
+/// deletions complete only if nodes and controllers can update existing objects.
+fn is_exempt(user: &User, scope: &RequestScope<'_>, is_update: bool) -> bool {
     let is_controller = matches!(user.name.as_str(), "system:kube-controller-manager" | "system:kube-scheduler");
     let is_node = user.in_group(NODES);
     let is_lease = scope.resource.is("coordination.k8s.io", "leases");
     user.in_group(MASTERS)
         || is_lease && (is_controller || is_node || user.name.starts_with(INTERNAL))
-        || is_lease && updated.is_some_and(|size| size <= MAX_EXEMPT_LEASE_BYTES)
-        || updated.is_some() && (is_controller || scope.subresource == "status" && is_node)
+        || is_update && (is_controller || scope.subresource == "status" && is_node)
 }
 
 fn fits(bound: u64, all: u64, own: u64, more: u64) -> bool {

@@ -79,6 +79,25 @@ async fn writes_that_do_not_grow_succeed_over_quota() {
 }
 
 #[tokio::test]
+async fn tenant_lease_can_be_taken_over_but_not_inflated_over_quota() {
+    let (_server, admin, tenant) = start(0).await;
+    let rules = json!([{"verbs": ["*"], "apiGroups": ["coordination.k8s.io"], "resources": ["leases"]}]);
+    let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/tenant";
+    assert_eq!(admin.patch(role, MERGE, json!({"rules": rules})).await.0, 200);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/blue/leases";
+    admin.create(leases, json!({"metadata": {"name": "a"}})).await;
+    let lease = format!("{leases}/a");
+
+    let renewed = tenant.patch(&lease, MERGE, json!({"spec": {"holderIdentity": "x".repeat(3000)}})).await;
+    assert_eq!(renewed.0, 200, "{renewed:?}");
+
+    let labels: serde_json::Map<_, _> = (0..150).map(|key| (key.to_string(), json!(""))).collect();
+    let patch = json!({"metadata": {"labels": labels}, "spec": {"holderIdentity": "x"}});
+    let refused = tenant.patch(&lease, MERGE, patch).await;
+    assert!(is_full(&refused), "{refused:?}");
+}
+
+#[tokio::test]
 async fn metrics_report_the_stored_bytes() {
     let (_server, admin, _) = start(8 << 20).await;
     admin.create(BLUE, config_map("c", 1_000_000)).await;

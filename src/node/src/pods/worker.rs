@@ -381,6 +381,14 @@ impl PodWorker {
     /// Recovers the volumes of an adopted pod without blocking it. Returns false if that must be retried.
     async fn recover_volumes(&mut self, pod: &Arc<Pod>) -> bool {
         if !self.volumes.try_watch_references(&self.context.volume_context, pod) {
+            if self.volumes.referenced.refusal().is_some() {
+                self.volumes.adopted = true;
+                let inputs = self.volume_env();
+                let renewal = self.volumes.renew_tokens_only(&self.context.volume_context, pod, &inputs);
+                if tokio::time::timeout(std::time::Duration::from_secs(10), renewal).await.is_err() {
+                    tracing::debug!(uid = %self.uid, "timed out renewing the tokens of an adopted pod");
+                }
+            }
             return false;
         }
         self.volumes.adopted = true;

@@ -72,6 +72,15 @@ pub(crate) struct TmpfsUsage {
 }
 
 impl TmpfsUsage {
+    /// Accounts for the files that a volume has had since before rk started. Returns the size of all volumes.
+    pub(crate) fn adopt(&mut self, volume: &str, bytes: usize) -> usize {
+        if !self.volumes.contains_key(volume) {
+            self.volumes.insert(volume.to_owned(), bytes);
+            self.total += bytes;
+        }
+        self.total
+    }
+
     /// Accounts for a volume's new files in place of its previous ones.
     /// `charge` gets the new size of all volumes, and can refuse it.
     pub(crate) fn reserve(
@@ -415,6 +424,22 @@ mod tests {
         };
         let made = payload(&input, &serde_json::from_value(volume).unwrap());
         assert!(matches!(made, Err(PayloadError::TooLarge)));
+    }
+
+    #[test]
+    fn adopted_volume_cannot_grow_without_a_charge() {
+        let memory = crate::pod_memory::PodMemory::new(0);
+        let mut reservation = memory.reservation("n");
+        let file =
+            |bytes| Payload::from([("a".to_owned(), PayloadFile { content: vec![0; bytes], mode: 0, owner: None })]);
+
+        let mut usage = TmpfsUsage::default();
+        reservation.adopt(usage.adopt("a", 4 << 20));
+        let refused = usage.reserve("a", &file(5 << 20), |bytes| reservation.resize(bytes));
+        assert!(matches!(refused, Err(PayloadError::NodeMemory(_))));
+
+        assert_eq!(usage.adopt("a", 1), 4 << 20);
+        usage.reserve("a", &file(3 << 20), |bytes| reservation.resize(bytes)).unwrap();
     }
 
     #[test]

@@ -20,6 +20,10 @@ const MAP_ENTRY_BYTES: usize = 96;
 /// A struct has space for its fields already. This covers the maps that [`is_map`] does not know.
 const FIELD_BYTES: usize = 16;
 
+/// A Lease counts as at least this large, including twice its JSON. So a renewal or a takeover adds nothing to the usage,
+/// and works when the storage quota is full.
+const MIN_LEASE_BYTES: usize = 24 << 10;
+
 /// The API groups of the custom resources that rk's own controllers decode.
 const DECODED_GROUPS: [&str; 5] =
     ["gateway.networking.k8s.io", "helm.cattle.io", "snapshot.storage.k8s.io", "traefik.containo.us", "traefik.io"];
@@ -32,6 +36,8 @@ pub(crate) enum DecodedForm {
     #[default]
     Metadata,
     Structs,
+    /// Structs, with a reserve for growth.
+    Lease,
     /// Every JSON object may be a map.
     Tree,
 }
@@ -42,6 +48,8 @@ impl DecodedForm {
         let (group, plural) = prefix.rsplit_once('/').unwrap_or(("", prefix));
         if DECODED_GROUPS.contains(&group) || UNTYPED_KINDS.contains(&plural) {
             Self::Tree
+        } else if KINDS.iter().any(|kind| kind.storage_prefix == prefix && kind.plural == "leases") {
+            Self::Lease
         } else if prefix != "events" && KINDS.iter().any(|kind| kind.storage_prefix == prefix) {
             Self::Structs
         } else {
@@ -51,6 +59,10 @@ impl DecodedForm {
 
     /// The estimate for one object, in bytes.
     pub(crate) fn size(self, json: &[u8]) -> usize {
+        if self == Self::Lease {
+            return Self::Structs.size(json).max(MIN_LEASE_BYTES.saturating_sub(2 * json.len()));
+        }
+
         let mut total = ENTRY_BYTES + if self == Self::Structs { size_of::<Pod>() } else { 0 };
         let mut open: Vec<Scope> = Vec::with_capacity(16);
         let mut last_string: &[u8] = &[];

@@ -37,6 +37,9 @@ const PORT_RANGE_COST: usize = 8;
 /// The maximum number of port ranges in one list. The kernel compares each new connection with them in sequence, and
 /// that time is charged to no pod.
 const MAX_PORT_RANGES: usize = 4096;
+/// The numbers that one port name of a pod has in an admin rule. Each container can give the name another number, and all
+/// namespaces share the budget of admin rules. The pod's owner can already avoid such a rule by renaming the port.
+const MAX_ADMIN_PORT_NUMBERS: usize = 8;
 
 /// The namespace and name. Admin policies have no namespace, and their name is prefixed with their kind.
 pub type PolicyName = (String, String);
@@ -280,7 +283,8 @@ fn add_rule<A: Family>(
             }
             PortMatch::Named { protocol, name } if direction == Direction::Ingress => {
                 spend(budget, pod.ports.len())?;
-                for number in pod.port_numbers(name, *protocol) {
+                let limit = if policy_namespace.is_empty() { MAX_ADMIN_PORT_NUMBERS } else { usize::MAX };
+                for number in pod.port_numbers(name, *protocol).take(limit) {
                     spend(budget, ENTRY_COST)?;
                     ranges.push(single(*protocol, number));
                 }

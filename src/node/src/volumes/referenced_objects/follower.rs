@@ -26,6 +26,10 @@ const START_TIMEOUT: Duration = Duration::from_millis(500);
 /// The memory of a map entry or list item, in addition to its text.
 const ENTRY_BYTES: usize = 160;
 
+/// The ConfigMap in every service account token volume. It is not refused up to this size, so that tokens can be renewed.
+const ROOT_CA_NAME: &str = "kube-root-ca.crt";
+const MAX_ROOT_CA_BYTES: usize = 64 << 10;
+
 /// Why the object's current version has been dropped.
 pub(super) type Refusal = Arc<Mutex<Option<PodMemoryError>>>;
 
@@ -80,11 +84,16 @@ impl Follower {
     /// Returns whether the object fits.
     fn copy<K: Observed>(&mut self, source: &Informer<K>, feed: &Feed<K>, known: &Informer<K>) -> bool {
         let current = source.get_key(&self.key);
-        let refusal = self.memory.resize(current.as_deref().map_or(0, size)).err();
+        let bytes = current.as_deref().map_or(0, size);
+        if self.key.name == ROOT_CA_NAME && bytes <= MAX_ROOT_CA_BYTES {
+            self.memory.adopt(bytes);
+        }
+
+        let refusal = self.memory.resize(bytes).err();
         let was_refused = std::mem::replace(&mut *self.refusal.lock(), refusal.clone()).is_some();
         if let Some(error) = refusal {
-            if !was_refused && known.is_synced() {
-                tracing::warn!(object = %self.key, %error, "cannot update an object that pods refer to; retrying");
+            if !was_refused {
+                tracing::warn!(object = %self.key, %error, "cannot read an object that pods refer to; retrying");
             }
             return false;
         }
