@@ -45,7 +45,6 @@ pub(crate) struct Context {
     pub(crate) runtime_handlers: BTreeSet<String>,
     /// The bytes of memory that rk can use: the machine's, or less if a cgroup limits rk.
     pub(crate) usable_memory: u64,
-    pub(crate) pod_memory: crate::pod_memory::PodMemory,
     /// The node's current IP address. The configuration has the address at startup.
     pub(crate) ip: tokio::sync::watch::Sender<IpAddr>,
     pub(crate) dual_stack: tokio::sync::watch::Sender<Ipv6State>,

@@ -58,7 +58,7 @@ use crate::file_name::{FileName, InvalidFileName};
 use crate::images::ImageContext;
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::PodFailure;
-use crate::pod_memory::{PodMemoryError, Reservation};
+use crate::pod_memory::{PodMemory, PodMemoryError, Reservation};
 use crate::spec::containers;
 use crate::spec::downward_api::{Allocatable, PodAddresses};
 use payload::{PayloadError, PayloadInput};
@@ -79,6 +79,7 @@ pub(crate) struct VolumeContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
     pub(crate) references: ReferenceCache,
+    pub(crate) pod_memory: PodMemory,
     /// Held while the files of a large volume are in memory, so that many pods cannot build theirs at once.
     pub(crate) large_payload: tokio::sync::Mutex<()>,
     pub(crate) volumes: Arc<MountedVolumes>,

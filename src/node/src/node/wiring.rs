@@ -92,7 +92,6 @@ impl Subsystems {
             node: informers.of(),
             tasks: TaskTracker::new(),
             usable_memory,
-            pod_memory: PodMemory::new(usable_memory),
             runtime_handlers: runtime_class::handlers(runtime_handler_aliases),
             config,
             client,
@@ -207,11 +206,13 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
 fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<VolumeContext> {
     let Context { config, client, informers, events, stop, .. } = &*images.base;
     let metrics = images.metrics.clone();
+    let pod_memory = PodMemory::new(images.base.usable_memory);
     Arc::new(VolumeContext {
         base: images.base.clone(),
         runtime: images.runtime.clone(),
         references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone())
-            .limited_by(images.base.pod_memory.clone()),
+            .limited_by(pod_memory.clone()),
+        pod_memory,
         large_payload: tokio::sync::Mutex::default(),
         volumes: Arc::default(),
         local: LocalVolumes::new(informers, &config.name),

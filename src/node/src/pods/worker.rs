@@ -92,7 +92,7 @@ impl PodWorker {
         let specs = existing.iter().flatten().map(|container| &*container.spec);
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         PodWorker {
-            container_memory: ContainerMemory::new(&context.pod_memory, namespace, specs),
+            container_memory: ContainerMemory::new(&context.volume_context.pod_memory, namespace, specs),
             reporter: StatusReporter::start(&context, &pod),
             probes: PodProbes::new(&context.probe_context, &pod, wake.clone()),
             volumes: PodVolumes::new(wake.clone()),
