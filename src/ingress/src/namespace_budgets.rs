@@ -24,7 +24,7 @@ const MAX_WORK: usize = 4 * MAX_TABLE_BYTES;
 /// The size charged for an invalid pattern.
 const INVALID_PATTERN_BYTES: usize = 4 << 10;
 /// A route's reference to a compiled pattern of its snippets, without the pattern's text.
-const PATTERN_REFERENCE_BYTES: usize = 256;
+const PATTERN_REFERENCE_BYTES: usize = 96;
 
 pub(super) const TOO_LARGE: &str = "TooLarge";
 
@@ -69,6 +69,11 @@ fn cached<T: Clone>(
     let found = before.get(pattern).cloned().unwrap_or_else(|| find(pattern));
     now.insert(pattern.to_owned(), found.clone());
     found
+}
+
+/// Whether a pattern is short or a list of words. Other patterns compile to about 50 times their text, or more.
+fn is_cheap(pattern: &str, compiled_size: usize) -> bool {
+    compiled_size <= (2 << 10) + 8 * pattern.len()
 }
 
 impl Budget<'_> {
@@ -142,48 +147,41 @@ impl Budgets {
     /// The bytes that a route is charged beyond its serialized size: for its parsed settings and its compiled patterns.
     /// Each pattern is compiled once, even if all routes of an object share it, but is charged every time it occurs.
     ///
-    /// The patterns of snippets are the exception. All paths of a host have its snippet, but a request runs only one copy.
+    /// The cheap patterns of snippets are the exception, because all paths of a host repeat its block lists.
     pub(super) fn extra_bytes(&self, route: &Route) -> usize {
         let budget = self.for_namespace(route.owner.split('/').next().unwrap_or_default());
         let in_snippets = route.options.nginx.snippet_patterns();
         let is_in_snippets: HashSet<&String> = in_snippets.iter().copied().collect();
         let mut sum = route.options.parsed_size();
         for pattern in route_patterns(route).chain(in_snippets) {
-            let size = match is_in_snippets.contains(pattern) {
-                true => self.shared_pattern_bytes(budget, pattern),
-                false => self.pattern_bytes(budget, pattern),
-            };
-            // A size that never fits.
-            sum = sum.saturating_add(size.unwrap_or(MAX_TABLE_BYTES));
+            if budget.check_remaining().is_err() {
+                // A size that never fits.
+                return MAX_TABLE_BYTES;
+            }
+            let size = cached(&mut self.now.borrow_mut().sizes, &self.before.sizes, pattern, size_of_pattern);
+            let mut bytes = size.saturating_mul(PATTERN_WEIGHT);
+            if is_in_snippets.contains(pattern) && is_cheap(pattern, size) {
+                if !self.reserve_once(budget, pattern, bytes) {
+                    return MAX_TABLE_BYTES;
+                }
+                bytes = pattern.len() + PATTERN_REFERENCE_BYTES;
+            }
+            budget.spend(bytes);
+            sum = sum.saturating_add(bytes);
         }
         sum
     }
 
-    /// `None` if the namespace's work budget is exhausted.
-    fn pattern_bytes(&self, budget: Budget<'_>, pattern: &str) -> Option<usize> {
-        budget.check_remaining().ok()?;
-        let size = cached(&mut self.now.borrow_mut().sizes, &self.before.sizes, pattern, size_of_pattern);
-        let bytes = size.saturating_mul(PATTERN_WEIGHT);
-        budget.spend(bytes);
-        Some(bytes)
-    }
-
-    /// Reserves space for a pattern at its first use in the namespace, and returns the size of a reference to it. `None`
-    /// if it does not fit.
-    fn shared_pattern_bytes(&self, budget: Budget<'_>, pattern: &str) -> Option<usize> {
-        budget.check_remaining().ok()?;
+    /// Reserves space for a pattern at its first use in the namespace. Returns whether it fits.
+    fn reserve_once(&self, budget: Budget<'_>, pattern: &str, bytes: usize) -> bool {
         let mut all = self.snippet_patterns.borrow_mut();
         let reserved = all.entry(budget.namespace.to_owned()).or_default();
-        if !reserved.contains(pattern) {
-            if !self.try_reserve(budget.namespace, &(), self.pattern_bytes(budget, pattern)?) {
-                return None;
-            }
-            reserved.insert(pattern.to_owned());
+        if reserved.contains(pattern) {
+            return true;
         }
 
-        let bytes = pattern.len() + PATTERN_REFERENCE_BYTES;
         budget.spend(bytes);
-        Some(bytes)
+        self.try_reserve(budget.namespace, &(), bytes) && reserved.insert(pattern.to_owned())
     }
 
     /// Reserves space for a table entry and for `extra_bytes`. A rejected entry takes no space, but

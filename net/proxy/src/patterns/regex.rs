@@ -25,10 +25,8 @@ const GROUPS_PER_VISIT: usize = 8;
 const MAX_PREFIX_CHARS: usize = 128;
 /// The limit on a pattern's text including its words. An object's annotations cannot be larger.
 const MAX_LIST_BYTES: usize = 256 << 10;
-/// With fewer words, a pattern is always compiled as a whole.
-const MIN_LIST_WORDS: usize = 4;
 /// Up to this compiled size, searching with the whole pattern is faster than compiling a part of it.
-const SMALL_REGEX_BYTES: usize = 4 << 10;
+const SMALL_REGEX_BYTES: usize = 2 << 10;
 /// The compiled size of one byte of a word, at most.
 const COMPILED_BYTES_PER_BYTE: usize = 64;
 /// The cost of parsing one byte of a pattern.
@@ -129,12 +127,14 @@ impl Regex {
         }
         let prefix = literal_prefix(source);
         let whole = Program::new(source, ignore_case);
-        let is_small = whole.as_ref().is_ok_and(|whole| whole.size <= SMALL_REGEX_BYTES);
+        let is_long_list = |list: &WordList| {
+            let is_mostly_words = list.skeleton().len() <= source.len() / 2;
+            let gains = whole.as_ref().ok().is_none_or(|whole| whole.size > SMALL_REGEX_BYTES && is_mostly_words);
+            gains && list.words().len() > 1
+        };
 
         let (program, words) = match WordList::parse(source) {
-            Some(list) if !is_small && list.words().len() >= MIN_LIST_WORDS => {
-                (Program::without_words(&list, ignore_case)?, Words::Removed(list))
-            }
+            Some(list) if is_long_list(&list) => (Program::without_words(&list, ignore_case)?, Words::Removed(list)),
             // A prefix excludes most texts at a lower cost.
             Some(list) if list.requires_word() && prefix.is_empty() => (whole?, Words::Required(list)),
             _ => (whole?, Words::None),

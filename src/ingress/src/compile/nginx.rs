@@ -340,7 +340,7 @@ mod tests {
             let condition =
                 |words: &[String]| format!("if ($http_user_agent ~* ({})) {{ return 403; }}", words.join("|"));
             let snippet: String = words.chunks(words_per_condition).take(200).map(condition).collect();
-            let rules = (0..50).map(|number| rule("a", &format!("/{number}"), "web", json!({"number": 80})));
+            let rules = (0..30).map(|number| rule("a", &format!("/{number}"), "web", json!({"number": 80})));
             let spec = json!({"ingressClassName": "nginx", "rules": rules.collect::<Vec<_>>()});
             let made = compiled(&[ingress("web", 1, json!({format!("{PREFIX}server-snippet"): snippet}), spec)]);
 
@@ -352,9 +352,10 @@ mod tests {
 
     #[test]
     fn the_patterns_of_snippets_count_toward_the_limit_of_their_namespace() {
-        let snippet = |count: usize| (0..count).map(|at| format!("rewrite \"{at}a{{1000}}\" /;")).collect::<Vec<_>>();
-        for (count, wanted) in [(10, vec![]), (20, vec![("web", "TooLarge")])] {
-            let annotations = [("configuration-snippet", &*snippet(count).concat())];
+        for (count, wanted) in [(400, vec![]), (700, vec![("web", "TooLarge")])] {
+            let rewrites: Vec<String> =
+                (0..count).map(|at| format!("rewrite ^/a-path-of-thirty-letters-{at} /;")).collect();
+            let annotations = [("configuration-snippet", &*rewrites.concat())];
             assert_eq!(reasons(&compiled(&[site("web", "nginx", ("Prefix", "/"), &annotations)])), wanted);
         }
     }
