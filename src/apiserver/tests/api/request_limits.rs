@@ -94,7 +94,7 @@ async fn limits_the_headers_of_http1() {
         }
         with_headers(&headers)
     };
-    let with_url = |length: usize| request(&format!("{:a<length$}", "/version?"));
+    let with_url = |length: usize| request(&format!("/version?{}", "a".repeat(length - "/version?".len())));
 
     for (request, status) in [
         (of_size(128 << 10), "200"),
