@@ -44,6 +44,7 @@ const OVERLAY_OPAQUE: &str = "trusted.overlay.opaque";
 /// Limits the directory names kept in memory until their times are set. Large images need about 10 MB, and
 /// several layers are unpacked at once.
 const MAX_DIR_NAME_BYTES: usize = 32 << 20;
+const TAR_BLOCK_BYTES: u64 = 512;
 const PAX_XATTR: &str = "SCHILY.xattr.";
 
 /// Unpacks into the new directory `into` and returns the total file size. `parents` are the lower layers, topmost
@@ -62,16 +63,35 @@ pub(super) fn unpack(tar: impl Read, into: &Path, parents: &[PathBuf], diff_id: 
     let root = tenant_files::open_host_dir(into).map_err(ImageError::io(into))?;
     let mut unpacker = Unpacker::new(root, into, parents);
     let mut last = (0, String::new());
+    let mut data_end = 0;
+    let mut unreadable = None;
+
     let mut entries = archive.entries().map_err(|error| broken(0, "", &error))?;
     while let Some(entry) = headers.next_entry(&mut entries) {
-        let mut entry = entry.map_err(|error| broken(last.0, &last.1, &error))?;
+        let mut entry = match entry {
+            Ok(entry) => entry,
+            Err(error) => {
+                unreadable = Some(error);
+                break;
+            }
+        };
+        data_end = entry.raw_file_position().saturating_add(entry.size());
         last = (entry.raw_header_position(), archive_limits::display_name(&entry.path_bytes()));
         let unpacked = unpacker.entry(&mut entry).and_then(|()| unpacker.budget.drain(&mut entry));
         unpacked.map_err(|error| broken(last.0, &last.1, &error))?;
     }
+
+    // `umoci insert` ends a layer right after the data of its last file, without padding. Go's reader accepts that.
+    let mut rest = archive.into_inner();
+    let lacks_only_padding = rest.count == data_end && data_end % TAR_BLOCK_BYTES != 0;
+    if let Some(error) = unreadable
+        && !lacks_only_padding
+    {
+        return Err(broken(last.0, &last.1, &error));
+    }
+
     unpacker.finish().map_err(|error| broken(last.0, &last.1, &error))?;
     let bytes = unpacker.bytes;
-    let mut rest = archive.into_inner();
     let passed = unpacker.budget.drain(&mut rest).and_then(|()| rest.finish());
     let (actual, _) = passed.map_err(|error| broken(last.0, &last.1, &error))?;
     if actual != diff_id {
@@ -504,6 +524,26 @@ mod tests {
         let tar = tar.into_inner().unwrap();
         let into = tempfile::tempdir().unwrap();
         unpack(&tar[..], into.path(), &[lower.to_owned()], Digest::of(&tar)).map(|_| into)
+    }
+
+    #[test]
+    fn the_last_file_needs_all_its_data_but_no_padding() {
+        let mut header = Header::new_gnu();
+        header.set_size(4);
+        header.set_mode(0o644);
+        header.set_uid(nix::unistd::geteuid().as_raw().into());
+        header.set_gid(nix::unistd::getegid().as_raw().into());
+        let mut tar = Builder::new(Vec::new());
+        tar.append_data(&mut header, "file", &b"data"[..]).unwrap();
+        let tar = tar.into_inner().unwrap();
+
+        let unpack_prefix = |length: usize| {
+            let into = tempfile::tempdir().unwrap();
+            let unpacked = unpack(&tar[..length], into.path(), &[], Digest::of(&tar[..length]));
+            unpacked.map(|_| fs::read(into.path().join("file")).unwrap())
+        };
+        assert_eq!(unpack_prefix(516).unwrap(), b"data");
+        assert!(matches!(unpack_prefix(515), Err(ImageError::BrokenArchive { .. })));
     }
 
     /// Tries each kind of entry on, below and towards a link that points outside, in the same layer and in a lower one.

@@ -47,7 +47,9 @@ fn the_id_of_a_private_image_does_not_run_it() {
 
         let by_id = format!("{registry}/private@{}", image.id());
         assert_eq!(run_pod(kubectl, "owner-by-id", &by_id, "Never", &login), "Completed");
-        assert_eq!(run_pod(kubectl, "by-id", &by_id, "Never", &[]), "ErrImageNeverPull");
+        assert_eq!(run_pod(kubectl, "by-id", &by_id, "Never", &[json!({"name": "absent"})]), "ErrImageNeverPull");
+        let events = ["get", "events", "--field-selector=reason=FailedToRetrieveImagePullSecret"];
+        kubectl.until(TIMEOUT, &events, |text| text.contains("(absent)"));
 
         let by_local_name = format!("rk.local/anything@{}", image.id());
         assert_eq!(run_pod(kubectl, "by-local-name", &by_local_name, "Never", &[]), "ErrImageNeverPull");

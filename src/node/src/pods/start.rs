@@ -316,8 +316,25 @@ impl PodWorker {
     }
 
     fn pull_secrets(&self, pod: &Pod) -> Vec<Arc<Secret>> {
-        let named = pod.spec.iter().flat_map(|s| s.image_pull_secrets.iter().flatten());
-        named.filter_map(|reference| self.volumes.referenced.secret(&reference.name)).collect()
+        let mut found = Vec::new();
+        let mut missing = Vec::new();
+        for reference in pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten()) {
+            match self.volumes.referenced.secret(&reference.name) {
+                Some(secret) => found.push(secret),
+                // Helm charts often render an entry without a name.
+                None if reference.name.is_empty() => {}
+                None => missing.push(reference.name.as_str()),
+            }
+        }
+
+        if !missing.is_empty() {
+            let names = missing.join(", ");
+            let message = format!(
+                "Unable to retrieve some image pull secrets ({names}); attempting to pull the image may not succeed."
+            );
+            self.context.pod_event(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
+        }
+        found
     }
 
     fn environment(&self, pod: &Pod, container: &Container) -> Result<BTreeMap<String, String>, EnvError> {
