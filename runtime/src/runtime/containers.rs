@@ -80,8 +80,13 @@ impl Runtime {
         let pod = self.inner.pod(pod)?;
         let apparmor = block_in_place::run(|| self.inner.profiles.profile_for(&spec))?;
         let images = &self.inner.images;
-        let (image, layers) = block_in_place::run(|| images.for_container(&spec.image))?;
+        let (mut image, layers) = block_in_place::run(|| images.for_container(&spec.image))?;
         let lease = images.lease(&layers);
+
+        // The pod's shim may be from an earlier release. With a `HOME` that has no value, it would load the image's NSS
+        // libraries while it has all capabilities.
+        image.config.env.retain(|variable| variable != "HOME");
+
         let id = random_id();
         let record = ContainerRecord {
             id: id.clone(),

@@ -70,11 +70,39 @@ fn run_child(keep: &[i32], outlet: &OwnedFd, work: impl FnOnce() -> Result<Spawn
     process::exit_now(code)
 }
 
+/// An error can quote a long path from the image, but the result must fit into one message. The reason is at the end.
+fn shorten(message: &str) -> String {
+    const KEPT_BYTES: usize = 2048;
+
+    if message.len() <= 2 * KEPT_BYTES {
+        return message.to_owned();
+    }
+    let start = &message[..message.floor_char_boundary(KEPT_BYTES)];
+    let end = &message[message.ceil_char_boundary(message.len() - KEPT_BYTES)..];
+    format!("{start}...{end}")
+}
+
 fn send_result(outlet: &OwnedFd, result: Result<SpawnedProcess, Failure>) -> i32 {
     let (result, master) = match result {
         Ok(made) => (Ok(made.pid), made.master),
-        Err(failure) => (Err(failure), None),
+        Err(failure) => (Err(Failure::new(failure.kind, shorten(&failure.message))), None),
     };
     let payload = serde_json::to_vec(&Message { result }).unwrap_or_default();
     i32::from(send_message(outlet, &payload, master.as_ref()).is_err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_error_reaches_the_shim_with_its_reason() {
+        let flags = SockFlag::SOCK_CLOEXEC;
+        let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, flags).unwrap();
+        let message = format!("cannot create /{}: File name too long", "é".repeat(100_000));
+        assert_eq!(send_result(&theirs, Err(Failure::new(FailureKind::CannotRun, message))), 0);
+
+        let Err(failure) = (Job { channel: ours }).read_result() else { panic!("the result must be an error") };
+        assert!(failure.message.starts_with("cannot create /é") && failure.message.ends_with("é: File name too long"));
+    }
 }
