@@ -1,7 +1,7 @@
 //! Runs upstream kubectl against a server.
 
 use crate::host::Host;
-use crate::process::{check, output};
+use crate::process::{check, output, stdout_of};
 use crate::wait::until_after_changes;
 use crate::watch::Watch;
 use std::cell::Cell;
@@ -37,10 +37,15 @@ impl Kubectl<'_> {
 
     /// Runs it; anything but success is an error that shows its output.
     pub fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let run = || check(&mut self.command(arguments), None);
+        let mut command = self.command(arguments);
+        let first = output(&mut command, None)?;
+
         // kubectl reads from the WebSocket of `exec` before it has registered its streams. If it is descheduled at that
-        // moment, it discards the command's output and status.
-        run().or_else(|error| if format!("{error:#}").contains("Unknown stream id") { run() } else { Err(error) })
+        // moment, it discards the command's output. It still succeeds if the status arrives later.
+        if String::from_utf8_lossy(&first.stderr).contains("Unknown stream id") {
+            return check(&mut command, None);
+        }
+        stdout_of(&command, &first)
     }
 
     /// Runs it and expects success.

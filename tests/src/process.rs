@@ -79,6 +79,11 @@ impl Drop for Background {
 /// Runs a command to completion. A non-zero exit status is an error that includes its output.
 pub fn check(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
     let output = output(command, input)?;
+    stdout_of(command, &output)
+}
+
+/// The standard output of a command that has run. A non-zero exit status is an error that includes its output.
+pub(crate) fn stdout_of(command: &Command, output: &Output) -> anyhow::Result<String> {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if !output.status.success() {
         bail!("{command:?}: {}\n{stdout}{stderr}", output.status);
