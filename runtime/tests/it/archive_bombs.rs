@@ -42,6 +42,37 @@ async fn unpacking_stops_before_disk_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_small_image_cannot_use_the_reserved_disk_space() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let disk = host.dir.path().join("disk");
+    std::fs::create_dir(&disk).unwrap();
+    mount(Some("tmpfs"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=20m")).unwrap();
+    let small = Runtime::open(RuntimeConfig {
+        root: disk.join("root"),
+        state: host.dir.path().join("run3"),
+        exe: PathBuf::from("/nonexistent"),
+        cgroup_parent: format!("{}/small", host.cgroup),
+        registries: RegistriesConfig::default(),
+    })
+    .await
+    .unwrap();
+
+    // The image fits into the remaining 128 KiB, but 1% of the disk is reserved.
+    std::fs::write(disk.join("other"), vec![0; (20 << 20) - (128 << 10)]).unwrap();
+    let mut tar = tar::Builder::new(Vec::new());
+    tar_entry(&mut tar, "file", 0o644, b"data");
+    let error = refused(small.images(), tar.into_inner().unwrap()).await;
+    assert!(matches!(error, ImageError::NoRoom(_)), "{error}");
+
+    drop(small);
+    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rejects_names_longer_than_path_max() {
     if !can_run() {
         return;

@@ -28,7 +28,7 @@ pub(super) fn is_own(
     let Some(own) = own else { return false };
     request.addresses.iter().all(|ip| {
         let reporters = nodes.iter().filter(|node| has(node, *ip));
-        // A server behind NAT is also reached at its Node's external IP, whoever reported that first.
+        // Clients reach a server behind NAT at its Node's external IP. So a server wins even if it reported the IP later.
         let owner = reporters.min_by_key(|node| (!is_server(node), claims::address_rank(node, *ip)));
         owner.is_some_and(|owner| owner.metadata.name.as_deref() == Some(own)) && !servers.contains(&ip.to_canonical())
     })
