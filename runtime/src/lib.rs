@@ -70,6 +70,8 @@ pub use status::{
     ContainerState, ContainerStats, ContainerStatus, Event, GroupMemory, IoStats, PodPhase, PodStats, PodStatus,
 };
 #[doc(hidden)]
+pub use sys::loop_device::{FileAttribute, bind_loop_device};
+#[doc(hidden)]
 pub use sys::mount::has_mount_setattr;
 pub use userns_ids::{UserNamespacesUnavailable, check_user_namespaces};
 pub use writable_layer::LayerEdits;

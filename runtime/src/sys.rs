@@ -5,6 +5,7 @@ pub(crate) mod caps;
 pub(crate) mod exe;
 pub(crate) mod fd;
 pub(crate) mod fs;
+pub(crate) mod loop_device;
 pub(crate) mod mount;
 pub(crate) mod net;
 pub(crate) mod process;

@@ -20,6 +20,8 @@ use crate::member_types::MemberId;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::Revision;
 
+#[doc(hidden)]
+pub use restore::SKIPPED_REVISIONS;
 pub use restore::{Restored, restore};
 pub(crate) use save::save;
 pub use save::save_offline;

@@ -4,6 +4,7 @@
 //! Used by `controllers`, `scheduler`, `node`, `apiserver` (node restriction), `admin` and `backup`.
 
 mod record;
+mod recovery;
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +12,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PodSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
-pub use self::record::{Replica, ReplicaState, Replication};
+pub use self::record::{Comparison, Replica, ReplicaState, Replication};
+pub use self::recovery::{ChoiceError, Content, History, Recovery, Report};
 use crate::local_volumes::{PROVISIONED_BY, non_empty_value};
 use crate::nodes::{is_ready, tolerates};
 use crate::selector::pod_selects_node;
@@ -23,6 +25,8 @@ pub const RECORD: &str = "rk.io/replication";
 pub const DEGRADED: &str = "rk.io/degraded";
 /// Volume annotation: the node and the directory of a converted volume, as a JSON pair, until that is deleted.
 pub const CONVERTED_FROM: &str = "rk.io/converted-from";
+/// Volume annotation: the volume is local again, so the nodes delete its replicas. The value is the name of their record.
+pub const RETIRED: &str = "rk.io/retired-replicas";
 /// The labels that name the nodes of the two replicas.
 pub const NODE_LABELS: [&str; 2] = ["rk.io/replica-0", "rk.io/replica-1"];
 /// Holds a volume until its nodes have stopped its replicas.
@@ -40,6 +44,11 @@ const MIN_BYTES: u64 = 16 * MIB;
 /// Whether pods get the volume from its DRBD device. A local volume that is being converted has only the record.
 pub fn is_replicated(volume: &PersistentVolume) -> bool {
     non_empty_value(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
+}
+
+/// Whether the replicas of a volume that was converted back to a local one are to be deleted.
+pub fn is_retired(volume: &PersistentVolume, record: &Replication) -> bool {
+    !is_replicated(volume) && crate::volumes::annotation(&volume.metadata, RETIRED) == Some(&record.name)
 }
 
 /// `None` if the volume has no valid record.
@@ -122,6 +131,7 @@ pub fn degradation(record: &Replication, is_ready: impl Fn(&str) -> bool) -> Opt
     let describe = |replica: &Replica| {
         let state = match replica.state {
             _ if !is_ready(&replica.node) => "is unavailable, because the node is not Ready",
+            _ if replica.stopped => "has stopped for a shutdown of the node",
             ReplicaState::Current => return None,
             ReplicaState::Syncing => "is resynchronizing",
             ReplicaState::Outdated if record.epoch == 0 => "has not connected to the other replica yet",
@@ -131,8 +141,15 @@ pub fn degradation(record: &Replication, is_ready: impl Fn(&str) -> bool) -> Opt
         Some(format!("the replica on node {} {state}", replica.node))
     };
     let problem = |replica: &Replica| Some(format!("node {}: {}", replica.node, replica.problem.as_ref()?));
-    let states = record.replicas.iter().filter_map(describe);
-    let all: Vec<String> = states.chain(record.replicas.iter().filter_map(problem)).collect();
+    let mut all: Vec<String> = match record.recovery_obstacle() {
+        Some(obstacle) => vec![obstacle],
+        None => record.replicas.iter().filter_map(describe).collect(),
+    };
+
+    if let Some(comparison) = record.comparison.filter(|comparison| comparison.differing_bytes > 0) {
+        all.push(format!("the replicas differed in {} KiB at the last comparison", comparison.differing_bytes >> 10));
+    }
+    all.extend(record.replicas.iter().filter_map(problem));
     (!all.is_empty()).then(|| all.join("; "))
 }
 

@@ -23,7 +23,8 @@ use crate::store::Config;
 use crate::types::Revision;
 
 /// More revisions than a cluster can have created since the archive was saved.
-const SKIPPED_REVISIONS: u64 = 1_000_000_000;
+#[doc(hidden)]
+pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 
 /// The result of a restore.
 #[derive(Clone, Debug)]

@@ -64,12 +64,16 @@ struct ReplicaHandle {
     transfers: AtomicUsize,
     formatting: tokio::sync::Mutex<()>,
     has_formatted: AtomicBool,
+    /// The host is shutting down, and no pod uses the device any more. The worker releases the volume and stops the device.
+    is_stopping: AtomicBool,
 }
 
 #[derive(Clone)]
 struct ReplicaStatus {
     /// Whether this node may mount the device.
     is_ready: bool,
+    /// Whether the DRBD device exists.
+    is_running: bool,
     record: Replication,
 }
 

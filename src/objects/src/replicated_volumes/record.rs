@@ -5,6 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::recovery::{Recovery, Report};
+
+/// A node chooses the epoch that it reports, which must not overflow afterwards.
+const MAX_REPORTED_EPOCH: u64 = 1 << 52;
 /// The longest [`Replica::problem`], in bytes.
 const MAX_PROBLEM_BYTES: usize = 400;
 
@@ -29,6 +33,23 @@ pub struct Replication {
     pub last_primary: Option<String>,
     pub formatted: bool,
     pub replicas: [Replica; 2],
+    /// Set while the nodes repair the record after a restore of the datastore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+    /// The last complete comparison of the replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<Comparison>,
+    /// When the next comparison is due, in seconds since 1970. `rk volume verify` sets it to 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_comparison: Option<i64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Comparison {
+    /// When it ended, in seconds since 1970.
+    pub time: i64,
+    pub differing_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +72,12 @@ pub struct Replica {
     /// The node deletes the replica, and the controller then replaces it with one on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_to: Option<String>,
+    /// The node is shutting down, so the other node need not wait for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// The node's report in the last recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<Report>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +96,17 @@ pub enum ReplicaState {
 impl Replica {
     pub fn new(node: &str) -> Self {
         let node = node.to_owned();
-        Self { node, state: ReplicaState::Outdated, files: None, bytes: 0, starts: 0, problem: None, move_to: None }
+        Self {
+            node,
+            state: ReplicaState::Outdated,
+            files: None,
+            bytes: 0,
+            starts: 0,
+            problem: None,
+            move_to: None,
+            stopped: false,
+            report: None,
+        }
     }
 
     pub fn is_current(&self) -> bool {
@@ -97,6 +134,9 @@ impl Replication {
             last_primary: None,
             formatted: false,
             replicas,
+            recovery: None,
+            comparison: None,
+            next_comparison: None,
         }
     }
 
@@ -109,8 +149,15 @@ impl Replication {
         let is_name = |text: &str| {
             (1..=100).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
+        let is_valid_report = |report: &Report| {
+            report.history.epoch <= MAX_REPORTED_EPOCH
+                && report.files.as_deref().is_none_or(is_name)
+                && report.history.peer.len() <= 253
+                && report.history.peer.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+        };
         let is_well_formed = |replica: &Replica| {
-            replica.files.as_deref().is_none_or(is_name)
+            replica.report.as_ref().is_none_or(is_valid_report)
+                && replica.files.as_deref().is_none_or(is_name)
                 && replica.problem.as_ref().is_none_or(|text| *text == Replica::problem_text(text))
         };
         is_name(&self.name)
@@ -136,6 +183,10 @@ impl Replication {
         self.replicas.iter().find(|replica| replica.node == node)
     }
 
+    pub(super) fn index_of(&self, node: &str) -> Option<usize> {
+        self.replicas.iter().position(|replica| replica.node == node)
+    }
+
     /// The node's replica, and the other one.
     pub fn pair(&self, node: &str) -> Option<[&Replica; 2]> {
         let [first, second] = &self.replicas;
@@ -150,7 +201,9 @@ impl Replication {
     pub fn is_usable_on(&self, node: &str) -> bool {
         let Some([own, peer]) = self.pair(node) else { return false };
         match &self.primary {
+            _ if self.is_undecided() => false,
             Some(primary) => primary == node,
+            None if own.is_current() && peer.is_current() && own.stopped != peer.stopped => peer.stopped,
             None if peer.is_current() => {
                 let is_worse = own.move_to.is_some() || (own.problem.is_some() && peer.problem.is_none());
                 own.is_current() && (!is_worse || peer.move_to.is_some())
@@ -161,6 +214,32 @@ impl Replication {
 
     /// Whether `node` may replace this record with `new`.
     pub fn allows(&self, node: &str, new: &Self) -> bool {
+        let Some(index) = self.index_of(node).filter(|_| new.is_valid()) else { return false };
+        let new_own = &new.replicas[index];
+        if new_own.report.as_ref().is_some_and(|report| *new == self.with_report(node, report.clone())) {
+            return true;
+        }
+
+        if self.is_undecided() || (self.recovery.is_some() && self.replicas[index].report.is_none()) {
+            let mut allowed = self.clone();
+            allowed.replicas[index].problem.clone_from(&new_own.problem);
+            return *new == allowed;
+        }
+
+        let is_from_earlier_release = self.recovery.is_none() && *new == new.without_newer_fields();
+        if is_from_earlier_release {
+            return self.without_newer_fields().allows_transition(node, new);
+        }
+        self.allows_transition(node, new)
+    }
+
+    /// The record as the first release with replicated volumes writes it back.
+    fn without_newer_fields(&self) -> Self {
+        let replicas = self.replicas.clone().map(|replica| Replica { stopped: false, report: None, ..replica });
+        Self { replicas, recovery: None, comparison: None, next_comparison: None, ..self.clone() }
+    }
+
+    fn allows_transition(&self, node: &str, new: &Self) -> bool {
         use ReplicaState::{Current, Fenced, Outdated, Removed, Syncing};
         let (Some([own, peer]), Some([new_own, new_peer])) = (self.pair(node), new.pair(node)) else { return false };
         let fixed = |record: &Self| (record.name.clone(), record.directory.clone(), record.port, record.bytes);
@@ -182,7 +261,10 @@ impl Replication {
         let is_primary_valid = new.primary == self.primary
             || (new.primary.is_none() && self.is_primary(node))
             || (new.is_primary(node) && own.is_current());
-        new.is_valid()
+        let is_comparison_unchanged = (self.comparison, self.next_comparison) == (new.comparison, new.next_comparison);
+        self.recovery == new.recovery
+            && own.report == new_own.report
+            && (is_comparison_unchanged || own.is_current())
             && fixed(self) == fixed(new)
             && self.nodes() == new.nodes()
             && own.move_to == new_own.move_to
@@ -251,6 +333,15 @@ mod tests {
             ];
             assert_eq!(forbidden.map(changed), [false; 10]);
         }
+    }
+
+    #[test]
+    fn a_node_of_the_earlier_release_can_drop_the_fields_that_it_does_not_know() {
+        let mut old = record(Some("a"), [Current, Current]);
+        old.next_comparison = Some(7);
+        old.replicas[1].stopped = true;
+
+        assert!(old.allows("a", &record(Some("a"), [Current, Outdated])));
     }
 
     #[test]

@@ -237,7 +237,11 @@ impl Worker {
     fn publish(&self, device: Option<Device>) {
         let is_serving = device.is_some_and(|device| device.role != Role::Secondary && device.disk != Disk::Diskless);
         let is_ready = is_serving && self.record.is_primary(&self.context.config.name);
-        self.handle.status.send_replace(Some(ReplicaStatus { is_ready, record: self.record.clone() }));
+        self.handle.status.send_replace(Some(ReplicaStatus {
+            is_ready,
+            is_running: device.is_some(),
+            record: self.record.clone(),
+        }));
     }
 
     /// Sends a request whose response is the volume, and adopts that.
