@@ -112,12 +112,16 @@ impl Queue {
         self.waker.wake();
     }
 
-    fn poll_change(&self, cx: &Context<'_>) -> Poll<Option<Change<dyn Object>>> {
+    fn poll_change(&self, cx: &mut Context<'_>) -> Poll<Option<Change<dyn Object>>> {
         self.waker.register(cx.waker());
         let mut state = self.state.lock();
         match state.pop() {
             Some(change) => Poll::Ready(Some(change)),
-            None if state.closed => Poll::Ready(None),
+            // A loop that ignores the end must still yield, or its task could never be cancelled.
+            None if state.closed => tokio::task::coop::poll_proceed(cx).map(|budget| {
+                budget.made_progress();
+                None
+            }),
             None => Poll::Pending,
         }
     }
@@ -170,7 +174,7 @@ impl<K: Observed> Subscription<K> {
         self.queue.state.lock().pop()?.typed()
     }
 
-    fn poll_change(&self, cx: &Context<'_>) -> Poll<Option<Change<K>>> {
+    fn poll_change(&self, cx: &mut Context<'_>) -> Poll<Option<Change<K>>> {
         self.queue.poll_change(cx).map(|change| change?.typed())
     }
 }
@@ -202,6 +206,20 @@ mod tests {
     fn subscription() -> (Arc<Queue>, Subscription<ConfigMap>) {
         let queue = Arc::new(Queue::new());
         (queue.clone(), Subscription::new(queue))
+    }
+
+    #[tokio::test]
+    async fn a_loop_over_an_ended_subscription_yields() {
+        let (queue, mut subscription) = subscription();
+        queue.close();
+
+        let spinning = async {
+            for _ in 0..10_000 {
+                assert!(subscription.next().await.is_none());
+            }
+        };
+
+        assert!(futures::FutureExt::now_or_never(spinning).is_none());
     }
 
     #[test]
