@@ -60,6 +60,7 @@ pub(crate) struct NetworkContext {
     /// The Ready nodes that have not responded to probes for a while.
     pub(crate) unreachable_peers: watch::Sender<Vec<String>>,
     pub(crate) peer_addresses: watch::Sender<peer_liveness::PeerAddresses>,
+    pub(crate) peer_liveness: peer_liveness::PeerLiveness,
 }
 
 deref_to_base!(NetworkContext);

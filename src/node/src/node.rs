@@ -180,7 +180,7 @@ impl Node {
             begin(what, *task);
         }
         // It comes first, so that no table includes a peer that was dead before the restart.
-        crate::network::peer_liveness::start(&subsystems.network, &subsystems.peer_liveness);
+        crate::network::peer_liveness::start(&subsystems.network);
         crate::network::ingress::start(&subsystems.ingress);
         crate::network::services::spawn(&subsystems.services);
         crate::network::load_balancers::start(&subsystems.load_balancers);

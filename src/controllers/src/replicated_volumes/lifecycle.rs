@@ -11,7 +11,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use objects::pods::CachedPod;
 use objects::replicated_volumes::{
-    self as shared, DEGRADED, FINALIZER, NODE_LABELS, Replica, ReplicaState, Replication,
+    self as shared, DEGRADED, FINALIZER, NODE_LABELS, RECORD, RETIRED, Recovery, Replica, ReplicaState, Replication,
 };
 use objects::volumes::{annotation, are_bound, class_of_volume, volume_of};
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ const BY_NODE: Index<PersistentVolume> = Index {
 };
 
 fn has_replicas(volume: &PersistentVolume) -> bool {
-    annotation(&volume.metadata, shared::RECORD).is_some()
+    annotation(&volume.metadata, RECORD).is_some()
 }
 
 struct Lifecycle {
@@ -110,8 +110,8 @@ impl Reconcile for Lifecycle {
         let Some((record, volume)) = found else { return Ok(Next::Done) };
         let is_gone = |node: &str| wait.is_none() && self.nodes.get("", node).is_none();
         let mut finalizers = volume.metadata.finalizers.iter().flatten();
-        if volume.metadata.deletion_timestamp.is_some() && !finalizers.any(|name| name == "kubernetes.io/pv-protection")
-        {
+        let is_protected = finalizers.any(|name| name == "kubernetes.io/pv-protection");
+        if (volume.metadata.deletion_timestamp.is_some() && !is_protected) || shared::is_retired(&volume, &record) {
             self.finalize(&volume, &record, is_gone).await?;
             return Ok(Next::soonest([wait]));
         }
@@ -129,7 +129,8 @@ impl Reconcile for Lifecycle {
                 return self.delete(&volume).await;
             }
         }
-        let mut patch = None;
+        let continued = plan::without_deleted_node(&record, is_gone).map(|new| shared::record_patch(&volume, &new));
+        let mut patch = continued.or_else(|| self.follow_move(&volume, &record, &pods));
         if let Some(index) = plan::replaceable(&record, is_gone) {
             match self.replacement(&volume, &record, index, &pods) {
                 Ok(replaced) => patch = Some(replaced),
@@ -151,6 +152,11 @@ impl Reconcile for Lifecycle {
         }
         Ok(Next::soonest([wait]))
     }
+}
+
+/// Stores a record whose nodes have changed.
+fn location_patch(volume: &PersistentVolume, record: &Replication) -> Value {
+    if shared::is_replicated(volume) { shared::source_patch(record) } else { shared::placement_patch(record) }
 }
 
 fn is_released_for_deletion(volume: &PersistentVolume) -> bool {
@@ -195,13 +201,25 @@ impl Lifecycle {
         record: &Replication,
         is_gone: impl Fn(&str) -> bool,
     ) -> Result<(), ReconcileError> {
+        // The nodes cannot remove their replicas during a recovery.
+        if record.recovery.is_some() {
+            let record = Replication { recovery: None, ..record.clone() };
+            return self.patch(volume, shared::record_patch(volume, &record)).await;
+        }
+
         let left: Vec<_> = record.replicas.iter().filter(|replica| replica.state != ReplicaState::Removed).collect();
         let mut finalizers = volume.metadata.finalizers.clone().unwrap_or_default();
         if !finalizers.iter().any(|name| name == FINALIZER) || !left.iter().all(|replica| is_gone(&replica.node)) {
             return Ok(());
         }
         finalizers.retain(|name| name != FINALIZER);
-        self.patch(volume, json!({"metadata": {"finalizers": finalizers}})).await?;
+        let mut metadata = json!({"finalizers": finalizers});
+        if shared::is_retired(volume, record) {
+            metadata["labels"] = json!({NODE_LABELS[0]: null, NODE_LABELS[1]: null});
+            metadata["annotations"] = json!({RECORD: null, RETIRED: null, DEGRADED: null});
+        }
+        self.patch(volume, json!({"metadata": metadata})).await?;
+
         for Replica { node, .. } in left {
             let text =
                 format!("node {node} is no longer in the cluster: its replica {} stays on its disk", record.name);
@@ -240,6 +258,22 @@ impl Lifecycle {
         Ok(())
     }
 
+    /// The patch that names the node to which a replica has moved since a restored snapshot. That node then reports it.
+    fn follow_move(&self, volume: &PersistentVolume, record: &Replication, pods: &[&CachedPod]) -> Option<Value> {
+        let (index, node) = record.moved_replica()?;
+
+        // The name comes from the other node, so the rules for placement apply.
+        let specs: Vec<_> = pods.iter().filter_map(|pod| pod.spec.as_deref()).collect();
+        let class = self.classes.get("", class_of_volume(volume));
+        if shared::obstacle(&*self.nodes.get("", node)?, &specs, class.as_deref()).is_some() {
+            return None;
+        }
+
+        let mut moved = Replication { recovery: Some(Recovery::Waiting), primary: None, ..record.clone() };
+        moved.replicas[index] = Replica::new(node);
+        Some(location_patch(volume, &moved))
+    }
+
     /// The patch that puts a new replica in the place of a lost one.
     fn replacement(
         &self,
@@ -269,7 +303,7 @@ impl Lifecycle {
         let [node] = placement.choose(&record.replicas[1 - index].node)?;
         let mut record = record.clone();
         record.replicas[index] = Replica::new(node);
-        Ok(if shared::is_replicated(volume) { shared::source_patch(&record) } else { shared::placement_patch(&record) })
+        Ok(location_patch(volume, &record))
     }
 
     async fn expand(

@@ -1,7 +1,7 @@
 //! Decides which pods must leave a node, and which replica must be replaced. Pure.
 
 use objects::pods::CachedPod;
-use objects::replicated_volumes::{Replica, ReplicaState, Replication};
+use objects::replicated_volumes::{Recovery, Replica, ReplicaState, Replication};
 
 /// Why a pod cannot use the volume on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +16,20 @@ pub(super) enum Stranded {
 pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(&str) -> bool) -> Option<Stranded> {
     let node = pod.spec.as_ref()?.node_name.as_deref().filter(|node| !record.is_primary(node))?;
     let ([own, peer], status) = (record.pair(node)?, pod.status.as_ref()?);
+    let is_running = status.phase.as_deref() == Some("Running");
+    if record.is_undecided() {
+        return (record.recovery == Some(Recovery::Conflict) && is_running).then_some(Stranded::ReplicaIsUnusable);
+    }
+
+    // Nothing would recreate the pod, so it waits for the boot.
+    let has_controller = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
+    if own.stopped && !has_controller {
+        return None;
+    }
+
     // The replacement of a pod with `nodeName` would return at once. It has no such condition until its node reports it.
     let scheduled = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled");
-    let has_alternative = peer.is_current() && is_ready(&peer.node);
+    let has_alternative = peer.is_current() && !peer.stopped && is_ready(&peer.node);
     if own.state == ReplicaState::Fenced || (!is_ready(node) && has_alternative) {
         return scheduled.map(|_| Stranded::NodeIsLost);
     }
@@ -26,12 +37,16 @@ pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(
     let is_pinned = managers.any(|fields| !fields.0["f:spec"]["f:nodeName"].is_null());
     let is_elsewhere = record.is_primary(&peer.node) || (own.problem.is_some() && peer.problem.is_none());
     // A running pod without a primary has a failed disk.
-    let has_failed = own.problem.is_some() && status.phase.as_deref() == Some("Running");
+    let has_failed = own.problem.is_some() && is_running;
     (has_failed || (!is_pinned && has_alternative && is_elsewhere)).then_some(Stranded::ReplicaIsUnusable)
 }
 
 /// The index of a replica that no longer exists, and can be rebuilt from the other one.
 pub(super) fn replaceable(record: &Replication, is_gone: impl Fn(&str) -> bool) -> Option<usize> {
+    if record.is_undecided() {
+        return None;
+    }
+
     let is_lost = |replica: &Replica| replica.state == ReplicaState::Removed || is_gone(&replica.node);
     (0..2).find(|index| {
         let (own, other) = (&record.replicas[*index], &record.replicas[1 - index]);
@@ -39,10 +54,21 @@ pub(super) fn replaceable(record: &Replication, is_gone: impl Fn(&str) -> bool) 
     })
 }
 
+/// Continues a recovery that waits for the report of a deleted Node.
+pub(super) fn without_deleted_node(record: &Replication, is_gone: impl Fn(&str) -> bool) -> Option<Replication> {
+    if record.recovery != Some(Recovery::Waiting) || record.moved_replica().is_some() {
+        return None;
+    }
+
+    let deleted = record.replicas.iter().position(|replica| is_gone(&replica.node))?;
+    record.choose(&record.replicas[1 - deleted].node).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::ReplicaState::{Current, Fenced, Outdated, Removed};
     use super::*;
+    use objects::replicated_volumes::{Content, History, Report};
     use serde_json::{from_value, json};
 
     fn record(primary: Option<&str>, states: [ReplicaState; 2]) -> Replication {
@@ -71,6 +97,10 @@ mod tests {
                 "{primary:?} {states:?}"
             );
         }
+        let mut stopped = record(None, [Current, Current]);
+        stopped.replicas[0].stopped = true;
+        assert_eq!(stranded(&stopped, &pod, |node| node == "b"), None, "a bare pod survives a reboot");
+
         let mut broken = record(None, [Outdated, Current]);
         assert_eq!(stranded(&broken, &pod, |_| true), None, "it waits for a resync");
         broken.replicas[0].problem = Some("the disk is full".to_owned());
@@ -79,6 +109,21 @@ mod tests {
             stranded(&record(Some("b"), [Fenced, Current]), &CachedPod { status: None, ..pod }, |_| false),
             None
         );
+    }
+
+    #[test]
+    fn a_restored_record_waits_until_the_other_node_reports_or_is_deleted() {
+        let restored = record(None, [Current, Removed]).restored();
+        assert_eq!(replaceable(&restored, |_| false), None);
+        assert_eq!(without_deleted_node(&restored, |node| node == "b"), None);
+
+        let history = History { epoch: 1, content: Content::Equal, peer: "b".into(), ..History::default() };
+        let reported = restored.with_report("a", Report { history, files: Some("1".into()), ..Report::default() });
+        assert_eq!(without_deleted_node(&reported, |_| false), None);
+
+        let continued = without_deleted_node(&reported, |node| node == "b").unwrap();
+        assert!(continued.is_usable_on("a"));
+        assert_eq!(replaceable(&continued, |node| node == "b"), Some(1));
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl PeerLiveness {
 }
 
 /// Probes the peers until the node stops. The dead peers of the previous process are published before this returns.
-pub(crate) fn start(context: &Arc<NetworkContext>, liveness: &PeerLiveness) {
+pub(crate) fn start(context: &Arc<NetworkContext>) {
     let directory = &context.net.config().state_dir;
     let key = match ProbeKey::open(&directory.join(KEY_FILE)) {
         Ok(key) => key,
@@ -73,7 +73,7 @@ pub(crate) fn start(context: &Arc<NetworkContext>, liveness: &PeerLiveness) {
     let (public_key, file) = (STANDARD.encode(key.public_key()), directory.join(DEAD_PEERS_FILE));
     let mut monitor = Monitor {
         context: Arc::clone(context),
-        liveness: liveness.clone(),
+        liveness: context.peer_liveness.clone(),
         dead: std::fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect(),
         key,
         file,

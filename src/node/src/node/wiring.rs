@@ -59,7 +59,6 @@ pub(crate) struct Subsystems {
     pub(crate) node_status: Arc<NodeStatusContext>,
     pub(crate) heartbeat: Arc<HeartbeatContext>,
     pub(crate) network: Arc<NetworkContext>,
-    pub(crate) peer_liveness: PeerLiveness,
     pub(crate) services: Arc<ServiceContext>,
     pub(crate) load_balancers: Arc<LoadBalancerContext>,
     pub(crate) policies: Arc<PolicyContext>,
@@ -103,7 +102,7 @@ impl Subsystems {
         let pods = pod_context(&base, runtime, statics, &devices, &network);
         let (net, health) = (&network.net, &network.health);
         let (ingresses, lease_fresh) = (Arc::default(), watch::Sender::new(false));
-        let peer_liveness = PeerLiveness::default();
+        let peer_liveness = network.peer_liveness.clone();
         Self {
             static_pods: static_pod_context(&pods),
             volumes: pods.volume_context.clone(),
@@ -170,7 +169,6 @@ impl Subsystems {
             pods,
             devices,
             network,
-            peer_liveness,
         }
     }
 }
@@ -200,6 +198,7 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
         workers: Arc::default(),
         unreachable_peers: watch::Sender::default(),
         peer_addresses: watch::Sender::default(),
+        peer_liveness: PeerLiveness::default(),
     })
 }
 
@@ -216,7 +215,11 @@ fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<V
         large_payload: tokio::sync::Mutex::default(),
         volumes: Arc::default(),
         local: LocalVolumes::new(informers, &config.name),
-        replicated: ReplicatedVolumes::new(network.net.clone(), network.peer_addresses.subscribe()),
+        replicated: ReplicatedVolumes::new(
+            network.net.clone(),
+            network.peer_addresses.subscribe(),
+            network.peer_liveness.subscribe(),
+        ),
         transfers: Transfers::open(&config.root),
         csi: CsiManager::open(
             client.clone(),

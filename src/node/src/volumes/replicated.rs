@@ -4,9 +4,13 @@
 //! The kernel does the replication, so it continues while rk is stopped. A node without `drbdsetup` watches nothing.
 
 pub(super) mod access;
+mod comparison;
+mod disk_monitor;
 mod drbd;
 mod files;
 pub(crate) mod host;
+mod loop_device;
+mod peer_timer;
 mod plan;
 #[cfg(test)]
 mod simulation;
@@ -15,7 +19,7 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -34,7 +38,7 @@ use tokio::time::Instant;
 use self::plan::{Connection, Device, Role};
 use self::worker::Worker;
 use crate::network::node_changes::affects_readiness;
-use crate::network::peer_liveness::PeerAddresses;
+use crate::network::peer_liveness::{DeadPeers, PeerAddresses};
 use crate::volumes::VolumeContext;
 
 /// In the agent's directory. See [`drbd::Resource::unfence`].
@@ -45,12 +49,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct ReplicatedVolumes {
     net: Net,
     peers: watch::Receiver<PeerAddresses>,
+    dead_peers: watch::Receiver<DeadPeers>,
     /// One for each of the [`NODE_LABELS`]. Set if the host has DRBD's tools.
     informers: OnceLock<[Informer<PersistentVolume>; 2]>,
     /// By the name of the PersistentVolume.
     replicas: watch::Sender<BTreeMap<String, Arc<ReplicaHandle>>>,
     /// Signals changes of volumes, pods and peers to the workers.
     changes: watch::Sender<()>,
+    /// Signals a new [`ReplicaStatus`] to the disk monitor.
+    status_changed: Notify,
 }
 
 /// What a worker shares with the users of its replica.
@@ -66,6 +73,9 @@ struct ReplicaHandle {
     has_formatted: AtomicBool,
     /// The host is shutting down, and no pod uses the device any more. The worker releases the volume and stops the device.
     is_stopping: AtomicBool,
+    is_disk_hung: AtomicBool,
+    /// Counts the kernel's events about the connection. Each one may have interrupted a comparison.
+    connection_changes: AtomicUsize,
 }
 
 #[derive(Clone)]
@@ -78,13 +88,15 @@ struct ReplicaStatus {
 }
 
 impl ReplicatedVolumes {
-    pub(crate) fn new(net: Net, peers: watch::Receiver<PeerAddresses>) -> Self {
+    pub(crate) fn new(net: Net, peers: watch::Receiver<PeerAddresses>, dead_peers: watch::Receiver<DeadPeers>) -> Self {
         Self {
             net,
             peers,
+            dead_peers,
             informers: OnceLock::new(),
             replicas: watch::Sender::default(),
             changes: watch::Sender::new(()),
+            status_changed: Notify::new(),
         }
     }
 
@@ -145,7 +157,12 @@ pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
-        tokio::join!(host::publish(&context, support.as_deref()), replicas, forward_drbd_events(&context));
+        tokio::join!(
+            host::publish(&context, support.as_deref()),
+            replicas,
+            forward_drbd_events(&context),
+            disk_monitor::run(&context.replicated)
+        );
     })
 }
 
@@ -159,6 +176,7 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
     access::remove_stale_mounts(context)?;
     let [mut first, mut second] = informers.each_ref().map(Informer::subscribe);
     let (mut pods, mut nodes, mut peers) = (context.pods.subscribe(), context.node.subscribe(), state.peers.clone());
+    let mut dead_peers = state.dead_peers.clone();
     tokio::join!(informers[0].synced(), informers[1].synced(), context.pods.synced());
     state.replicas.send_replace(BTreeMap::new());
     let (mut workers, mut ports, mut sweep_at) = (FuturesUnordered::new(), None, Some(Instant::now()));
@@ -182,7 +200,14 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
             client::backoff::until(sweep_at).await;
             tokio::join!(informers[0].synced_from_server(), informers[1].synced_from_server());
         };
-        let node_changed = async { while nodes.next().await.is_some_and(|change| !affects_readiness(&change)) {} };
+        let node_changed = async {
+            while let Some(change) = nodes.next().await {
+                if affects_readiness(&change) {
+                    return true;
+                }
+            }
+            false
+        };
         let pod_changed = async {
             while let Some(change) = pods.next().await {
                 if has_claims(change.object()) {
@@ -197,7 +222,8 @@ async fn run(context: &Arc<VolumeContext>) -> io::Result<()> {
             Ok(()) = peers.changed() => has_new_volumes = true,
             () = client::backoff::until(retry_at) => has_new_volumes = true,
             is_running = pod_changed => if !is_running { return Ok(()) },
-            () = node_changed => {}
+            is_running = node_changed => if !is_running { return Ok(()) },
+            Ok(()) = dead_peers.changed() => {}
             Some(name) = workers.next() => {
                 state.replicas.send_modify(|replicas| drop(replicas.remove::<String>(&name)));
                 (has_new_volumes, sweep_at) = (true, Some(Instant::now()));
@@ -272,7 +298,11 @@ async fn remove_orphans(context: &VolumeContext) -> io::Result<()> {
         context.replicated.volumes().iter().map(|one| replicated_volumes::record(one)).collect();
     // Any resource may belong to a volume whose record is damaged.
     let Some(records) = records else { return Ok(()) };
-    for resource in resources.iter().filter(|one| records.iter().all(|record| record.name != one.record_name())) {
+    // A resource that is being started has no minor number yet.
+    let has_volume = |resource: &drbd::Resource| {
+        records.iter().any(|record| record.name == resource.record_name() && [0, record.port].contains(&resource.minor))
+    };
+    for resource in resources.iter().filter(|resource| !has_volume(resource)) {
         if resource.state().await?.is_some_and(|device| device.role == Role::Suspended) {
             host::abort(&context.runtime, &context.config.root, resource).await?;
         }
@@ -286,6 +316,7 @@ async fn remove_orphans(context: &VolumeContext) -> io::Result<()> {
 async fn forward_drbd_events(context: &VolumeContext) {
     let state = &context.replicated;
     let mut replicas = state.replicas.subscribe();
+    let mut last_error = None;
     while replicas.wait_for(|all| !all.is_empty()).await.is_ok() {
         let forward = async {
             drbd::load(&context.config.root).await?;
@@ -293,7 +324,10 @@ async fn forward_drbd_events(context: &VolumeContext) {
             let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
             while let Some(line) = lines.next_line().await? {
                 let (name, replicas) = (drbd::record_name(&line), state.replicas.borrow());
-                replicas.values().filter(|one| name == Some(&one.record_name)).for_each(|one| one.wake.notify_one());
+                for handle in replicas.values().filter(|one| name == Some(&one.record_name)) {
+                    handle.connection_changes.fetch_add(drbd::is_connection_change(&line).into(), Ordering::Relaxed);
+                    handle.wake.notify_one();
+                }
             }
             Err::<(), _>(io::Error::other("the process has exited"))
         };
@@ -302,7 +336,10 @@ async fn forward_drbd_events(context: &VolumeContext) {
             _ = replicas.wait_for(BTreeMap::is_empty) => Ok(()),
         };
         if let Err(error) = ended {
-            tracing::warn!(%error, "cannot watch DRBD's events; retrying");
+            let text = error.to_string();
+            if last_error.replace(text.clone()) != Some(text) {
+                tracing::warn!(%error, "cannot watch DRBD's events; retrying");
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

@@ -1,16 +1,18 @@
 //! Runs `drbdsetup` for one resource of the kernel's DRBD 8.4, and parses its state. rk writes no DRBD configuration file.
 
 use std::ffi::OsStr;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use nix::unistd::{SysconfVar, sysconf};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
+use super::disk_monitor::Requests;
 use super::plan::{Connection, Device, Disk, Role};
 
 pub(super) const TOOL: &str = "drbdsetup";
@@ -22,11 +24,18 @@ const OWNER: &str = "/run/rk-drbd-owner";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const FENCING: &str = "--fencing=resource-and-stonith";
 
-/// The controller adapts the speed of a resync to the link, and to the writes of pods.
-const DISK_OPTIONS: [&str; 4] = ["--on-io-error=detach", "--c-max-rate=1G", "--c-fill-target=4M", "--c-min-rate=20M"];
+/// The receive buffers of one volume.
+const BUFFER_BYTES: i64 = 32 << 20;
+/// How long a forced detach waits for the requests that the disk is working on, and how often it checks them.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A resync slows down to the minimum rate while pods write. Their writes queue behind the data that is in flight, which
+/// is the fill target: 40 ms at 100 Mbit/s.
+const DISK_OPTIONS: [&str; 4] = ["--on-io-error=detach", "--c-max-rate=1G", "--c-fill-target=512K", "--c-min-rate=1M"];
 /// A dead peer is noticed within 4 seconds, and a stalled disk of the peer within 24. Two timeouts are in tenths of a
 /// second.
-const NET_OPTIONS: [&str; 9] = [
+const NET_OPTIONS: [&str; 8] = [
     "--protocol=C",
     "--ping-int=2",
     "--ping-timeout=20",
@@ -34,7 +43,6 @@ const NET_OPTIONS: [&str; 9] = [
     "--ko-count=4",
     "--connect-int=2",
     "--socket-check-timeout=5",
-    "--max-buffers=8000",
     "--cram-hmac-alg=sha256",
 ];
 
@@ -63,16 +71,31 @@ pub(super) async fn output(command: &mut Command, timeout: Duration) -> io::Resu
     Err(io::Error::other(format!("{name} failed: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
+/// Whether the supported module is loaded. The rules of the plan do not hold for DRBD 9.
 pub(super) fn is_loaded() -> bool {
-    Path::new(MODULE).exists()
+    loaded_version().is_ok_and(|version| version.starts_with("8.4."))
+}
+
+fn loaded_version() -> io::Result<String> {
+    fs::read_to_string(Path::new(MODULE).join("version"))
 }
 
 /// Loads the module, and turns its handlers off. `drbdadm` would fail for a resource without a configuration file, which
 /// prevents every resync. Without a `fence-peer` handler, a primary stays suspended until rk resumes it.
 pub(super) async fn load(agent_dir: &Path) -> io::Result<()> {
-    if !is_loaded() {
-        run("modprobe", &["drbd"]).await?;
+    let unusable = |cause: String| {
+        io::Error::other(format!(
+            "{cause}; run `rk check` on the node, or convert the volume with `rk volume unreplicate`"
+        ))
+    };
+    if !Path::new(MODULE).exists() {
+        run("modprobe", &["drbd"]).await.map_err(|error| unusable(error.to_string()))?;
     }
+    if !is_loaded() {
+        let version = loaded_version().unwrap_or_else(|_| "unknown".to_owned());
+        return Err(unusable(format!("the drbd module has version {}, but rk supports only 8.4", version.trim())));
+    }
+
     let (state, handler) = (run(TOOL, &["events2", "--now"]).await?, format!("{MODULE}/parameters/usermode_helper"));
     if let Some(other) = resource_names(&state).find(|name| !name.starts_with(PREFIX)) {
         return Err(io::Error::other(format!("DRBD resource {other} is not rk's, and rk cannot share DRBD")));
@@ -100,6 +123,11 @@ pub(super) fn watch() -> io::Result<Child> {
 /// The name of the record that a line of [`watch`] is about.
 pub(super) fn record_name(line: &str) -> Option<&str> {
     field(line, "name")?.strip_prefix(PREFIX)
+}
+
+/// Whether a line of [`watch`] reports a new state of the connection.
+pub(super) fn is_connection_change(line: &str) -> bool {
+    field(line, "connection").is_some()
 }
 
 /// The resources of the rk that has this agent directory. The host may run another one.
@@ -138,7 +166,14 @@ impl State {
     }
 
     pub(super) fn device(&self, resource: &Resource) -> io::Result<Option<Device>> {
-        self.0.as_ref().map_or(Ok(None), |state| parse(state, &resource.name))
+        let Some(state) = &self.0 else { return Ok(None) };
+
+        // After a restore, a volume can be provisioned again with another port. Commands would then reach another device.
+        let minor = line(state, "device", &resource.name).and_then(|device| field(device, "minor"));
+        if let Some(other) = minor.filter(|minor| minor.parse() != Ok(resource.minor)) {
+            return Err(io::Error::other(format!("the replica still runs as /dev/drbd{other}")));
+        }
+        parse(state, &resource.name)
     }
 }
 
@@ -205,10 +240,31 @@ impl Resource {
         self.command("disk-options", &[FENCING]).await
     }
 
+    /// Updates a device that an earlier release has started.
+    pub(super) async fn apply_disk_options(&self) -> io::Result<()> {
+        self.command("disk-options", &DISK_OPTIONS).await
+    }
+
+    /// Starts an online verification. DRBD refuses to connect two nodes with different algorithms, and an earlier release
+    /// sets none. But a peer that is already connected adopts the algorithm.
+    pub(super) async fn compare(&self, endpoints: &Endpoints) -> io::Result<()> {
+        run(TOOL, &["net-options", &address(endpoints.own), &address(endpoints.peer), "--verify-alg=sha256"]).await?;
+        self.command("verify", &["--start=0"]).await
+    }
+
     pub(super) async fn connect(&self, endpoints: &Endpoints, discards: bool) -> io::Result<()> {
+        // DRBD would retry without an error.
+        if TcpListener::bind(endpoints.own).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            let port = endpoints.own.port();
+            let text = format!("another program uses TCP port {port}, which the replica needs: see `ss -tlnp`");
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+        }
+
+        let page_bytes = sysconf(SysconfVar::PAGE_SIZE)?.unwrap_or(4096);
+        let buffers = format!("--max-buffers={}", BUFFER_BYTES / page_bytes);
         let (own, peer) = (address(endpoints.own), address(endpoints.peer));
         let secret = format!("--shared-secret={}", endpoints.secret);
-        let mut arguments = [&["connect", &self.name, &own, &peer, &secret], &NET_OPTIONS[..]].concat();
+        let mut arguments = [&["connect", &self.name, &own, &peer, &secret, &buffers], &NET_OPTIONS[..]].concat();
         arguments.extend(discards.then_some("--discard-my-data"));
         run(TOOL, &arguments).await.map(drop)
     }
@@ -231,12 +287,31 @@ impl Resource {
 
     /// Makes all further I/O fail. Suspended writes that reached the local disk succeed, so kill their processes first.
     pub(super) async fn fail_io(&self) -> io::Result<()> {
+        self.drain().await?;
         self.disconnect().await?;
-        if self.state().await?.is_some_and(|device| device.disk != Disk::Diskless) {
+
+        if let Some(device) = self.state().await?.filter(|device| device.disk != Disk::Diskless) {
+            if device.role == Role::Primary {
+                self.command("suspend-io", &[]).await?;
+            }
+            self.drain().await?;
             self.command("detach", &["--force"]).await?;
         }
+
         if self.state().await?.is_some_and(|device| device.role == Role::Suspended) {
             self.command("resume-io", &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the disk has no requests. The kernel panics if one completes after a forced detach.
+    async fn drain(&self) -> io::Result<()> {
+        let started = Instant::now();
+        while Requests::read(self.minor).pending > 0 {
+            if started.elapsed() > DRAIN_TIMEOUT {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the disk of the replica does not respond"));
+            }
+            tokio::time::sleep(DRAIN_INTERVAL).await;
         }
         Ok(())
     }
@@ -296,6 +371,8 @@ fn parse(state: &str, name: &str) -> io::Result<Option<Device>> {
         connection,
         peer_disk: disk(get("peer-device", "peer-disk")),
         is_peer_primary: get("connection", "role") == Some("Primary"),
+        has_failed_flush: get("resource", "write-ordering").is_some_and(|method| method != "flush"),
+        is_comparing: matches!(get("peer-device", "replication"), Some("VerifyS" | "VerifyT")),
         out_of_sync_bytes: bytes("peer-device", "out-of-sync"),
         bytes: bytes("device", "size"),
     }))
@@ -336,6 +413,8 @@ exists -
             connection: Connection::Connected,
             peer_disk: Disk::UpToDate,
             is_peer_primary: false,
+            has_failed_flush: false,
+            is_comparing: false,
             out_of_sync_bytes: 8192,
             bytes: 400 << 20,
         };
@@ -345,6 +424,9 @@ exists -
         assert_eq!(changed("suspended:no", "suspended:fencing"), Device { role: Role::Suspended, ..healthy });
         assert_eq!(changed("Established", "Off"), Device { connection: Connection::Connecting, ..healthy });
         assert_eq!(changed("disk:UpToDate", "disk:Failed"), Device { disk: Disk::Diskless, ..healthy });
+        assert_eq!(changed("ordering:flush", "ordering:drain"), Device { has_failed_flush: true, ..healthy });
+        assert_eq!(changed("Established", "VerifyS"), Device { is_comparing: true, ..healthy });
+        assert!(State(Some(STATE.into())).device(&Resource::new("v", 17001)).is_err());
         assert!(parse(STATE.trim_end_matches("exists -\n"), "rk-other").is_err(), "a cut listing proves no absence");
     }
 

@@ -1,26 +1,33 @@
-//! The files of a replica, and their loop devices. `data.img` is a plain ext4 image, and `metadata.img` has DRBD's bitmap
-//! and activity log. Both are preallocated, so a full disk does not fail the volume's writes.
+//! The files of a replica. `data.img` is a plain ext4 image, and `metadata.img` has DRBD's bitmap
+//! and activity log. Both are preallocated, so a full disk does not fail the volume's writes. `history` has what
+//! the node last knew about the replica, so that it can detect an older record.
 //!
-//! Invariant: the file `id` exists only while the other two are complete.
+//! Invariant: the file `id` exists only while the others are complete.
 
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FallocateFlags, fallocate};
-use objects::replicated_volumes::Replication;
+use objects::replicated_volumes::{History, Replication};
 use parking_lot::Mutex;
-use runtime::block_in_place;
+use runtime::{FileAttribute, block_in_place};
 
 use super::drbd::run;
+pub(super) use super::loop_device::all_loop_devices;
+use super::loop_device::{self, WriteMode};
 use super::plan::Files;
 use crate::node_status::machine;
 
 const DATA: &str = "data.img";
 const METADATA: &str = "metadata.img";
 const ID: &str = "id";
+const HISTORY: &str = "history";
+/// In the order of their deletion.
+const ALL_FILES: [&str; 4] = [ID, HISTORY, METADATA, DATA];
+const SECTOR_BYTES: usize = 512;
 const MIB: u64 = 1 << 20;
 /// This much of the disk stays free in addition to the eviction threshold, because evictions free no replica.
 const MARGIN_PERCENT: u64 = 5;
@@ -50,7 +57,11 @@ impl ReplicaDir {
     pub(super) fn read(&self) -> io::Result<Option<Files>> {
         let read = || {
             fs::metadata(self.0.join(METADATA))?;
-            Ok(Files { id: fs::read_to_string(self.0.join(ID))?, bytes: fs::metadata(self.0.join(DATA))?.len() })
+            Ok(Files {
+                id: fs::read_to_string(self.0.join(ID))?,
+                bytes: fs::metadata(self.0.join(DATA))?.len(),
+                history: self.read_history()?,
+            })
         };
         match block_in_place::run::<io::Result<Files>>(read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -58,16 +69,57 @@ impl ReplicaDir {
         }
     }
 
-    /// Replaces any existing files, and returns the ID of the new ones.
-    pub(super) async fn create(&self, bytes: u64, min_free_percent: u8) -> io::Result<String> {
+    /// `None` if an earlier release has created the replica, or if the file is damaged.
+    fn read_history(&self) -> io::Result<Option<History>> {
+        match fs::read(self.0.join(HISTORY)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(serde_json::from_slice(&text?).ok()),
+        }
+    }
+
+    /// Fails unless the directory still has the files with this ID. Blocking.
+    pub(super) fn save_history(&self, id: &str, history: &History) -> io::Result<()> {
+        let save = || {
+            if fs::read_to_string(self.0.join(ID))? != id {
+                return Err(io::Error::other("another disk is mounted there"));
+            }
+            self.write_history(history)
+        };
+        save().map_err(cannot("write the history in", &self.0))
+    }
+
+    /// Overwrites one sector, which is atomic and works on a full disk.
+    fn write_history(&self, history: &History) -> io::Result<()> {
+        let path = self.0.join(HISTORY);
+        let text = format!("{:<SECTOR_BYTES$}", serde_json::to_string(history)?);
+
+        match OpenOptions::new().write(true).open(&path) {
+            Ok(file) => file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => durable::replace(&path, text.as_bytes()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates a replica that DRBD regards as blank, and returns its ID. With `keeps_data`, an existing image remains
+    /// until the resynchronization overwrites it.
+    pub(super) async fn create(&self, bytes: u64, keeps_data: bool, min_free_percent: u8) -> io::Result<String> {
         self.detach().await?;
-        self.delete()?;
+        let obsolete = ALL_FILES.into_iter().filter(|name| *name != DATA || !keeps_data);
+        block_in_place::run(|| self.remove_files(obsolete)).map_err(cannot("delete", &self.0))?;
+
         durable::create_dir_all_with_mode(&self.0, 0o700).map_err(cannot("create", &self.0))?;
+        // The files inherit this. Only Btrfs has the attribute, and needs it to write into preallocated blocks.
+        drop(fs::File::open(&self.0).and_then(|dir| FileAttribute::NoCopyOnWrite.set_on(&dir)));
+
         block_in_place::run(|| self.allocate(bytes, min_free_percent))?;
         let metadata = self.0.join(METADATA);
         run("drbdmeta", &["--force", "-", "v08", &metadata.to_string_lossy(), "flex-external", "create-md"]).await?;
         let id = format!("{:016x}", rand::random::<u64>());
-        let commit = || fs::File::open(&metadata)?.sync_all().and(durable::replace(&self.0.join(ID), id.as_bytes()));
+        let commit = || {
+            durable::sync(&metadata)?;
+            self.write_history(&History::default())?;
+            durable::replace(&self.0.join(ID), id.as_bytes())
+        };
         block_in_place::run(commit).map_err(cannot("write", &self.0))?;
         Ok(id)
     }
@@ -80,7 +132,8 @@ impl ReplicaDir {
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock();
         let present = fs::metadata(self.0.join(DATA)).map_or(0, |found| found.len());
-        let needed = bytes.saturating_sub(present);
+        let bytes = bytes.max(present);
+        let needed = bytes - present;
         let (size, free, ..) = machine::file_system(&self.0).unwrap_or((0, u64::MAX, 0, 0));
         let available = free.saturating_sub(size / 100 * (u64::from(min_free_percent) + MARGIN_PERCENT));
         if needed > available {
@@ -104,11 +157,15 @@ impl ReplicaDir {
         Ok(())
     }
 
+    fn remove_files(&self, names: impl IntoIterator<Item = &'static str>) -> io::Result<()> {
+        let files = names.into_iter().map(|name| self.0.join(name));
+        files.filter(|file| file.exists()).try_for_each(|file| durable::remove_file(&file))
+    }
+
     /// Deletes only the files that rk creates.
     pub(super) fn delete(&self) -> io::Result<()> {
         let delete = || {
-            let files = [ID, METADATA, DATA].map(|name| self.0.join(name));
-            files.iter().filter(|file| file.exists()).try_for_each(|file| durable::remove_file(file))?;
+            self.remove_files(ALL_FILES)?;
             match fs::remove_dir(&self.0) {
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => {
                     Ok(())
@@ -119,58 +176,23 @@ impl ReplicaDir {
         block_in_place::run(delete).map_err(cannot("delete", &self.0))
     }
 
-    /// The loop devices of the data and of the metadata. Sets up those that are missing, and updates the size of the others.
-    pub(super) async fn loop_devices(&self) -> io::Result<[String; 2]> {
-        Ok([self.loop_device(DATA).await?, self.loop_device(METADATA).await?])
-    }
-
-    async fn loop_device(&self, name: &str) -> io::Result<String> {
-        if let Some(device) = self.attached(name).pop() {
-            run("losetup", &["--set-capacity", &device]).await?;
-            return Ok(device);
-        }
-        let file = self.0.join(name);
-        let device = run("losetup", &["--find", "--show", &file.to_string_lossy()]).await?.trim().to_owned();
-        // Direct I/O keeps the data out of a second page cache. Not every file system supports it.
-        if let Err(error) = run("losetup", &["--direct-io=on", &device]).await {
-            tracing::debug!(%error, "a replica uses the page cache");
-        }
-        // A discard would punch a hole into the file.
-        if let Err(error) = fs::write(queue_setting(&device, "discard_max_bytes"), "0") {
-            tracing::warn!(%device, %error, "cannot disable discards; a full disk can fail this replica");
-        }
-        Ok(device)
-    }
-
-    /// The loop devices of a file.
-    fn attached(&self, name: &str) -> Vec<String> {
-        let file = self.0.canonicalize().unwrap_or_else(|_| self.0.clone()).join(name);
-        all_loop_devices().into_iter().filter(|(_, backing)| *backing == file).map(|(device, _)| device).collect()
+    /// The loop devices of the data and of the metadata, and how the first one writes.
+    pub(super) async fn loop_devices(&self) -> io::Result<([String; 2], WriteMode)> {
+        let failed = || cannot("set up the loop devices of", &self.0);
+        let (data, mode) = loop_device::ensure(&self.canonical(DATA)).await.map_err(failed())?;
+        let (metadata, _) = loop_device::ensure(&self.canonical(METADATA)).await.map_err(failed())?;
+        Ok(([data, metadata], mode))
     }
 
     pub(super) async fn detach(&self) -> io::Result<()> {
-        for device in [DATA, METADATA].into_iter().flat_map(|name| self.attached(name)) {
-            // Newer kernels keep the limit for the device's next user.
-            let limit = fs::read(queue_setting(&device, "discard_max_hw_bytes"));
-            drop(limit.and_then(|limit| fs::write(queue_setting(&device, "discard_max_bytes"), limit)));
-            run("losetup", &["--detach", &device]).await?;
-        }
-        Ok(())
+        loop_device::detach(&self.canonical(DATA)).await?;
+        loop_device::detach(&self.canonical(METADATA)).await
     }
-}
 
-fn queue_setting(device: &str, name: &str) -> String {
-    format!("/sys/block/{}/queue/{name}", device.trim_start_matches("/dev/"))
-}
-
-/// The host's loop devices with their files.
-pub(super) fn all_loop_devices() -> Vec<(String, PathBuf)> {
-    let device = |entry: fs::DirEntry| {
-        let file = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
-        let file = file.trim_end_matches('\n').trim_end_matches(" (deleted)");
-        Some((format!("/dev/{}", entry.file_name().to_string_lossy()), PathBuf::from(file)))
-    };
-    fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(device).collect()
+    /// The path of a file as the kernel reports it, also if the file was deleted.
+    fn canonical(&self, name: &str) -> PathBuf {
+        self.0.canonicalize().unwrap_or_else(|_| self.0.clone()).join(name)
+    }
 }
 
 #[cfg(test)]
@@ -187,11 +209,31 @@ mod tests {
         assert_eq!(dir.read().unwrap(), None);
         fs::write(dir.0.join(ID), "1a").unwrap();
         dir.allocate(MIB, 0).unwrap();
-        assert_eq!(dir.read().unwrap(), Some(Files { id: "1a".into(), bytes: 2 * MIB }));
+        assert_eq!(dir.read().unwrap(), Some(Files { id: "1a".into(), bytes: 2 * MIB, history: None }));
         assert_eq!(dir.allocate(1 << 60, 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
 
         fs::write(dir.0.join("notes"), "of the administrator").unwrap();
         dir.delete().unwrap();
         assert_eq!(fs::read_dir(&dir.0).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn the_history_is_overwritten_in_one_sector_of_the_right_files() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = ReplicaDir(parent.path().to_owned());
+        dir.allocate(MIB, 0).unwrap();
+        fs::write(dir.0.join(ID), "1a").unwrap();
+
+        let longest = History { epoch: u64::MAX, peer: "n".repeat(253), ..History::default() };
+        for history in [longest, History::default()] {
+            dir.save_history("1a", &history).unwrap();
+            assert_eq!(fs::read(dir.0.join(HISTORY)).unwrap().len(), SECTOR_BYTES);
+            assert_eq!(dir.read().unwrap().unwrap().history, Some(history));
+        }
+        assert!(dir.save_history("2b", &History::default()).is_err());
+
+        let stored = r#"{"epoch":7,"content":"Ahead","peer":"b","lastPrimary":true,"formatted":true}"#;
+        fs::write(dir.0.join(HISTORY), stored).unwrap();
+        assert_eq!(dir.read_history().unwrap().unwrap().epoch, 7);
     }
 }

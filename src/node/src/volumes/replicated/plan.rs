@@ -9,9 +9,12 @@
 //!   writes without sending them.
 //! - After a boot, only the last primary continues without comparing its disk with the peer's.
 //! - A disk failure on either side ends the connection, because DRBD would continue with one disk without suspending.
+//! - No step relies on a record that may be older than the disks (`history`).
+
+mod history;
 
 use objects::replicated_volumes::ReplicaState::{Current, Fenced, Outdated, Removed, Syncing};
-use objects::replicated_volumes::{Replica, Replication};
+use objects::replicated_volumes::{History, Replica, Replication};
 
 /// DRBD's disk states, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,16 +52,32 @@ pub(super) struct Device {
     pub(super) connection: Connection,
     pub(super) peer_disk: Disk,
     pub(super) is_peer_primary: bool,
+    /// DRBD then stops flushing, but still calls the disk up to date.
+    pub(super) has_failed_flush: bool,
+    pub(super) is_comparing: bool,
     pub(super) out_of_sync_bytes: u64,
     pub(super) bytes: u64,
 }
 
 impl Device {
+    #[cfg(test)]
+    pub(super) const HEALTHY_PRIMARY: Self = Self {
+        role: Role::Primary,
+        disk: Disk::UpToDate,
+        connection: Connection::Connected,
+        peer_disk: Disk::UpToDate,
+        is_peer_primary: false,
+        has_failed_flush: false,
+        is_comparing: false,
+        out_of_sync_bytes: 0,
+        bytes: 1 << 30,
+    };
+
     pub(super) fn is_connected_with_one_disk(&self) -> bool {
         self.connection == Connection::Connected && (self.disk == Disk::Diskless || self.peer_disk == Disk::Diskless)
     }
 
-    fn is_in_sync(&self) -> bool {
+    pub(super) fn is_in_sync(&self) -> bool {
         self.connection == Connection::Connected && (self.disk, self.peer_disk) == (Disk::UpToDate, Disk::UpToDate)
     }
 }
@@ -68,6 +87,7 @@ impl Device {
 pub(super) struct Files {
     pub(super) id: String,
     pub(super) bytes: u64,
+    pub(super) history: Option<History>,
 }
 
 /// Whether the connection has the addresses and the secret that the peer's Node calls for.
@@ -84,6 +104,8 @@ pub(super) enum Demand {
     Unused,
     /// A pod or a volume transfer on this node needs the volume.
     Used,
+    /// The host is shutting down.
+    Stopping,
     /// The PersistentVolume is being deleted.
     Deleted {
         keeps_files: bool,
@@ -106,6 +128,7 @@ pub(super) struct Input<'a> {
     pub(super) record: &'a Replication,
     pub(super) files: Option<&'a Files>,
     pub(super) device: Option<Device>,
+    pub(super) is_disk_hung: bool,
     pub(super) link: Link,
     pub(super) demand: Demand,
     /// The peer has been disconnected for long enough to have reacted.
@@ -125,7 +148,9 @@ pub(super) enum Step {
     Wait,
     /// The files are not those that the record names, and cannot be replaced yet.
     ReportLoss,
+    ReportHungDisk,
     Store(Box<Replication>),
+    SaveHistory(History),
     CreateFiles,
     GrowFiles,
     DeleteFiles,
@@ -149,6 +174,7 @@ pub(super) enum Step {
     /// Kills the pods of a primary that the record does not name, and makes their suspended writes fail.
     Abort,
     Resize,
+    Compare,
 }
 
 impl Step {
@@ -159,22 +185,38 @@ impl Step {
         match self {
             Step::Wait => true,
             Step::Disconnect => is_alone || input.device.is_some_and(|device| device.is_connected_with_one_disk()),
-            Step::Resume | Step::Connect { .. } => is_alone,
+            Step::Resume | Step::Connect { .. } | Step::SaveHistory(_) => is_alone,
+            Step::Demote | Step::Down => input.demand == Demand::Stopping,
             _ => false,
         }
     }
 }
 
 pub(super) fn next_step(input: &Input<'_>) -> Step {
-    let Some([own, peer]) = input.record.pair(input.node) else { return Step::Wait };
-    let plan = Plan { input, record: input.record, own, peer };
-    let step = plan.stop().or_else(|| plan.start()).or_else(|| {
-        let device = input.device?;
-        let role = if device.role == Role::Secondary { plan.secondary(device) } else { plan.primary(device) };
-        let connection = || plan.connection(device).or_else(|| plan.peer_state(device));
-        role.or_else(connection).or_else(|| plan.size(device))
-    });
-    step.unwrap_or(Step::Wait)
+    let Some(plan) = Plan::new(input) else { return Step::Wait };
+    let stages = [
+        Plan::shut_down,
+        Plan::recover,
+        Plan::hung_disk,
+        Plan::stop,
+        Plan::announce_shutdown,
+        Plan::rebuild,
+        Plan::save_history,
+        Plan::start,
+        Plan::operate,
+    ];
+    stages.into_iter().find_map(|stage| stage(&plan)).unwrap_or(Step::Wait)
+}
+
+/// The next step of a shutdown, if it needs no server.
+pub(super) fn shutdown_step(input: &Input<'_>) -> Option<Step> {
+    Plan::new(input)?.shut_down()
+}
+
+/// Whether this node may mount the device, and format it if the record says that it is blank.
+pub(super) fn is_ready(input: &Input<'_>) -> bool {
+    let is_serving = input.device.is_some_and(|device| device.role != Role::Secondary && device.disk != Disk::Diskless);
+    is_serving && Plan::new(input).is_some_and(|plan| plan.is_primary() && plan.is_record_reliable())
 }
 
 struct Plan<'a> {
@@ -184,7 +226,17 @@ struct Plan<'a> {
     peer: &'a Replica,
 }
 
-impl Plan<'_> {
+impl<'a> Plan<'a> {
+    fn new(input: &'a Input<'a>) -> Option<Self> {
+        let [own, peer] = input.record.pair(input.node)?;
+        Some(Self { input, record: input.record, own, peer })
+    }
+
+    /// The files, if they are those that the record describes.
+    fn known_files(&self) -> Option<&Files> {
+        self.input.files.filter(|files| self.own.files.as_ref() == Some(&files.id))
+    }
+
     fn is_primary(&self) -> bool {
         self.record.is_primary(self.input.node)
     }
@@ -208,6 +260,59 @@ impl Plan<'_> {
     /// Whether the replica can be given up without a loss.
     fn is_dispensable(&self) -> bool {
         self.peer.is_current() || self.record.epoch == 0
+    }
+
+    /// Stops the device before the host shuts down. A suspended device must first be resumed or aborted.
+    fn shut_down(&self) -> Option<Step> {
+        let device = self.input.device.filter(|_| self.input.demand == Demand::Stopping)?;
+        match device.role {
+            // The record must say first that the replica is not current.
+            _ if device.disk == Disk::Diskless || (device.has_failed_flush && self.rebuild().is_some()) => None,
+            Role::Primary => Some(Step::Demote),
+            Role::Secondary => Some(Step::Down),
+            Role::Suspended => None,
+        }
+    }
+
+    /// Releases the volume once the device has stopped, and withdraws that before the device starts again.
+    fn announce_shutdown(&self) -> Option<Step> {
+        let has_stopped = self.input.demand == Demand::Stopping && self.input.device.is_none();
+        if self.own.stopped == has_stopped {
+            return has_stopped.then_some(Step::Wait);
+        }
+
+        Some(self.store(|record, own, _| {
+            own.stopped = has_stopped;
+            record.primary.take_if(|primary| has_stopped && *primary == own.node);
+        }))
+    }
+
+    /// Gives the volume to the peer. Commands that change the device would block, so the peer ends the connection.
+    fn hung_disk(&self) -> Option<Step> {
+        let device = self.input.device.filter(|_| self.input.is_disk_hung)?;
+        Some(match device.role {
+            Role::Secondary => Step::ReportHungDisk,
+            _ if !self.is_primary() => Step::Abort,
+            _ if self.peer.is_current() && device.is_in_sync() => self.give_up(Fenced),
+            _ => Step::ReportHungDisk,
+        })
+    }
+
+    /// Takes down a secondary that must receive all data again: its flush has failed, or an administrator has chosen the
+    /// other replica.
+    fn rebuild(&self) -> Option<Step> {
+        let device = self.input.device.filter(|device| device.role == Role::Secondary)?;
+        if self.own.files.is_none() {
+            return Some(Step::Down);
+        }
+        if !device.has_failed_flush || !self.peer.is_current() || self.is_primary() {
+            return None;
+        }
+
+        Some(self.store(|_, own, _| {
+            own.state = Outdated;
+            own.files = None;
+        }))
     }
 
     /// Stops a device that is fenced, failed, moved or deleted.
@@ -256,7 +361,7 @@ impl Plan<'_> {
     /// Creates the files and the device.
     fn start(&self) -> Option<Step> {
         let Input { device: None, files, .. } = *self.input else { return None };
-        let are_known = files.is_some_and(|files| self.own.files.as_ref() == Some(&files.id));
+        let are_known = self.known_files().is_some();
         Some(match files {
             Some(files) if are_known && self.own.bytes == 0 => self.store(|_, own, _| own.bytes = files.bytes),
             _ if are_known => Step::Attach { is_only_current: self.own.is_current() && !self.peer.is_current() },
@@ -271,6 +376,13 @@ impl Plan<'_> {
             Some(_) if !self.is_dispensable() || self.input.peer_node != PeerNode::Ready => Step::ReportLoss,
             _ => Step::CreateFiles,
         })
+    }
+
+    /// Maintains the role, the connection and the size of a running device.
+    fn operate(&self) -> Option<Step> {
+        let device = self.input.device?;
+        let role = if device.role == Role::Secondary { self.secondary(device) } else { self.primary(device) };
+        role.or_else(|| self.connection(device)).or_else(|| self.peer_state(device)).or_else(|| self.size(device))
     }
 
     /// A node that has fenced its peer stays primary, so that its data is newer in DRBD's view too.
@@ -312,10 +424,11 @@ impl Plan<'_> {
         };
         // After a boot, the peer may have newer data: DRBD acknowledges writes that reach only the peer's disk.
         let must_compare = device.disk == Disk::Consistent && self.peer.is_current();
-        // A primary does not wait for its peer's flush, so a secondary can lose the last writes in a power cut.
+        // A secondary whose writes are not synchronous, as in an earlier release, can lose the last ones in a power cut.
         let is_peer_lost = self.input.peer_node == PeerNode::Deleted || self.peer.bytes == 0;
         let has_all_writes = device.disk == Disk::UpToDate || self.record.last_primary.as_ref() == Some(&self.own.node);
-        let is_peer_silent = self.input.is_peer_overdue || self.input.peer_node == PeerNode::Unreachable;
+        let is_peer_silent =
+            self.input.is_peer_overdue || self.input.peer_node == PeerNode::Unreachable || self.peer.stopped;
         let may_leave_peer = is_good && is_peer_silent && (has_all_writes || is_peer_lost);
         match &self.record.primary {
             Some(_) if self.is_primary() => Some(match is_connected {
@@ -380,7 +493,7 @@ impl Plan<'_> {
             {
                 Outdated
             }
-            _ if !is_connected || self.peer.move_to.is_some() => return None,
+            _ if !is_connected || self.peer.move_to.is_some() || self.peer.files.is_none() => return None,
             (Disk::Inconsistent, Disk::Inconsistent) if self.record.epoch == 0 => {
                 return (self.record.replicas[0].node == self.own.node).then_some(Step::Initialize);
             }
@@ -403,7 +516,7 @@ impl Plan<'_> {
         }
         let is_due = self.peer.bytes >= wanted && self.record.device_bytes < wanted;
         // Only a primary can resize.
-        if !is_due || !device.is_in_sync() || device.role != Role::Primary {
+        if !is_due || !device.is_in_sync() || device.is_comparing || device.role != Role::Primary {
             return None;
         }
         Some(if device.bytes < wanted { Step::Resize } else { self.store(|record, _, _| record.device_bytes = wanted) })

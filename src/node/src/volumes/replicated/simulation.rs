@@ -1,10 +1,12 @@
 //! Runs the plans of two nodes against a model of DRBD and of the datastore, with seeded crashes, partitions, disk
-//! failures, and lost and delayed requests. The model follows the kernel's state machine where fencing depends on it.
+//! failures, shutdowns, restores, and lost and delayed requests.
+//! The model follows the kernel's state machine where fencing depends on it.
 
 use std::collections::BTreeSet;
 
-use objects::replicated_volumes::{Replica, Replication};
+use objects::replicated_volumes::{Content, History, Recovery, Replica, Replication};
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::plan::{Connection, Demand, Device, Disk, Files, Input, Link, PeerNode, Role, Step, next_step};
@@ -34,12 +36,14 @@ struct Process {
     /// A step that it has decided, and not performed yet.
     pending: Option<Step>,
     disconnected_rounds: u32,
+    is_stopping: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Machine {
     is_off: bool,
     is_offline: bool,
+    is_disk_hung: bool,
     stored: Option<Stored>,
     device: Option<Device>,
     discards: bool,
@@ -59,10 +63,24 @@ struct World {
     next_write: u32,
     acknowledged: BTreeSet<u32>,
     takeovers: u32,
+    restores: Restores,
+    /// Every earlier record.
+    snapshots: Vec<Replication>,
+    recoveries: u32,
+    conflicts: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restores {
+    Never,
+    /// With `rk snapshot restore`, so the API server marks the record.
+    Marked,
+    /// From an image of the server's disk. The replicas can then diverge, and an administrator chooses one.
+    Unmarked,
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, restores: Restores) -> Self {
         Self {
             random: StdRng::seed_from_u64(seed),
             version: 0,
@@ -73,6 +91,10 @@ impl World {
             next_write: 0,
             acknowledged: BTreeSet::new(),
             takeovers: 0,
+            restores,
+            snapshots: Vec::new(),
+            recoveries: 0,
+            conflicts: 0,
         }
     }
 
@@ -105,8 +127,39 @@ impl World {
         assert!(self.record.allows(NODES[node], new), "{:?} to {new:?}", self.record);
         assert_ne!(self.record, *new, "a write without a change would keep the version");
         self.takeovers += u32::from(self.record.is_primary(NODES[1 - node]) && new.is_primary(NODES[node]));
-        (self.version, self.record) = (version + 1, new.clone());
+        self.recoveries += u32::from(self.record.recovery.is_some() && new.recovery.is_none());
+        self.replace_record(new.clone());
         true
+    }
+
+    fn replace_record(&mut self, new: Replication) {
+        self.version += 1;
+        self.snapshots.push(std::mem::replace(&mut self.record, new));
+    }
+
+    fn restore(&mut self) {
+        let Some(snapshot) = self.snapshots.choose(&mut self.random).cloned() else { return };
+        match self.restores {
+            Restores::Never => {}
+            Restores::Marked => self.replace_record(snapshot.restored()),
+            Restores::Unmarked => self.replace_record(snapshot),
+        }
+    }
+
+    /// The administrator keeps either replica, and gives up the writes that it lacks.
+    fn resolve_conflict(&mut self, node: usize) {
+        let are_stopped = self.machines.iter().all(|machine| machine.device.is_none());
+        let stored = self.machines[node].stored.as_ref().filter(|stored| stored.state == Disk::Consistent);
+        let (Some(stored), Ok(chosen), true) = (stored, self.record.choose(NODES[node]), are_stopped) else { return };
+
+        // Without a divergence, only this remains: a disk failed before its peer had learned that it was current.
+        let mut reports = self.record.replicas.iter().filter_map(|replica| replica.report.as_ref());
+        let are_behind = reports.all(|report| report.history.content == Content::Behind);
+        assert!(are_behind || self.restores == Restores::Unmarked, "needless conflict: {:?}", self.record);
+
+        self.acknowledged.retain(|write| stored.writes.contains(write));
+        self.conflicts += 1;
+        self.replace_record(chosen);
     }
 
     /// Half a round of the worker: it decides, or it performs what it has decided.
@@ -117,7 +170,7 @@ impl World {
         if let Some(step) = self.machines[node].process.pending.take() {
             return self.perform(node, step, loses_requests);
         }
-        let Machine { is_offline, stored, device, process, has_pod, .. } = &mut self.machines[node];
+        let Machine { is_offline, is_disk_hung, stored, device, process, has_pod, .. } = &mut self.machines[node];
         if !*is_offline {
             let has_new_primary = process.seen.as_ref().is_some_and(|(_, old)| old.primary != self.record.primary);
             process.disconnected_rounds *= u32::from(!has_new_primary);
@@ -131,8 +184,13 @@ impl World {
             record,
             files: stored.as_ref().map(|stored| &stored.files),
             device: *device,
+            is_disk_hung: *is_disk_hung,
             link: Link::Valid,
-            demand: if *has_pod { Demand::Used } else { Demand::Unused },
+            demand: match *has_pod {
+                _ if process.is_stopping => Demand::Stopping,
+                true => Demand::Used,
+                false => Demand::Unused,
+            },
             // Safety must not depend on the timer.
             is_peer_overdue: process.disconnected_rounds > 6 || (loses_requests && self.random.random_ratio(1, 30)),
             peer_node: PeerNode::Ready,
@@ -159,10 +217,15 @@ impl World {
 
     fn perform(&mut self, node: usize, step: Step, loses_requests: bool) {
         match step {
-            Step::Wait | Step::ReportLoss => {}
+            Step::Wait | Step::ReportLoss | Step::ReportHungDisk => {}
+            Step::SaveHistory(history) => self.stored(node).files.history = Some(history),
             Step::Store(new) => self.store(node, &new, loses_requests),
             Step::CreateFiles => {
-                let files = Files { id: self.random.random::<u32>().to_string(), bytes: BYTES };
+                let files = Files {
+                    id: self.random.random::<u32>().to_string(),
+                    bytes: BYTES,
+                    history: Some(History::default()),
+                };
                 self.machines[node].process.created_files = Some(files.id.clone());
                 let (writes, state) = (BTreeSet::new(), Disk::Inconsistent);
                 self.machines[node].stored = Some(Stored {
@@ -203,18 +266,21 @@ impl World {
                 self.set_disk(node, Disk::Diskless);
                 (self.device(node).role, self.stored(node).is_crashed_primary) = (Role::Primary, true);
             }
-            Step::GrowFiles | Step::DeleteFiles | Step::Resize => unreachable!("{step:?}"),
+            Step::GrowFiles | Step::DeleteFiles | Step::Resize | Step::Compare => unreachable!("{step:?}"),
         }
     }
 
     fn attach(&mut self, node: usize, is_only_current: bool) {
         let state = self.stored(node).state;
+        self.machines[node].process.created_files = None;
         self.machines[node].device = Some(Device {
             role: Role::Secondary,
             disk: if is_only_current && state == Disk::Consistent { Disk::UpToDate } else { state },
             connection: Connection::StandAlone,
             peer_disk: Disk::Unknown,
             is_peer_primary: false,
+            has_failed_flush: false,
+            is_comparing: false,
             out_of_sync_bytes: 0,
             bytes: BYTES,
         });
@@ -344,12 +410,15 @@ impl World {
             return;
         }
         let stored = self.machines[node].stored.as_ref().expect("files");
-        assert!(stored.writes.is_superset(&self.acknowledged), "the primary lacks a write: {:?}", self.record);
+        let may_diverge = self.restores == Restores::Unmarked;
+        let is_complete = stored.writes.is_superset(&self.acknowledged);
+        assert!(is_complete || may_diverge, "the primary lacks a write: {:?}", self.record);
         self.stored(node).writes.insert(write);
         if self.is_connected() {
             self.stored(1 - node).writes.insert(write);
         } else {
-            assert!(self.record.is_primary(NODES[node]), "split brain: {:?}", self.record);
+            let is_allowed = self.record.is_primary(NODES[node]) || self.record.is_undecided();
+            assert!(is_allowed || may_diverge, "split brain: {:?}", self.record);
             self.stored(node).has_diverged = true;
         }
         self.acknowledged.insert(write);
@@ -368,7 +437,8 @@ impl World {
     fn schedule(&mut self, evicts: bool) {
         for (machine, replica) in self.machines.iter_mut().zip(&self.record.replicas) {
             let has_failed = machine.device.is_some_and(|device| device.disk == Disk::Diskless);
-            machine.has_pod &= !evicts && !has_failed && self.record.is_usable_on(&replica.node);
+            let may_stay = self.record.is_usable_on(&replica.node) || self.record.recovery == Some(Recovery::Waiting);
+            machine.has_pod &= !evicts && !has_failed && may_stay && !machine.process.is_stopping;
         }
         let node = self.random.random_range(0..2);
         if self.machines.iter().all(|machine| !machine.has_pod) && self.record.is_usable_on(NODES[node]) {
@@ -378,14 +448,23 @@ impl World {
 
     fn inject_fault(&mut self, node: usize) {
         let is_redundant = self.record.replicas.iter().all(Replica::is_current)
+            && self.record.recovery.is_none()
+            && self.restores != Restores::Unmarked
             && self.delayed.is_empty()
             && self.machines.iter().all(|machine| machine.process.pending.is_none())
-            && self.machines.iter().all(|machine| machine.device.is_some_and(|one| one.disk == Disk::UpToDate));
-        match self.random.random_range(0..10) {
+            && self
+                .machines
+                .iter()
+                .all(|machine| machine.device.is_some_and(|one| one.disk == Disk::UpToDate && !one.has_failed_flush));
+        match self.random.random_range(0..14) {
             0 => self.crash(node),
             9 => {
-                // A secondary flushes a moment after its primary.
-                if self.is_connected() && self.device(1 - node).is_peer_primary {
+                // A secondary of the earlier release flushes a moment after its primary.
+                if self.restores == Restores::Never
+                    && is_redundant
+                    && self.is_connected()
+                    && self.device(1 - node).is_peer_primary
+                {
                     self.stored(1 - node).has_lost_write |= self.stored(1 - node).writes.pop_last().is_some();
                 }
                 (0..2).for_each(|node| self.crash(node));
@@ -408,6 +487,10 @@ impl World {
                 self.crash(node);
                 self.machines[node].stored = None;
             }
+            10 => self.restore(),
+            11 => self.machines[node].process.is_stopping = true,
+            12 => self.machines[node].is_disk_hung = true,
+            13 if is_redundant && self.device(node).is_peer_primary => self.device(node).has_failed_flush = true,
             _ => {}
         }
     }
@@ -417,7 +500,11 @@ impl World {
         match self.random.random_range(0..100) {
             0..3 if has_faults => self.inject_fault(node),
             0..7 => match self.random.random_range(0..3) {
-                0 => self.machines[node].is_off = false,
+                0 if self.machines[node].process.is_stopping => self.crash(node),
+                0 => {
+                    self.machines[node].is_off = false;
+                    self.machines[node].is_disk_hung = false;
+                }
                 1 => self.machines[node].is_offline = false,
                 _ => self.is_partitioned = false,
             },
@@ -430,6 +517,19 @@ impl World {
             25..40 => self.write(node),
             _ => self.run_worker(node, has_faults),
         }
+        if self.record.recovery == Some(Recovery::Conflict) {
+            self.resolve_conflict(node);
+        }
+        self.check_writes();
+    }
+
+    fn check_writes(&self) {
+        if self.restores == Restores::Unmarked || self.record.is_undecided() {
+            let disks = || self.machines.iter().filter_map(|machine| machine.stored.as_ref());
+            let is_kept = |write| disks().any(|stored| stored.writes.contains(write));
+            return assert!(self.acknowledged.iter().all(is_kept), "both replicas lack a write: {:?}", self.record);
+        }
+
         for (machine, replica) in self.machines.iter().zip(&self.record.replicas) {
             let known = machine.stored.as_ref().filter(|stored| replica.files.as_ref() == Some(&stored.files.id));
             let usable = known
@@ -440,29 +540,60 @@ impl World {
     }
 }
 
+/// Injects faults, and then checks that the volume becomes healthy.
+fn run_seed(seed: u64, restores: Restores) -> World {
+    let mut world = World::new(seed, restores);
+    (0..2000).for_each(|_| world.tick(true));
+
+    let last_write = world.next_write;
+    let has_recovered = (0..20_000).any(|_| {
+        world.tick(false);
+        world.is_connected()
+            && world.record.recovery.is_none()
+            && world.record.replicas.iter().all(Replica::is_current)
+            && world.acknowledged.last().is_some_and(|write| *write > last_write)
+    });
+    assert!(has_recovered, "{:?}\n{:?}", world.record, world.machines);
+    world
+}
+
+#[derive(Debug, Default)]
+struct Totals {
+    writes: usize,
+    takeovers: u32,
+    recoveries: u32,
+    conflicts: u32,
+}
+
+fn run_seeds(restores: Restores) -> Totals {
+    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 20_000 } else { 500 };
+    let mut totals = Totals::default();
+    for seed in 0..seeds {
+        let world = std::panic::catch_unwind(|| run_seed(seed, restores)).unwrap_or_else(|_| panic!("seed {seed}"));
+        totals.writes += world.acknowledged.len();
+        totals.takeovers += world.takeovers;
+        totals.recoveries += world.recoveries;
+        totals.conflicts += world.conflicts;
+    }
+    totals
+}
+
 #[test]
 fn no_acknowledged_write_is_lost_and_the_volume_recovers() {
-    let seeds = if std::env::var_os("RK_LONG_FORM").is_some() { 20_000 } else { 500 };
-    let (mut writes, mut takeovers) = (0, 0);
-    for seed in 0..seeds {
-        let run = std::panic::catch_unwind(|| {
-            let mut world = World::new(seed);
-            (0..2000).for_each(|_| world.tick(true));
-            let is_healthy = |world: &World, before| {
-                world.is_connected()
-                    && world.record.replicas.iter().all(Replica::is_current)
-                    && world.acknowledged.len() > before
-            };
-            let before = world.acknowledged.len();
-            let has_recovered = (0..20_000).any(|_| {
-                world.tick(false);
-                is_healthy(&world, before)
-            });
-            assert!(has_recovered, "{:?}\n{:?}", world.record, world.machines);
-            (world.acknowledged.len(), world.takeovers)
-        });
-        let (acknowledged, taken_over) = run.unwrap_or_else(|_| panic!("seed {seed}"));
-        (writes, takeovers) = (writes + acknowledged, takeovers + taken_over);
-    }
-    assert!(writes > 5000 && takeovers > 100, "the faults leave too little activity: {writes}, {takeovers}");
+    let totals = run_seeds(Restores::Never);
+    assert!(totals.writes > 5000 && totals.takeovers > 100, "the faults leave too little activity: {totals:?}");
+    assert_eq!([totals.recoveries, totals.conflicts], [0, 0], "a node has mistaken the record for a restored one");
+}
+
+#[test]
+fn a_restored_snapshot_loses_no_write() {
+    let totals = run_seeds(Restores::Marked);
+    assert!(totals.writes > 2000 && totals.recoveries > 500, "the faults leave too little activity: {totals:?}");
+    assert!(totals.conflicts * 100 < totals.recoveries, "{totals:?}");
+}
+
+#[test]
+fn only_an_administrator_discards_the_writes_of_diverged_replicas() {
+    let totals = run_seeds(Restores::Unmarked);
+    assert!(totals.conflicts > 10, "the replicas hardly diverge: {totals:?}");
 }

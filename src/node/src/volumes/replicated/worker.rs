@@ -14,17 +14,19 @@ use client::{Api, format_error};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
 use objects::pods::{is_terminal, uses_claim};
-use objects::replicated_volumes::{self, Replica, Replication};
+use objects::replicated_volumes::{self, History, Replica, Replication};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::comparison::{self, Next};
 use super::drbd::{self, Endpoints, Resource};
 use super::files::ReplicaDir;
-use super::plan::{self, Connection, Demand, Device, Disk, Input, Link, PeerNode, Role, Step};
+use super::loop_device::WriteMode;
+use super::peer_timer::PeerTimer;
+use super::plan::{self, Connection, Demand, Device, Files, Input, Link, PeerNode, Role, Step};
 use super::{ReplicaHandle, ReplicaStatus, host};
-use crate::volumes::VolumeContext;
+use crate::volumes::{VolumeContext, hung_io};
 
-/// A primary that has quorum records the loss of its peer well within this time.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 /// A request to a dead server must not delay the failover. Each further attempt waits twice as long, for slow disks.
 const REQUEST_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(32));
 const OFFLINE_RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
@@ -33,6 +35,18 @@ const STEP_RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(250), Dur
 const REPETITION_WINDOW: Duration = Duration::from_secs(60);
 /// A step that fails this often is reported. A device is often busy for a moment after its pod has ended.
 const REPORT_AFTER_FAILURES: u32 = 3;
+/// A healthy replica needs a server only for its next comparison.
+const SETTLED_OFFLINE_DELAY: Duration = Duration::from_secs(600);
+const COMPARISON_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// A comparison reads the whole volume, so a node starts one at a time.
+static COMPARISON_SLOT: Semaphore = Semaphore::const_new(1);
+
+struct RunningComparison {
+    /// [`ReplicaHandle::connection_changes`] at its start.
+    connection_changes: usize,
+    _slot: SemaphorePermit<'static>,
+}
 
 /// What the plan needs from the node's informers.
 #[derive(Clone, PartialEq, Eq)]
@@ -40,6 +54,8 @@ struct Surroundings {
     version: Option<String>,
     is_used: bool,
     peer_node: PeerNode,
+    /// The peer's machine does not respond to probes.
+    is_peer_dead: bool,
     endpoints: Option<Endpoints>,
 }
 
@@ -75,8 +91,11 @@ pub(super) struct Worker {
     endpoints: Option<Endpoints>,
     has_stored: bool,
     created_files: Option<String>,
-    /// Since when the peer has been disconnected while a server was reachable.
-    disconnected_since: Option<Instant>,
+    files: Option<Files>,
+    /// `None` until this process has configured the loop devices.
+    write_mode: Option<WriteMode>,
+    comparison: Option<RunningComparison>,
+    peer_timer: PeerTimer,
     request_timeout: Duration,
     /// The steps that have failed, or whose effect may not last.
     attempts: HashMap<mem::Discriminant<Step>, Attempts>,
@@ -100,7 +119,10 @@ impl Worker {
             endpoints: None,
             has_stored: false,
             created_files: None,
-            disconnected_since: None,
+            files: None,
+            write_mode: None,
+            comparison: None,
+            peer_timer: PeerTimer::default(),
             request_timeout: REQUEST_TIMEOUTS.0,
             attempts: HashMap::new(),
         }
@@ -129,7 +151,7 @@ impl Worker {
                 tokio::select! {
                     () = backoff::until(deadline) => break,
                     () = self.handle.wake.notified() => break,
-                    _ = changes.changed() => {}
+                    Ok(()) = changes.changed() => {}
                 }
             }
         }
@@ -139,11 +161,21 @@ impl Worker {
         self.volume.metadata.name.as_deref().unwrap_or_default()
     }
 
+    fn is_about_this_device(&self, record: &Replication) -> bool {
+        record.name == self.record.name && record.port == self.record.port
+    }
+
     /// `None` if the volume is gone.
     fn surroundings(&self) -> Option<Surroundings> {
         let (context, node) = (&self.context, &self.context.config.name);
         let cached =
             context.replicated.volume(self.name()).filter(|now| now.metadata.uid == self.volume.metadata.uid)?;
+        // A restored volume can have the record of earlier replicas.
+        let is_newer = cached.metadata.resource_version != self.volume.metadata.resource_version;
+        if is_newer && replicated_volumes::record(&cached).is_some_and(|record| !self.is_about_this_device(&record)) {
+            return None;
+        }
+
         let claim = cached.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         let claim = claim.and_then(|claim| claim.namespace.as_ref().zip(claim.name.as_ref()));
         let has_pod = claim.filter(|_| replicated_volumes::is_replicated(&cached)).is_some_and(|(namespace, claim)| {
@@ -158,6 +190,7 @@ impl Worker {
             version: cached.metadata.resource_version.clone(),
             is_used: has_pod || self.handle.transfers.load(Ordering::Relaxed) > 0,
             peer_node: peer_node.unwrap_or(PeerNode::NotReady),
+            is_peer_dead: context.replicated.dead_peers.borrow().contains_node(peer),
             endpoints: link.map(|(own, peer, secret)| Endpoints { own: at(own), peer: at(peer), secret }),
         })
     }
@@ -165,47 +198,48 @@ impl Worker {
     async fn round(&mut self, seen: &Surroundings) -> io::Result<Outcome> {
         self.resource.undo_attach().await?;
         // A request can take long, and DRBD meanwhile acknowledges writes that reach only one disk.
-        if self.resource.state().await?.is_some_and(|device| device.is_connected_with_one_disk()) {
+        let earlier = self.resource.state().await?;
+        if earlier.is_some_and(|device| device.is_connected_with_one_disk()) {
             self.resource.disconnect().await?;
         }
+
+        // A shutdown must not wait for a server that may have stopped already.
+        if let Some(step) = plan::shutdown_step(&self.input(earlier, Link::Unknown, seen)) {
+            return Ok(self.attempt(step, seen).await);
+        }
+        if earlier.is_none() {
+            self.publish(&self.input(None, Link::Unknown, seen));
+        }
+
         let is_online = self.refresh().await;
         if self.surroundings().as_ref() != Some(seen) {
             return Ok(Outcome::Progress);
         }
         let device = self.resource.state().await?;
-        self.publish(device);
-        // A failed disk must not keep a running device from being fenced.
-        let files = self.dir.read().or_else(|error| if device.is_some() { Ok(None) } else { Err(error) })?;
-        let (link, now) = (self.link(device, seen).await?, Instant::now());
-        let is_disconnected = is_online && device.is_some_and(|device| device.connection != Connection::Connected);
-        self.disconnected_since = is_disconnected.then(|| self.disconnected_since.unwrap_or(now));
-        let overdue_at = self.disconnected_since.map(|since| since + TAKEOVER_DELAY);
-        let input = Input {
-            node: &self.context.config.name,
-            record: &self.record,
-            files: files.as_ref(),
-            device,
-            link,
-            demand: demand(&self.volume, seen.is_used),
-            is_peer_overdue: overdue_at.is_some_and(|at| now >= at),
-            peer_node: seen.peer_node,
-            has_stored: self.has_stored,
-            created_files: self.created_files.as_deref(),
-            has_formatted: self.handle.has_formatted.load(Ordering::Relaxed),
-        };
-        let (step, timer) = (plan::next_step(&input), overdue_at.filter(|at| now < *at));
+        if self.peer_timer.update(is_online, device, seen.is_peer_dead) && !self.is_disk_hung() {
+            self.resource.disconnect().await?;
+            return Ok(Outcome::Progress);
+        }
+        self.read_files(device).await?;
+        self.drop_interrupted_comparison(device);
+
+        let link = self.link(device, seen).await?;
+        let timer = self.peer_timer.overdue_at().filter(|at| Instant::now() < *at);
+        let input = self.input(device, link, seen);
+        self.publish(&input);
+
+        let step = plan::next_step(&input);
         if !is_online && (step == Step::Wait || !step.works_offline(&input)) {
             // Without a server, only a device that needs a decision has to keep asking for one.
             let is_settled = step == Step::Wait
                 && seen.version == self.volume.metadata.resource_version
                 && device.is_some_and(|one| one.connection == Connection::Connected);
-            return Ok(if is_settled { Outcome::Idle(None) } else { Outcome::Offline });
+            let next_check = Instant::now() + SETTLED_OFFLINE_DELAY;
+            return Ok(if is_settled { Outcome::Idle(Some(next_check)) } else { Outcome::Offline });
         }
-        Ok(match step {
-            Step::Wait => {
-                self.report(None).await;
-                Outcome::Idle(timer)
-            }
+
+        let outcome = match step {
+            Step::Wait => self.maintain(device, seen).await?,
             Step::Store(record) => {
                 // The peer relies on the size, so the loop devices must have it.
                 let size = |record: &Replication| record.replica(&self.context.config.name).map(|own| own.bytes);
@@ -214,11 +248,117 @@ impl Worker {
                 }
                 self.store(&record).await
             }
-            step => match self.attempt(step, seen).await {
-                Some(next) => Outcome::Idle(Some(timer.map_or(next, |timer| timer.min(next)))),
-                None => Outcome::Progress,
-            },
+            step => self.attempt(step, seen).await,
+        };
+        Ok(match outcome {
+            Outcome::Idle(next) => Outcome::Idle(next.into_iter().chain(timer).min()),
+            other => other,
         })
+    }
+
+    fn input(&self, device: Option<Device>, link: Link, seen: &Surroundings) -> Input<'_> {
+        Input {
+            node: &self.context.config.name,
+            record: &self.record,
+            files: self.files.as_ref(),
+            device,
+            is_disk_hung: self.is_disk_hung(),
+            link,
+            demand: self.demand(seen.is_used),
+            is_peer_overdue: self.peer_timer.overdue_at().is_some_and(|at| Instant::now() >= at),
+            peer_node: seen.peer_node,
+            has_stored: self.has_stored,
+            created_files: self.created_files.as_deref(),
+            has_formatted: self.handle.has_formatted.load(Ordering::Relaxed),
+        }
+    }
+
+    fn is_disk_hung(&self) -> bool {
+        self.handle.is_disk_hung.load(Ordering::Relaxed)
+    }
+
+    fn demand(&self, is_used: bool) -> Demand {
+        let metadata = &self.volume.metadata;
+        let is_protected = metadata.finalizers.iter().flatten().any(|name| name == "kubernetes.io/pv-protection");
+
+        if replicated_volumes::is_retired(&self.volume, &self.record) {
+            Demand::Deleted { keeps_files: false }
+        } else if metadata.deletion_timestamp.is_some() && !is_protected {
+            let policy = self.volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+            Demand::Deleted { keeps_files: policy != Some("Delete") }
+        } else if self.handle.is_stopping.load(Ordering::Relaxed) {
+            Demand::Stopping
+        } else if is_used {
+            Demand::Used
+        } else {
+            Demand::Unused
+        }
+    }
+
+    /// Only this worker changes the files of a running device, so a failover need not read a disk that may hang.
+    async fn read_files(&mut self, device: Option<Device>) -> io::Result<()> {
+        if device.is_some() && self.files.is_some() {
+            return Ok(());
+        }
+
+        self.files = match self.on_disk(|dir| dir.read()).await {
+            // A failed disk must not keep a running device from being fenced.
+            Err(_) if device.is_some() => None,
+            files => files?,
+        };
+        Ok(())
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(ReplicaDir) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let dir = self.dir.clone();
+        hung_io::run(&self.dir.0, hung_io::STAT_TIMEOUT, move || work(dir)).await?
+    }
+
+    /// Does the work that can wait until the plan has no step.
+    async fn maintain(&mut self, device: Option<Device>, seen: &Surroundings) -> io::Result<Outcome> {
+        let Some(device) = device else {
+            self.report(None).await;
+            return Ok(Outcome::Idle(None));
+        };
+
+        // An earlier release may have started the device. The command would block a suspended one.
+        if self.write_mode.is_none() && device.role != Role::Suspended {
+            let (_, mode) = self.dir.loop_devices().await?;
+            self.resource.apply_disk_options().await?;
+            self.write_mode = Some(mode);
+        }
+
+        let now = jiff::Timestamp::now().as_second();
+        let has_started = self.comparison.is_some();
+        let delay = match comparison::next(&self.context.config.name, &self.record, device, has_started, now) {
+            Next::Wait(delay) => delay,
+            Next::Start if COMPARISON_SLOT.available_permits() == 0 => Some(COMPARISON_RETRY_DELAY),
+            Next::Start => return Ok(self.attempt(Step::Compare, seen).await),
+            Next::Store(record) => {
+                let outcome = self.store(&record).await;
+                self.comparison.take_if(|_| self.has_stored);
+                return Ok(outcome);
+            }
+        };
+
+        let warning = (self.write_mode == Some(WriteMode::Unconfirmed)).then(|| {
+            io::Error::other(format!(
+                "the file system of {} may not write synchronously, so a power cut can damage the replica: use ext4, XFS, \
+                 Btrfs or ZFS",
+                self.dir.0.display()
+            ))
+        });
+        self.report(warning.as_ref()).await;
+        Ok(Outcome::Idle(delay.map(|delay| Instant::now() + delay)))
+    }
+
+    fn drop_interrupted_comparison(&mut self, device: Option<Device>) {
+        let changes = self.handle.connection_changes.load(Ordering::Relaxed);
+        let is_in_sync = device.is_some_and(|device| device.is_in_sync());
+        self.comparison.take_if(|running| running.connection_changes != changes || !is_in_sync);
     }
 
     async fn link(&mut self, device: Option<Device>, seen: &Surroundings) -> io::Result<Link> {
@@ -234,14 +374,11 @@ impl Worker {
         })
     }
 
-    fn publish(&self, device: Option<Device>) {
-        let is_serving = device.is_some_and(|device| device.role != Role::Secondary && device.disk != Disk::Diskless);
-        let is_ready = is_serving && self.record.is_primary(&self.context.config.name);
-        self.handle.status.send_replace(Some(ReplicaStatus {
-            is_ready,
-            is_running: device.is_some(),
-            record: self.record.clone(),
-        }));
+    fn publish(&self, input: &Input<'_>) {
+        let is_ready = plan::is_ready(input);
+        let is_running = input.device.is_some();
+        self.handle.status.send_replace(Some(ReplicaStatus { is_ready, is_running, record: self.record.clone() }));
+        self.context.replicated.status_changed.notify_one();
     }
 
     /// Sends a request whose response is the volume, and adopts that.
@@ -256,10 +393,11 @@ impl Worker {
             tracing::debug!(volume = self.name(), error = %format_error(&error), "request for a replicated volume failed");
             if client::retry::is_conflict(&error) { Failure::Conflict } else { Failure::Other }
         })?;
-        let is_same = |record: &Replication| (&record.name, record.port) == (&self.record.name, self.record.port);
-        let record = replicated_volumes::record(&volume).filter(is_same).ok_or(Failure::Other)?;
+        let record = replicated_volumes::record(&volume)
+            .filter(|record| self.is_about_this_device(record))
+            .ok_or(Failure::Other)?;
         if record.primary != self.record.primary {
-            self.disconnected_since = None;
+            self.peer_timer.reset();
         }
         (self.volume, self.record) = (Arc::new(volume), record);
         Ok(())
@@ -292,7 +430,7 @@ impl Worker {
             }
             Err(Failure::Conflict) => Outcome::Progress,
             _ => {
-                self.disconnected_since = None;
+                self.peer_timer.reset();
                 Outcome::Offline
             }
         }
@@ -312,12 +450,12 @@ impl Worker {
         }
     }
 
-    /// Performs a step, unless it is in back-off. Returns the time of the next attempt if the step remains to be done.
-    async fn attempt(&mut self, step: Step, seen: &Surroundings) -> Option<Instant> {
+    /// Performs a step, unless it is in back-off.
+    async fn attempt(&mut self, step: Step, seen: &Surroundings) -> Outcome {
         let (kind, now) = (mem::discriminant(&step), Instant::now());
         self.attempts.retain(|_, attempts| now < attempts.next + REPETITION_WINDOW);
         if let Some(attempts) = self.attempts.get(&kind).filter(|attempts| now < attempts.next) {
-            return Some(attempts.next);
+            return Outcome::Idle(Some(attempts.next));
         }
         let result = self.perform(&step, seen).await;
         if result.is_ok() {
@@ -325,18 +463,44 @@ impl Worker {
             // A disk can fail again, and a peer can refuse the connection again.
             if !matches!(step, Step::Attach { .. } | Step::Connect { .. } | Step::Resize) {
                 self.attempts.remove(&kind);
-                return None;
+                return Outcome::Progress;
             }
         }
         let backoff = Backoff::new(STEP_RETRY_DELAYS.0, STEP_RETRY_DELAYS.1);
         let attempts = self.attempts.entry(kind).or_insert(Attempts { backoff, failures: 0, next: now });
         attempts.next = Instant::now() + attempts.backoff.next_delay();
         attempts.failures = if result.is_ok() { 0 } else { attempts.failures.saturating_add(1) };
-        let (error, next) = (result.err()?, attempts.next);
+        let Err(error) = result else { return Outcome::Progress };
+        let next = attempts.next;
         if attempts.failures >= REPORT_AFTER_FAILURES {
             self.report(Some(&error)).await;
         }
-        Some(next)
+        Outcome::Idle(Some(next))
+    }
+
+    async fn save_history(&mut self, history: &History) -> io::Result<()> {
+        let id = self.files.as_ref().ok_or(io::ErrorKind::NotFound)?.id.clone();
+        let saved = history.clone();
+        let result = self.on_disk(move |dir| dir.save_history(&id, &saved)).await;
+
+        match (&result, &mut self.files) {
+            // The files were deleted under the running device, which must still be able to continue alone.
+            (Err(error), _) if error.kind() == io::ErrorKind::NotFound => self.files = None,
+            // After an error, the disk may have either version.
+            (_, Some(files)) => files.history = result.is_ok().then(|| history.clone()),
+            (_, None) => {}
+        }
+        result
+    }
+
+    async fn start_comparison(&mut self) -> io::Result<()> {
+        let slot = COMPARISON_SLOT.try_acquire().map_err(|_| io::Error::other("another volume is being compared"))?;
+        let endpoints = self.endpoints.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        let connection_changes = self.handle.connection_changes.load(Ordering::Relaxed);
+
+        self.resource.compare(endpoints).await?;
+        self.comparison = Some(RunningComparison { connection_changes, _slot: slot });
+        Ok(())
     }
 
     async fn perform(&mut self, step: &Step, seen: &Surroundings) -> io::Result<()> {
@@ -347,14 +511,29 @@ impl Worker {
                 "the files of the replica are not in {}: mount their disk, or start the volume's other node",
                 self.dir.0.display()
             ))),
-            Step::CreateFiles => {
-                self.dir.create(self.record.bytes, min_free).await.map(|id| self.created_files = Some(id))
+            Step::ReportHungDisk => {
+                Err(io::Error::other(format!("the disk of {} does not respond", self.dir.0.display())))
             }
-            Step::GrowFiles => self.dir.grow(self.record.bytes, min_free),
+            Step::SaveHistory(ref history) => self.save_history(history).await,
+            Step::Compare => self.start_comparison().await,
+            Step::CreateFiles => {
+                // A restored record can be older than an expansion.
+                let current = self.record.replicas.iter().filter(|replica| replica.is_current());
+                let bytes = current.map(|replica| replica.bytes).fold(self.record.bytes, u64::max);
+                self.created_files = Some(self.dir.create(bytes, self.record.epoch > 0, min_free).await?);
+                Ok(())
+            }
+            Step::GrowFiles => {
+                self.dir.grow(self.record.bytes, min_free)?;
+                self.files.iter_mut().for_each(|files| files.bytes = self.record.bytes);
+                Ok(())
+            }
             Step::DeleteFiles => self.dir.detach().await.and_then(|()| self.dir.delete()),
             Step::Attach { is_only_current } => {
                 drbd::load(&self.context.config.root).await?;
-                let [data, metadata] = self.dir.loop_devices().await?;
+                let ([data, metadata], mode) = self.dir.loop_devices().await?;
+                self.write_mode = Some(mode);
+                self.created_files = None;
                 resource.attach(&data, &metadata, is_only_current).await
             }
             Step::Down => {
@@ -388,13 +567,4 @@ fn peer_node(node: Option<&Node>) -> PeerNode {
         Some("Unknown") => PeerNode::Unreachable,
         _ => PeerNode::NotReady,
     }
-}
-
-fn demand(volume: &PersistentVolume, is_used: bool) -> Demand {
-    let mut finalizers = volume.metadata.finalizers.iter().flatten();
-    if volume.metadata.deletion_timestamp.is_some() && !finalizers.any(|name| name == "kubernetes.io/pv-protection") {
-        let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
-        return Demand::Deleted { keeps_files: policy != Some("Delete") };
-    }
-    if is_used { Demand::Used } else { Demand::Unused }
 }
