@@ -22,9 +22,10 @@ use crate::snapshot::{self, Blocks, Meta};
 use crate::store::Config;
 use crate::types::Revision;
 
-/// More revisions than a cluster can have created since the archive was saved.
+/// More revisions than a cluster can have created since the archive was saved, including the billion that a restore by an
+/// earlier release has skipped.
 #[doc(hidden)]
-pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
+pub const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 
 /// The result of a restore.
 #[derive(Clone, Debug)]
@@ -61,7 +62,14 @@ pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError
             (ClusterId { id: random(), generation: 0 }, me)
         }
     };
-    let meta = restored_meta(config, &archive.head.state, cluster, me);
+
+    // Clients may have seen the revisions of an earlier restore, so skip those of each generation since the archive.
+    let is_same_cluster = cluster.id == manifest.cluster.id;
+    let generations =
+        if is_same_cluster { cluster.generation - manifest.cluster.generation } else { cluster.generation + 1 };
+    let skipped = SKIPPED_REVISIONS.saturating_mul(generations);
+
+    let meta = restored_meta(config, &archive.head.state, cluster, me, skipped);
     let incoming = vacating.incoming();
     write_snapshot(disk, &incoming.join("snapshots"), &meta, archive)?;
     let mut hard_state = HardStateFile::open(disk, incoming.join("state")).map_err(OpenError::from)?;
@@ -78,12 +86,12 @@ pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError
 }
 
 /// Builds the snapshot metadata with which the restored store starts.
-fn restored_meta(config: &Config, state: &Meta, cluster: ClusterId, me: u64) -> Meta {
+fn restored_meta(config: &Config, state: &Meta, cluster: ClusterId, me: u64, skipped: u64) -> Meta {
     let (term, index) = state.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let last = Some(LogId::new(CommittedLeaderId::new(term + 1, me), index.max(1)));
     let members = BTreeMap::from([(me, config.member.clone())]);
     let membership = StoredMembership::new(last, Membership::new(vec![BTreeSet::from([me])], members));
-    let revision = state.revision.saturating_add(SKIPPED_REVISIONS);
+    let revision = state.revision.saturating_add(skipped);
     Meta { cluster_id: cluster.id, last, membership, revision, compacted: revision, leases: state.leases.clone() }
 }
 

@@ -262,7 +262,13 @@ impl Lifecycle {
     fn follow_move(&self, volume: &PersistentVolume, record: &Replication, pods: &[&CachedPod]) -> Option<Value> {
         let (index, node) = record.moved_replica()?;
 
-        // The name comes from the other node, so the rules for placement apply.
+        // The name comes from the other node. So no replica with data is displaced, and the rules for placement apply.
+        let old = &record.replicas[index];
+        let has_no_files = old.report.as_ref().is_some_and(|report| report.files.is_none());
+        if !has_no_files && self.nodes.get("", &old.node).is_some() {
+            return None;
+        }
+
         let specs: Vec<_> = pods.iter().filter_map(|pod| pod.spec.as_deref()).collect();
         let class = self.classes.get("", class_of_volume(volume));
         if shared::obstacle(&*self.nodes.get("", node)?, &specs, class.as_deref()).is_some() {
@@ -341,7 +347,7 @@ impl Lifecycle {
     ) -> Result<bool, ReconcileError> {
         // A new volume needs a moment to connect, and a pod that waits for it gets its own event.
         let has_problem = record.replicas.iter().any(|replica| replica.problem.is_some());
-        let degradation = degradation.filter(|_| record.epoch > 0 || has_problem);
+        let degradation = degradation.filter(|_| record.epoch > 0 || has_problem || record.is_undecided());
         if annotation(&volume.metadata, DEGRADED) == degradation.as_deref() {
             return Ok(false);
         }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::recovery::{Recovery, Report};
 
-/// A node chooses the epoch that it reports, which must not overflow afterwards.
-const MAX_REPORTED_EPOCH: u64 = 1 << 52;
+/// How far a reported epoch may be ahead of the record's. A node must not be able to use up all epochs.
+const MAX_EPOCH_LEAD: u64 = 1 << 30;
 /// The longest [`Replica::problem`], in bytes.
 const MAX_PROBLEM_BYTES: usize = 400;
 
@@ -36,6 +36,9 @@ pub struct Replication {
     /// Set while the nodes repair the record after a restore of the datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// Whether the API server has started the last recovery. If a node has, the restore is only that node's claim.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
     /// The last complete comparison of the replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<Comparison>,
@@ -135,6 +138,7 @@ impl Replication {
             formatted: false,
             replicas,
             recovery: None,
+            restored: false,
             comparison: None,
             next_comparison: None,
         }
@@ -150,8 +154,7 @@ impl Replication {
             (1..=100).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
         let is_valid_report = |report: &Report| {
-            report.history.epoch <= MAX_REPORTED_EPOCH
-                && report.files.as_deref().is_none_or(is_name)
+            report.files.as_deref().is_none_or(is_name)
                 && report.history.peer.len() <= 253
                 && report.history.peer.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
         };
@@ -173,6 +176,12 @@ impl Replication {
 
     pub fn device(&self) -> String {
         format!("/dev/drbd{}", self.port)
+    }
+
+    /// The size that each replica needs. A restored record can be older than an expansion.
+    pub fn replica_bytes(&self) -> u64 {
+        let current = self.replicas.iter().filter(|replica| self.restored && replica.is_current());
+        current.map(|replica| replica.bytes).fold(self.bytes, u64::max)
     }
 
     pub fn nodes(&self) -> [&str; 2] {
@@ -216,7 +225,9 @@ impl Replication {
     pub fn allows(&self, node: &str, new: &Self) -> bool {
         let Some(index) = self.index_of(node).filter(|_| new.is_valid()) else { return false };
         let new_own = &new.replicas[index];
-        if new_own.report.as_ref().is_some_and(|report| *new == self.with_report(node, report.clone())) {
+        let report =
+            new_own.report.as_ref().filter(|report| report.history.epoch.saturating_sub(self.epoch) <= MAX_EPOCH_LEAD);
+        if report.is_some_and(|report| *new == self.with_report(node, report.clone())) {
             return true;
         }
 
@@ -236,7 +247,7 @@ impl Replication {
     /// The record as the first release with replicated volumes writes it back.
     fn without_newer_fields(&self) -> Self {
         let replicas = self.replicas.clone().map(|replica| Replica { stopped: false, report: None, ..replica });
-        Self { replicas, recovery: None, comparison: None, next_comparison: None, ..self.clone() }
+        Self { replicas, recovery: None, restored: false, comparison: None, next_comparison: None, ..self.clone() }
     }
 
     fn allows_transition(&self, node: &str, new: &Self) -> bool {
@@ -263,6 +274,7 @@ impl Replication {
             || (new.is_primary(node) && own.is_current());
         let is_comparison_unchanged = (self.comparison, self.next_comparison) == (new.comparison, new.next_comparison);
         self.recovery == new.recovery
+            && self.restored == new.restored
             && own.report == new_own.report
             && (is_comparison_unchanged || own.is_current())
             && fixed(self) == fixed(new)

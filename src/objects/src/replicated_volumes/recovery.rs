@@ -78,9 +78,11 @@ impl Replication {
     pub fn restored(&self) -> Self {
         let mut new = self.clone();
         new.recovery = Some(Recovery::Waiting);
+        new.restored = true;
         for replica in &mut new.replicas {
             replica.report = None;
             replica.move_to = None;
+            replica.stopped = false;
         }
         new
     }
@@ -94,17 +96,16 @@ impl Replication {
     pub fn with_report(&self, node: &str, report: Report) -> Self {
         let Some(index) = self.index_of(node) else { return self.clone() };
         let is_expected = self.is_undecided() || (self.recovery.is_some() && self.replicas[index].report.is_none());
-        let mut new = if is_expected { self.clone() } else { self.restored() };
+        let mut new = if is_expected { self.clone() } else { Self { restored: false, ..self.restored() } };
 
         let history = report.history.clone();
-        new.epoch = new.epoch.max(history.epoch);
         new.formatted |= history.formatted;
         new.replicas[index].files.clone_from(&report.files);
         new.replicas[index].report = Some(report);
 
         if let [Some(first), Some(second)] = new.replicas.clone().map(|replica| replica.report) {
             new.decide(&[first, second]);
-        } else if self.is_newest(index, &history) {
+        } else if new.is_newest(index, &history) {
             new.continue_with(index);
             new.recovery = Some(Recovery::Continued);
         }
@@ -116,9 +117,11 @@ impl Replication {
     fn is_newest(&self, index: usize, history: &History) -> bool {
         let is_current = self.replicas[index].is_current();
         let is_only_current = is_current && !self.replicas[1 - index].is_current();
-        let is_not_older = history.epoch > self.epoch || (history.epoch == self.epoch && is_current);
+        let is_not_older = if is_current { history.epoch >= self.epoch } else { history.epoch > self.epoch };
+        // An outdated node must not be able to promote itself by claiming a restore.
+        let is_trusted = is_current || self.restored;
 
-        history.content == Content::Ahead && (is_only_current || is_not_older)
+        history.content == Content::Ahead && (is_only_current || (is_not_older && is_trusted))
     }
 
     fn decide(&mut self, reports: &[Report; 2]) {
@@ -137,13 +140,22 @@ impl Replication {
             return;
         }
 
+        // An earlier release does not update the history, so after a rollback the record can be the newer of the two.
+        let is_plausible = |index: usize| self.replicas[index].is_current() || histories[index].epoch >= self.epoch;
         let is_equal = |index: usize| histories[index].content == Content::Equal && self.is_paired(index, &histories);
-        if let Some(index) = (0..2).find(|index| self.supersedes(*index, &histories)) {
-            self.continue_with(index);
-        } else if is_equal(0) && is_equal(1) {
+        let is_unused = |history: &History| history.epoch == 0 && history.content == Content::Behind;
+
+        let are_equal = (0..2).all(is_equal);
+        let can_continue = |index: &usize| is_plausible(*index) && (are_equal || self.supersedes(*index, &histories));
+
+        if are_equal && (0..2).all(is_plausible) {
             self.continue_with_both(reports);
-        } else if self.epoch == 0 && histories.iter().all(|history| history.content == Content::Behind) {
+        } else if let Some(index) = (0..2).find(can_continue) {
+            self.continue_with(index);
+        } else if self.epoch == 0 && histories.iter().all(is_unused) {
             self.stop_both(None);
+        } else if self.reported_move().is_some() {
+            self.recovery = Some(Recovery::Waiting);
         } else {
             self.stop_both(Some(Recovery::Conflict));
         }
@@ -165,14 +177,22 @@ impl Replication {
             (Content::Ahead, Content::Equal) => is_other_paired && is_other_older,
             (Content::Ahead, Content::Behind) => is_other_paired || is_other_older,
             (Content::Equal, Content::Behind) => {
-                self.is_paired(index, histories) && (is_other_paired || is_other_older)
+                // Files that are missing may be on a disk that is not mounted yet, and may be ahead.
+                let are_found = self.replicas[1 - index].files.is_some();
+                are_found && self.is_paired(index, histories) && (is_other_paired || is_other_older)
             }
             _ => false,
         }
     }
 
+    /// An epoch that is later than all histories.
+    fn next_epoch(&self) -> u64 {
+        let reports = self.replicas.iter().filter_map(|replica| replica.report.as_ref());
+        reports.map(|report| report.history.epoch).fold(self.epoch, u64::max).saturating_add(1)
+    }
+
     fn continue_with(&mut self, index: usize) {
-        self.epoch += 1;
+        self.epoch = self.next_epoch();
         self.primary = Some(self.replicas[index].node.clone());
         self.last_primary.clone_from(&self.primary);
         self.replicas[index].state = Current;
@@ -184,7 +204,7 @@ impl Replication {
         let recorded = if reports[newer].history.last_primary { newer } else { 1 - newer };
         let running = [recorded, 1 - recorded].into_iter().find(|index| reports[*index].primary);
 
-        self.epoch += 1;
+        self.epoch = self.next_epoch();
         self.primary = running.map(|index| self.replicas[index].node.clone());
         self.last_primary = Some(self.replicas[running.unwrap_or(recorded)].node.clone());
         self.replicas.iter_mut().for_each(|replica| replica.state = Current);
@@ -198,12 +218,16 @@ impl Replication {
 
     /// A replica that has moved since the snapshot: its index, and the node that has it now.
     pub fn moved_replica(&self) -> Option<(usize, &str)> {
+        self.reported_move().filter(|_| self.is_undecided())
+    }
+
+    fn reported_move(&self) -> Option<(usize, &str)> {
         let history = |index: usize| Some((index, &self.replicas[index].report.as_ref()?.history));
         let (index, newest) = (0..2).filter_map(history).max_by_key(|(_, history)| history.epoch)?;
         let is_other_ahead = history(1 - index).is_some_and(|(_, other)| other.content == Content::Ahead);
         let has_moved = !newest.peer.is_empty() && self.replica(&newest.peer).is_none();
 
-        (self.is_undecided() && has_moved && !is_other_ahead).then_some((1 - index, newest.peer.as_str()))
+        (self.restored && has_moved && !is_other_ahead).then_some((1 - index, newest.peer.as_str()))
     }
 
     /// Continues with the replica on `node`, and rebuilds the other one from it. If a recovery still waits for the other
@@ -257,8 +281,12 @@ impl Replication {
 
     /// Why the volume waits or is stopped, if a recovery is undecided.
     pub(super) fn recovery_obstacle(&self) -> Option<String> {
-        if let Some((_, node)) = self.moved_replica() {
-            return Some(format!("the datastore was restored, and a replica has since moved to node {node}"));
+        if let Some((index, node)) = self.moved_replica() {
+            let old = &self.replicas[index].node;
+            return Some(format!(
+                "the datastore was restored, and the replica of node {old} has since moved to node {node}; the volume \
+                 continues when node {node} can run its pods, and node {old} is deleted or reports no files"
+            ));
         }
 
         let [first, second] = self.nodes();
@@ -272,6 +300,9 @@ impl Replication {
             Recovery::Conflict if reports.iter().all(|report| report.files.is_none()) => {
                 Some(format!("neither node {first} nor node {second} finds the files of its replica"))
             }
+            Recovery::Conflict if reports.iter().any(|report| report.files.is_none()) => Some(
+                "the datastore was restored, and the files of one replica, which may be newer, are missing".to_owned(),
+            ),
             Recovery::Conflict => Some(format!(
                 "the replicas on nodes {first} and {second} may have diverged, so both are stopped and kept"
             )),
@@ -324,7 +355,8 @@ mod tests {
         for (first, second, expected) in [
             (report(Equal, 5, "b"), report(Ahead, 6, "a"), [false, true]),
             (report(Equal, 7, "b"), report(Equal, 7, "a"), [true, true]),
-            (Report::default(), report(Equal, 7, "a"), [false, true]),
+            (report(Behind, 7, "b"), report(Equal, 7, "a"), [false, true]),
+            (Report::default(), report(Equal, 7, "a"), [false, false]),
             (report(Ahead, 9, "b"), report(Ahead, 6, "a"), [false, false]),
             // An old image of the first node's disk.
             (report(Ahead, 6, "b"), report(Equal, 9, "a"), [false, false]),
@@ -360,6 +392,18 @@ mod tests {
         let record = add(&add(&restored(), "a", report(Equal, 8, "c")), "b", report(Behind, 0, ""));
         assert_eq!(usable(&record), [false, false]);
         assert_eq!(record.moved_replica(), Some((1, "c")));
+    }
+
+    #[test]
+    fn an_outdated_node_cannot_win_by_claiming_a_restore_or_with_an_old_history() {
+        let mut degraded = Replication { recovery: None, restored: false, ..restored() };
+        degraded.replicas[1].state = Outdated;
+
+        assert_eq!(usable(&add(&degraded, "b", report(Ahead, 99, "a"))), [false, false]);
+        assert_eq!(add(&degraded, "b", report(Equal, 99, "c")).moved_replica(), None);
+
+        let after_rollback = add(&add(&degraded, "b", report(Ahead, 2, "a")), "a", report(Behind, 2, "b"));
+        assert_eq!(after_rollback.recovery, Some(Recovery::Conflict));
     }
 
     #[test]

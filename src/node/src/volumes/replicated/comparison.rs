@@ -32,6 +32,8 @@ pub(super) fn next(node: &str, record: &Replication, device: Device, has_started
     let responsible = record.primary.as_deref().unwrap_or(&record.replicas[0].node);
     match record.next_comparison {
         _ if responsible != node => Next::Wait(None),
+        // A node of an earlier release has dropped the result from the record.
+        None if device.out_of_sync_bytes > 0 => Next::Start,
         Some(due) if due <= now => Next::Start,
         // A later time comes from a wrong clock.
         Some(due) if due <= now + 2 * INTERVAL_SECONDS => Next::Wait(Some(Duration::from_secs(due.abs_diff(now)))),

@@ -8,7 +8,7 @@ use std::fs;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{ReplicaHandle, ReplicatedVolumes};
+use super::{ReplicaHandle, ReplicatedVolumes, drbd};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk is hung after this many intervals without progress. SD cards can pause for several seconds.
@@ -16,13 +16,13 @@ const HUNG_AFTER_INTERVALS: u32 = 4;
 
 /// The requests of a replica's two loop devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Requests {
+struct Requests {
     completed: u64,
-    pub(super) pending: u64,
+    pending: u64,
 }
 
 impl Requests {
-    pub(super) fn read(minor: u16) -> Self {
+    fn read(minor: u16) -> Self {
         let devices = fs::read_dir(format!("/sys/block/drbd{minor}/slaves")).into_iter().flatten().flatten();
         let lines = devices.filter_map(|device| fs::read_to_string(device.path().join("stat")).ok());
         lines.fold(Self::default(), |sum, line| sum.with_device(&line))
@@ -40,6 +40,7 @@ impl Requests {
 struct Progress {
     last: Requests,
     stalled_intervals: u32,
+    has_failed_flush: bool,
 }
 
 impl Progress {
@@ -52,11 +53,34 @@ impl Progress {
     }
 }
 
-/// The devices in `/proc/drbd` whose write ordering is no longer `flush`.
-fn minors_with_failed_flush(status: &str) -> Vec<u16> {
-    let pairs = status.lines().zip(status.lines().skip(1));
-    let failed = pairs.filter(|(_, counters)| counters.contains(" wo:") && !counters.contains(" wo:f"));
-    failed.filter_map(|(state, _)| state.split_once(": cs:")?.0.trim().parse().ok()).collect()
+/// What `/proc/drbd` says about one device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Counters {
+    /// Unlike those of the loop devices, these requests include flushes.
+    local_requests: u64,
+    peer_requests: u64,
+    has_failed_flush: bool,
+}
+
+fn read_counters() -> HashMap<u16, Counters> {
+    parse_counters(&fs::read_to_string("/proc/drbd").unwrap_or_default())
+}
+
+fn parse_counters(status: &str) -> HashMap<u16, Counters> {
+    let parse = |(state, line): (&str, &str)| {
+        let minor = state.split_once(": cs:")?.0.trim().parse().ok()?;
+        let counters = Counters {
+            local_requests: drbd::field(line, "lo")?.parse().ok()?,
+            peer_requests: drbd::field(line, "pe")?.parse().ok()?,
+            has_failed_flush: drbd::field(line, "wo")? != "f",
+        };
+        Some((minor, counters))
+    };
+    status.lines().zip(status.lines().skip(1)).filter_map(parse).collect()
+}
+
+pub(super) fn has_local_requests(minor: u16) -> bool {
+    read_counters().get(&minor).is_some_and(|counters| counters.local_requests > 0)
 }
 
 /// `None` if the replica needs no monitoring.
@@ -70,7 +94,6 @@ fn monitored_minor(handle: &ReplicaHandle) -> Option<u16> {
 /// Wakes the worker of a replica whose disk has a fault, or has recovered. Never returns.
 pub(super) async fn run(state: &ReplicatedVolumes) {
     let mut disks: HashMap<u16, Progress> = HashMap::new();
-    let mut known_failures = Vec::new();
     loop {
         let replicas = state.replicas.borrow().clone();
         let monitored: HashMap<_, _> =
@@ -81,15 +104,23 @@ pub(super) async fn run(state: &ReplicatedVolumes) {
             continue;
         }
 
-        let failures = minors_with_failed_flush(&fs::read_to_string("/proc/drbd").unwrap_or_default());
+        let all_counters = read_counters();
         for (minor, handle) in monitored {
-            let is_hung = disks.entry(minor).or_default().update(Requests::read(minor));
+            let counters = all_counters.get(&minor).copied().unwrap_or_default();
+            let mut requests = Requests::read(minor);
+            // DRBD's local requests can also wait for the peer.
+            if counters.peer_requests == 0 {
+                requests.pending += counters.local_requests;
+            }
+
+            let disk = disks.entry(minor).or_default();
+            let is_hung = disk.update(requests);
             let was_hung = handle.is_disk_hung.swap(is_hung, Ordering::Relaxed);
-            if is_hung != was_hung || (failures.contains(&minor) && !known_failures.contains(&minor)) {
+            let had_failed_flush = std::mem::replace(&mut disk.has_failed_flush, counters.has_failed_flush);
+            if is_hung != was_hung || counters.has_failed_flush != had_failed_flush {
                 handle.wake.notify_one();
             }
         }
-        known_failures = failures;
 
         tokio::time::sleep(INTERVAL).await;
     }
@@ -119,8 +150,9 @@ mod tests {
     ns:0 nr:8 dw:8 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:0
 17001: cs:Unconfigured
 17002: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----
-    ns:0 nr:8 dw:8 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:d oos:0
+    ns:0 nr:8 dw:8 dr:0 al:8 bm:0 lo:2 pe:1 ua:0 ap:0 ep:1 wo:d oos:0
 ";
-        assert_eq!(minors_with_failed_flush(status), [17002]);
+        let failed = Counters { local_requests: 2, peer_requests: 1, has_failed_flush: true };
+        assert_eq!(parse_counters(status), HashMap::from([(17000, Counters::default()), (17002, failed)]));
     }
 }

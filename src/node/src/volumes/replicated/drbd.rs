@@ -12,7 +12,7 @@ use nix::unistd::{SysconfVar, sysconf};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
-use super::disk_monitor::Requests;
+use super::disk_monitor::has_local_requests;
 use super::plan::{Connection, Device, Disk, Role};
 
 pub(super) const TOOL: &str = "drbdsetup";
@@ -307,7 +307,7 @@ impl Resource {
     /// Waits until the disk has no requests. The kernel panics if one completes after a forced detach.
     async fn drain(&self) -> io::Result<()> {
         let started = Instant::now();
-        while Requests::read(self.minor).pending > 0 {
+        while has_local_requests(self.minor) {
             if started.elapsed() > DRAIN_TIMEOUT {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the disk of the replica does not respond"));
             }
@@ -321,7 +321,7 @@ fn address(address: SocketAddr) -> String {
     format!("{}:{address}", if address.is_ipv4() { "ipv4" } else { "ipv6" })
 }
 
-fn field<'l>(line: &'l str, name: &str) -> Option<&'l str> {
+pub(super) fn field<'l>(line: &'l str, name: &str) -> Option<&'l str> {
     line.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix(':'))
 }
 

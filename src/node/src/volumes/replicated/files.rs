@@ -83,12 +83,17 @@ impl ReplicaDir {
             if fs::read_to_string(self.0.join(ID))? != id {
                 return Err(io::Error::other("another disk is mounted there"));
             }
-            self.write_history(history)
+
+            match self.write_history(history) {
+                // A full disk must not stop the volume. Without a history, a restore only needs an administrator.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => self.remove_files([HISTORY]),
+                written => written,
+            }
         };
         save().map_err(cannot("write the history in", &self.0))
     }
 
-    /// Overwrites one sector, which is atomic and works on a full disk.
+    /// Overwrites one sector, which is atomic, and needs no free space except with copy-on-write.
     fn write_history(&self, history: &History) -> io::Result<()> {
         let path = self.0.join(HISTORY);
         let text = format!("{:<SECTOR_BYTES$}", serde_json::to_string(history)?);

@@ -14,6 +14,7 @@ use runtime::{FileAttribute, bind_loop_device, block_in_place};
 use tokio::sync::Mutex;
 
 use super::drbd::run;
+use crate::volumes::hung_io;
 
 const ZFS_SUPER_MAGIC: FsType = FsType(0x2fc1_2fc1);
 /// Before this major version of Linux, the direct I/O of a loop device ignores the synchronous attribute.
@@ -32,12 +33,13 @@ pub(super) enum WriteMode {
 
 /// Returns the loop device of a file. Sets it up if it is missing, and otherwise updates its size and its settings.
 pub(super) async fn ensure(path: &Path) -> io::Result<(String, WriteMode)> {
-    let open = || -> io::Result<_> {
-        let file = OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_DSYNC.bits()).open(path)?;
+    let owned_path = path.to_owned();
+    let open = move || -> io::Result<_> {
+        let file = OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_DSYNC.bits()).open(owned_path)?;
         let mode = make_synchronous(&file)?;
         Ok((file, mode))
     };
-    let (file, mode) = block_in_place::run(open)?;
+    let (file, mode) = hung_io::run(path, hung_io::STAT_TIMEOUT, open).await??;
 
     let device = match of_file(path).pop() {
         Some(device) => run("losetup", &["--set-capacity", &device]).await.map(|_| device)?,

@@ -508,7 +508,7 @@ impl<'a> Plan<'a> {
 
     fn size(&self, device: Device) -> Option<Step> {
         let (files, wanted) = (self.input.files?, self.record.bytes);
-        if files.bytes < wanted {
+        if files.bytes < self.record.replica_bytes() {
             return Some(Step::GrowFiles);
         }
         if self.own.bytes != files.bytes {

@@ -505,6 +505,7 @@ impl Worker {
 
     async fn perform(&mut self, step: &Step, seen: &Surroundings) -> io::Result<()> {
         let (resource, min_free) = (&self.resource, self.context.config.eviction.nodefs_available_percent);
+        let bytes = self.record.replica_bytes();
         match *step {
             Step::Wait | Step::Store(_) => Ok(()),
             Step::ReportLoss => Err(io::Error::other(format!(
@@ -517,15 +518,12 @@ impl Worker {
             Step::SaveHistory(ref history) => self.save_history(history).await,
             Step::Compare => self.start_comparison().await,
             Step::CreateFiles => {
-                // A restored record can be older than an expansion.
-                let current = self.record.replicas.iter().filter(|replica| replica.is_current());
-                let bytes = current.map(|replica| replica.bytes).fold(self.record.bytes, u64::max);
                 self.created_files = Some(self.dir.create(bytes, self.record.epoch > 0, min_free).await?);
                 Ok(())
             }
             Step::GrowFiles => {
-                self.dir.grow(self.record.bytes, min_free)?;
-                self.files.iter_mut().for_each(|files| files.bytes = self.record.bytes);
+                self.dir.grow(bytes, min_free)?;
+                self.files.iter_mut().for_each(|files| files.bytes = bytes);
                 Ok(())
             }
             Step::DeleteFiles => self.dir.detach().await.and_then(|()| self.dir.delete()),
