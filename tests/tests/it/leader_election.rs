@@ -8,9 +8,9 @@ use rk_tests::{Cluster, until};
 use std::time::{Duration, Instant};
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const BARE: &[&str] = &["--disable-agent", "--test-timing=leader-lease=6"];
+const BARE: &[&str] = &["--disable-agent", "--test-timing=leader-lease=60"];
 const LEASES: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
-/// An unrenewed Lease lasts 6 s; the rest allows for a Raft election and a busy machine.
+/// Shorter than the Lease, so its holder must release it, or the Raft leader must revoke it.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 fn named<'a>(cluster: &'a mut Cluster, name: &str) -> &'a mut Server {
@@ -64,6 +64,10 @@ fn controllers_and_scheduler_fail_over_to_another_server() {
             kubectl.until(START, &sets, |found| found.contains(&name))
         });
         until_endpoints(witness, 2);
+
+        let is_revoked = cluster.all_servers().any(|server| server.log().contains("revoked the leader lease"));
+        assert_eq!(is_revoked, how == Signal::SIGKILL);
+
         named(&mut cluster, &held).start();
         named(&mut cluster, &held).api_answers();
         until_endpoints(&cluster.server, 3);

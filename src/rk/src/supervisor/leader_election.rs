@@ -2,6 +2,8 @@
 //!
 //! Invariant: a server's identity is stable across restarts, so it resumes its Leases immediately.
 
+mod revocation;
+
 use client::Election;
 use client::election::Timing;
 use kube::Client;
@@ -37,19 +39,36 @@ impl Candidate {
     }
 
     /// Runs `work` whenever this server holds the Lease, until shutdown.
-    pub(super) fn run<W, F>(&self, lease: &str, timing: Timing, client: Client, mut work: W) -> JoinHandle<()>
+    pub(super) fn run<W, F>(&self, lease: &'static str, timing: Timing, client: Client, mut work: W) -> JoinHandle<()>
     where
         W: FnMut(CancellationToken) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
+        let revoking = revocation::run(self.store.clone(), self.alone.clone(), client.clone(), lease, timing.lease);
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(revoking));
+
         let store = self.store.clone();
         let election = Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone())
             .with_timing(timing)
             .with_slowdown(move || slowdown(store.slow_flush(), store.flushing_for()));
-        let work = move |leading| {
-            let work = work(leading);
+
+        let store = self.store.clone();
+        let alone = self.alone.clone();
+        let work = move |leading: CancellationToken| {
+            let mut work = Box::pin(work(leading.clone()));
+            let store = store.clone();
+            let alone = alone.clone();
+
             async move {
-                work.await;
+                tokio::select! {
+                    () = &mut work => {}
+                    () = revocation::cut_off(&store, alone) => {
+                        tracing::warn!(lease, "this server cannot reach a Raft leader; stepping down as leader");
+                        leading.cancel();
+                        work.await;
+                    }
+                }
+
                 tokio::spawn(trim_heap_later());
             }
         };
