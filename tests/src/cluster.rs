@@ -123,6 +123,15 @@ impl Machine {
         self.process = Some(Background::start(command, &self.folder.join("rk.log")));
     }
 
+    /// Starts rk with `directory` at the front of its `PATH`.
+    pub fn start_with_programs(&mut self, directory: &Path) {
+        let path = format!("{}:{}", directory.display(), std::env::var("PATH").unwrap_or_default());
+        let mut command = self.host.command(crate::rk());
+        command.args(&self.arguments).env("PATH", path);
+
+        self.process = Some(Background::start(command, &self.folder.join("rk.log")));
+    }
+
     /// Removes the flags with this prefix for the next start.
     pub fn drop_flags(&mut self, beginning: &str) {
         self.arguments.retain(|flag| !flag.starts_with(beginning));

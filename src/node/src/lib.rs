@@ -74,4 +74,6 @@ pub use volumes::local::inventory::VolumeDirectory as KeptFolder;
 #[doc(hidden)]
 pub use volumes::replicated::host::{abort_suspended as abort_suspended_replicas, stop_all as stop_replicas};
 #[doc(hidden)]
+pub use volumes::replicated::shutdown::device::stop_abandoned_replicas;
+#[doc(hidden)]
 pub use {metrics::history::USAGE_SAMPLE_INTERVAL, node::LaunchOptions};

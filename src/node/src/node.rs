@@ -305,7 +305,19 @@ impl Node {
 
     /// Stops the containers of all pods for a host shutdown. They start again after the reboot.
     pub async fn stop_pods_for_shutdown(&self) {
-        crate::pods::graceful_node_shutdown::stop_all_pods(&self.subsystems.pods).await;
+        self.shut_down().await;
+    }
+
+    /// Stops the pods and the replicas of volumes. Returns the PVCs whose pods are being recreated on another node.
+    #[doc(hidden)]
+    pub async fn shut_down(&self) -> Vec<client::ObjectKey> {
+        Box::pin(crate::pods::graceful_node_shutdown::run(&self.subsystems.pods)).await
+    }
+
+    /// After [`Self::shut_down`], waits until the other nodes can write to the replicated volumes without this node.
+    #[doc(hidden)]
+    pub async fn replica_peers_are_independent(&self) {
+        crate::volumes::replicated::shutdown::peers_are_independent(&self.subsystems.volumes).await;
     }
 
     /// Waits until all tasks have ended after the stop.

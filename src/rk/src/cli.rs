@@ -113,6 +113,9 @@ pub(crate) enum Command {
     Gpu(gpu::GpuArgs),
     /// Kill all containers on this host and remove rk's mounts, interfaces, nftables table and cgroups; data is kept
     KillAll(kill_all::KillAllArgs),
+    /// If the host is shutting down, stop the replicated volumes that rk has left running (used by the service files)
+    #[command(hide = true)]
+    ShutdownHook,
     /// Print a completion script for a shell
     Completion {
         /// The shell
@@ -162,6 +165,11 @@ async fn run_service(
     data_dir: PathBuf,
     service: LocalBoxFuture<'_, anyhow::Result<ExitAction>>,
 ) -> anyhow::Result<ExitAction> {
+    // During the startup, a signal's default action ends the process. PID 1 has no default actions.
+    if std::process::id() == 1 {
+        crate::process::stop::listen()?;
+    }
+
     Box::pin(upgrade::machine::with_probation(&data_dir, service)).await
 }
 
@@ -222,6 +230,7 @@ impl Command {
                 args.confirmation.confirm(confirmation::KILL_ALL)?;
                 Box::pin(admin::kill_all::run(args.into())).await?;
             }
+            Self::ShutdownHook => Box::pin(supervisor::shutdown_kind::run_hook()).await?,
             Self::Completion { shell } => print!("{}", shell.script()),
             Self::Complete { words } => {
                 completion::candidates(Cli::command(), &words).iter().for_each(|word| println!("{word}"));

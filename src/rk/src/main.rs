@@ -53,6 +53,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(ExitAction::Success) => ExitCode::SUCCESS,
         Ok(ExitAction::Failure) => ExitCode::FAILURE,
+        Ok(ExitAction::Restart) if process::stop::is_signalled() => ExitCode::SUCCESS,
         Ok(ExitAction::Restart) => {
             eprintln!("rk: cannot restart itself: {}", exec::restart());
             ExitCode::FAILURE
@@ -91,7 +92,7 @@ fn run(args: Vec<std::ffi::OsString>) -> anyhow::Result<ExitAction> {
     let command = cli::parse(args)?;
     let runtime = threads::runtime("rk").context("cannot start the async runtime")?;
     let outcome = runtime.block_on(command.run());
-    runtime.shutdown_timeout(threads::SHUTDOWN_TIMEOUT);
+    runtime.shutdown_timeout(threads::shutdown_timeout());
     outcome
 }
 

@@ -1,7 +1,8 @@
-//! Setup of the rk process: logging, async runtimes, startup progress, systemd notification and restarts.
+//! Setup of the rk process: logging, async runtimes, startup progress, systemd notification, stops and restarts.
 
 pub(crate) mod exec;
 pub(crate) mod logging;
 pub(crate) mod notify;
 pub(crate) mod progress;
+pub(crate) mod stop;
 pub(crate) mod threads;

@@ -30,28 +30,26 @@ mod registry_mirror;
 pub(crate) mod routes;
 pub(crate) mod server;
 mod serving_certificate;
-mod shutdown_kind;
+pub(crate) mod shutdown_kind;
 mod upgrade_routes;
 pub(crate) mod witness;
 mod write_gate;
 
-use tokio::signal::unix::{SignalKind, signal};
+use crate::process::stop;
 
 /// Waits for Ctrl-C or SIGTERM, or until an upgrade needs rk to stop.
 async fn shutdown_signal() -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    // A task, so that a signal also takes effect while rk is stopping for an upgrade.
-    let signalled = tokio::spawn(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        upgrade::machine::cancel_restart();
-    });
+    stop::listen()?;
+
     tokio::select! {
-        finished = signalled => finished?,
+        () = stop::signalled() => {}
         () = upgrade::machine::stop_requested() => crate::process::exec::limit_stop_for_upgrade()?,
     }
     Ok(())
+}
+
+async fn wait_for_task<T>(task: tokio::task::JoinHandle<T>) {
+    if let Err(error) = task.await {
+        tracing::error!(%error, "internal error: a background task panicked or was cancelled");
+    }
 }

@@ -13,7 +13,12 @@ use tokio_util::context::TokioContext;
 const STACK_BYTES: usize = 16 << 20;
 
 /// How long shutdown waits for blocking calls. A read from a dead disk must not prevent exit.
-pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) fn shutdown_timeout() -> Duration {
+    const LIMIT: Duration = Duration::from_millis(500);
+    const EXIT_TIME: Duration = Duration::from_millis(150);
+
+    super::stop::time_left(EXIT_TIME).min(LIMIT)
+}
 
 /// Builds a multi-threaded runtime.
 pub(crate) fn runtime(name: &str) -> io::Result<Runtime> {
@@ -55,7 +60,7 @@ impl SecondaryRuntime {
     /// Cancels all tasks and briefly waits for blocking calls.
     pub(crate) async fn shutdown(mut self) {
         let Some(runtime) = self.runtime.take() else { return };
-        let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
+        let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(shutdown_timeout()));
         if let Err(error) = ended.await {
             tracing::error!(%error, "internal error: cannot shut down an async runtime's threads");
         }

@@ -11,7 +11,6 @@ use crate::address;
 use crate::config::AgentConfig;
 use anyhow::{Context, bail};
 use client::{Credentials, HttpsConfig, Informers, OfflineCache, ServerList};
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use host::ExitAction;
 use host::{machine_name, startup_requirements};
@@ -28,9 +27,13 @@ use node::offline::Store;
 use node::{LeaseCheck, RegistrationError, StartError};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use upgrade::machine::Machine;
+
+/// The part of the stop's time that is reserved for writing the offline cache.
+const FLUSH_TIME: Duration = Duration::from_millis(1500);
 
 /// This machine is a clone of a running node. The service must not restart it.
 #[derive(Debug, thiserror::Error)]
@@ -140,19 +143,24 @@ async fn run_node(
         () = gate.refused() => bail!(duplicate()),
     };
     store.iter().for_each(Store::freeze_network_state);
-    let what =
-        shutdown_kind::stop_pods_if_host_shuts_down(Some(&worker.node).filter(|_| next == ExitAction::Success)).await;
+
+    let node = Some(&worker.node).filter(|_| next == ExitAction::Success);
+    let what = shutdown_kind::stop_pods_if_host_shuts_down(node, None).await;
     tracing::info!("{what}");
+
     stop.cancel();
-    informers.shutdown().await;
+    let stopped = async {
+        informers.shutdown().await;
+        worker.node.stopped().await;
+        super::wait_for_task(tunnels).await;
+
+        if !renewing.is_finished() {
+            super::wait_for_task(renewing).await;
+        }
+    };
+    crate::process::stop::step("node", FLUSH_TIME, stopped).await;
     store.iter().for_each(Store::flush);
-    worker.node.stopped().await;
-    tunnels.await?;
-    if next == ExitAction::Success {
-        renewing.await?;
-    } else if shutdown.now_or_never().is_some() {
-        return Ok(ExitAction::Success);
-    }
+
     Ok(next)
 }
 

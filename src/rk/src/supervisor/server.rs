@@ -16,11 +16,11 @@ use super::certificate_files::run_renewal;
 use super::dialer::KubeletDialer;
 use super::node_startup;
 use super::serving_certificate::ServingCertificate;
-use super::{etcd, reaper, shutdown_kind};
+use super::{etcd, reaper, shutdown_kind, wait_for_task};
 use crate::config::{ServerConfig, api_vip};
-use crate::process::notify;
 use crate::process::progress::Progress;
 use crate::process::threads::SecondaryRuntime;
+use crate::process::{notify, stop};
 use anyhow::{Context, anyhow, bail};
 use apiserver::{ApiServer, User};
 use backup::snapshot::Snapshotter;
@@ -50,6 +50,11 @@ use tokio_util::sync::CancellationToken;
 /// A startup step that takes longer logs what it is waiting for.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a signal, each step of the stop leaves this much time for the later steps.
+const RESERVE_AFTER_COMPONENTS: Duration = Duration::from_millis(2500);
+const RESERVE_AFTER_DRAIN: Duration = Duration::from_millis(1500);
+const RESERVE_AFTER_DATASTORE: Duration = Duration::from_millis(900);
+const RESERVE_AFTER_LISTENER: Duration = Duration::from_millis(500);
 const STORE_FAILED: &str = "the datastore has failed, most likely because of its disk: see the errors above; all acknowledged writes \
      are preserved for the next start";
 
@@ -85,8 +90,8 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
     let is_requested = matches!(ended, Ok(StopReason::Signal));
     local.connection.iter().for_each(|connection| connection.cache.freeze_network_state());
     let node = local.worker.as_ref().map(|worker| &worker.node).filter(|_| is_requested);
-    progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node).await);
-    running.stop(&local).await;
+    progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node, Some(&server.informers)).await);
+    stop::step("node and controllers", RESERVE_AFTER_COMPONENTS, running.stop(&local)).await;
     server.stop().await;
     vip_stop.cancel();
     wait_for_task(vip).await;
@@ -146,12 +151,6 @@ impl Components {
         for task in self.background_tasks.drain(..) {
             wait_for_task(task).await;
         }
-    }
-}
-
-async fn wait_for_task(task: JoinHandle<()>) {
-    if let Err(error) = task.await {
-        tracing::error!(%error, "internal error: a background task of the server panicked or was cancelled");
     }
 }
 
@@ -301,13 +300,14 @@ impl Server {
 
     async fn stop(&self) {
         // Transfer leadership while the other servers can still reach this one.
-        self.store.hand_over().await;
+        stop::step("Raft leader", RESERVE_AFTER_DRAIN, Box::pin(self.store.hand_over())).await;
         if let Err(error) = self.registration.save_state() {
             tracing::warn!(error = format!("{error:#}"), "cannot save the addresses of the other servers");
         }
-        self.informers.shutdown().await;
-        self.api.drain(DRAIN_TIMEOUT).await;
-        self.store.shutdown().await;
-        self.api.close().await;
+
+        stop::step("informers", RESERVE_AFTER_DATASTORE, self.informers.shutdown()).await;
+        self.api.drain(stop::time_left(RESERVE_AFTER_DRAIN).min(DRAIN_TIMEOUT)).await;
+        stop::step("datastore", RESERVE_AFTER_DATASTORE, Box::pin(self.store.shutdown())).await;
+        stop::step("API listener", RESERVE_AFTER_LISTENER, self.api.close()).await;
     }
 }

@@ -31,6 +31,12 @@ impl Slot {
 }
 
 impl TransferSlots {
+    pub(super) fn disconnect_all(&self) {
+        for slot in self.0.lock().iter().filter_map(Weak::upgrade) {
+            drop(slot.connection.shutdown(std::net::Shutdown::Both));
+        }
+    }
+
     /// `backup_of` is the namespace whose hooks the session may run.
     pub(super) fn acquire(&self, connection: UnixStream, backup_of: Option<&str>) -> io::Result<Arc<Slot>> {
         let mut slots = self.0.lock();
@@ -58,6 +64,17 @@ impl TransferSlots {
 mod tests {
     use super::*;
     use std::net::Shutdown;
+
+    #[test]
+    fn disconnects_running_sessions() {
+        let slots = TransferSlots::default();
+        let (_client, server) = UnixStream::pair().unwrap();
+        let slot = slots.acquire(server, None).unwrap();
+
+        slots.disconnect_all();
+
+        assert!(!slot.is_connected());
+    }
 
     #[test]
     fn abandoned_backups_count_only_against_their_namespace() {

@@ -54,6 +54,11 @@ impl Transfers {
         Transfers { freezes: Arc::default(), slots: TransferSlots::default(), records, interrupted }
     }
 
+    /// Makes the running sessions fail.
+    pub(crate) fn disconnect_all(&self) {
+        self.slots.disconnect_all();
+    }
+
     /// Stores a record durably, and returns its file.
     pub(super) fn record(&self, cleanup: &Cleanup) -> io::Result<PathBuf> {
         let (file, content) = (self.records.join(random_name()), serde_json::to_vec(cleanup)?);

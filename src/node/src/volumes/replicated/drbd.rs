@@ -20,7 +20,7 @@ pub(super) const TOOL: &str = "drbdsetup";
 const PREFIX: &str = "rk-";
 const MODULE: &str = "/sys/module/drbd";
 /// A link to the agent directory of the rk that uses DRBD since the boot.
-const OWNER: &str = "/run/rk-drbd-owner";
+pub(super) const OWNER: &str = "/run/rk-drbd-owner";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const FENCING: &str = "--fencing=resource-and-stonith";
 
