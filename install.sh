@@ -769,12 +769,27 @@ print_environment() {
 # `cargo xtask dist` also calls this function, unprivileged, for the units of the packages. It sets only BIN_DIR,
 # SYSTEMD_DIR, CONFIG_DIR, NAME, role and in_unit.
 write_systemd() {
+    write_file "$SYSTEMD_DIR/$NAME-shutdown.service" 644 cat <<EOF
+# Stays active while $NAME.service is stopped. A replicated volume that outlives the network blocks the shutdown.
+[Unit]
+Description=rk, stop of remaining replicated volumes at shutdown
+After=network.target network-online.target remote-fs.target
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStop=-$(unit_word "$BIN_DIR/rk") shutdown-hook
+TimeoutStopSec=30
+EOF
     write_file "$SYSTEMD_DIR/$NAME.service" 644 cat <<EOF
 [Unit]
 Description=rk, lightweight Kubernetes ($role)
 Wants=network-online.target
 # The units after network-online.target must outlast the pods at shutdown.
 After=network-online.target remote-fs.target nvidia-persistenced.service nvidia-fabricmanager.service
+After=network.target
+Wants=$NAME-shutdown.service
+After=$NAME-shutdown.service
 
 [Service]
 Type=notify
@@ -840,6 +855,21 @@ EOF
 
 write_openrc() {
     write_supervised
+    write_file "$OPENRC_DIR/$NAME-shutdown" 755 cat <<EOF
+#!/sbin/openrc-run
+# Stays started while $NAME is stopped. A replicated volume that outlives the network blocks the shutdown.
+description="rk, stop of remaining replicated volumes at shutdown"
+
+depend() {
+    after network-online net localmount netmount
+}
+
+start() { :; }
+
+stop() {
+    "$BIN_DIR/rk" shutdown-hook || true
+}
+EOF
     write_file "$OPENRC_DIR/$NAME" 755 cat <<EOF
 #!/sbin/openrc-run
 description="rk, lightweight Kubernetes ($role)"
@@ -861,8 +891,9 @@ set -o allexport
 set +o allexport
 
 depend() {
-    after network-online
+    after network-online net localmount netmount $NAME-shutdown
     want cgroups
+    want $NAME-shutdown
 }
 
 # Older versions of OpenRC name the service's cgroup like the parent of rk's pods, which must contain no processes.
@@ -1034,13 +1065,19 @@ for directory in "$@"; do
 done
 if [ -e "$SYSTEMD_DIR/$NAME.service" ]; then
     [ -d /run/systemd/system ] && systemctl disable "$NAME"
-    rm -f "$SYSTEMD_DIR/$NAME.service"
+    [ -d /run/systemd/system ] && systemctl stop "$NAME-shutdown"
+    rm -f "$SYSTEMD_DIR/$NAME.service" "$SYSTEMD_DIR/$NAME-shutdown.service"
     [ -d /run/systemd/system ] && systemctl daemon-reload
     [ -d /run/systemd/system ] && systemctl reset-failed "$NAME" 2>/dev/null
 fi
 if [ -e "$OPENRC_DIR/$NAME" ]; then
     rc-update delete "$NAME" default
-    rm -f "$OPENRC_DIR/$NAME" "/var/log/$NAME.log" "$BIN_DIR/rk-supervised.sh"
+    "$OPENRC_DIR/$NAME-shutdown" stop
+    rm -f "$OPENRC_DIR/$NAME" "$OPENRC_DIR/$NAME-shutdown" "/var/log/$NAME.log" "$BIN_DIR/rk-supervised.sh"
+fi
+# The markers of replicated volumes may belong to another rk on this host.
+if [ -L /run/rk-drbd-owner ] && [ "$(readlink /run/rk-drbd-owner)" = "$(readlink -f "$data/agent")" ]; then
+    rm -f /run/rk-drbd-owner /run/rk-*.attaching
 fi
 for directory in "$@"; do
     remove "$directory"
@@ -1157,6 +1194,10 @@ poll_systemd() {
         *) exited=false ;;
     esac
     logged=$(journalctl -q --no-pager -o cat -n 500 "_SYSTEMD_INVOCATION_ID=$(property InvocationID)" 2>/dev/null | last_problem)
+    # In a crash loop, the current process may not have logged the error yet.
+    if [ -z "$logged" ] && { "$exited" || [ "$restarts" -gt 0 ]; }; then
+        logged=$(journalctl -q --no-pager -o cat -n 500 -u "$NAME" "--since=@$started_at" 2>/dev/null | last_problem)
+    fi
     if "$exited"; then
         problem=${logged:-rk exited with status $(property ExecMainStatus)}
     else
@@ -1256,6 +1297,7 @@ start_systemd() {
     read_unit
     [ -n "$properties" ] || { state=stopped reason="see the error above"; give_up "cannot read the state of $NAME"; }
     old_instance=$instance
+    started_at=$(date +%s)
     info "starting $NAME"
     # Without --no-block, systemctl waits silently until rk is ready, which may never happen.
     systemctl restart --no-block "$NAME" || { state=stopped reason="see the error above"; give_up "cannot start $NAME"; }

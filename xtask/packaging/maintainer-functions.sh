@@ -70,6 +70,7 @@ before_removal() {
         return 0
     fi
     if systemd_runs; then systemctl disable --now rk.service rk-agent.service || true; fi
+    if systemd_runs; then systemctl stop rk-shutdown.service rk-agent-shutdown.service || true; fi
     services=''
     for service in rk rk-agent; do
         if [ -f "/etc/rk/$service.env" ]; then services="$services $service"; fi

@@ -189,6 +189,7 @@ fn a_piped_script_installs_the_latest_server() {
         "Type=notify\n",
         "OOMScoreAdjust=-999\n",
         "KillMode=process\n",
+        "Wants=rk-shutdown.service\nAfter=rk-shutdown.service\n",
         "TimeoutStopSec=90\n",
         "Delegate=yes\n",
         "Restart=always\n",
@@ -340,7 +341,7 @@ fn installs_to_opt_when_usr_is_read_only() {
 }
 
 /// An executable script.
-fn script_at(path: &Path, text: &str) {
+pub(crate) fn script_at(path: &Path, text: &str) {
     // Write in another process, or children forked by other tests would inherit the open file (ETXTBSY).
     let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;
     check(Command::new("sh").args(["-c", write]).arg(path).arg(text), None).expect("write a script");

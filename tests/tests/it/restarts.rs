@@ -186,7 +186,7 @@ fn alone_agent_and_server_stop_gracefully_and_restart_unchanged() {
         assert!(asked.elapsed() < PATIENT, "took {:?} to stop: {}", asked.elapsed(), machine.log());
         assert!(status.success(), "{status}: {}", machine.log());
         let log = machine.log();
-        assert!(!log.contains("ERROR"), "{log}");
+        assert!(!log.contains("ERROR") && !log.contains("did not stop in time"), "{log}");
     }
     // The agent starts first. It runs without its server and logs that once.
     cluster.agents[0].start();
@@ -214,6 +214,37 @@ fn alone_agent_and_server_stop_gracefully_and_restart_unchanged() {
         assert_eq!(user, "system:serviceaccount:default:default");
     });
     assert_eq!(cluster.agents[0].log().matches(OFFLINE_START_MESSAGE).count(), 1);
+}
+
+#[test]
+fn agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown() {
+    if !need::met("agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown", need::CLUSTER) {
+        return;
+    }
+
+    let mut cluster = Cluster::start(&["--disable-agent"]);
+    let agent = cluster.prepare_agent("edge", &[]);
+    let programs = agent.folder.join("bin");
+    std::fs::create_dir(&programs).expect("create the directory");
+    crate::install::script_at(&programs.join("systemctl"), "echo 1 shutdown.target start waiting");
+    crate::install::script_at(&programs.join("drbdsetup"), "");
+    agent.lay_down_busybox();
+    agent.start_with_programs(&programs);
+    cluster.node_ready("edge");
+
+    // The pod ignores SIGTERM, and its grace period is longer than the deadline of an ordinary stop.
+    let grace = Duration::from_secs(6);
+    cluster.kubectl(|kubectl| {
+        kubectl.ok_with(&["apply", "-f", "-"], &pod("slow", "edge").replace("Seconds: 1", "Seconds: 6"));
+        kubectl.ok(&["wait", "--for=condition=Ready", "pod/slow", "--timeout=60s"]);
+    });
+
+    let signalled = Instant::now();
+    let status = cluster.agents[0].process.take().expect("it runs").end(Signal::SIGTERM);
+    let log = cluster.agents[0].log();
+
+    assert!(status.success() && signalled.elapsed() >= grace, "{status}: {log}");
+    assert!(log.contains("stopping because the host is shutting down") && !log.contains("did not stop"), "{log}");
 }
 
 #[test]

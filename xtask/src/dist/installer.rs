@@ -16,6 +16,8 @@ pub(super) struct Installer(String);
 pub(super) struct Service {
     pub(super) name: &'static str,
     pub(super) unit: String,
+    /// The unit `NAME-shutdown.service`.
+    pub(super) shutdown_unit: String,
     /// Shell code that exports the directories that are configured for the service.
     pub(super) directories: String,
 }
@@ -47,7 +49,10 @@ impl Installer {
              write_systemd >&2\nprint_directories"
         );
         let directories = self.evaluate(&commands, scratch.path())?;
-        Ok(Service { name, unit: file_tree::read_text(&scratch.path().join(format!("{name}.service")))?, directories })
+        let unit = file_tree::read_text(&scratch.path().join(format!("{name}.service")))?;
+        let shutdown_unit = file_tree::read_text(&scratch.path().join(format!("{name}-shutdown.service")))?;
+
+        Ok(Service { name, unit, shutdown_unit, directories })
     }
 
     /// Runs `commands` instead of the script's main function, with `scratch` as the home directory.

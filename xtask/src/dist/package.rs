@@ -29,6 +29,10 @@ impl Package<'_> {
         tree.executable("usr/bin/rk", self.executable);
         for service in self.services {
             tree.file(&format!("usr/lib/systemd/system/{}.service", service.name), service.unit.as_bytes());
+            tree.file(
+                &format!("usr/lib/systemd/system/{}-shutdown.service", service.name),
+                service.shutdown_unit.as_bytes(),
+            );
         }
         tree.file("usr/share/selinux/packages/rk.cil", self.selinux_module.as_bytes());
         tree.file("usr/share/bash-completion/completions/rk", &self.manuals.bash);

@@ -15,7 +15,10 @@ const SYSTEMCTL: &str = r#"case $1 in
         printf '%s\n' "ActiveState=$active" "SubState=$sub" "InvocationID=$pid" "ExecMainPID=$pid" \
             "StatusText=$status" ExecMainStatus=1 "Job=$job" ;;
 esac"#;
-const JOURNALCTL: &str = r#"for word; do :; done; cat "journal-${word#_SYSTEMD_INVOCATION_ID=}""#;
+const JOURNALCTL: &str = r#"for word; do :; done; case $word in
+    --since=@*) echo 'rk: the error of a process between two polls' ;;
+    *) cat "journal-${word#_SYSTEMD_INVOCATION_ID=}" ;;
+esac"#;
 const OLD: &str = "active|running|1||2026-01-01T00:00:00Z  WARN rk: an old warning";
 const UNREACHABLE: &str = "2026-01-01T00:00:01Z  WARN rk::join: server not reachable";
 
@@ -96,6 +99,8 @@ fn reports_a_crash_loop_and_a_stopped_service() {
     assert_contains(&said, &["error: rk keeps crashing (3 restarts): rk: the port is in use", "status 1"]);
     let said = systemd(&[("INSTALL_RK_TIMEOUT", "0")], &[&crashes, "active|running|6||"]);
     assert_contains(&said, &["warning: rk keeps crashing", "rk is ready", "status 0"]);
+    let starts = (2..=5).map(|pid| format!("activating|start|{pid}||")).collect::<Vec<_>>().join("\n");
+    assert_contains(&systemd(&[], &[&starts]), &["(3 restarts): rk: the error of a process between two polls"]);
     let said = systemd(&[], &["failed|failed|2||rk: this server was removed"]);
     assert_contains(&said, &["rk has stopped: rk: this server was removed", "not restarted", "status 1"]);
 }
