@@ -147,10 +147,11 @@ fn kill_remaining_processes(
     users: &[&StoppingPod],
 ) -> std::io::Result<()> {
     let mounts = device::mounts(resource)?;
+    let pods_dir = context.config.pods_root().canonicalize()?;
 
     for pod in context.runtime.list_pods() {
         let uid = pod.spec.id.as_str();
-        let has_mount = mounts.iter().any(|point| point.iter().any(|name| name == uid));
+        let has_mount = mounts.iter().any(|point| point.starts_with(pods_dir.join(uid)));
 
         if has_mount || users.iter().any(|user| user.uid == uid) {
             context.runtime.kill_cgroup(&pod.cgroup_path)?;
