@@ -19,6 +19,7 @@ pub(crate) mod flow_schema_status;
 pub(crate) mod legacy_tokens;
 pub(crate) mod policy_status;
 pub(crate) mod reencryption;
+mod restored_local_volumes;
 mod restored_volumes;
 mod retry_backoff;
 pub(crate) mod service_cidr_controller;

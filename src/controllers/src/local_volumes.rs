@@ -12,12 +12,14 @@ mod lifecycle;
 mod node_paths;
 mod path_pattern;
 mod provision;
+mod scripts;
 mod shared;
 mod snapshots;
 
 use objects::local_volumes::PROVISIONER;
 
 pub(crate) use self::claims::provisions_early;
+pub(crate) use self::scripts::{config_informer, must_retain};
 use crate::context::Context;
 use crate::snapshots::external_controller::ExternalControllerActive;
 

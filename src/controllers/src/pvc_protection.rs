@@ -3,7 +3,7 @@
 
 use client::{Index, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{ListParams, Patch, PatchParams};
 use objects::pods::CachedPod;
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::context::{Context, synced};
 use crate::controller_ref::is_controlled_by;
 use crate::error::ReconcileError;
+use crate::local_volumes;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
 
@@ -47,14 +48,18 @@ pub(crate) fn start(context: &Context) {
 struct PvProtectionController {
     context: Context,
     volumes: Informer<PersistentVolume>,
+    /// `None` if the built-in provisioner is disabled.
+    local_path_config: Option<Informer<ConfigMap>>,
 }
 
 fn start_volumes(context: &Context) {
     let volumes = context.informers.of::<PersistentVolume>();
     let queue = context.queue("pv-protection");
     context.feed_own(&volumes, &queue);
-    let ready = vec![synced(&volumes)];
-    context.run(queue, PvProtectionController { context: context.clone(), volumes }, ready);
+    let local_path_config = context.config.local_storage.as_ref().map(|_| local_volumes::config_informer(context));
+    let mut ready = vec![synced(&volumes)];
+    ready.extend(local_path_config.as_ref().map(synced));
+    context.run(queue, PvProtectionController { context: context.clone(), volumes, local_path_config }, ready);
 }
 
 impl Reconcile for PvProtectionController {
@@ -62,6 +67,11 @@ impl Reconcile for PvProtectionController {
         let Some(volume) = self.volumes.get_key(&key) else { return Ok(Next::Done) };
         let bound = volume.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound");
         if let Some(finalizers) = plan(&volume.metadata, VOLUME, bound) {
+            // The node deletes the data as soon as this finalizer is gone.
+            if self.local_path_config.as_ref().is_some_and(|config| local_volumes::must_retain(config, &volume)) {
+                return Err(ReconcileError::Blocked("the reclaim policy must change to Retain first".to_owned()));
+            }
+
             let meta = &volume.metadata;
             let patch = json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version,
                                             "finalizers": finalizers}});

@@ -31,6 +31,7 @@ const NETWORKING: &str = "networking.k8s.io/v1";
 /// Waits for the caches, then creates the missing objects.
 pub(crate) async fn run(api: &Arc<Api>) -> Result<(), Status> {
     api.watch_cache.linearize().await?;
+    super::restored_local_volumes::correct(api).await?;
     super::restored_volumes::mark(api).await?;
     let writer = LoopbackWriter::new(api);
     for name in NAMESPACES {

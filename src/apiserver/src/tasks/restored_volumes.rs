@@ -32,7 +32,7 @@ fn record(volume: &Value) -> Option<Replication> {
     Replication::parse(volume["metadata"]["annotations"][RECORD].as_str()?)
 }
 
-fn marked(volume: &Value) -> Value {
+pub(super) fn marked(volume: &Value) -> Value {
     let mut new = volume.clone();
     if let Some(record) = record(volume) {
         new["metadata"]["annotations"][RECORD] = record.restored().to_json().into();

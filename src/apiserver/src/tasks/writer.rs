@@ -158,6 +158,18 @@ impl LoopbackWriter<'_> {
     /// sync handles them.
     pub(crate) async fn try_update(
         &self,
+        target: (&str, &str, &str),
+        part: Part,
+        mode: UpdateMode,
+        next: impl Fn(&Value) -> Value + Send + Sync,
+    ) -> Result<(), Status> {
+        self.try_update_in("", target, part, mode, next).await
+    }
+
+    /// Like [`Self::try_update`], for an object in a namespace.
+    pub(crate) async fn try_update_in(
+        &self,
+        namespace: &str,
         (group_version, plural, name): (&str, &str, &str),
         part: Part,
         mode: UpdateMode,
@@ -165,7 +177,7 @@ impl LoopbackWriter<'_> {
     ) -> Result<(), Status> {
         let Some(resource) = self.api.registry.load().find(group_version, plural).cloned() else { return Ok(()) };
         let subresource = if part == Part::Status { "status" } else { "" };
-        let scope = RequestScope { resource, namespace: "", name, subresource };
+        let scope = RequestScope { resource, namespace, name, subresource };
         let options = self.options();
         let change = UpdateParams { api: self.api, user: &self.user, part, options: &options, mode };
         match update::apply(&change, &scope, &mut Vec::new(), |old| Ok(next(old))).await {

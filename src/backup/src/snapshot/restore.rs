@@ -23,6 +23,15 @@ use tokio::net::TcpStream;
 /// How long another server may take to respond before it counts as stopped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
+const VOLUMES_NOTE: &str = "\
+The data in volumes is not restored: each volume keeps its current files.
+- Local volumes and VolumeSnapshots that are newer than the snapshot lose their objects. Their files stay on disk; look \
+for a Leftover with `rk volume ls`.
+- If a local volume was moved, converted or deleted after the snapshot, its pods wait for the missing directory.
+- A deletion, move or conversion of a local volume that was in progress does not continue.
+- A replicated volume continues with its newest replica. If you must choose one, `rk status` names the command \
+`rk volume resolve`.";
+
 /// The arguments of a restore.
 pub(super) struct RestoreRequest {
     pub(super) data_dir: PathBuf,
@@ -72,10 +81,12 @@ pub(super) async fn run(request: RestoreRequest) -> anyhow::Result<()> {
         let taken = Timestamp::from_second(archive::describe(source.path())?.created).unwrap_or_default();
         let warning = format!(
             "the cluster state will be replaced with the snapshot from {taken}. All later changes to objects are \
-             lost, and pods that are not in the snapshot are stopped. The data in volumes is not restored.\n{}",
+             lost, and pods that are not in the snapshot are stopped.\n{VOLUMES_NOTE}\n{}",
             other_servers_warning(&data_dir).await
         );
         confirm(&warning, yes)?;
+    } else {
+        eprintln!("{VOLUMES_NOTE}");
     }
     let restored = tokio::task::spawn_blocking(move || restore(&data_dir, &node, source.path(), token.as_deref()));
     restored.await.context("the restore task failed")??.print();

@@ -5,7 +5,7 @@ mod colocation;
 
 use std::sync::Arc;
 
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey, Scope};
+use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -19,6 +19,7 @@ use serde_json::json;
 
 use super::node_paths::LocalPathConfig;
 use super::provision::{DataSource, ProvisionError, ProvisionRequest};
+use super::scripts::{self, CONFIG};
 use super::{path_pattern, shared};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
@@ -29,7 +30,6 @@ use crate::volumes::{BY_CLAIM, UNBOUND, owner};
 const PROVISIONER_ANNOTATIONS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
-const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
 
 struct ClaimProvisioner {
     context: Context,
@@ -46,7 +46,6 @@ struct ClaimProvisioner {
 
 pub(super) fn start(context: &Context, default_dir: String, events: &EventRecorder) {
     let informers = &context.informers;
-    let config = Scope { fields: Some(format!("metadata.name={}", CONFIG.1)), ..Scope::namespace(CONFIG.0) };
     let claims = ClaimProvisioner {
         context: context.clone(),
         claims: informers.of(),
@@ -54,12 +53,14 @@ pub(super) fn start(context: &Context, default_dir: String, events: &EventRecord
         classes: informers.of(),
         nodes: informers.of(),
         pods: informers.of(),
-        config: informers.scoped(config),
+        config: scripts::config_informer(context),
         default_dir,
         events: events.clone(),
     };
     let queue = context.queue("local-volume-claims");
     context.feed_own(&claims.claims, &queue);
+    let all = claims.claims.clone();
+    context.feed(&claims.claims, &queue, move |change| waiting_clones(&all, change.object()));
     // The scheduler may have seen the StorageClass before this informer did.
     let seeking = claims.claims.clone();
     context.feed(&claims.classes, &queue, move |change| {
@@ -93,6 +94,16 @@ fn awaiting(claims: &Informer<PersistentVolumeClaim>, snapshot: &VolumeSnapshot)
     }
     let begun = claims.by_index(&PVCS_BY_SNAPSHOT, &ObjectKey::of(snapshot).to_string());
     begun.iter().filter(|claim| is_waiting(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
+}
+
+/// The PVCs that wait until `source` is bound.
+fn waiting_clones(claims: &Informer<PersistentVolumeClaim>, source: &PersistentVolumeClaim) -> Vec<ObjectKey> {
+    let names_source = |claim: &PersistentVolumeClaim| {
+        let named = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref());
+        named.map(|named| &named.name) == source.metadata.name.as_ref()
+    };
+    let all = claims.in_namespace(source.metadata.namespace.as_deref().unwrap_or_default());
+    all.iter().filter(|claim| is_waiting(claim) && names_source(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
 }
 
 /// Whether the claim may wait for a volume of this provisioner.
@@ -291,6 +302,11 @@ impl ClaimProvisioner {
             Ok(_) => {
                 let text = format!("Successfully provisioned volume {name}");
                 self.events.event(claim, EventType::Normal, "ProvisioningSucceeded", text);
+
+                if let Some(text) = self.config.get(CONFIG.0, CONFIG.1).and_then(|config| scripts::warning(&config)) {
+                    tracing::warn!(volume = name, "{text}");
+                    self.events.event(claim, EventType::Warning, "ConfigIgnored", text);
+                }
                 Ok(Next::Done)
             }
             Err(error) if client::retry::is_already_exists(&error) => Ok(Next::Done),
@@ -428,8 +444,8 @@ mod tests {
         stop.cancel();
     }
 
-    #[tokio::test]
-    async fn clone_is_created_on_source_node() {
+    #[tokio::test(start_paused = true)]
+    async fn clone_is_created_on_source_node_and_bound_after_the_copy() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         fake.put(&class()).unwrap();
         ["edge-1", "edge-2"].iter().for_each(|name| fake.put(&node(name)).unwrap());
@@ -455,7 +471,17 @@ mod tests {
         start(&context, "/v".to_owned(), &context.recorder(PROVISIONER));
         let is_made = |volume: &PersistentVolume| volume.metadata.name.as_deref() != Some("pv");
         let made = fake.wait_for(|fake| fake.list::<PersistentVolume>().into_iter().find(is_made)).await;
-        assert_eq!(non_empty_value(&made.expect("a volume").metadata, NODE), Some("edge-2"));
+        let mut made = made.expect("a volume");
+        assert_eq!(non_empty_value(&made.metadata, NODE), Some("edge-2"));
+
+        crate::volumes::start(&context);
+        let bound = |fake: &FakeApi| fake.get::<PersistentVolumeClaim>("shop", "data").filter(is_ready);
+        assert!(fake.wait_for(bound).await.is_none());
+
+        made.metadata.resource_version = None;
+        made.metadata.annotations.as_mut().unwrap().insert(objects::local_volumes::SIZE.into(), "1Gi".into());
+        fake.put(&made).unwrap();
+        assert!(fake.wait_for(bound).await.is_some());
         stop.cancel();
     }
 

@@ -4,7 +4,9 @@
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition,
+};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -16,6 +18,7 @@ use objects::quantity::Quantity;
 use serde_json::{Value, json};
 
 use super::provision::{disk_of, node_of, requested};
+use super::scripts::{self, RETAINED};
 use crate::context::{Context, synced};
 use crate::controller_ref::has_finalizer;
 use crate::error::ReconcileError;
@@ -127,6 +130,7 @@ pub(super) struct LifecycleController {
     claims: Informer<PersistentVolumeClaim>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
+    config: Informer<ConfigMap>,
     events: EventRecorder,
 }
 
@@ -138,10 +142,14 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
         claims: informers.of(),
         classes: informers.of(),
         nodes: informers.of(),
+        config: scripts::config_informer(context),
         events: events.clone(),
     };
     let queue = context.queue("local-volumes");
     context.feed_own(&controller.volumes, &queue);
+    let all = controller.volumes.clone();
+    context
+        .feed(&controller.config, &queue, move |_| all.list().iter().map(|volume| ObjectKey::of(&**volume)).collect());
     context.feed(&controller.claims, &queue, |change| {
         let volume = change.object().spec.as_ref().and_then(|spec| spec.volume_name.clone());
         volume.map(ObjectKey::cluster).into_iter().collect()
@@ -161,6 +169,7 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
         synced(&controller.claims),
         synced(&controller.classes),
         synced(&controller.nodes),
+        synced(&controller.config),
     ];
     context.run(queue, controller, ready);
 }
@@ -168,6 +177,11 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
 impl Reconcile for LifecycleController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(volume) = self.volumes.get_key(&key) else { return Ok(Next::Done) };
+        if scripts::must_retain(&self.config, &volume) {
+            self.retain(&volume).await?;
+            return Ok(Next::Done);
+        }
+
         let claim = self.claim_of(&volume);
         let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
         let class = class.and_then(|name| self.classes.get("", name));
@@ -215,6 +229,21 @@ impl LifecycleController {
         let metadata =
             json!({"finalizers": finalizers, "labels": {NODE: node}, "annotations": {SIZE: capacity(volume)}});
         self.patch(volume, json!({"metadata": metadata})).await
+    }
+
+    async fn retain(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+        let reason = "rk does not run the custom teardown script or teardownCommand of kube-system/local-path-config";
+        let spec = json!({"persistentVolumeReclaimPolicy": "Retain"});
+        self.patch(volume, json!({"metadata": {"annotations": {RETAINED: reason}}, "spec": spec})).await?;
+
+        let text = format!(
+            "{reason}, so the reclaim policy is now Retain: archive or delete {} on node {} yourself",
+            path(volume).unwrap_or_default(),
+            node_of(volume).unwrap_or_default()
+        );
+        tracing::warn!(volume = volume.metadata.name.as_deref(), "{text}");
+        self.events.event(volume, EventType::Warning, "VolumeRetained", text);
+        Ok(())
     }
 
     async fn delete(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {

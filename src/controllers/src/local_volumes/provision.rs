@@ -22,6 +22,8 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const MAX_DIR_NAME_BYTES: usize = 240;
 /// The annotation that k3s's provisioner uses.
 pub(super) const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
+/// The PVC was Pending in a restored snapshot. The node warns if it finds no data, which may be on another node.
+const RESTORED: &str = "rk.io/local-volume-restored";
 
 /// Why provisioning failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,6 +94,9 @@ impl ProvisionRequest<'_> {
         let mut annotations = BTreeMap::from([(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned())]);
         annotations.insert(SELECTED_NODE.to_owned(), node.unwrap_or_default().to_owned());
         annotations.extend(self.origin.as_ref().map(|origin| (SOURCE.to_owned(), origin.dir.clone())));
+        if non_empty_value(&self.claim.metadata, RESTORED).is_some() {
+            annotations.insert(RESTORED.to_owned(), "true".to_owned());
+        }
         let (local, host_path) = self.source(path, location.shared);
         let keeper = node.map(str::to_owned).or_else(|| self.managing_node.clone());
         Ok(PersistentVolume {

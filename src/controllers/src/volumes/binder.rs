@@ -143,6 +143,9 @@ impl Reconcile for Binder {
             Step::Bind => {
                 let found = found.or_else(|| named.map(|volume| MatchedVolume { volume, assumption: None }));
                 let Some(found) = found else { return Ok(Next::Done) };
+                if let Some(message) = plan::copying(&claim, &found.volume) {
+                    return self.wait(&key, &claim, Some(message)).await;
+                }
                 self.bind(&key, &claim, found).await
             }
             Step::MarkLost(message) => self.mark_lost(&key, &claim, &message).await,

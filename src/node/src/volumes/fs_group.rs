@@ -7,10 +7,11 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::OFlag;
+use nix::fcntl::{AtFlags, OFlag};
+use nix::unistd::{Gid, fchownat};
 use runtime::dir_tree;
 
 use super::volume_plugins::VolumeTarget;
@@ -39,30 +40,55 @@ pub(super) async fn apply(path: &Path, target: &VolumeTarget) -> Result<(), Volu
 }
 
 /// Makes everything below `root` owned by, readable and writable for `group`, and makes new files inherit it. With
-/// `on_mismatch`, it does nothing if the root already matches.
+/// `on_mismatch`, it does nothing if the root already matches. As in the kubelet, a file that cannot be changed is
+/// only logged, because file systems such as exFAT have no owners.
 pub(crate) fn set_ownership(root: &Path, group: u32, on_mismatch: bool) -> io::Result<()> {
     let top = fs::OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(root)?;
     let meta = top.metadata()?;
     if on_mismatch && meta.gid() == group && meta.mode() & DIR_MODE_MASK == DIR_MODE_MASK {
         return Ok(());
     }
+
+    let mut change = SetOwnership { group, failures: 0, first_failure: None };
     if meta.is_dir() {
-        dir_tree::walk(top.try_clone()?, &mut SetOwnership { group })?;
+        dir_tree::walk(top.try_clone()?, &mut change)?;
     }
+
     // Change the root last, because it marks the whole volume as done and this walk may be interrupted.
-    chown(fd_path(&top), None, Some(group))?;
-    grant_group_access(&top).map(drop)
+    change.apply(&top);
+    if let Some((file, error)) = change.first_failure {
+        let failures = change.failures;
+        tracing::warn!(volume = ?root, failures, ?file, %error, "cannot apply fsGroup to all files; continuing");
+    }
+    Ok(())
 }
 
 struct SetOwnership {
     group: u32,
+    failures: u64,
+    first_failure: Option<(PathBuf, io::Error)>,
+}
+
+impl SetOwnership {
+    /// Changes the mode even if the group cannot be changed.
+    fn apply(&mut self, file: &File) {
+        let group = Some(Gid::from_raw(self.group));
+        let owned =
+            fchownat(Some(file.as_raw_fd()), "", None, group, AtFlags::AT_EMPTY_PATH | AtFlags::AT_SYMLINK_NOFOLLOW);
+        let granted = grant_group_access(file);
+
+        if let Err(error) = owned.map_err(io::Error::from).and(granted) {
+            self.failures += 1;
+            self.first_failure.get_or_insert_with(|| (fs::read_link(fd_path(file)).unwrap_or_default(), error));
+        }
+    }
 }
 
 impl dir_tree::Visitor for SetOwnership {
     fn entry(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<bool> {
-        let at = entry.path();
-        lchown(&at, None, Some(self.group))?;
-        grant_group_access(&open_no_follow(&at)?)
+        let file = open_no_follow(&entry.path())?;
+        self.apply(&file);
+        Ok(file.metadata()?.is_dir())
     }
 }
 
@@ -77,15 +103,14 @@ fn open_no_follow(at: &Path) -> io::Result<File> {
     fs::OpenOptions::new().read(true).custom_flags(flags.bits()).open(at)
 }
 
-/// Grants the group access to a file or directory, and returns true for a directory. Symlinks are left unchanged.
-fn grant_group_access(file: &File) -> io::Result<bool> {
+/// Grants the owner and the group access to a file or directory. Symlinks are left unchanged.
+fn grant_group_access(file: &File) -> io::Result<()> {
     let meta = file.metadata()?;
     if meta.is_symlink() {
-        return Ok(false);
+        return Ok(());
     }
-    let extra = if meta.is_dir() { DIR_MODE_MASK & !0o700 } else { 0o060 };
-    fs::set_permissions(fd_path(file), fs::Permissions::from_mode(meta.mode() & 0o7777 | extra))?;
-    Ok(meta.is_dir())
+    let extra = if meta.is_dir() { DIR_MODE_MASK } else { 0o660 };
+    fs::set_permissions(fd_path(file), fs::Permissions::from_mode(meta.mode() & 0o7777 | extra))
 }
 
 #[cfg(test)]
@@ -106,17 +131,17 @@ mod tests {
         fs::create_dir_all(volume.path().join("a/b")).unwrap();
         for path in [&file, &secret] {
             fs::write(path, "").unwrap();
-            fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o400)).unwrap();
         }
         symlink(outside.path(), volume.path().join("a/folder")).unwrap();
         symlink(&secret, volume.path().join("a/link")).unwrap();
         set_ownership(volume.path(), fs::metadata(volume.path()).unwrap().gid(), false).unwrap();
-        assert_eq!((mode(&file), mode(&secret)), (0o660, 0o600));
+        assert_eq!((mode(&file), mode(&secret)), (0o660, 0o400));
         assert_eq!(mode(&volume.path().join("a/b")) & DIR_MODE_MASK, DIR_MODE_MASK);
     }
 
     #[test]
-    fn interrupted_change_is_repeated() {
+    fn files_that_cannot_be_changed_are_skipped() {
         if !nix::unistd::geteuid().is_root() {
             skip::because!("not root");
             return;
@@ -124,6 +149,9 @@ mod tests {
         let volume = tempfile::tempdir().unwrap();
         let (root, sealed) = (volume.path().to_owned(), volume.path().join("sealed"));
         fs::create_dir(&sealed).unwrap();
+        fs::write(sealed.join("file"), "").unwrap();
+        fs::write(root.join("file"), "").unwrap();
+        symlink(&sealed, root.join("link")).unwrap();
         let group = fs::metadata(&root).unwrap().gid() + 1;
         let at = sealed.clone();
         // The mount is private to this thread and ends with it.
@@ -133,11 +161,13 @@ mod tests {
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
             mount(Some(&at), &at, none, MsFlags::MS_BIND, none).unwrap();
             mount(none, &at, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY, none).unwrap();
+            set_ownership(&at, group, true)?;
             set_ownership(&root, group, true)
         });
-        tried.join().unwrap().unwrap_err();
-        set_ownership(volume.path(), group, true).unwrap();
-        assert_eq!(fs::metadata(&sealed).unwrap().gid(), group);
+        tried.join().unwrap().unwrap();
+
+        let is_changed = |name| fs::symlink_metadata(volume.path().join(name)).unwrap().gid() == group;
+        assert_eq!([".", "file", "link", "sealed"].map(is_changed), [true, true, true, false]);
     }
 
     #[test]
@@ -157,7 +187,7 @@ mod tests {
         let link = volume.path().join("folder");
         symlink(outside.path(), &link).unwrap();
         let before = mode(outside.path());
-        assert!(!grant_group_access(&open_no_follow(&link).unwrap()).unwrap());
+        grant_group_access(&open_no_follow(&link).unwrap()).unwrap();
         assert_eq!(mode(outside.path()), before);
     }
 }

@@ -1,5 +1,5 @@
 //! The node side of the built-in local-path provisioner ([`objects::local_volumes`]). [`prepare`] creates a volume's
-//! directory at its first mount. [`task`] resizes it, and removes it when the volume is deleted.
+//! directory at its first mount. [`task`] copies a clone, resizes a volume, and removes it when it is deleted.
 //!
 //! Invariants: once the PersistentVolume records that its directory exists, the directory is never created again. Its
 //! data must be elsewhere, and an empty directory would be worse than a pod that waits. Every step is safe against
@@ -8,6 +8,7 @@
 mod directory;
 mod free_space;
 pub(crate) mod inventory;
+mod links;
 pub(crate) mod maintenance;
 mod nested;
 mod quiesce;
@@ -43,12 +44,14 @@ use crate::volumes::VolumeContext;
 
 /// How long a pod waits for a locked directory before it reports that.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Volume annotation: the volume had no data in a snapshot of the datastore that was restored.
+const RESTORED: &str = "rk.io/local-volume-restored";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalVolumeError {
     #[error(
-        "directory {} of volume {volume} is missing: check that its disk is mounted, then restore the \
-         directory or delete the claim",
+        "directory {} of volume {volume} is missing: check that its disk is mounted, and look for a Leftover with \
+         `rk volume ls`; then restore the directory or delete the claim",
         path.display()
     )]
     Gone { path: PathBuf, volume: String },
@@ -62,6 +65,16 @@ pub(crate) enum LocalVolumeError {
     NotADirectory(PathBuf),
     #[error("{} is a symbolic link in another volume, which rk does not follow: replace it with a directory", .0.display())]
     LinkInVolume(PathBuf),
+    #[error(
+        "{} is a symbolic link that a pod may have created, or that leads through a volume: use a directory, or a \
+         link that belongs to root and is outside all volumes",
+        .0.display()
+    )]
+    UntrustedLink(PathBuf),
+    #[error("cannot copy the data source, because {} already exists: move it away, or rename the PVC", .0.display())]
+    Occupied(PathBuf),
+    #[error("the snapshot's directory {} is missing: mount its disk, or delete the VolumeSnapshot", .0.display())]
+    SnapshotGone(PathBuf),
     #[error("the volume requests {wanted} bytes, but the disk of {} has a capacity of only {disk}", directory.display())]
     TooLarge { directory: PathBuf, wanted: u64, disk: u64 },
     #[error("the data source {} no longer exists", .0.display())]
@@ -191,9 +204,10 @@ impl LocalVolumes {
                 && non_empty_value(meta, SIZE).is_none()
         };
         let by_snapshot = |content: &Arc<VolumeSnapshotContent>| {
-            let is_ready = content.status.as_ref().and_then(|status| status.ready_to_use) == Some(true);
             let meta = &content.metadata;
-            !is_ready && meta.deletion_timestamp.is_none() && non_empty_value(meta, SOURCE) == Some(dir)
+            !snapshots::was_taken(content)
+                && meta.deletion_timestamp.is_none()
+                && non_empty_value(meta, SOURCE) == Some(dir)
         };
         self.volumes.list().iter().any(by_volume) || self.contents().iter().any(by_snapshot)
     }
@@ -211,6 +225,10 @@ fn node_scope(node: &str) -> Scope {
     Scope { labels: Some(format!("{NODE}={node}")), ..Scope::all() }
 }
 
+fn was_created(volume: &PersistentVolume) -> bool {
+    non_empty_value(&volume.metadata, SIZE).is_some()
+}
+
 fn deletes(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }
@@ -223,7 +241,8 @@ fn is_kept_for(twin: &PersistentVolume, volume: &PersistentVolume) -> bool {
     (non_empty_value(&twin.metadata, SIZE).is_some() || is_shared(twin)) && !goes_first
 }
 
-/// Ensures that the volume's directory exists with its size, and returns it. `None` for volumes of other provisioners.
+/// Ensures that the volume's directory exists with its size, and returns it, or its target if it is a link. `None` for
+/// volumes of other provisioners.
 pub(crate) async fn prepare(
     context: &VolumeContext,
     volume: &PersistentVolume,
@@ -234,12 +253,16 @@ pub(crate) async fn prepare(
     if !context.is_offline() && tokio::time::timeout(LOCK_TIMEOUT, context.local.volumes.synced()).await.is_err() {
         return Err(LocalVolumeError::NotSynced(dir));
     }
-    context.local.check_links(&dir).await?;
-    let was_created = non_empty_value(&volume.metadata, SIZE).is_some();
-    let source = non_empty_value(&volume.metadata, SOURCE).map(PathBuf::from);
-    if !was_created && let Some(source) = &source {
-        context.local.check_links(source).await?;
-    }
+    let real_dir = context.local.resolve(&dir, Some(volume)).await?;
+    let was_created = was_created(volume);
+    let source = match non_empty_value(&volume.metadata, SOURCE).map(Path::new) {
+        Some(source) if !was_created => {
+            // Wait for a restore or removal of the source. A later one sees this volume, and does not start.
+            drop(context.local.lock(source).await?);
+            Some(context.local.resolve(source, None).await?)
+        }
+        _ => None,
+    };
 
     let twins = context.local.volumes_sharing_dir(volume);
     if twins.iter().any(|twin| awaits_removal(&twin.metadata) && deletes(twin)) {
@@ -251,11 +274,12 @@ pub(crate) async fn prepare(
         non_empty_value(&volume.metadata, NODE).filter(|maker| is_shared(volume) && *maker != context.config.name);
     let bytes = quantities::whole(&k8s_openapi::apimachinery::pkg::api::resource::Quantity(size.clone()));
     let order = directory::DirectorySpec {
-        path: dir.clone(),
+        path: real_dir.clone(),
         volume: volume.metadata.name.clone().unwrap_or_default(),
         bytes: bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or_default(),
         // The offline cache may date from before the directory was created.
         was_created: was_created || context.is_offline(),
+        is_restored: non_empty_value(&volume.metadata, RESTORED).is_some(),
         delete_with_volume: deletes(volume),
         is_shared: is_shared(volume),
         creator_node: maker.map(str::to_owned),
@@ -288,7 +312,7 @@ pub(crate) async fn prepare(
         }
     }
     drop(dir_lock);
-    Ok(Some(dir))
+    Ok(Some(real_dir))
 }
 
 /// Runs file operations on a blocking thread.
@@ -378,14 +402,21 @@ fn report_error(context: &VolumeContext, volume: &PersistentVolume, error: &Loca
         Some(_) => "VolumeResizeFailed",
         None => "ProvisioningFailed",
     };
+
+    // The owner of a Pending clone may not be able to read the events of its PersistentVolume.
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+    if let Some(claim) = claim.filter(|_| reason == "ProvisioningFailed") {
+        context.events.event_for(claim, EventType::Warning, reason, text.clone());
+    }
     context.events.event(volume, EventType::Warning, reason, text);
 }
 
-/// Whether a volume that is not being deleted needs work: it was expanded, or other nodes are waiting for its shared
-/// directory. Any other directory is created with its first pod.
+/// Whether a volume that is not being deleted needs work: it was expanded, its PVC waits for a copy, or other nodes
+/// wait for its shared directory. Any other directory is created with its first pod.
 fn is_due(volume: &PersistentVolume) -> bool {
     match non_empty_value(&volume.metadata, SIZE) {
         Some(size) => capacity(volume) != Some(size),
+        None if non_empty_value(&volume.metadata, SOURCE).is_some() => maintenance::reason(volume).is_none(),
         None => is_shared(volume),
     }
 }
@@ -393,11 +424,14 @@ fn is_due(volume: &PersistentVolume) -> bool {
 /// Whether the node has work for a volume. The control plane alone releases a deleted volume whose data is retained.
 fn has_work(volume: &PersistentVolume) -> bool {
     let meta = &volume.metadata;
-    let is_going = awaits_removal(meta) && deletes(volume);
-    is_local(volume) && (is_going || (meta.deletion_timestamp.is_none() && is_due(volume)))
+    is_due_for_removal(volume) || (is_local(volume) && meta.deletion_timestamp.is_none() && is_due(volume))
 }
 
-/// Removes a deleted volume's data, applies an expanded volume's size, or creates a shared directory.
+fn is_due_for_removal(volume: &PersistentVolume) -> bool {
+    is_local(volume) && awaits_removal(&volume.metadata) && deletes(volume)
+}
+
+/// Removes a deleted volume's data, applies an expanded volume's size, or creates a clone or a shared directory.
 async fn reconcile(context: &VolumeContext, volume: &PersistentVolume) -> Result<(), LocalVolumeError> {
     let meta = &volume.metadata;
     if !has_work(volume) {
@@ -409,12 +443,15 @@ async fn reconcile(context: &VolumeContext, volume: &PersistentVolume) -> Result
         return Err(LocalVolumeError::NotSynced(path(volume).unwrap_or_default().into()));
     }
     if awaits_removal(meta) {
-        if !is_confirmed(&context.config.name, &Api::all(context.client.clone()), volume, has_work).await? {
+        if !is_confirmed(&context.config.name, &Api::all(context.client.clone()), volume, is_due_for_removal).await? {
             return Ok(());
         }
         if let Some(dir) = path(volume) {
             let is_kept = || context.local.volumes_sharing_dir(volume).iter().any(|twin| is_kept_for(twin, volume));
-            remove(context, dir, is_kept).await?;
+            if let Some(target) = remove(context, dir, is_kept).await? {
+                let text = format!("{dir} was a symbolic link; the data stays in {}", target.display());
+                context.events.event(volume, EventType::Warning, "VolumeRetained", text);
+            }
         }
         return patch(
             context,
@@ -423,17 +460,29 @@ async fn reconcile(context: &VolumeContext, volume: &PersistentVolume) -> Result
         )
         .await;
     }
+
+    // The source of a clone has no directory if no pod has started with it.
+    let source_dir = non_empty_value(meta, SOURCE).filter(|_| !was_created(volume));
+    let is_unused = |source: &PersistentVolume| !was_created(source) && maintenance::reason(source).is_none();
+    let source = context.local.volumes.list().into_iter().find(|other| path(other) == source_dir && is_unused(other));
+    if let Some(source) = source {
+        prepare(context, &source).await?;
+    }
     prepare(context, volume).await.map(drop)
 }
 
 /// Removes a directory tree unless it is still needed. If `is_kept` is true, the directory stays and that counts as
-/// success.
-async fn remove(context: &VolumeContext, dir: &str, is_kept: impl Fn() -> bool) -> Result<(), LocalVolumeError> {
+/// success. If it was a link, returns its target, which stays.
+async fn remove(
+    context: &VolumeContext,
+    dir: &str,
+    is_kept: impl Fn() -> bool,
+) -> Result<Option<PathBuf>, LocalVolumeError> {
     let path = PathBuf::from(dir);
     let dir_lock = context.local.try_lock(&path)?;
     // Check only after locking, because the previous lock holder may have started to use the directory.
     if is_kept() {
-        return Ok(());
+        return Ok(None);
     }
     if context.local.is_data_source(dir) {
         return Err(LocalVolumeError::Busy(path));
@@ -441,15 +490,18 @@ async fn remove(context: &VolumeContext, dir: &str, is_kept: impl Fn() -> bool) 
     if contains_other_volumes(&path, &known_dirs(&context.local)) {
         return Err(LocalVolumeError::ContainsVolumes(path));
     }
-    match context.local.check_links(&path).await {
+    match context.local.resolve(&path, None).await {
         // A pod of the outer volume has replaced the directory. What the link leads to is not the volume's data.
-        Err(LocalVolumeError::LinkInVolume(_)) => return Ok(()),
-        checked => checked?,
+        Err(LocalVolumeError::LinkInVolume(_)) => return Ok(None),
+        Err(error @ LocalVolumeError::Interrupted(_)) => return Err(error),
+        // The other errors concern a final link, which the removal does not follow.
+        _ => {}
     }
     let gone = path.clone();
     in_background(&path, move || {
         let _alone = dir_lock;
-        directory::remove(&gone)
+        let target = gone.read_link().ok();
+        directory::remove(&gone).map(|()| target)
     })
     .await
 }

@@ -153,8 +153,8 @@ pub(super) async fn set_up_persistent(
         return Err(pvc::PvcError::Block(volume.metadata.name.clone().unwrap_or_default()).into());
     }
     // Create a local volume's directory before it is used.
-    local::prepare(context, volume).await?;
-    let spec = &*Box::pin(context.local.bind_if_nested(volume, spec, target)).await?;
+    let dir = local::prepare(context, volume).await?;
+    let spec = &*Box::pin(context.local.spec_for_pod(dir.as_deref(), spec, target)).await?;
     if is_replicated(volume) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         Box::pin(replicated::access::prepare(context, name)).await.map_err(VolumeError::Replicated)?;

@@ -3,6 +3,7 @@
 use client::EventType;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use objects::local_volumes::{MAINTENANCE, NODE, SIZE, SOURCE, is_local, non_empty_value};
 use objects::quantity::Quantity;
 use objects::volumes::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, SIZE_BEFORE, annotation, awaits_consumer, belongs_to, class_of,
@@ -156,6 +157,20 @@ pub(super) fn provisioning(by: &str) -> ClaimEvent {
          registered."
     );
     normal("ExternalProvisioning", text)
+}
+
+/// The event while a node copies the data source of a local volume. Once the PVC is Bound, its user may change the source.
+pub(super) fn copying(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<ClaimEvent> {
+    let has = |name| non_empty_value(&volume.metadata, name).is_some();
+    // Under maintenance, the data comes from a backup.
+    let is_incomplete = is_local(volume) && has(SOURCE) && !has(SIZE) && !has(MAINTENANCE);
+    if !is_incomplete || annotation(&claim.metadata, BIND_COMPLETED).is_some() {
+        return None;
+    }
+
+    let node = non_empty_value(&volume.metadata, NODE).unwrap_or_default();
+    let text = format!("waiting for node {node} to copy the data source; the node must be Ready and upgraded");
+    Some(normal("Provisioning", text))
 }
 
 /// The event for a bound PVC that requests more than its capacity.

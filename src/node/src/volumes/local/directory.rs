@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use client::format_error;
@@ -27,6 +27,8 @@ pub(super) struct DirectorySpec {
     pub(super) bytes: u64,
     /// The directory has been created before.
     pub(super) was_created: bool,
+    /// The datastore was restored, so the volume may have data in another place.
+    pub(super) is_restored: bool,
     /// The directory is removed with its volume.
     pub(super) delete_with_volume: bool,
     /// The directory is shared by all nodes.
@@ -45,8 +47,10 @@ pub(super) type VolumeWarning = (&'static str, String);
 /// Creates the directory if it never existed, and sets its quota. The returned warnings are for events and are not
 /// failures.
 pub(super) fn ensure(spec: &DirectorySpec) -> Result<Vec<VolumeWarning>, LocalVolumeError> {
-    match fs::symlink_metadata(&spec.path) {
-        Ok(metadata) if metadata.is_dir() => {}
+    let found = fs::symlink_metadata(&spec.path);
+    let restore_warning = (found.is_err() && spec.is_restored).then(|| restore_warning(spec));
+    match found {
+        Ok(metadata) if metadata.is_dir() => check_is_own_copy(spec)?,
         Ok(_) => return Err(LocalVolumeError::NotADirectory(spec.path.clone())),
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(&spec.path)(error)),
         Err(_) if spec.was_created => {
@@ -57,10 +61,47 @@ pub(super) fn ensure(spec: &DirectorySpec) -> Result<Vec<VolumeWarning>, LocalVo
             None => create(spec)?,
         },
     }
-    let unlimited = project_quota::limit(&spec.path, &spec.volume, spec.bytes).err();
-    let warnings =
-        [unlimited.map(|why| quota_warning(spec, &why)), tmpfs_warning(&spec.path), not_shared_warning(spec)];
+
+    let unlimited = match project_quota::used(&spec.path) {
+        Some(used) if has_outgrown(used, spec.bytes) => Some(ProjectQuotaError::Full(used)),
+        _ => project_quota::limit(&spec.path, &spec.volume, spec.bytes).err(),
+    };
+    let warnings = [
+        unlimited.map(|why| quota_warning(spec, &why)),
+        tmpfs_warning(&spec.path),
+        not_shared_warning(spec),
+        restore_warning,
+    ];
     Ok(warnings.into_iter().flatten().collect())
+}
+
+/// A restore of the datastore can undo an expansion. The old quota would then fail every write.
+fn has_outgrown(used: u64, bytes: u64) -> bool {
+    bytes > 0 && used > with_slack(bytes)
+}
+
+/// A link beside a clone's directory, whose target is the name of the volume for which the directory was copied.
+fn copy_marker(path: &Path) -> PathBuf {
+    partial_path(path).with_extension("copy")
+}
+
+/// Whether the node must copy to a path that a `pathPattern` may also have given to another volume.
+fn needs_copy_marker(spec: &DirectorySpec) -> bool {
+    let is_unique = spec.path.to_string_lossy().contains(&spec.volume);
+    spec.source.is_some() && !spec.was_created && spec.creator_node.is_none() && !is_unique
+}
+
+/// Fails if the existing directory of a new clone has the data of another volume. It is never overwritten.
+fn check_is_own_copy(spec: &DirectorySpec) -> Result<(), LocalVolumeError> {
+    let is_marked = || copy_marker(&spec.path).read_link().is_ok_and(|volume| volume == Path::new(&spec.volume));
+    if needs_copy_marker(spec) && !is_marked() { Err(LocalVolumeError::Occupied(spec.path.clone())) } else { Ok(()) }
+}
+
+fn write_copy_marker(spec: &DirectorySpec) -> io::Result<()> {
+    let marker = copy_marker(&spec.path);
+    durable::remove_file(&marker)?;
+    symlink(&spec.volume, &marker)?;
+    durable::sync_parent(&marker)
 }
 
 fn create(spec: &DirectorySpec) -> Result<(), LocalVolumeError> {
@@ -74,6 +115,10 @@ fn create(spec: &DirectorySpec) -> Result<(), LocalVolumeError> {
     if spec.bytes > disk {
         return Err(LocalVolumeError::TooLarge { directory: parent.to_owned(), wanted: spec.bytes, disk });
     }
+    if needs_copy_marker(spec) {
+        write_copy_marker(spec).map_err(io_error(parent))?;
+    }
+
     let bytes = if spec.source.is_some() { with_slack(spec.bytes) } else { spec.bytes };
     populate(&spec.path, spec.source.as_deref(), spec.min_free_percent, |part| {
         // Set the quota while the directory is empty, so that all copied files count. A failure is reported later.
@@ -151,6 +196,15 @@ fn quota_warning(spec: &DirectorySpec, why: &ProjectQuotaError) -> VolumeWarning
     ("VolumeSizeNotEnforced", text)
 }
 
+fn restore_warning(spec: &DirectorySpec) -> VolumeWarning {
+    let text = format!(
+        "volume {} had no data in the restored snapshot, and starts with a new directory; if pods used it after the \
+         snapshot, look for that data with `rk volume ls`",
+        spec.volume
+    );
+    ("VolumeCreatedAfterRestore", text)
+}
+
 fn tmpfs_warning(path: &Path) -> Option<VolumeWarning> {
     let in_memory = statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
     in_memory.then(|| {
@@ -181,7 +235,8 @@ fn remove_tree(root: &Path) -> io::Result<()> {
     runtime::dir_tree::remove(root)
 }
 
-/// Removes a volume's directory, and any partial copy that a power failure left behind.
+/// Removes a volume's directory, and any partial copy that a power failure left behind. If the directory is a link, its
+/// target stays, as with k3s.
 pub(super) fn remove(path: &Path) -> Result<(), LocalVolumeError> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(LocalVolumeError::Refused(path.to_owned()));
@@ -196,12 +251,17 @@ pub(super) fn remove(path: &Path) -> Result<(), LocalVolumeError> {
         return if is_gone { Ok(()) } else { Err(LocalVolumeError::System(real)) };
     }
     let part = partial_path(&real);
-    match remove_tree(&part) {
+    match remove_tree(&part).and_then(|()| durable::remove_file(&copy_marker(&real))) {
         Err(error) if !is_absent(&error) => return Err(io_error(&part)(error)),
         _ => {}
     }
     match fs::symlink_metadata(&real) {
         Err(error) if is_absent(&error) => return Ok(()),
+        Ok(metadata) if metadata.is_symlink() => {
+            let kept = real.read_link().unwrap_or_default();
+            tracing::warn!(path = ?real, ?kept, "the volume directory is a symbolic link; removing only the link");
+            return durable::remove_file(&real).map_err(io_error(&real));
+        }
         Ok(metadata) if !metadata.is_dir() => return Err(LocalVolumeError::NotADirectory(real)),
         _ => {}
     }
@@ -229,6 +289,7 @@ mod tests {
             volume,
             bytes: 1 << 20,
             was_created,
+            is_restored: false,
             delete_with_volume,
             is_shared,
             creator_node: None,
@@ -329,7 +390,8 @@ mod tests {
         std::os::unix::fs::symlink(&outside, volume.join("link")).unwrap();
         std::os::unix::fs::symlink(&outside, top.path().join("alias")).unwrap();
         remove(&volume).unwrap();
-        assert!(remove(&top.path().join("alias")).is_err());
+        remove(&top.path().join("alias")).unwrap();
+        assert!(!top.path().join("alias").is_symlink());
         assert!(!volume.exists() && outside.join("kept").exists());
         assert!(matches!(remove(Path::new("/proc/sys")), Err(LocalVolumeError::System(_))));
         remove(Path::new("/proc/no-such-volume")).unwrap();
@@ -342,5 +404,28 @@ mod tests {
         let spec = spec_for(top.path().join("volumes/no-such-volume"));
         assert!(matches!(ensure(&spec), Err(LocalVolumeError::System(_))));
         assert!(!spec.path.exists());
+    }
+
+    #[test]
+    fn a_clone_keeps_its_own_directory_and_refuses_that_of_another_volume() {
+        let source = tempfile::tempdir().unwrap();
+        let top = tempfile::tempdir().unwrap();
+        let mut spec = DirectorySpec { source: Some(source.path().into()), ..spec_for(top.path().join("data")) };
+        ensure(&spec).unwrap();
+        fs::write(spec.path.join("newer"), "x").unwrap();
+        ensure(&spec).unwrap();
+
+        spec.volume = "pvc-2".into();
+        assert!(matches!(ensure(&spec), Err(LocalVolumeError::Occupied(_))));
+        assert!(spec.path.join("newer").exists());
+
+        remove(&spec.path).unwrap();
+        assert!(fs::read_dir(top.path()).unwrap().next().is_none());
+    }
+
+    #[test]
+    fn only_a_volume_far_above_its_size_keeps_its_quota() {
+        assert!(has_outgrown(20 << 20, 16 << 20));
+        assert!(!has_outgrown(17 << 20, 16 << 20) && !has_outgrown(1, 0));
     }
 }

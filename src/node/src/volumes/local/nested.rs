@@ -8,11 +8,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
+use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use nix::mount::{MntFlags, umount2};
 use objects::local_volumes::{is_local, path};
 
-use super::{LocalVolumeError, LocalVolumes, in_background, io_error};
+use super::{LocalVolumeError, LocalVolumes, io_error};
 use crate::volumes::volume_plugins::VolumeTarget;
 use crate::volumes::{hung_io, subpath};
 
@@ -65,36 +65,31 @@ impl LocalVolumes {
         NestedDir::find(dir, provisioned.filter_map(|volume| path(volume)).map(Path::new))
     }
 
-    /// Fails if `dir` leads through a symbolic link in a volume.
-    pub(super) async fn check_links(&self, dir: &Path) -> Result<(), LocalVolumeError> {
-        let Some(nested) = self.nested_dir(dir) else { return Ok(()) };
-        in_background(dir, move || nested.check_links()).await
-    }
-
-    /// The `spec` of `volume` as a pod gets it. For a nested volume, its path is a bind mount in the pod's directory,
-    /// because the runtime resolves the path again at each start of a container.
-    pub(in crate::volumes) async fn bind_if_nested<'a>(
+    /// The `spec` of a volume as a pod gets it. `dir` is the result of [`super::prepare`]. A nested volume gets a bind
+    /// mount in the pod's directory, because the runtime resolves the path again at each start of a container.
+    pub(in crate::volumes) async fn spec_for_pod<'a>(
         &self,
-        volume: &PersistentVolume,
+        dir: Option<&Path>,
         spec: &'a PersistentVolumeSpec,
         target: &VolumeTarget,
     ) -> Result<Cow<'a, PersistentVolumeSpec>, LocalVolumeError> {
-        let Some(dir) = path(volume).map(Path::new) else { return Ok(Cow::Borrowed(spec)) };
-        let nested = if is_local(volume) { self.nested_dir(dir) } else { None };
-        let Some(nested) = nested else { return Ok(Cow::Borrowed(spec)) };
+        let Some(dir) = dir else { return Ok(Cow::Borrowed(spec)) };
 
-        let mount_point = target.dir("local-volume");
-        let bound_path = mount_point.to_string_lossy().into_owned();
-        let key = mount_point.clone();
-        let bound = hung_io::run(&key, hung_io::STAT_TIMEOUT, move || nested.bind(&mount_point)).await;
-        bound.and_then(|bound| bound).map_err(io_error(dir))?;
+        let mut pod_path = dir.to_string_lossy().into_owned();
+        if let Some(nested) = self.nested_dir(dir) {
+            let mount_point = target.dir("local-volume");
+            pod_path = mount_point.to_string_lossy().into_owned();
+            let key = mount_point.clone();
+            let bound = hung_io::run(&key, hung_io::STAT_TIMEOUT, move || nested.bind(&mount_point)).await;
+            bound.and_then(|bound| bound).map_err(io_error(dir))?;
+        }
 
         let mut spec = spec.clone();
         if let Some(source) = &mut spec.local {
-            source.path.clone_from(&bound_path);
+            source.path.clone_from(&pod_path);
         }
         if let Some(source) = &mut spec.host_path {
-            source.path = bound_path;
+            source.path = pod_path;
         }
         Ok(Cow::Owned(spec))
     }

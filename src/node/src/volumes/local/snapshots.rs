@@ -1,5 +1,6 @@
 //! Snapshots of this node's local volumes: copies the files for a new VolumeSnapshotContent, and removes them when it
-//! is deleted.
+//! is deleted. A snapshot whose files are missing, as after a restore of the datastore, is not ready, and is never
+//! taken again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,12 +59,18 @@ async fn attempt(context: &VolumeContext, contents: &Informer<VolumeSnapshotCont
     outcome(&done)
 }
 
-/// Whether the snapshot's files must be copied or removed.
+/// Whether the snapshot's files must be copied, checked or removed.
 fn has_work(content: &VolumeSnapshotContent) -> bool {
     let meta = &content.metadata;
-    let is_ready = content.status.as_ref().and_then(|status| status.ready_to_use) == Some(true);
-    let is_going = awaits_removal(meta) && content.spec.deletion_policy == "Delete";
-    non_empty_value(meta, DIRECTORY).is_some() && (is_going || (meta.deletion_timestamp.is_none() && !is_ready))
+    non_empty_value(meta, DIRECTORY).is_some() && (is_due_for_removal(content) || meta.deletion_timestamp.is_none())
+}
+
+fn is_due_for_removal(content: &VolumeSnapshotContent) -> bool {
+    awaits_removal(&content.metadata) && content.spec.deletion_policy == "Delete"
+}
+
+pub(super) fn was_taken(content: &VolumeSnapshotContent) -> bool {
+    content.status.as_ref().is_some_and(|status| status.snapshot_handle.is_some() || status.ready_to_use == Some(true))
 }
 
 /// Whether the directory also belongs to a volume or another snapshot. Hand-written handles can name a volume, or the
@@ -86,7 +93,7 @@ async fn reconcile(context: &VolumeContext, content: &VolumeSnapshotContent) -> 
     let meta = &content.metadata;
     let Some(dir) = non_empty_value(meta, DIRECTORY).filter(|_| has_work(content)) else { return Ok(()) };
     if awaits_removal(meta) {
-        if !is_confirmed(&context.config.name, &Api::all(context.client.clone()), content, has_work).await? {
+        if !is_confirmed(&context.config.name, &Api::all(context.client.clone()), content, is_due_for_removal).await? {
             return Ok(());
         }
         let is_kept =
@@ -94,15 +101,34 @@ async fn reconcile(context: &VolumeContext, content: &VolumeSnapshotContent) -> 
         remove(context, dir, is_kept).await?;
         return write(context, content, "", json!({"metadata": {"finalizers": without_ours(meta)}})).await;
     }
-    copy(context, PathBuf::from(dir), non_empty_value(meta, SOURCE).map(PathBuf::from)).await?;
+    if was_taken(content) {
+        return check_files(context, content, Path::new(dir)).await;
+    }
+
+    let created = copy(context, PathBuf::from(dir), non_empty_value(meta, SOURCE).map(PathBuf::from)).await?;
     let status = json!({
         "snapshotHandle": format!("{}:{dir}", context.config.name),
-        "creationTime": i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or_default(),
+        "creationTime": i64::try_from(created.as_nanosecond()).unwrap_or_default(),
         "readyToUse": true,
         "restoreSize": restore_size(context, content).await,
         "error": null,
     });
     write(context, content, "status", json!({"status": status})).await
+}
+
+/// Fails if the directory is missing, and makes the snapshot ready again once the directory is back.
+async fn check_files(
+    context: &VolumeContext,
+    content: &VolumeSnapshotContent,
+    dir: &Path,
+) -> Result<(), LocalVolumeError> {
+    let path = dir.to_owned();
+    in_background(dir, move || if path.is_dir() { Ok(()) } else { Err(LocalVolumeError::SnapshotGone(path)) }).await?;
+
+    if content.status.as_ref().and_then(|status| status.ready_to_use) == Some(true) {
+        return Ok(());
+    }
+    write(context, content, "status", json!({"status": {"readyToUse": true, "error": null}})).await
 }
 
 /// The source volume's size, or the size of the files if that volume no longer exists.
@@ -117,23 +143,27 @@ async fn restore_size(context: &VolumeContext, content: &VolumeSnapshotContent) 
     taken.ok().and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or_default()
 }
 
-/// Copies a volume's files, unless they are there already.
-async fn copy(context: &VolumeContext, dir: PathBuf, source: Option<PathBuf>) -> Result<(), LocalVolumeError> {
+/// Copies a volume's files, unless they are there already. Returns the time of the copy.
+async fn copy(context: &VolumeContext, dir: PathBuf, source: Option<PathBuf>) -> Result<Timestamp, LocalVolumeError> {
     let dir_lock = context.local.try_lock(&dir)?;
-    for path in source.iter().chain([&dir]) {
-        context.local.check_links(path).await?;
-    }
+    context.local.resolve(&dir, None).await?;
+    let source = match source {
+        Some(source) => Some(context.local.resolve(&source, None).await?),
+        None => None,
+    };
 
     let (destination, min_free_percent) = (dir.clone(), context.config.eviction.nodefs_available_percent);
     in_background(&dir, move || {
         let _guard = dir_lock;
         if destination.is_dir() {
-            return Ok(());
+            let created = destination.metadata().and_then(|found| found.created()).ok();
+            return Ok(created.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or_else(Timestamp::now));
         }
         let source = source.ok_or_else(|| LocalVolumeError::NoSource(destination.clone()))?;
         let parent = destination.parent().unwrap_or(&destination);
         directory::create_private_dir(parent)?;
-        directory::populate(&destination, Some(&source), min_free_percent, |_| {})
+        directory::populate(&destination, Some(&source), min_free_percent, |_| {})?;
+        Ok(Timestamp::now())
     })
     .await
 }
@@ -215,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_needs_work_until_ready_and_on_deletion() {
+    fn snapshot_needs_work_unless_it_is_deleted_and_retained() {
         let content = |deleted: Option<&str>, policy: &str, ready: bool| -> VolumeSnapshotContent {
             let meta = json!({"annotations": {DIRECTORY: "/v/.snapshots/s"}, "deletionTimestamp": deleted,
                               "finalizers": [FINALIZER]});
@@ -223,7 +253,7 @@ mod tests {
             serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status})).unwrap()
         };
         let gone = Some("2026-01-01T00:00:00Z");
-        assert!(has_work(&content(None, "Delete", false)) && !has_work(&content(None, "Delete", true)));
+        assert!(has_work(&content(None, "Delete", false)) && has_work(&content(None, "Delete", true)));
         assert!(has_work(&content(gone, "Delete", true)) && !has_work(&content(gone, "Retain", false)));
     }
 
