@@ -13,6 +13,7 @@ mod hardware;
 mod host_network;
 mod kernel;
 mod node_name;
+mod replication;
 mod report;
 
 #[doc(hidden)]
@@ -179,6 +180,10 @@ fn run_checks(plan: &CheckConfig, depth: Depth) -> Vec<Finding> {
     if depth == Depth::Full {
         add("ports", conflicts::ports(plan));
         add("hardware", hardware::HardwareCheck::read().evaluate());
+    }
+    // The PATH of other users lacks the tools.
+    if depth == Depth::Full && plan.node && nix::unistd::geteuid().is_root() {
+        add("replicated volumes", replication::run());
     }
     findings
 }

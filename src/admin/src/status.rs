@@ -9,6 +9,7 @@
 mod backups;
 mod disk;
 mod events;
+mod leftover_replicas;
 mod load_balancers;
 mod manifests;
 mod memory;
@@ -145,8 +146,9 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
     let list_nodes = async {
         let list = api.deadline.limit(Api::<Node>::all(api.client.clone()).list(&all)).await?;
         let reports = nodes::collect(list.iter().map(|node| nodes::query(api, node)));
-        let (reports, versions) = join(reports, versions::check(api, &list)).await;
-        Ok::<_, Failure>((list, reports, versions))
+        let leftovers = Box::pin(leftover_replicas::check(api, &list));
+        let (reports, versions, leftovers) = join3(reports, versions::check(api, &list), leftovers).await;
+        Ok::<_, Failure>((list, reports, [leftovers, versions]))
     };
     let list_pods = async {
         let pod_api = Api::<Pod>::all(api.client.clone());
@@ -174,6 +176,6 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
     let lists = || Ok((volumes.as_deref()?, listed.as_ref()?.0.as_slice(), pods.as_deref()?));
     checks.push(volume_availability::check(lists()));
     checks.extend(others);
-    checks.extend(listed.ok().and_then(|(.., versions)| versions));
+    checks.extend(listed.into_iter().flat_map(|(.., optional)| optional).flatten());
     checks
 }

@@ -1,6 +1,8 @@
 //! `rk volume`: lists the local volumes and snapshots of all nodes with their disk usage, and removes orphaned
 //! directories. Objects come from the API, and directories from the nodes through the API server's proxy.
 
+pub(crate) mod replicas;
+
 use crate::ListFormat;
 use crate::images::human_size;
 use crate::member_command::admin_request;
@@ -8,10 +10,10 @@ use anyhow::bail;
 use host::terminal::format_table;
 use http::Method;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume};
-use node::ListedDirectory;
+use node::{ListedDirectory, ReplicaDirectories};
 use objects::local_volumes::{self, DIRECTORY, NODE, non_empty_value};
 use objects::quantity::{Format, Quantity};
-use objects::replicated_volumes;
+use objects::replicated_volumes::{self, Recovery, ReplicaState};
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,7 +28,7 @@ const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshots";
 const CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/local-path-config";
 
 /// One volume directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeRow {
     node: String,
@@ -49,6 +51,9 @@ struct VolumeRow {
     is_shared: bool,
     #[serde(skip)]
     is_replica: bool,
+    /// Whether the node has reported that the directory exists.
+    #[serde(skip)]
+    was_created: bool,
 }
 
 /// The volume directories of the nodes that responded.
@@ -85,7 +90,7 @@ fn user<'v>(
     path: &Path,
     directories: &Directories,
 ) -> Option<(Relation, &'v VolumeRow)> {
-    let related = owned.iter().filter(|row| overlap(&row.folder, path));
+    let related = owned.iter().filter(|row| overlap(&row.folder, path) && (!row.is_replica || row.node == node));
     let related = related.map(|row| (relation(row, node, path, directories), row));
     related.filter(|(relation, _)| *relation != Relation::Separate).max_by_key(|(relation, _)| *relation)
 }
@@ -114,8 +119,14 @@ pub async fn list(kubeconfig: &Path, directory: Vec<PathBuf>, output: ListFormat
 
 /// Deletes orphaned volume directories on a node.
 pub async fn remove(kubeconfig: &Path, node: &str, dirs: Vec<PathBuf>) -> anyhow::Result<()> {
-    let owned = api_volumes(kubeconfig).await?;
+    let volumes: Vec<PersistentVolume> = all(kubeconfig, VOLUMES).await?;
+    let owned = api_volumes(kubeconfig, &volumes).await?;
     for directory in dirs {
+        if let Some(volume) = volumes.iter().find(|volume| replicas::is_needed_by(volume, node, &directory)) {
+            let name = volume.metadata.name.as_deref().unwrap_or_default();
+            bail!("cannot remove {} on node {node}: replicated volume {name} may still need it", directory.display());
+        }
+
         let elsewhere = owned.iter().filter(|row| row.folder == directory && !row.node.is_empty() && row.node != node);
         let mut nodes: BTreeSet<String> = elsewhere.map(|row| row.node.clone()).collect();
         if !nodes.is_empty() {
@@ -167,16 +178,19 @@ async fn all<T: DeserializeOwned>(kubeconfig: &Path, path: &str) -> anyhow::Resu
 }
 
 fn node_volumes_path<'f>(node: &str, directories: impl IntoIterator<Item = &'f Path>) -> String {
+    format!("/api/v1/nodes/{node}/proxy/volumes?{}", directory_query(directories))
+}
+
+fn directory_query<'f>(directories: impl IntoIterator<Item = &'f Path>) -> String {
     let mut query = Serializer::new(String::new());
     for directory in directories {
         query.append_pair("folder", &directory.to_string_lossy());
     }
-    format!("/api/v1/nodes/{node}/proxy/volumes?{}", query.finish())
+    query.finish()
 }
 
 /// The volumes and snapshots that have API objects.
-async fn api_volumes(kubeconfig: &Path) -> anyhow::Result<Vec<VolumeRow>> {
-    let volumes: Vec<PersistentVolume> = all(kubeconfig, VOLUMES).await?;
+async fn api_volumes(kubeconfig: &Path, volumes: &[PersistentVolume]) -> anyhow::Result<Vec<VolumeRow>> {
     // The snapshot CRDs may not be installed.
     let contents: Vec<VolumeSnapshotContent> = all(kubeconfig, CONTENTS).await.unwrap_or_default();
     let snapshots: Vec<VolumeSnapshot> =
@@ -194,6 +208,11 @@ fn of_replicas(volume: &PersistentVolume) -> Vec<VolumeRow> {
         folder: Path::new(&record.directory).join(&record.name),
         used_bytes: Some(replica.bytes),
         state: match (&replica.move_to, record.is_primary(&replica.node)) {
+            _ if record.recovery == Some(Recovery::Conflict) => format!("{}, Conflict", row.state),
+            _ if record.is_undecided() => format!("{}, Recovering", row.state),
+            _ if replicated_volumes::is_retired(volume, &record) && replica.state != ReplicaState::Removed => {
+                format!("{}, Retired", row.state)
+            }
             (_, true) => format!("{}, Primary", row.state),
             (Some(node), _) => format!("{}, Moving to {node}", row.state),
             _ => format!("{}, {:?}", row.state, replica.state),
@@ -222,6 +241,7 @@ fn of_volume(volume: &PersistentVolume) -> Option<VolumeRow> {
         state,
         is_shared: local_volumes::is_shared(volume),
         is_replica: false,
+        was_created: non_empty_value(&volume.metadata, local_volumes::SIZE).is_some(),
     })
 }
 
@@ -244,8 +264,7 @@ fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) ->
         size: status.restore_size.map(|size| Quantity::new(size, Format::BinarySi).to_string()),
         used_bytes: None,
         state: state.to_owned(),
-        is_shared: false,
-        is_replica: false,
+        ..VolumeRow::default()
     })
 }
 
@@ -267,7 +286,8 @@ fn paths(value: &Value, found: &mut BTreeSet<PathBuf>) {
 }
 
 async fn list_volumes(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Result<Vec<VolumeRow>> {
-    let owned = api_volumes(kubeconfig).await?;
+    let volumes: Vec<PersistentVolume> = all(kubeconfig, VOLUMES).await?;
+    let owned = api_volumes(kubeconfig, &volumes).await?;
     let mut places: BTreeSet<PathBuf> = further.into_iter().collect();
     places.extend(owned.iter().filter(|row| !row.is_replica).filter_map(|row| row.folder.parent().map(Path::to_owned)));
     if let Ok(config) = admin_request::<ConfigMap>(kubeconfig, Method::GET, CONFIG).await {
@@ -275,7 +295,38 @@ async fn list_volumes(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Resul
         paths(&serde_json::from_str(&text).unwrap_or_default(), &mut places);
     }
     let nodes = all::<Node>(kubeconfig, "/api/v1/nodes").await?.into_iter().filter_map(|node| node.metadata.name);
-    Ok(merge(owned, &list_directories(kubeconfig, nodes.collect(), &places).await))
+    let directories = list_directories(kubeconfig, nodes.collect(), &places).await;
+    let mut rows = merge(owned, &directories);
+
+    places.extend(replicas::places(&volumes, &all(kubeconfig, replicas::CLASSES).await?));
+    for node in directories.keys() {
+        match admin_request(kubeconfig, Method::GET, &replicas::request_path(node, &places)).await {
+            Ok(found) => merge_replicas(&mut rows, &volumes, node, found),
+            Err(error) => eprintln!("rk: cannot list the replica directories of node {node}: {error:#}"),
+        }
+    }
+    rows.sort_by(|a, b| (&a.node, &a.folder).cmp(&(&b.node, &b.folder)));
+    Ok(rows)
+}
+
+/// Completes the paths of a node's replicas, and adds the replicas that have no volume.
+fn merge_replicas(rows: &mut Vec<VolumeRow>, volumes: &[PersistentVolume], node: &str, found: ReplicaDirectories) {
+    for row in rows.iter_mut().filter(|row| row.is_replica && row.node == node && row.folder.is_relative()) {
+        row.folder = found.storage_dir.join("replicated").join(&row.folder);
+    }
+
+    for replica in found.replicas {
+        if !volumes.iter().any(|volume| replicas::is_needed_by(volume, node, &replica.path)) {
+            rows.push(VolumeRow {
+                node: node.to_owned(),
+                folder: replica.path,
+                used_bytes: Some(replica.used_bytes),
+                state: "Leftover replica".to_owned(),
+                is_replica: true,
+                ..VolumeRow::default()
+            });
+        }
+    }
 }
 
 async fn list_directories(kubeconfig: &Path, nodes: BTreeSet<String>, places: &BTreeSet<PathBuf>) -> Directories {
@@ -296,7 +347,7 @@ fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow>
         let kept = directories.get(&row.node).into_iter().flatten().find(|kept| kept.directory.path == row.folder);
         row.used_bytes = kept.map(|kept| kept.directory.used_bytes);
         if kept.is_none() && directories.contains_key(&row.node) && row.state == "Bound" {
-            row.state = "Bound, no data yet".to_owned();
+            row.state = if row.was_created { "Bound, data missing" } else { "Bound, no data yet" }.to_owned();
         }
     }
     let all = directories.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, &kept.directory)));
@@ -314,8 +365,7 @@ fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow>
             size: None,
             used_bytes: Some(kept.used_bytes),
             state: state.to_owned(),
-            is_shared: false,
-            is_replica: false,
+            ..VolumeRow::default()
         })
     });
     let mut rows: Vec<VolumeRow> = left.collect();
@@ -417,5 +467,15 @@ mod tests {
         paths(&config, &mut found);
         assert_eq!(found, BTreeSet::from(["/a", "/b", "/c"].map(PathBuf::from)));
         assert_eq!(node_volumes_path("n", [Path::new("/a b")]), "/api/v1/nodes/n/proxy/volumes?folder=%2Fa+b");
+    }
+
+    #[test]
+    fn a_directory_that_has_existed_is_missing() {
+        let directories = BTreeMap::from([("n1".to_owned(), Vec::new())]);
+        for (was_created, expected) in [(false, "Bound, no data yet"), (true, "Bound, data missing")] {
+            let row = VolumeRow { node: "n1".into(), state: "Bound".into(), was_created, ..VolumeRow::default() };
+
+            assert_eq!(merge(vec![row], &directories)[0].state, expected);
+        }
     }
 }

@@ -8,10 +8,14 @@ pub(crate) mod inventory;
 mod maintenance;
 mod relocation;
 mod replicas;
+mod resolve;
+mod unreplicate;
+mod verify;
 
 pub(crate) use relocation::MOVE;
 #[doc(hidden)]
 pub use replicas::ReplicaMove;
+pub(crate) use replicas::{UNDECIDED, decided_record};
 
 use std::fmt;
 use std::os::unix::net::UnixStream;

@@ -129,6 +129,19 @@ impl Config {
 
 /// Runs all controllers until `stop` is cancelled and their work in flight has ended.
 pub async fn run(client: kube::Client, informers: Informers, config: Config, stop: CancellationToken) {
+    let replica_storage = config.local_storage.clone();
+    run_with_replica_storage(client, informers, config, replica_storage, stop).await;
+}
+
+/// Like [`run`]. `replica_storage` is the storage directory for new replicas. With `None`, each node uses its own.
+#[doc(hidden)]
+pub async fn run_with_replica_storage(
+    client: kube::Client,
+    informers: Informers,
+    config: Config,
+    replica_storage: Option<String>,
+    stop: CancellationToken,
+) {
     let context = context::Context::new(client, informers, config, stop.clone());
     namespace::start(&context);
     service_account::start(&context);
@@ -158,7 +171,7 @@ pub async fn run(client: kube::Client, informers: Informers, config: Config, sto
     token_cleaner::start(&context);
     let relief = snapshots::external_controller::start(&context);
     local_volumes::start(&context, &relief);
-    replicated_volumes::start(&context);
+    replicated_volumes::start(&context, replica_storage);
     snapshots::start(&context, &relief);
     load_balancer::start(&context);
     helm_chart::start(&context);

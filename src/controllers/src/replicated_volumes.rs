@@ -11,8 +11,8 @@ mod provision;
 
 use crate::context::Context;
 
-pub(crate) fn start(context: &Context) {
+pub(crate) fn start(context: &Context, storage: Option<String>) {
     let events = context.recorder(objects::replicated_volumes::PROVISIONER);
-    provision::start(context, &events);
+    provision::start(context, storage, &events);
     lifecycle::start(context, &events);
 }

@@ -115,6 +115,7 @@ async fn handle(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
         Route::Gpus => responses::json(&api.host.gpu_uses().await),
         Route::Image { repository, part } => images::serve(&*api.host, &repository, &part, &request).await,
         Route::Volumes => volumes::serve(&*api.host, &request).await,
+        Route::Replicas => volumes::replicas(&*api.host, request.uri().query().unwrap_or_default()).await,
         Route::VolumeTransfer => volumes::upgrade(api, request),
         Route::Connect(target) => connect::relay(api, target, request).await,
     }

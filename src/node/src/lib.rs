@@ -72,6 +72,10 @@ pub use volumes::csi::storage_folders;
 pub use volumes::local::inventory::ListedDirectory;
 pub use volumes::local::inventory::VolumeDirectory as KeptFolder;
 #[doc(hidden)]
+pub use volumes::replicated::host::directories::ReplicaDirectories;
+#[doc(hidden)]
+pub use volumes::replicated::host::requirements::{ReplicationSupport, UnmetRequirement};
+#[doc(hidden)]
 pub use volumes::replicated::host::{abort_suspended as abort_suspended_replicas, stop_all as stop_replicas};
 #[doc(hidden)]
 pub use volumes::replicated::shutdown::device::stop_abandoned_replicas;

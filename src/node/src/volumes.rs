@@ -10,6 +10,7 @@ mod block;
 pub(crate) mod bound_files;
 pub(crate) mod csi;
 mod empty_dir;
+mod ext4;
 mod fs_group;
 mod host_path;
 mod hung_io;

@@ -52,6 +52,7 @@ mod power_cuts;
 mod read_only_mounts;
 mod released;
 mod released_flags;
+mod replicated_volumes;
 mod restarts;
 mod restores;
 mod scheduling;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Applies the PVC `data` and the Deployment `app`, which runs `script` with the volume at /data. Returns the volume's
 /// directory once the pod is ready.
@@ -35,7 +35,7 @@ fn deploy(cluster: &Cluster, script: &str, annotations: &Value) -> PathBuf {
 }
 
 /// Waits until the only pod is ready on `node`, and returns its name.
-fn ready_pod(cluster: &Cluster, node: &str) -> String {
+pub(crate) fn ready_pod(cluster: &Cluster, node: &str) -> String {
     let format = "-o=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName} \
                   {.status.containerStatuses[0].ready}{.metadata.deletionTimestamp};{end}";
     let is_ready = |text: &str| text.split_once(' ').is_some_and(|(_, rest)| rest == format!("{node} true;"));
@@ -43,17 +43,17 @@ fn ready_pod(cluster: &Cluster, node: &str) -> String {
     text.split(' ').next().unwrap_or_default().to_owned()
 }
 
-fn exec(cluster: &Cluster, pod: &str, script: &str) -> String {
+pub(crate) fn exec(cluster: &Cluster, pod: &str, script: &str) -> String {
     cluster.kubectl(|kubectl| kubectl.ok(&["exec", pod, "--", "sh", "-c", script]))
 }
 
-fn rk(cluster: &Cluster, arguments: &[&str]) -> Command {
+pub(crate) fn rk(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = cluster.server.rk(arguments);
     command.env("KUBECONFIG", cluster.server.kubeconfig());
     command
 }
 
-fn backup(cluster: &Cluster, arguments: &[&str]) -> Command {
+pub(crate) fn backup(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = rk(cluster, &["backup"]);
     command.args(arguments).arg("--node-name=server").env("RK_BACKUP_PASSWORD", "a password for tests");
     command.arg("--repository").arg(cluster.server.folder.join("repository"));
@@ -61,7 +61,7 @@ fn backup(cluster: &Cluster, arguments: &[&str]) -> Command {
     command
 }
 
-fn fails_with(mut command: Command, expected: &str) {
+pub(crate) fn fails_with(mut command: Command, expected: &str) {
     let error = format!("{:#}", check(&mut command, None).expect_err(expected));
     assert!(error.contains(expected), "{error}");
 }

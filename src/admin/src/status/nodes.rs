@@ -15,7 +15,7 @@ use std::collections::HashMap;
 
 pub(super) const SUMMARY_PATH: &str = "/stats/summary";
 /// How many nodes are queried at the same time.
-const CONCURRENT_NODES: usize = 32;
+pub(super) const CONCURRENT_NODES: usize = 32;
 
 /// The responses of one node's kubelet API.
 pub(super) struct NodeReport {

@@ -145,6 +145,9 @@ impl VolumeBackup<'_> {
         if item.support == Support::SeveralNodes {
             return Err(Failure::Source(anyhow!("{SEVERAL_NODES}: check the labels of the nodes")));
         }
+        if item.support == Support::Undecided {
+            return Err(Failure::Source(anyhow!(crate::volumes::UNDECIDED)));
+        }
         if let Some(reason) = &item.volume.maintenance {
             return Err(Failure::Source(anyhow!("the volume is being moved or restored ({reason})")));
         }

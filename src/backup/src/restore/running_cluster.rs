@@ -211,6 +211,10 @@ impl Restore {
             })?;
             if is_replicated(object) {
                 let record = objects::replicated_volumes::record(object).context("the volume's record is invalid")?;
+                if current.is_some() {
+                    crate::volumes::decided_record(object, &volume)
+                        .context("cannot restore in place; --into restores into a new PVC")?;
+                }
                 if current.is_none() && !record.directory.is_empty() {
                     self.storage.containing(&volume.name, &Path::new(&record.directory).join(&record.name))?;
                 }

@@ -185,7 +185,7 @@ pub(super) fn restorable_volume(mut volume: Value) -> Value {
     remove(&mut volume, "/metadata/annotations", &[MAINTENANCE, MOVE, CONVERTED_FROM]);
     // The replicas of an abandoned conversion.
     if volume["metadata"]["annotations"][objects::local_volumes::PROVISIONED_BY] != replicated_volumes::PROVISIONER {
-        remove(&mut volume, "/metadata/annotations", &[replicated_volumes::RECORD]);
+        remove(&mut volume, "/metadata/annotations", &[replicated_volumes::RECORD, replicated_volumes::RETIRED]);
         remove(&mut volume, "/metadata/labels", &replicated_volumes::NODE_LABELS);
         if let Some(finalizers) = volume.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
             finalizers.retain(|name| name != replicated_volumes::FINALIZER);

@@ -29,6 +29,8 @@ pub(crate) enum Support {
     NoNode,
     /// A static `local` volume that is on one node, but several nodes match. Its backup fails.
     SeveralNodes,
+    /// A replicated volume whose current replica is not known. Its backup fails.
+    Undecided,
     /// Backups do not save such a volume, for this reason.
     Unsupported(&'static str),
 }
@@ -50,8 +52,12 @@ impl Listed {
             maintenance: non_empty_value(&object.metadata, MAINTENANCE).map(str::to_owned),
         };
         if let Some(record) = replicated_volumes::record(object) {
-            (volume.node, volume.created) =
-                (super::replicas::serving_node(&record, nodes).to_owned(), record.formatted);
+            super::replicas::serving_node(&record, nodes).clone_into(&mut volume.node);
+            if record.is_undecided() {
+                return Self { volume, support: Support::Undecided };
+            }
+
+            volume.created = record.formatted;
             return Self { volume, support: Support::Readable };
         }
         let support = match static_node(object, nodes) {

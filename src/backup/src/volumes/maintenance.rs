@@ -154,7 +154,7 @@ impl Cluster {
     }
 
     /// A node could report any UID, so only pods that refer to the volume are deleted.
-    async fn delete_pods(&self, volume: &Volume, uids: &BTreeSet<String>) -> anyhow::Result<()> {
+    pub(super) async fn delete_pods(&self, volume: &Volume, uids: &BTreeSet<String>) -> anyhow::Result<()> {
         for pod in self.pods(volume).await? {
             if let (Some(name), Some(uid)) = (&pod.metadata.name, &pod.metadata.uid)
                 && uids.contains(uid)

@@ -6,6 +6,7 @@
 //! 4. The maintenance ends. Until then the move can be cancelled, because no pod has written to the copy.
 //! 5. The source node deletes its directory, and the annotation is removed.
 
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -128,6 +129,19 @@ pub(super) fn amount(totals: Totals) -> String {
     format!("{} files and directories, {}", totals.entries, format_size(totals.bytes))
 }
 
+/// Copies a volume over a connection to its node, and prints the progress.
+pub(super) async fn copy_from(source: UnixStream, volume: &Volume, writer: transfer::Writer) -> anyhow::Result<Totals> {
+    let request = volume.request(Operation::Export);
+    let mut printed = Instant::now();
+    let mut progress = move |totals: Totals| {
+        if printed.elapsed() >= PROGRESS_INTERVAL {
+            println!("copying: {}", amount(totals));
+            printed = Instant::now();
+        }
+    };
+    Ok(tokio::task::spawn_blocking(move || transfer::copy(source, &request, writer, &mut progress)).await??)
+}
+
 impl Cluster {
     /// Moves a volume to `node`, or continues an interrupted move. `storage` is the new parent directory.
     pub async fn move_volume(
@@ -214,15 +228,7 @@ impl Cluster {
 
     /// Copies a volume under maintenance, and prints the progress.
     pub(super) async fn export(&self, volume: &Volume, writer: transfer::Writer) -> anyhow::Result<Totals> {
-        let (source, request) = (self.dial(&volume.node).await?, volume.request(Operation::Export));
-        let mut printed = Instant::now();
-        let mut progress = move |totals: Totals| {
-            if printed.elapsed() >= PROGRESS_INTERVAL {
-                println!("copying: {}", amount(totals));
-                printed = Instant::now();
-            }
-        };
-        Ok(tokio::task::spawn_blocking(move || transfer::copy(source, &request, writer, &mut progress)).await??)
+        copy_from(self.dial(&volume.node).await?, volume, writer).await
     }
 
     /// Completes a move after the volume points to the target node.

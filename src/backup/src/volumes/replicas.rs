@@ -3,8 +3,11 @@
 //! A conversion adds empty replicas to the local volume, copies its files into them, and then switches the
 //! PersistentVolume with one write. Until then the directory has the data, so the command can be repeated or abandoned.
 
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context, bail, ensure};
 use client::Api;
+use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
@@ -14,10 +17,16 @@ use serde_json::{Value, json};
 use transfer::Operation;
 
 use super::relocation::{MOVE, amount, check_no_ephemeral_user};
-use super::{Cluster, Volume};
+use super::{Cluster, UPGRADE_TIMEOUT, Volume};
 use crate::signals::until_signal;
 
 const REASON: &str = "converting to a replicated volume; run `rk volume replicate` again if it was interrupted";
+pub(crate) const UNDECIDED: &str =
+    "it is not known which replica is current since the datastore was restored: `rk status` shows the next step";
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// In a storage directory: the parent of the replicas.
+const REPLICAS_DIR: &str = "replicated";
 
 /// The flags of `rk volume move`.
 #[derive(Clone, Copy, Debug)]
@@ -28,11 +37,27 @@ pub struct ReplicaMove<'a> {
     pub has_path: bool,
 }
 
+/// The record of a volume, provided that its states can be relied on.
+pub(crate) fn decided_record(object: &PersistentVolume, volume: &Volume) -> anyhow::Result<Replication> {
+    let record = shared::record(object).with_context(|| format!("volume {volume} has no valid replication record"))?;
+    ensure!(!record.is_undecided(), "volume {volume}: {UNDECIDED}");
+    Ok(record)
+}
+
+pub(super) fn find_ready<'n>(nodes: &'n [Node], name: &str) -> Option<&'n Node> {
+    nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name) && objects::nodes::is_ready(node))
+}
+
+/// Whether a node is Ready and can run replicas.
+pub(super) fn is_supported(nodes: &[Node], name: &str) -> bool {
+    let support =
+        find_ready(nodes, name).and_then(|node| objects::volumes::annotation(&node.metadata, shared::SUPPORT));
+    support == Some(shared::SUPPORTED)
+}
+
 /// The node that reads or writes the volume for a transfer.
 pub(super) fn serving_node<'r>(record: &'r Replication, nodes: &[Node]) -> &'r str {
-    let is_ready = |name: &str| {
-        nodes.iter().any(|node| node.metadata.name.as_deref() == Some(name) && objects::nodes::is_ready(node))
-    };
+    let is_ready = |name: &str| find_ready(nodes, name).is_some();
     let best = record.nodes().into_iter().min_by_key(|node| (!record.is_usable_on(node), !is_ready(node)));
     best.unwrap_or_default()
 }
@@ -64,7 +89,7 @@ fn replica_to_move(
 }
 
 impl Cluster {
-    async fn all_nodes(&self) -> anyhow::Result<Vec<Node>> {
+    pub(super) async fn all_nodes(&self) -> anyhow::Result<Vec<Node>> {
         Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await.context("cannot list the nodes")
     }
 
@@ -81,8 +106,59 @@ impl Cluster {
         Api::all(self.client.clone()).get_opt(name).await.with_context(|| format!("cannot get StorageClass {name}"))
     }
 
+    /// The storage directory in a node's data directory.
+    pub(super) async fn storage_dir(&self, node: &str) -> anyhow::Result<PathBuf> {
+        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/volumes/replicas"));
+        let exchange = async {
+            let response = self.client.send(request.body(Vec::<u8>::new().into())?).await?;
+            let status = response.status();
+            ensure!(status != http::StatusCode::NOT_FOUND, "its version of rk is too old: upgrade it");
+            ensure!(status.is_success(), "the response is {status}");
+
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+            let body: Value = serde_json::from_slice(&body.map_err(anyhow::Error::msg)?.to_bytes())?;
+            let dir = body["storageDir"].as_str().filter(|dir| !dir.contains(char::is_control));
+            dir.map(PathBuf::from).context("the response is invalid")
+        };
+
+        let result = tokio::time::timeout(UPGRADE_TIMEOUT, Box::pin(exchange)).await;
+        result.unwrap_or_else(|late| Err(late.into())).with_context(|| format!("cannot query node {node}"))
+    }
+
+    /// Fails if a Ready node of the volume has a release that neither compares nor retires replicas.
+    pub(super) async fn check_upgraded(&self, record: &Replication, nodes: &[Node]) -> anyhow::Result<()> {
+        for node in record.nodes().into_iter().filter(|node| find_ready(nodes, node).is_some()) {
+            self.storage_dir(node).await?;
+        }
+        Ok(())
+    }
+
+    /// The storage directory that a record names. `None` if it names none, or the directory of its StorageClass.
+    pub(super) async fn storage_of<'r>(
+        &self,
+        object: &PersistentVolume,
+        record: &'r Replication,
+    ) -> anyhow::Result<Option<&'r Path>> {
+        let parameters = self.class_of(object).await?.and_then(|class| class.parameters).unwrap_or_default();
+        let directory = Path::new(&record.directory);
+        Ok(directory.parent().filter(|_| directory.ends_with(REPLICAS_DIR) && !parameters.contains_key("directory")))
+    }
+
+    /// The `directory` of a new record for data in `storage`. If that is only the default of a server or of `owner`,
+    /// each node uses its own default instead.
+    async fn replica_directory(&self, storage: &Path, owner: &str) -> anyhow::Result<String> {
+        for node in self.all_nodes().await?.iter().filter(|node| objects::nodes::is_ready(node)) {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            let is_server = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONTROL_PLANE));
+            if (is_server || name == owner) && self.storage_dir(name).await.is_ok_and(|own| own == storage) {
+                return Ok(String::new());
+            }
+        }
+        Ok(storage.join(REPLICAS_DIR).to_string_lossy().into_owned())
+    }
+
     /// The PersistentVolume of a PVC.
-    async fn bound_object(&self, namespace: &str, name: &str) -> anyhow::Result<(PersistentVolume, Volume)> {
+    pub(super) async fn bound_object(&self, namespace: &str, name: &str) -> anyhow::Result<(PersistentVolume, Volume)> {
         let object = self.volumes().get(&self.bound_name(namespace, name).await?).await;
         let object = object.with_context(|| format!("cannot get the PersistentVolume of PVC {namespace}/{name}"))?;
         let is_ours = local_volumes::is_local(&object) || shared::is_replicated(&object);
@@ -101,12 +177,14 @@ impl Cluster {
         yes: bool,
     ) -> anyhow::Result<bool> {
         let object = self.volumes().get_opt(&self.bound_name(namespace, claim).await?).await?;
-        let Some(record) = object.as_ref().and_then(shared::record) else {
+        let in_use = |object| shared::record(object).filter(|record| !shared::is_retired(object, record));
+        if object.as_ref().and_then(in_use).is_none() {
             ensure!(from.is_none(), "--from is only for replicated volumes");
             return Ok(false);
-        };
+        }
         ensure!(!has_path, "--storage-path is only for local volumes");
         let (object, volume) = self.bound_object(namespace, claim).await?;
+        let record = decided_record(&object, &volume)?;
         ensure!(shared::is_replicated(&object), "volume {volume} is being converted: run `rk volume replicate` again");
         let Some(to) = to else { bail!("the move of a replica cannot be cancelled; move the replica back instead") };
         if record.replica(to).is_some() {
@@ -127,7 +205,7 @@ impl Cluster {
         );
         tokio::task::spawn_blocking(move || host::terminal::confirm(&warning, yes)).await??;
         let change = |object: &PersistentVolume, _: &Volume| {
-            let mut record = shared::record(object).context("the volume is no longer replicated")?;
+            let mut record = decided_record(object, &volume)?;
             record.replicas[replica_to_move(&record, Some(&old), |_| false)?].move_to = Some(to.to_owned());
             Ok(shared::record_patch(object, &record))
         };
@@ -140,6 +218,15 @@ impl Cluster {
     #[doc(hidden)]
     pub async fn replicate(&self, (namespace, claim): (&str, &str), to: Option<&str>, yes: bool) -> anyhow::Result<()> {
         let (object, volume) = self.bound_object(namespace, claim).await?;
+        if shared::record(&object).is_some() {
+            let record = decided_record(&object, &volume)?;
+            ensure!(
+                !shared::is_retired(&object, &record),
+                "the former replicas of volume {volume} are not deleted yet: start nodes {}, or delete a lost Node",
+                record.nodes().join(" and ")
+            );
+        }
+
         if !shared::is_replicated(&object) {
             let record = Box::pin(self.begin_conversion(&object, &volume, to, yes)).await?;
             let hint = format!(
@@ -233,7 +320,8 @@ impl Cluster {
         let second = to.or(best).context("a replicated volume needs two nodes: add a node")?;
         ensure!(second != volume.node, "--to must name another node than {second}, which gets the first replica");
         check_target(node(second), second, pods, class.as_ref())?;
-        let directory = std::path::Path::new(&volume.path).with_file_name("replicated").to_string_lossy().into_owned();
+        let storage = Path::new(&volume.path).parent().context("the volume's path is invalid")?;
+        let directory = self.replica_directory(storage, &volume.node).await?;
         let bytes = shared::device_size(i64::try_from(volume.capacity)?);
         Ok(Replication::new(random_name(), directory, port(&records)?, bytes, [&volume.node, second]))
     }
@@ -245,7 +333,7 @@ impl Cluster {
         println!("copied {}", amount(self.export(volume, writer).await?));
         let switch = |object: &PersistentVolume, now: &Volume| {
             ensure!(now.maintenance.as_deref() == Some(REASON), "a pod may have used the volume meanwhile");
-            let mut patch = shared::source_patch(&shared::record(object).context("the volume's record is invalid")?);
+            let mut patch = shared::source_patch(&decided_record(object, now)?);
             let source = json!([volume.node, volume.path]).to_string();
             let mut names = finalizers(object, FINALIZER);
             names.as_array_mut().into_iter().for_each(|all| all.retain(|name| name != local_volumes::FINALIZER));
@@ -263,8 +351,13 @@ impl Cluster {
     /// Gives a saved PersistentVolume new, empty replicas. The controller replaces those whose node is gone.
     pub(crate) async fn renew_replicas(&self, saved: PersistentVolume) -> anyhow::Result<PersistentVolume> {
         let Some(old) = shared::record(&saved).filter(|_| shared::is_replicated(&saved)) else { return Ok(saved) };
+        let directory = match self.storage_of(&saved, &old).await? {
+            Some(storage) => self.replica_directory(storage, &old.replicas[0].node).await?,
+            None => old.directory.clone(),
+        };
+
         let port = port(&self.records().await?)?;
-        let record = Replication::new(random_name(), old.directory.clone(), port, old.bytes, old.nodes());
+        let record = Replication::new(random_name(), directory, port, old.bytes, old.nodes());
         let mut volume = serde_json::to_value(&saved)?;
         objects::patch::merge_patch(&mut volume, shared::source_patch(&record));
         volume["metadata"]["finalizers"] = finalizers(&saved, FINALIZER);
@@ -290,15 +383,34 @@ fn random_name() -> String {
 }
 
 /// The volume's finalizers, including `added`.
-fn finalizers(volume: &PersistentVolume, added: &str) -> Value {
+pub(super) fn finalizers(volume: &PersistentVolume, added: &str) -> Value {
     let others = volume.metadata.finalizers.iter().flatten().map(String::as_str).filter(|name| *name != added);
     others.chain([added]).collect()
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use objects::replicated_volumes::ReplicaState::{Current, Outdated};
+
+    /// An unused volume with current replicas on the nodes `a` and `b`.
+    pub(in crate::volumes) fn healthy() -> Replication {
+        let mut record = Replication::new("v".into(), String::new(), 17000, 1 << 30, ["a", "b"]);
+        for replica in &mut record.replicas {
+            replica.state = Current;
+            replica.bytes = record.bytes;
+        }
+        Replication { epoch: 3, formatted: true, ..record }
+    }
+
+    /// Ready nodes.
+    pub(in crate::volumes) fn nodes(names: &[&str], support: &str) -> Vec<Node> {
+        let node = |name| {
+            json!({"metadata": {"name": name, "annotations": {shared::SUPPORT: support}},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+        };
+        names.iter().map(|name| serde_json::from_value(node(name)).unwrap()).collect()
+    }
 
     #[test]
     fn a_move_takes_neither_the_primary_nor_the_last_current_replica() {

@@ -76,7 +76,7 @@ pub(super) fn check_overlap(
         let is_same_node = non_empty_value(&other.metadata, NODE) == non_empty_value(&volume.metadata, NODE);
         let is_neighbor = is_local(other) && (is_same_node || is_shared(other) || is_shared(volume));
         let is_nested = is_neighbor && path(other).map(Path::new).is_some_and(|dir| dir != own && overlaps(dir));
-        let replica_dir = replicated_volumes::record(other).map(|one| Path::new(&one.directory).join(one.name));
+        let replica_dir = replicated_volumes::record(other).and_then(|record| replica_dir(&record, own));
         if is_nested || replica_dir.is_some_and(|dir| overlaps(&dir)) {
             let name = other.metadata.name.as_deref().unwrap_or_default();
             return Err(format!(
@@ -86,6 +86,15 @@ pub(super) fn check_overlap(
         }
     }
     Ok(())
+}
+
+/// The directory of a replica. A node's own storage directory is not known here, so any that `near` is in counts.
+fn replica_dir(record: &replicated_volumes::Replication, near: &Path) -> Option<std::path::PathBuf> {
+    let parent = match record.directory.as_str() {
+        "" => near.ancestors().filter(|dir| dir.ends_with("storage/replicated")).last()?,
+        directory => Path::new(directory),
+    };
+    Some(parent.join(&record.name))
 }
 
 fn text(field: &Option<String>) -> &str {
@@ -175,5 +184,14 @@ mod tests {
         for (node, dir) in [("a", "/v/shop/data/db"), ("a", "/v/replicated/data"), ("b", "/v/shop/data")] {
             check_overlap(&class("false"), &volume(node, dir), &others).unwrap();
         }
+    }
+
+    #[test]
+    fn finds_a_replica_in_the_storage_directory_of_its_node() {
+        let record = Replication::new("pvc-2".into(), String::new(), 17000, 1, ["a", "b"]);
+        let near = |dir: &str| replica_dir(&record, Path::new(dir));
+
+        assert_eq!(near("/rk/storage/replicated/pvc-2/x"), Some("/rk/storage/replicated/pvc-2".into()));
+        assert_eq!(near("/rk/storage/shop/pvc-2"), None);
     }
 }

@@ -37,6 +37,8 @@ fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
 
 struct Provisioner {
     context: Context,
+    /// The storage directory of all nodes. With `None`, each node uses its own.
+    storage: Option<String>,
     claims: Informer<PersistentVolumeClaim>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
@@ -46,7 +48,7 @@ struct Provisioner {
     allocation: Mutex<()>,
 }
 
-pub(super) fn start(context: &Context, events: &EventRecorder) {
+pub(super) fn start(context: &Context, storage: Option<String>, events: &EventRecorder) {
     let informers = &context.informers;
     let (claims, classes, nodes, pods) = (informers.of(), informers.of(), informers.of(), informers.of());
     let (queue, waiting) = (context.queue("replicated-volume-claims"), Informer::clone(&claims));
@@ -63,7 +65,7 @@ pub(super) fn start(context: &Context, events: &EventRecorder) {
     let (events, allocation) = (events.clone(), Mutex::default());
     context.run(
         queue,
-        Provisioner { context: context.clone(), claims, classes, nodes, pods, events, allocation },
+        Provisioner { context: context.clone(), storage, claims, classes, nodes, pods, events, allocation },
         ready,
     );
 }
@@ -131,7 +133,7 @@ impl Provisioner {
             records: &records,
             preferred: &preferred.collect::<Vec<_>>(),
         };
-        let default = self.context.config.local_storage.as_ref().map(|storage| format!("{storage}/replicated"));
+        let default = self.storage.as_ref().map(|storage| format!("{storage}/replicated"));
         let directory = class.parameters.as_ref().and_then(|all| all.get(DIRECTORY)).cloned().or(default);
         let bytes = shared::device_size(requested(claim).value());
         Ok(Replication::new(name.to_owned(), directory.unwrap_or_default(), port, bytes, placement.choose("")?))

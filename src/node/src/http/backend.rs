@@ -172,6 +172,12 @@ pub trait Host: Send + Sync + 'static {
         super::diagnostics::Diagnostics::default()
     }
 
+    /// The replicas in the given directories and in the node's own storage directory.
+    #[doc(hidden)]
+    async fn replica_directories(&self, _places: Vec<PathBuf>) -> Result<crate::ReplicaDirectories, String> {
+        Ok(crate::ReplicaDirectories::default())
+    }
+
     /// The usage history of the node and its pods.
     async fn history(&self, _query: HistoryQuery) -> Result<NodeHistory, String> {
         Err("this node does not record usage history".to_owned())

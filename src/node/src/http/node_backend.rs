@@ -165,6 +165,10 @@ impl Host for Node {
         inventory::list_directories(&self.subsystems.volumes, places).await.map_err(|error| format_error(&error))
     }
 
+    async fn replica_directories(&self, places: Vec<PathBuf>) -> Result<crate::ReplicaDirectories, String> {
+        inventory::list_replicas(&self.subsystems.volumes, places).await.map_err(|error| format_error(&error))
+    }
+
     async fn remove_folder(&self, path: PathBuf) -> Result<(), String> {
         inventory::remove_orphan(&self.subsystems.volumes, path).await.map_err(|error| format_error(&error))
     }

@@ -46,6 +46,8 @@ pub(super) enum Route {
     History,
     /// Local volume directories, for `rk volume`.
     Volumes,
+    /// The directories of replicas, for `rk volume` and `rk status`.
+    Replicas,
     /// The files of a local volume, for backup, restore and `rk volume move`.
     VolumeTransfer,
     /// An image manifest or blob, for another node.
@@ -121,6 +123,7 @@ impl Route {
             ["diagnostics"] => Route::Diagnostics,
             ["history"] => Route::History,
             ["volumes"] => Route::Volumes,
+            ["volumes", "replicas"] => Route::Replicas,
             ["volumes", "transfer"] => Route::VolumeTransfer,
             ["images", repository @ .., kind @ ("manifests" | "blobs"), which] => {
                 Route::Image { repository: repository.join("/"), part: format!("{kind}/{which}") }

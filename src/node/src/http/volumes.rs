@@ -1,4 +1,5 @@
 //! `/volumes`: lists this node's local volume directories, and deletes orphaned ones. Used by `rk volume`.
+//! `/volumes/replicas` lists the directories of replicas.
 //!
 //! `/volumes/transfer` switches to the protocol of the [`transfer`] crate. The API server allows that `Upgrade` header
 //! only for cluster administrators, and the kubelet port refuses it.
@@ -38,6 +39,13 @@ pub(super) async fn serve(host: &dyn Host, request: &Request<Incoming>) -> Respo
             Err(error) => responses::text(StatusCode::CONFLICT, error),
         },
         _ => responses::text(StatusCode::BAD_REQUEST, "exactly one directory must be specified"),
+    }
+}
+
+pub(super) async fn replicas(host: &dyn Host, query: &str) -> Response<Body> {
+    match host.replica_directories(query::directories(query)).await {
+        Ok(found) => responses::json(&found),
+        Err(error) => responses::text(StatusCode::INTERNAL_SERVER_ERROR, error),
     }
 }
 

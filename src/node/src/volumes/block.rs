@@ -16,7 +16,7 @@ use nix::mount::mount;
 
 use super::mount_options::{self, MountOptions};
 use super::volume_plugins::VolumeTarget;
-use super::{MountedVolume, UsageSource, VolumeError, create_dir, fs_group, hung_io, io_error, mountinfo};
+use super::{MountedVolume, UsageSource, VolumeError, create_dir, ext4, fs_group, hung_io, io_error, mountinfo};
 
 const DEFAULT_FS_TYPE: &str = "ext4";
 /// The number of bytes at each end that are checked for existing data.
@@ -40,6 +40,12 @@ pub(crate) enum BlockError {
     NoTool { device: PathBuf, tool: String },
     #[error("{tool} {} failed: {text}", device.display())]
     Tool { device: PathBuf, tool: String, text: String },
+    #[error(
+        "this node's resize2fs is too old for the file system on {}: upgrade e2fsprogs, or run the pod once on the node \
+         that formatted the volume",
+        device.display()
+    )]
+    OldResizeTool { device: PathBuf },
     #[error("{} has been expanded, but rk does not support resizing its file system", device.display())]
     NotResizable { device: PathBuf },
     #[error("cannot mount {} as {kind}", device.display())]
@@ -108,13 +114,14 @@ pub(super) async fn expand(device: &Path, dir: &Path) -> Result<(), VolumeError>
     Ok(())
 }
 
-fn resize_file_system(device: &Path, dir: &Path) -> Result<(), BlockError> {
+pub(super) fn resize_file_system(device: &Path, dir: &Path) -> Result<(), BlockError> {
     let content = probe_device(device).map_err(|source| BlockError::Io { path: device.to_owned(), source })?;
     let Some((tool, options, by_mount)) = resize_tool(&content) else {
         return Err(BlockError::NotResizable { device: device.to_owned() });
     };
     match run_tool(device, tool, options, if by_mount { dir } else { device })? {
         (Some(0), _) => Ok(()),
+        (_, text) if ext4::is_tool_too_old(&text) => Err(BlockError::OldResizeTool { device: device.to_owned() }),
         (_, text) => Err(BlockError::Tool { device: device.to_owned(), tool: tool.to_owned(), text }),
     }
 }
@@ -132,7 +139,7 @@ fn resize_tool(content: &DeviceContent) -> Option<(&'static str, &'static [&'sta
 
 /// Runs a host tool on `target`, and returns its exit code and output. `device` is for error messages.
 fn run_tool(device: &Path, tool: &str, options: &[&str], target: &Path) -> Result<(Option<i32>, String), BlockError> {
-    let output = Command::new(tool).args(options).arg(target).output().map_err(|source| {
+    let output = Command::new(tool).env("LC_ALL", "C").args(options).arg(target).output().map_err(|source| {
         let (device, tool) = (device.to_owned(), tool.to_owned());
         match source.kind() {
             io::ErrorKind::NotFound => BlockError::NoTool { device, tool },
@@ -229,6 +236,11 @@ impl MountJob {
         }
         let tool = format!("fsck.{kind}");
         match self.tool(&tool, &["-p"]) {
+            // The kernel replays the journal, and refuses features that it does not support.
+            Ok((_, text)) if ext4::is_tool_too_old(&text) => {
+                tracing::warn!(device = %self.device.display(), "e2fsck is too old for the file system; skipping the check");
+                Ok(())
+            }
             Ok((Some(code), text)) if code & LEFT_UNCORRECTED != 0 => {
                 Err(BlockError::Tool { device: self.device.clone(), tool, text })
             }
@@ -245,6 +257,10 @@ impl MountJob {
 /// The ext versions differ only in features, which the kernel detects.
 fn is_same(found: &str, wanted: &str) -> bool {
     found == wanted || (found.starts_with("ext") && wanted.starts_with("ext"))
+}
+
+pub(super) fn is_blank(device: &Path) -> io::Result<bool> {
+    Ok(probe_device(device)? == DeviceContent::Blank)
 }
 
 fn probe_device(device: &Path) -> io::Result<DeviceContent> {
@@ -313,5 +329,17 @@ mod tests {
         assert_eq!(job(None).kind(&DeviceContent::Blank).unwrap(), "ext4");
         let machine = job(Some("proc")).check_block_fs_type("proc").unwrap_err();
         assert!(matches!(machine, BlockError::UnsupportedFsType { .. }), "{machine}");
+    }
+
+    #[test]
+    fn a_feature_that_e2fsck_does_not_know_does_not_prevent_the_mount() {
+        let Some(image) = ext4::tests::image() else { return skip::because!("no mkfs.ext4 on the PATH") };
+        let device = image.path();
+        run_tool(device, "debugfs", &["-w", "-R", "feature FEATURE_C30"], device).unwrap();
+        let options = mount_options::parse(&[], false);
+        let job = MountJob { device: device.to_owned(), directory: "/mnt".into(), fs_type: None, options };
+
+        job.check("ext4").unwrap();
+        assert!(matches!(resize_file_system(device, device), Err(BlockError::OldResizeTool { .. })));
     }
 }

@@ -212,14 +212,25 @@ pub(super) async fn volume(command: VolumeCommand) -> anyhow::Result<()> {
             confirmation.confirm(&confirmation::volume_removal(&node, &folders))?;
             volumes::remove(&api.kubeconfig, &node, folders).await
         }
-        VolumeCommand::Replicate { api, pvc, namespace, to, confirmation } => {
+        VolumeCommand::Replicate { api, claim, to, confirmation } => {
             let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
-            let claim = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
-            Box::pin(cluster.replicate(claim, to.as_deref(), confirmation.yes)).await
+            Box::pin(cluster.replicate(claim.key(), to.as_deref(), confirmation.yes)).await
         }
-        VolumeCommand::Move { api, pvc, namespace, to, from, storage_path, cancel: _, confirmation } => {
+        VolumeCommand::Unreplicate { api, claim, node, storage_path, confirmation } => {
             let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
-            let (namespace, pvc) = pvc.split_once('/').unwrap_or((namespace.as_str(), pvc.as_str()));
+            Box::pin(cluster.unreplicate(claim.key(), node.as_deref(), storage_path.as_deref(), confirmation.yes)).await
+        }
+        VolumeCommand::Resolve { api, claim, keep, confirmation } => {
+            let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
+            Box::pin(cluster.resolve(claim.key(), keep.as_deref(), confirmation.yes)).await
+        }
+        VolumeCommand::Verify { api, claim } => {
+            let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
+            Box::pin(cluster.verify_replicas(claim.key())).await
+        }
+        VolumeCommand::Move { api, claim, to, from, storage_path, cancel: _, confirmation } => {
+            let cluster = backup::volumes::Cluster::connect(&api.kubeconfig)?;
+            let (namespace, pvc) = claim.key();
             let replica = backup::volumes::ReplicaMove {
                 from: from.as_deref(),
                 to: to.as_deref(),

@@ -11,6 +11,22 @@ pub(crate) struct VolumeArgs {
     pub(crate) command: VolumeCommand,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct ClaimArgs {
+    /// PersistentVolumeClaim of the volume, as NAME or NAMESPACE/NAME
+    pvc: String,
+    /// Namespace of the PersistentVolumeClaim
+    #[arg(short, long, default_value = "default")]
+    namespace: String,
+}
+
+impl ClaimArgs {
+    /// The namespace and the name.
+    pub(crate) fn key(&self) -> (&str, &str) {
+        self.pvc.split_once('/').unwrap_or((&self.namespace, &self.pvc))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// List the local volumes, replicas, volume snapshots and orphaned volume directories of all nodes
@@ -29,11 +45,8 @@ pub(crate) enum VolumeCommand {
     Move {
         #[command(flatten)]
         api: KubeconfigArgs,
-        /// PersistentVolumeClaim of the volume, as NAME or NAMESPACE/NAME
-        pvc: String,
-        /// Namespace of the PersistentVolumeClaim
-        #[arg(short, long, default_value = "default")]
-        namespace: String,
+        #[command(flatten)]
+        claim: ClaimArgs,
         /// Node to move the volume to
         #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
         to: Option<String>,
@@ -53,16 +66,47 @@ pub(crate) enum VolumeCommand {
     Replicate {
         #[command(flatten)]
         api: KubeconfigArgs,
-        /// PersistentVolumeClaim of the volume, as NAME or NAMESPACE/NAME
-        pvc: String,
-        /// Namespace of the PersistentVolumeClaim
-        #[arg(short, long, default_value = "default")]
-        namespace: String,
+        #[command(flatten)]
+        claim: ClaimArgs,
         /// Node of the second replica [default: the suitable node with the least replicated data]
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
         #[command(flatten)]
         confirmation: super::confirmation::Confirmation,
+    },
+    /// Convert a replicated volume to a local volume, also without DRBD; its pods are stopped meanwhile
+    Unreplicate {
+        #[command(flatten)]
+        api: KubeconfigArgs,
+        #[command(flatten)]
+        claim: ClaimArgs,
+        /// Node of a replica that gets the local volume [default: the node that used the volume last]
+        #[arg(long, value_name = "NODE")]
+        node: Option<String>,
+        /// Directory in which to store the local volume [default: the storage directory of the replica]
+        #[arg(long, value_name = "DIRECTORY")]
+        storage_path: Option<PathBuf>,
+        #[command(flatten)]
+        confirmation: super::confirmation::Confirmation,
+    },
+    /// Choose the replica with which a replicated volume continues, after a restore or if the replicas differ
+    Resolve {
+        #[command(flatten)]
+        api: KubeconfigArgs,
+        #[command(flatten)]
+        claim: ClaimArgs,
+        /// Node whose replica is kept; without this flag, the command only shows both replicas
+        #[arg(long, value_name = "NODE")]
+        keep: Option<String>,
+        #[command(flatten)]
+        confirmation: super::confirmation::Confirmation,
+    },
+    /// Compare the replicas of a replicated volume, and fail if they differ; its pods keep running
+    Verify {
+        #[command(flatten)]
+        api: KubeconfigArgs,
+        #[command(flatten)]
+        claim: ClaimArgs,
     },
     /// Delete orphaned volume directories and their data
     #[command(visible_alias = "remove")]

@@ -79,6 +79,8 @@ pub(crate) struct ServerConfig {
     pub(crate) disable: Vec<String>,
     /// The nodes' directory for local volumes. `None` with `--disable local-storage`.
     pub(crate) local_storage: Option<String>,
+    /// Whether `--default-local-storage-path` is set.
+    pub(crate) has_storage_path: bool,
     /// `None` with `--disable servicelb`.
     pub(crate) load_balancers: Option<controllers::AddressPool>,
     /// The image that runs Helm for HelmCharts. `None` with `--disable helm-controller`.
@@ -236,6 +238,7 @@ impl ServerConfig {
             waits,
             load_balancers,
             helm_image: crate::addons::helm_charts::resolve(&disable, helm_job_image),
+            has_storage_path: default_local_storage_path.is_some(),
             local_storage: crate::addons::local_storage::resolve(&disable, default_local_storage_path, &node.data_dir)?,
             network_policies: !disable_network_policy,
             ingress: crate::addons::ingress_class::is_enabled(&disable),

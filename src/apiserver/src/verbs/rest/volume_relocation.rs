@@ -1,6 +1,6 @@
 //! The node affinity and the path of a PersistentVolume are immutable, as upstream. The exception is a local volume
 //! under maintenance, so that a move or restore can point it to another node with one atomic write. The node affinity
-//! of a replicated volume follows its replicas.
+//! of a replicated volume follows its replicas. Under maintenance, either kind of volume can become the other.
 
 use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SOURCE};
 use objects::replicated_volumes;
@@ -10,8 +10,13 @@ use crate::access::{authn::User, authz::Attributes};
 
 const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
 /// The annotations that name a directory that a node reads, writes or deletes. `rk volume move` writes the last one.
-const PATH_ANNOTATIONS: [&str; 4] =
-    [SOURCE, replicated_volumes::RECORD, replicated_volumes::CONVERTED_FROM, "rk.io/local-volume-move"];
+const PATH_ANNOTATIONS: [&str; 5] = [
+    SOURCE,
+    replicated_volumes::RECORD,
+    replicated_volumes::CONVERTED_FROM,
+    replicated_volumes::RETIRED,
+    "rk.io/local-volume-move",
+];
 
 /// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance
 /// and its location changes.
@@ -19,12 +24,17 @@ pub(super) fn baseline(old: &Value, new: &Value) -> Option<Value> {
     let annotations = &old["metadata"]["annotations"];
     let is_replicated =
         |object: &Value| object["metadata"]["annotations"][PROVISIONED_BY] == replicated_volumes::PROVISIONER;
+    let is_in_maintenance = annotations[MAINTENANCE].as_str().is_some_and(|reason| !reason.is_empty());
+
     if is_replicated(old) {
         let mut baseline = old.clone();
         baseline["spec"]["nodeAffinity"] = new["spec"]["nodeAffinity"].clone();
+        if is_in_maintenance && new["metadata"]["annotations"][PROVISIONED_BY] == PROVISIONER {
+            baseline["spec"]["local"] = new["spec"]["local"].clone();
+        }
         return (baseline != *old).then_some(baseline);
     }
-    if annotations[PROVISIONED_BY] != PROVISIONER || annotations[MAINTENANCE].as_str().is_none_or(str::is_empty) {
+    if annotations[PROVISIONED_BY] != PROVISIONER || !is_in_maintenance {
         return None;
     }
     let mut baseline = old.clone();
@@ -83,5 +93,19 @@ mod tests {
         assert!(changes_path_annotation(&old, &with("labels", SOURCE)));
         assert!(changes_path_annotation(&old, &with("annotations", "rk.io/local-volume-move")));
         assert!(!changes_path_annotation(&old, &with("annotations", "example.com/owner")));
+    }
+
+    #[test]
+    fn a_replicated_volume_becomes_local_only_under_maintenance() {
+        let volume = |provisioner: &str, reason: &str, path: &str| {
+            json!({"metadata": {"annotations": {PROVISIONED_BY: provisioner, MAINTENANCE: reason}},
+                   "spec": {"local": {"path": path}, "nodeAffinity": {}}})
+        };
+        let replicated = |reason, path| volume(replicated_volumes::PROVISIONER, reason, path);
+        let local = volume(PROVISIONER, "", "/data");
+
+        assert_eq!(baseline(&replicated("convert", "/dev/drbd1"), &local), Some(replicated("convert", "/data")));
+        assert_eq!(baseline(&replicated("", "/dev/drbd1"), &local), None);
+        assert_eq!(baseline(&replicated("convert", "/dev/drbd1"), &replicated("", "/data")), None);
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LocalVolumeError, directory, in_background, io_error, known_dirs};
 use crate::volumes::VolumeContext;
+use crate::volumes::replicated::host::directories::{self as replicas, ReplicaDirectories};
 
 /// The `statfs` types of ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and OverlayFS.
 const DISK_FILE_SYSTEMS: [u32; 7] =
@@ -40,6 +41,16 @@ pub(crate) async fn list_directories(
         Ok(found.into_iter().map(|path| VolumeDirectory { used_bytes: used(&path), path }).collect())
     })
     .await
+}
+
+/// The replicas in `places` and in the default storage directory.
+pub(crate) async fn list_replicas(
+    context: &VolumeContext,
+    places: Vec<PathBuf>,
+) -> Result<ReplicaDirectories, LocalVolumeError> {
+    let local = known_dirs(&context.local);
+    let default_dir = context.config.root.with_file_name("storage");
+    in_background(Path::new("replicas"), move || Ok(ReplicaDirectories::find(default_dir, &places, &local))).await
 }
 
 /// A [`VolumeDirectory`] as the node reports it.
@@ -74,7 +85,8 @@ fn volume_dirs_in(place: &Path) -> Vec<PathBuf> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path())
     };
-    below(place.to_owned(), "pvc-").chain(below(place.join(".snapshots"), "snapcontent-")).collect()
+    let volumes = below(place.to_owned(), "pvc-").filter(|dir| replicas::replica_size(dir).is_none());
+    volumes.chain(below(place.join(".snapshots"), "snapcontent-")).collect()
 }
 
 fn has_volume_dir_name(path: &Path) -> bool {
@@ -82,7 +94,7 @@ fn has_volume_dir_name(path: &Path) -> bool {
     path.is_absolute() && (name.starts_with("pvc-") || name.starts_with("snapcontent-"))
 }
 
-/// Removes a directory that belongs to no volume or snapshot of this node.
+/// Removes a directory that belongs to no volume, replica or snapshot of this node.
 pub(crate) async fn remove_orphan(context: &VolumeContext, path: PathBuf) -> Result<(), LocalVolumeError> {
     let local = &context.local;
     let is_synced = local.volumes.is_synced_from_server()
@@ -90,13 +102,19 @@ pub(crate) async fn remove_orphan(context: &VolumeContext, path: PathBuf) -> Res
     if !is_synced {
         return Err(LocalVolumeError::Busy(path));
     }
-    if !has_volume_dir_name(&path) {
-        return Err(LocalVolumeError::Refused(path));
-    }
+
+    let Ok(recorded) = Box::pin(replicas::recorded_names(context)).await else {
+        return Err(LocalVolumeError::NotSynced(path));
+    };
+
     let turn = local.try_lock(&path)?;
     let (gone, known) = (path.clone(), known_dirs(local));
     in_background(&path, move || {
         let _alone = turn;
+        let is_replica = gone.is_absolute() && replicas::replica_size(&gone).is_some();
+        if !(is_replica || has_volume_dir_name(&gone)) || replicas::is_in_use(&gone, recorded.as_deref()) {
+            return Err(LocalVolumeError::Refused(gone));
+        }
         remove_unknown(&gone, &known)
     })
     .await

@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use client::{Api, format_error};
 use futures::future::BoxFuture;
@@ -27,8 +28,11 @@ use super::transfer_slots::{Slot, TransferSlots};
 use super::{DirLock, LOCK_TIMEOUT, LocalVolumeError, contains_other_volumes, directory, known_dirs, maintenance};
 use crate::file_name::FileName;
 use crate::pods::probes::freezes::PodFreezes;
-use crate::volumes::replicated::access::Mounted;
+use crate::volumes::replicated::access::image::ReplicaImage;
+use crate::volumes::replicated::access::{self, Mounted};
 use crate::volumes::{VolumeContext, mountinfo, pvc};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The node's state of volume transfers.
 pub(crate) struct Transfers {
@@ -183,6 +187,7 @@ impl Handler<'_> {
                 }
                 self.receive(session, &request.path)
             }
+            Operation::Export if request.path.parent() == Some(Path::new("/dev")) => self.export_replica(session),
             Operation::Export => {
                 let _lock = self.lock_unused()?;
                 self.check_exists()?;
@@ -277,6 +282,54 @@ impl Handler<'_> {
         session.reply(&totals)
     }
 
+    /// Sends the files of a replica, for `rk volume unreplicate`. The mount can take longer than a request may. So the
+    /// client repeats its request, and gets the progress, then `None` after the mount, and then the files.
+    fn export_replica(&self, session: &mut Session) -> io::Result<()> {
+        let Handler { context, request } = *self;
+        self.wait_for_volume(true)?;
+        let _lock = self.lock()?;
+        self.check_no_pods()?;
+
+        let record = replicated_volumes::record(&self.current_volume()?);
+        let record = record.ok_or_else(|| io::Error::other("the volume is not replicated"))?;
+        let report = |session: &mut Session, progress: Option<u64>| {
+            session.reply(&progress)?;
+            session.request().map(drop)
+        };
+
+        if access::has_drbd(context, &request.volume) {
+            let mounted = Mounted::new(context, &request.volume)?;
+            report(session, None)?;
+            return session.send_files(mounted.path());
+        }
+
+        let image = ReplicaImage::open(context, &record)?;
+        self.with_work_dir_in(image.storage_dir(), |work| {
+            let mut reported = Instant::now();
+            let mounted = image.mount(context, work, &mut |bytes| {
+                if reported.elapsed() < PROGRESS_INTERVAL {
+                    return Ok(());
+                }
+                reported = Instant::now();
+                report(session, Some(bytes))
+            })?;
+
+            report(session, None)?;
+            session.send_files(mounted.path())
+        })
+    }
+
+    /// Gets the requested volume from a server.
+    fn current_volume(&self) -> io::Result<PersistentVolume> {
+        let name = &self.request.volume;
+        let api = Api::<PersistentVolume>::all(self.context.client.clone());
+        let get = async { tokio::time::timeout(LOCK_TIMEOUT, Box::pin(api.get(name))).await };
+
+        let failed = |why: &str| io::Error::other(format!("cannot get PersistentVolume {name}: {why}"));
+        let found = Handle::current().block_on(get).map_err(|_| failed("the API server did not respond in time"))?;
+        found.map_err(|error| failed(&format_error(&error)))
+    }
+
     fn check_no_pods(&self) -> io::Result<()> {
         match self.pods().pop() {
             Some(pod) => Err(io::Error::other(format!("pod {} still uses the volume", pod.name.unwrap_or(pod.uid)))),
@@ -290,11 +343,7 @@ impl Handler<'_> {
         if context.local.volumes.get("", &request.volume).is_some_and(|volume| is_local(&volume)) {
             return Ok(false);
         }
-        let api = Api::<PersistentVolume>::all(context.client.clone());
-        let get = async { tokio::time::timeout(LOCK_TIMEOUT, Box::pin(api.get(&request.volume))).await };
-        let failed = |why: &str| io::Error::other(format!("cannot get PersistentVolume {}: {why}", request.volume));
-        let found = Handle::current().block_on(get).map_err(|_| failed("the API server did not respond in time"))?;
-        let volume = found.map_err(|error| failed(&format_error(&error)))?;
+        let volume = self.current_volume()?;
         Ok(maintenance::is_static(&volume)
             && path(&volume).map(Path::new) == Some(request.path.as_path())
             && context.own_node().is_some_and(|node| pvc::matches_node_affinity(&volume, &node)))
@@ -452,7 +501,11 @@ impl Handler<'_> {
 
     /// Succeeds if it has been done before.
     fn activate_import(&self) -> io::Result<()> {
-        self.wait_for_volume(false)?;
+        // A replicated volume points to the directory only after that has its final name.
+        if !self.current_volume().is_ok_and(|volume| replicated_volumes::is_replicated(&volume)) {
+            self.wait_for_volume(false)?;
+        }
+
         let (_lock, dir) = (self.lock()?, &self.request.path);
         if !self.import_dir().exists() {
             return self.check_exists().and_then(|()| durable::sync_parent(dir));

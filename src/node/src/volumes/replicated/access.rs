@@ -1,22 +1,23 @@
 //! Gives pods and volume transfers the device of a replica, once this node is its primary. The first user creates the
 //! file system. It does not run in the worker, which must be able to resume a device that is suspended meanwhile.
 
+pub(in crate::volumes) mod image;
+
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use objects::replicated_volumes::degradation;
-use tokio::process::Command;
+use objects::replicated_volumes::{SUPPORT, SUPPORTED, degradation};
 
 use super::{ReplicaHandle, ReplicaStatus, drbd};
-use crate::volumes::{VolumeContext, mountinfo};
+use crate::volumes::block::{self, BlockError};
+use crate::volumes::{VolumeContext, ext4, hung_io, mountinfo};
 
 /// In the agent's directory: the mount points that are not those of pods.
 pub(super) const MOUNTS_DIR: &str = "replicated-mounts";
@@ -26,7 +27,18 @@ const FORMAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Waits until this node may mount the device of the volume.
 pub(in crate::volumes) async fn prepare(context: &VolumeContext, volume: &str) -> io::Result<()> {
-    make_ready(context, &*find(context, volume).await?).await.map(drop)
+    let handle = find(context, volume).await?;
+    make_ready(context, &handle).await.map(drop)
+}
+
+/// Whether DRBD runs the volume's replica on this node, or is about to.
+pub(in crate::volumes) fn has_drbd(context: &VolumeContext, volume: &str) -> bool {
+    let handle = context.replicated.replicas.borrow().get(volume).cloned();
+    let status = handle.and_then(|handle| handle.status.borrow().clone());
+    let node = context.own_node();
+    let support = node.as_ref().and_then(|node| objects::volumes::annotation(&node.metadata, SUPPORT));
+
+    status.is_some_and(|status| status.is_running) || (support == Some(SUPPORTED) && drbd::is_loaded())
 }
 
 async fn find(context: &VolumeContext, volume: &str) -> io::Result<Arc<ReplicaHandle>> {
@@ -39,14 +51,30 @@ async fn find(context: &VolumeContext, volume: &str) -> io::Result<Arc<ReplicaHa
 /// Returns the device.
 async fn make_ready(context: &VolumeContext, handle: &ReplicaHandle) -> io::Result<String> {
     let _turn = handle.formatting.lock().await;
-    let record = wait(context, handle, |status| status.is_ready).await?.record;
+
+    // A restored record may be older than the file system.
+    let is_known = |status: &ReplicaStatus| status.record.formatted || !status.record.is_undecided();
+    let record = wait(context, handle, |status| status.is_ready && is_known(status)).await?.record;
     if !record.formatted && !handle.has_formatted.load(Ordering::Relaxed) {
         format(context, &record.device()).await?;
         handle.has_formatted.store(true, Ordering::Relaxed);
         handle.wake.notify_one();
     }
     wait(context, handle, |status| status.is_ready && status.record.formatted).await?;
+
+    let device = PathBuf::from(record.device());
+    hung_io::run(&device.clone(), FORMAT_TIMEOUT, move || make_portable(&device)).await??;
     Ok(record.device())
+}
+
+/// Removes a feature that the volume's other node may not support. Blocking.
+fn make_portable(device: &Path) -> io::Result<()> {
+    if !mountinfo::is_device_mounted(fs::metadata(device)?.rdev())?
+        && let Err(error) = ext4::remove_orphan_file(device)
+    {
+        tracing::warn!(%error, "cannot remove the ext4 feature orphan_file; retrying at the next mount");
+    }
+    Ok(())
 }
 
 async fn wait(
@@ -63,7 +91,9 @@ async fn wait(
     let is_ready = |name: &str| context.node.get("", name).is_some_and(|node| objects::nodes::is_ready(&node));
     let reason = match &status.record.primary {
         _ if context.is_offline() => "it needs the control plane to confirm that its replica is current".to_owned(),
-        Some(other) if *other != context.config.name => format!("node {other} uses it"),
+        Some(other) if *other != context.config.name && !status.record.is_undecided() => {
+            format!("node {other} uses it")
+        }
         _ => degradation(&status.record, is_ready).unwrap_or_else(|| "its replicas are not connected".to_owned()),
     };
     Err(io::Error::other(format!("this node cannot write to the replicated volume yet: {reason}")))
@@ -71,30 +101,39 @@ async fn wait(
 
 /// The root directory is empty and world-writable, like that of a `local-path` volume.
 async fn format(context: &VolumeContext, device: &str) -> io::Result<()> {
-    let mut mkfs = Command::new("mkfs.ext4");
-    drbd::output(mkfs.args(["-q", "-F", "-m0", "-E", "nodiscard", device]).stdin(Stdio::null()), FORMAT_TIMEOUT)
-        .await?;
-    let (point, device) = (mount_point(context), device.to_owned());
-    let finish = move || {
-        let mounted = Mount::new(&device, point)?;
+    let point = mount_point(context);
+    let key = Path::new(device);
+    let device = device.to_owned();
+
+    let create = move || {
+        ext4::format(Path::new(&device))?;
+
+        let mounted = Mount::new(&device, point, MsFlags::empty())?;
         fs::remove_dir(mounted.0.join("lost+found"))?;
         fs::set_permissions(&mounted.0, Permissions::from_mode(0o777))?;
         let root = File::open(&mounted.0)?;
         Ok(nix::unistd::syncfs(root.as_raw_fd())?)
     };
-    tokio::task::spawn_blocking(finish).await?
+    hung_io::run(key, FORMAT_TIMEOUT, create).await?
 }
 
 fn mount_point(context: &VolumeContext) -> PathBuf {
     context.config.root.join(MOUNTS_DIR).join(format!("{:016x}", rand::random::<u64>()))
 }
 
-struct Mount(PathBuf);
+/// Dropping it unmounts the file system.
+pub(in crate::volumes) struct Mount(PathBuf);
 
 impl Mount {
-    fn new(device: &str, point: PathBuf) -> io::Result<Self> {
+    pub(in crate::volumes) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    fn new(device: &str, point: PathBuf, flags: MsFlags) -> io::Result<Self> {
         durable::create_dir_all_with_mode(&point, 0o700)?;
-        let (mounted, flags) = (Self(point), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC);
+        let mounted = Self(point);
+
+        let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         let result = mount(Some(device), &mounted.0, Some("ext4"), flags, None::<&str>);
         result.map_err(|errno| io::Error::other(format!("cannot mount {device}: {errno}")))?;
         Ok(mounted)
@@ -147,7 +186,7 @@ impl Mounted {
         handle.wake.notify_one();
         let demand = Demand(handle);
         let device = runtime.block_on(Box::pin(make_ready(context, &demand.0)))?;
-        Ok(Self { mount: Mount::new(&device, mount_point(context))?, demand })
+        Ok(Self { mount: Mount::new(&device, mount_point(context), MsFlags::empty())?, demand })
     }
 
     pub(in crate::volumes) fn path(&self) -> &Path {
@@ -156,13 +195,16 @@ impl Mounted {
 
     /// Waits until the device has its requested size, and lets the file system fill it. Blocking.
     pub(in crate::volumes) fn grow(&self, context: &VolumeContext) -> io::Result<()> {
-        tokio::runtime::Handle::current().block_on(async {
-            let has_grown = |status: &ReplicaStatus| status.record.device_bytes >= status.record.bytes;
-            let status = self.demand.0.status.borrow().clone();
-            // A degraded volume cannot grow, but must remain restorable.
-            let record = wait(context, &self.demand.0, has_grown).await.ok().or(status).map(|status| status.record);
-            drbd::run("resize2fs", &[record.ok_or(io::ErrorKind::NotFound)?.device()]).await.map(drop)
-        })
+        let has_grown = |status: &ReplicaStatus| status.record.device_bytes >= status.record.bytes;
+        let before = self.demand.0.status.borrow().clone();
+        let grown = tokio::runtime::Handle::current().block_on(wait(context, &self.demand.0, has_grown));
+
+        // A volume that cannot grow, because it is degraded or the tool is too old, must remain restorable.
+        let device = grown.ok().or(before).ok_or(io::ErrorKind::NotFound)?.record.device();
+        match block::resize_file_system(Path::new(&device), self.path()) {
+            Ok(()) | Err(BlockError::OldResizeTool { .. }) => Ok(()),
+            Err(error) => Err(io::Error::other(client::format_error(&error))),
+        }
     }
 
     /// Fails if the replica was fenced. Its last writes may then have succeeded on this node only.

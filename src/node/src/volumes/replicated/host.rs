@@ -1,7 +1,10 @@
 //! What the host must have for replicated volumes, and the cleanup of resources that have no volume.
 
+pub(crate) mod directories;
+pub(crate) mod requirements;
+
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use client::{Api, format_error};
 use k8s_openapi::api::core::v1::Node;
@@ -11,6 +14,7 @@ use objects::replicated_volumes::{SUPPORT, SUPPORTED};
 use runtime::Runtime;
 use serde_json::json;
 
+use self::requirements::ReplicationSupport;
 use super::access;
 use super::drbd::{self, Resource};
 use super::files::{ReplicaDir, all_loop_devices};
@@ -20,31 +24,19 @@ use crate::volumes::{VolumeContext, mountinfo};
 const DRBD_MAJOR: u64 = 147;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
-fn is_installed(program: &str) -> bool {
-    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join(program).is_file())
+fn has_drbdsetup() -> bool {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join(drbd::TOOL).is_file())
 }
 
 /// The value of the Node's [`SUPPORT`] annotation.
 pub(super) async fn support() -> Option<String> {
-    if !is_installed(drbd::TOOL) {
+    if !has_drbdsetup() {
         return None;
     }
-    let programs = [("drbdmeta", "drbd-utils"), ("losetup", "util-linux"), ("mkfs.ext4", "e2fsprogs")];
-    if let Some((program, package)) = programs.into_iter().find(|(program, _)| !is_installed(program)) {
-        return Some(format!("{program} is not installed: install {package}, and restart rk"));
-    }
-    let configured = fs::read_dir("/etc/drbd.d").into_iter().flatten().flatten();
-    if configured.map(|entry| entry.path()).any(|file| file.extension().is_some_and(|end| end == "res")) {
-        return Some("/etc/drbd.d has resources, and rk cannot share DRBD with them".to_owned());
-    }
-    let version = match fs::read_to_string("/sys/module/drbd/version") {
-        Ok(version) => Ok(version),
-        Err(_) => drbd::run("modinfo", &["--field=version", "drbd"]).await,
-    };
-    Some(match version.as_deref().map(str::trim) {
-        Ok(version) if version.starts_with("8.4.") => SUPPORTED.to_owned(),
-        Ok(version) => format!("its drbd module has version {version}, but rk supports only the kernel's own 8.4"),
-        Err(_) => "its kernel has no drbd module: install the distribution's extra modules, and restart rk".to_owned(),
+
+    Some(match ReplicationSupport::check().await.unmet.first() {
+        Some(unmet) => format!("{}: {}", unmet.problem, unmet.fix),
+        None => SUPPORTED.to_owned(),
     })
 }
 
@@ -102,6 +94,13 @@ pub async fn stop_all(agent_dir: &Path) -> io::Result<()> {
         let mut own = mounts.iter().filter(|point| point.parent().is_some_and(|dir| dir.ends_with(access::MOUNTS_DIR)));
         own.try_for_each(|point| access::unmount(point))?;
         stop(&resource).await?;
+    }
+
+    // A replica that has failed to start has only its loop devices. Those in other places may belong to another rk.
+    let Ok(storage) = agent_dir.with_file_name("storage").join("replicated").canonicalize() else { return Ok(()) };
+    let dirs = all_loop_devices().into_iter().filter_map(|(_, file)| ReplicaDir::of_loop_device(&file));
+    for dir in dirs.filter(|dir| dir.0.parent() == Some(&storage)) {
+        dir.detach().await?;
     }
     Ok(())
 }

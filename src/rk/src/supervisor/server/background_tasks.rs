@@ -32,6 +32,7 @@ impl Server {
         settings.signer = Some(self.ca.clone());
         settings.api_addresses = self.serving.names().iter().filter_map(|name| name.parse().ok()).collect();
         settings.local_storage.clone_from(&config.local_storage);
+        let has_storage_path = config.has_storage_path;
         settings.load_balancers.clone_from(&config.load_balancers);
         settings.helm_charts = config.helm_image.clone().map(|image| controllers::HelmCharts {
             client: self.client(&Identity::new("system:rk:helm", &[])),
@@ -72,7 +73,7 @@ impl Server {
                 // The controllers get the CA bundle and the virtual IP at startup, so restart them when one changes.
                 let controllers = authority.clone().restart_on_ca_change(leading, move |turn| {
                     let settings = controllers::Config { root_ca_pem: ca.cert_pem().to_owned(), ..settings.clone() };
-                    run_controllers(client.clone(), informers.clone(), settings, vip.clone(), turn)
+                    run_controllers(client.clone(), informers.clone(), settings, has_storage_path, vip.clone(), turn)
                 });
                 async move {
                     tokio::join!(controllers, reports, findings, rollouts);
@@ -133,13 +134,15 @@ async fn run_controllers(
     client: Client,
     informers: Informers,
     settings: controllers::Config,
+    has_storage_path: bool,
     vip: watch::Receiver<Option<IpAddr>>,
     stop: CancellationToken,
 ) {
     restart_on_change(vip.clone(), stop, move |turn| {
         let mut settings = settings.clone();
         settings.api_addresses.extend(*vip.borrow());
-        Box::pin(controllers::run(client.clone(), informers.borrowed(), settings, turn))
+        let storage = settings.local_storage.clone().filter(|_| has_storage_path);
+        Box::pin(controllers::run_with_replica_storage(client.clone(), informers.borrowed(), settings, storage, turn))
     })
     .await;
 }
