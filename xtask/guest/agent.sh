@@ -8,6 +8,7 @@ prepare() {
     case "$name" in
         server) address=192.168.76.1 ;;
         witness) address=192.168.76.3 ;;
+        agent2) address=192.168.76.4 ;;
         *) address=192.168.76.2 ;;
     esac
     ip -batch - <<END
@@ -21,6 +22,8 @@ END
     mkdir -p /var/lib/test/www
     ln -sfn /mnt/test/release /var/lib/test/www/release
     echo "$name" >/var/lib/test/www/hostname
+    # The guest runs no systemd generators, so it ignores /etc/fstab.
+    [ ! -e /var/lib/test/fstab ] || mount --all --fstab /var/lib/test/fstab
 }
 
 respond() { # STATUS

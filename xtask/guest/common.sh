@@ -1,8 +1,6 @@
 # shellcheck shell=bash
 # Assertions, waiting and diagnostics. $HOME is a scratch directory that survives a reboot.
-
-# How long to wait for a condition, in seconds.
-WAIT=400
+# $WAIT is how long to wait for a condition, in seconds.
 
 fail() {
     echo "error: $*" >&2
@@ -40,8 +38,19 @@ retry() { # COMMAND...
     local deadline=$((SECONDS + WAIT)) output
     until output=$("$@" 2>&1); do
         ((SECONDS < deadline)) || fail "still failing after $WAIT s: $output"
-        sleep 3
+        sleep "${INTERVAL:-3}"
     done
+}
+
+# For a check that only reads local files.
+retry_often() { INTERVAL=0.5 retry "$@"; } # COMMAND...
+
+# For the `update` command of --debug.
+mount_test_disk() { # SERIAL
+    local device
+    retry_often sh -c "grep --quiet $1 /sys/block/vd*/serial"
+    device=$(grep --files-with-matches "$1" /sys/block/vd*/serial | cut -d/ -f4)
+    mount --read-only "/dev/$device" /mnt/test
 }
 
 show() { # COMMAND...
@@ -57,7 +66,9 @@ diagnostics() {
     if command -v rk >/dev/null && [ -e /etc/rk/rk.yaml ]; then
         show rk kubectl get nodes,pods --all-namespaces --output=wide
         show rk kubectl get events --all-namespaces --field-selector=type=Warning
+        show rk kubectl get pv --output=jsonpath='{.items[*].metadata.annotations.rk\.io/replication}{"\n"}'
     fi
     if [ -e /proc/drbd ]; then show cat /proc/drbd && show dmesg; fi
+    if [ -n "$(volume_mount)" ]; then show cat "$(volume_mount)/log"; fi
     if [ -e /run/docker.pid ]; then show docker logs rk; fi
 }

@@ -74,15 +74,26 @@ install_without_restart() {
     [ "$(container_identity)" = "$containers" ] || fail "containers changed from $containers to $(container_identity)"
 }
 
-install_previous_release() {
+install_previous_release() { # [ARGUMENT...]
     install --mode=755 previous/rk "$RK"
-    INSTALL_RK_SKIP_DOWNLOAD=true sh previous/install.sh
+    INSTALL_RK_SKIP_DOWNLOAD=true sh previous/install.sh "$@"
 }
 
 check_upgraded_executables() {
     cmp "release/rk-$ARCH" "$RK"
     cmp "release/rk-$ARCH" "/proc/$(systemctl show rk --property=MainPID --value)/exe"
     cmp previous/rk "$RK.previous"
+}
+
+service_name() {
+    if [ -e /etc/systemd/system/rk-agent.service ]; then echo rk-agent; else echo rk; fi
+}
+
+# For --debug. Unlike the installer, it does not wait until rk is ready.
+replace_rk() {
+    install --mode=755 "release/rk-$ARCH" "$RK"
+    sync
+    systemctl try-restart --no-block "$(service_name)"
 }
 
 uninstall() { rk-uninstall.sh; }

@@ -1,4 +1,5 @@
-# The guest's own PostgreSQL on a replicated volume, behind an address of the pool.
+# The guest's own PostgreSQL on a replicated volume, behind an address of the pool. Its log is on the volume, so that it
+# has the times of the containers on both nodes.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -8,6 +9,10 @@ spec:
     metadata: {labels: {app: db}}
     spec:
       securityContext: {runAsUser: 65534}
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, preference: {matchFields: [{key: metadata.name, operator: In, values: [server]}]}}
       containers:
         - name: db
           image: rk.local/busybox:first
@@ -16,9 +21,11 @@ spec:
             - sh
             - -ec
             - |
-              [ -e /data/db ] || { initdb --username=postgres --locale=C --data-checksums /data/new; mv /data/new /data/db; sync; }
+              /usr/bin/date '+%s.%3N container started' >>/data/log
+              [ -e /data/db ] || { TZ=UTC initdb --no-sync --username=postgres --locale=C --data-checksums /data/new; sync; mv /data/new /data/db; sync; }
               echo 'host all all all trust' >/data/hba
-              exec postgres -h 0.0.0.0 -k '' -c hba_file=/data/hba -c jit=off -c shared_buffers=16MB -c max_wal_size=48MB -c min_wal_size=32MB
+              exec postgres -h 0.0.0.0 -k '' -c hba_file=/data/hba -c jit=off -c shared_buffers=16MB -c max_wal_size=48MB -c min_wal_size=32MB \
+                -c log_line_prefix='%n ' 2>>/data/log
           lifecycle: {preStop: {exec: {command: [pg_ctl, stop, --mode=fast]}}}
           volumeMounts:
             - {name: data, mountPath: /data}

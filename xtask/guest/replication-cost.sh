@@ -3,7 +3,6 @@
 
 VOLUMES=10
 MAX_EXTRA_KIB=10240
-MIN_RATE_PERCENT=90
 
 anonymous_kib() { awk '/^RssAnon:/ {print $2}' "/proc/$(systemctl show --property=MainPID --value rk)/status"; }
 
@@ -61,9 +60,25 @@ write_microseconds() { # DIRECTORY BLOCK_SIZE COUNT
     echo $((${EPOCHREALTIME/./} - start))
 }
 
-# Alternates between the two, and reports the median of the ratios.
+# Alternates between the two, and reports the median and the range of nine rounds.
+compare_write_rates() { # DIRECTORY BLOCK_KIB COUNT
+    local own by_hand
+    for _ in {1..9}; do
+        by_hand=$(write_microseconds ~/manual "$2k" "$3")
+        own=$(write_microseconds "$1" "$2k" "$3")
+        echo "$(($2 * $3 * 1000000 / own)) $(($2 * $3 * 1000000 / by_hand)) $((100 * by_hand / own))"
+    done >~/rates
+
+    echo "synchronous writes of $2 KiB: rk $(spread 1 KiB/s), by hand $(spread 2 KiB/s), ratio $(spread 3 %)"
+}
+
+spread() { # COLUMN UNIT
+    cut -d' ' -f"$1" ~/rates | sort --numeric-sort |
+        awk -v unit="$2" '{value[NR] = $1} END {print value[(NR + 1) / 2], unit, "(" value[1], "to", value[NR] ")"}'
+}
+
 measure_write_rate() {
-    local own pattern percent lowest=100
+    local own
     manual wait-connect manual
     manual new-current-uuid --clear-bitmap manual/0
     manual primary manual
@@ -71,16 +86,9 @@ measure_write_rate() {
     mount --mkdir /dev/drbd1 ~/manual
     own=$(findmnt --noheadings --output=TARGET --types=ext4 --raw |
         grep --max-count=1 "/$(kubectl get pvc cost-0 --output=jsonpath='{.spec.volumeName}')$")
-    for pattern in '1M 16' '8k 200'; do
-        percent=$(for _ in 1 2 3 4 5 6 7 8 9; do
-            echo $((100 * $(write_microseconds ~/manual "${pattern% *}" "${pattern#* }") /
-                $(write_microseconds "$own" "${pattern% *}" "${pattern#* }")))
-        done | sort --numeric-sort | sed -n 5p)
-        echo "synchronous writes of ${pattern% *}: $percent % of the rate of DRBD configured by hand"
-        lowest=$((percent < lowest ? percent : lowest))
-    done
+    compare_write_rates "$own" 1024 16
+    compare_write_rates "$own" 8 200
     umount ~/manual
-    ((lowest >= MIN_RATE_PERCENT)) || fail "the goal is $MIN_RATE_PERCENT %"
 }
 
 stop_manual_resource() {

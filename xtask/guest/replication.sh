@@ -7,27 +7,55 @@ POOL=--load-balancer-pool=192.168.76.100-192.168.76.103
 
 sql() { /usr/lib/postgresql/15/bin/psql --no-psqlrc --quiet --tuples-only --no-align --set=ON_ERROR_STOP=1 "$DATABASE" "$@"; }
 
-install_first_server() { install_from release server "$POOL"; }
+# Without the installer's download and progress reports, which are slow under emulation. A scenario that includes an
+# upgrade starts with the previous release.
+install_quickly() { # ARGUMENT...
+    if [ -e previous ]; then
+        INSTALL_RK_SKIP_START=true install_previous_release "$@"
+    else
+        install --mode=755 "release/rk-$ARCH" "$RK"
+        INSTALL_RK_SKIP_START=true INSTALL_RK_SKIP_DOWNLOAD=true sh release/install.sh "$@"
+    fi
+
+    sync
+    start_rk_and_wait
+}
+
+install_first_server() { install_quickly server "$POOL"; }
 
 join_as_server() { # TOKEN
-    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server "$POOL"
+    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_quickly server "$POOL"
 }
 
 join_as_witness() { # TOKEN
-    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_from release server --witness
+    RK_URL=https://192.168.76.1:6443 RK_TOKEN=$1 install_quickly server --witness
 }
 
 deploy_database() {
     kubectl apply --filename=postgres.yaml
-    retry sql --command='create table if not exists commits (id text primary key, padding text)'
+    WAIT=$((2 * WAIT)) retry sql --command='create table if not exists commits (id text primary key, padding text)'
     check_redundancy
 }
 
 record() { kubectl get pv --selector=rk.io/replica-0 --output=jsonpath='{.items[0].metadata.annotations.rk\.io/replication}'; }
 
+wait_for_drbd() { retry_often prints "$1" cat /proc/drbd; } # PATTERN
+check_connected() { wait_for_drbd 'cs:Connected .* ds:UpToDate/UpToDate'; }
+check_primary() { wait_for_drbd 'ro:Primary/'; }
+
+# The states of the replicas mean nothing during a recovery.
+are_both_current() {
+    local text
+    text=$(record)
+    echo "expected a primary and two running, current replicas: $text"
+    [[ $text == *'"primary":"'*'"Current"'*'"Current"'* && $text != *'"recovery"'* && $text != *'"stopped"'* ]]
+}
+
+check_current() { retry are_both_current; }
+
 check_redundancy() {
-    retry prints '"primary":"[a-z]+".*"Current".*"Current"' record
-    retry prints 'cs:Connected .* ds:UpToDate/UpToDate' cat /proc/drbd
+    check_connected
+    check_current
 }
 
 print_primary() { record | grep --only-matching --perl-regexp '"primary":"\K[a-z]+'; }
@@ -63,7 +91,7 @@ print_restart() { # TIME
 
 # Prints the longest time without a commit since the fault.
 check_commits() {
-    retry has_commit_since $((EPOCHSECONDS + 2))
+    retry_often has_commit_since $((EPOCHSECONDS + 2))
     commits | awk -v since="$(cat ~/fault)" '$2 > since && $2 - last > most {most = $2 - last} {last = $2} END {print most + 0}'
 }
 
@@ -81,11 +109,14 @@ check_no_loss() {
     prints '^$' comm -23 ~/committed <(sort ~/stored)
 }
 
-# Both images must be equal. The database has stopped, and the volume is unmounted.
+volume_mount() { awk '/^\/dev\/drbd/ {print $2; exit}' /proc/mounts; }
+replica_image() { grep --no-filename '/data\.img$' /sys/block/loop*/loop/backing_file; }
+
+# Both images must be equal. The pod has stopped, and the volume is unmounted.
 print_image_checksum() {
-    retry prints 'ro:Secondary/Secondary ds:UpToDate/UpToDate' cat /proc/drbd
-    e2fsck -fn /var/lib/rk/storage/replicated/*/data.img >/dev/null
-    md5sum </var/lib/rk/storage/replicated/"$(ls /var/lib/rk/storage/replicated)"/data.img
+    wait_for_drbd 'ro:Secondary/Secondary ds:UpToDate/UpToDate'
+    e2fsck -fn "$(replica_image)" >/dev/null
+    md5sum <"$(replica_image)"
 }
 
 stop_database() { kubectl scale statefulset db --replicas=0; }
@@ -132,10 +163,20 @@ move_replica() { # NODE
     prints "$1 +default/data-db-0 .* Current" rk volume ls
 }
 
-check_no_replica() {
-    prints '^$' find /var/lib/rk/storage/replicated -mindepth 1
-    prints '^$' losetup
+print_replica_remains() {
+    local directory
+    grep --no-messages 'cs:' /proc/drbd || true
+    grep /dev/drbd /proc/mounts || true
+    find /dev -maxdepth 1 -name 'drbd[0-9]*'
+    losetup
+
+    for directory in {/var/lib/rk,/srv/rk}/storage/replicated /mnt/*/replicas; do
+        [ ! -e "$directory" ] || find "$directory" -mindepth 1
+    done
 }
+
+check_no_replica() { prints '^$' print_replica_remains; }
+wait_for_no_replica() { INTERVAL=1 retry check_no_replica; }
 
 check_status_without() { # SERVER
     retry fails_with "server $1 is unreachable.*data-db-0 is degraded.*delete node $1" rk status

@@ -19,4 +19,6 @@ cd /mnt/test
 . ./clock.sh
 . ./replication.sh
 . ./replication-cost.sh
+. ./operations.sh
+. ./replica-disks.sh
 "$@"

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// Also run the checks that have already passed on this commit
     #[arg(long)]
     again: bool,
-    /// The amd64 executable of the previous release, for the check `vm-upgrade`
+    /// The amd64 executable of the previous release, for the checks `vm-upgrade` and `vm-operations`
     #[arg(long, value_name = "PATH")]
     upgrade_from: Option<PathBuf>,
 }

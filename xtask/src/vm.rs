@@ -4,6 +4,7 @@
 mod apt;
 mod busybox_image;
 mod channel;
+mod debugger;
 mod faults;
 mod guest;
 mod host;
@@ -35,7 +36,10 @@ pub(crate) struct Args {
     /// The directory that `cargo xtask dist` wrote.
     #[arg(long, default_value = "dist")]
     dist: PathBuf,
-    /// The amd64 executable of the previous release, for the upgrade scenario.
+    /// Test this amd64 executable with the checkout's install.sh, instead of a signed release.
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["dist", "arch"])]
+    rk: Option<PathBuf>,
+    /// The amd64 executable of the previous release, for the `upgrade` and `operations` scenarios.
     #[arg(long, value_name = "PATH")]
     upgrade_from: Option<PathBuf>,
     /// The scenarios to run.
@@ -50,10 +54,15 @@ pub(crate) struct Args {
     /// The QEMU accelerator for guests of the host's architecture. Other guests are always emulated.
     #[arg(long, default_value = "tcg")]
     accel: Accelerator,
+    /// After a failed step, keep the guests running and read commands from standard input.
+    #[arg(long)]
+    debug: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    if args.only.iter().any(|scenario| scenario.needs_release()) {
+    if let Some(executable) = &args.rk {
+        ensure!(executable.is_file(), "--rk: {} is not a file", executable.display());
+    } else if args.only.iter().any(|scenario| scenario.needs_release()) {
         let dist = args.dist.display();
         ensure!(args.dist.join("install.sh").is_file(), "{dist} has no install.sh: run `cargo xtask dist` first");
     }
@@ -65,9 +74,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             || args.profile.is_empty()
             || args.profile.iter().any(|name| name == plan.profile.name)
     };
+    let architectures = if args.rk.is_some() { &[Arch::Amd64] } else { args.arch.as_slice() };
     let mut report = Report::default();
     for scenario in &args.only {
-        match scenario.plans(&args.arch, args.upgrade_from.is_some(), args.faults) {
+        match scenario.plans(architectures, args.upgrade_from.is_some(), args.faults) {
             Ok(plans) => {
                 plans.iter().filter(|plan| is_selected(plan)).for_each(|plan| runner::run(plan, args, &mut report))
             }

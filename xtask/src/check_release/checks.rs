@@ -58,12 +58,16 @@ pub(super) fn all(dist: &Path, previous: Option<&Path>) -> anyhow::Result<Vec<Ch
     let mut checks = vec![script("advisories", &[".ci/lint", "advisories"]), task(DIST, &["dist", "--output", &dist])];
     checks.extend(Arch::ALL.map(|arch| vm(arch.name(), &["--only", "lifecycle", "--arch", arch.name()])));
     checks.extend(
-        ["packages", "mixed", "profiles", "clock", "replication"].map(|scenario| vm(scenario, &["--only", scenario])),
+        ["packages", "mixed", "profiles", "clock", "replication", "replica-disks"]
+            .map(|scenario| vm(scenario, &["--only", scenario])),
     );
     let old = previous.unwrap_or(Path::new("")).display().to_string();
     let missing = previous.is_none().then_some("needs --upgrade-from");
     let input = previous.map(std::fs::read).transpose()?.map(|executable| format!("{:x}", Sha256::digest(executable)));
-    checks.push(Check { missing, input, ..vm("upgrade", &["--only", "upgrade", "--upgrade-from", &old]) });
+    for scenario in ["upgrade", "operations"] {
+        let check = vm(scenario, &["--only", scenario, "--upgrade-from", &old]);
+        checks.push(Check { missing, input: input.clone(), ..check });
+    }
 
     checks.push(script("tests-long", &["RK_LONG_FORM=1", "tests/run"]));
     checks.push(script("tests-ignored", &["RK_LONG_FORM=1", "tests/run", "--run-ignored=only", "-E", IGNORED_TESTS]));

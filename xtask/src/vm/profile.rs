@@ -39,7 +39,7 @@ pub(super) const DEBIAN: Profile = Profile {
 
 pub(super) const REPLICATION: Profile = Profile {
     name: "replication",
-    packages: "drbd-utils e2fsprogs postgresql-15 postgresql-client-15",
+    packages: "drbd-utils e2fsprogs postgresql-15 postgresql-client-15 btrfs-progs dbus dmsetup",
     memory_mib: 1536,
     ..DEBIAN
 };

@@ -19,9 +19,10 @@ pub(super) enum Accelerator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Server,
-    /// In the replication scenario, the second server.
+    /// In the scenarios with a witness, the second server.
     Agent,
     Witness,
+    SecondAgent,
 }
 
 impl Role {
@@ -31,6 +32,7 @@ impl Role {
             Self::Server => "server",
             Self::Agent => "agent",
             Self::Witness => "witness",
+            Self::SecondAgent => "agent2",
         }
     }
 
@@ -46,6 +48,10 @@ pub(super) struct Machine {
     pub(super) accelerator: Accelerator,
     pub(super) kernel: PathBuf,
     pub(super) initramfs: PathBuf,
+    /// The sector size of each empty disk. The first one is /dev/vdc.
+    pub(super) data_disks: &'static [u32],
+    /// Whether a flush waits for the host's disk. That changes only its duration, not what a power cut loses.
+    pub(super) flushes_host_disk: bool,
     /// The directory for the disks of all guests of a test.
     pub(super) disks: PathBuf,
     /// The directory for their sockets. Its path must be short.
@@ -61,6 +67,10 @@ impl Machine {
         self.file(&self.disks, "test.img")
     }
 
+    pub(super) fn data_disk(&self, index: usize) -> PathBuf {
+        self.file(&self.disks, &format!("data{index}.img"))
+    }
+
     /// The serial console and QEMU's own messages.
     pub(super) fn console(&self) -> PathBuf {
         self.file(&self.disks, "log")
@@ -68,6 +78,10 @@ impl Machine {
 
     pub(super) fn channel_socket(&self) -> PathBuf {
         self.file(&self.sockets, "channel")
+    }
+
+    pub(super) fn monitor_socket(&self) -> PathBuf {
+        self.file(&self.sockets, "monitor")
     }
 
     pub(super) fn network_socket(&self) -> PathBuf {
@@ -117,12 +131,22 @@ impl Machine {
         command.args(["-serial", "stdio", "-device", "virtio-serial-pci", "-device", "virtio-rng-pci"]);
         command.arg("-chardev").arg(format!("socket,id=channel,path={}", escape(&self.channel_socket())));
         command.args(["-device", "virtserialport,chardev=channel"]);
+        command.arg("-monitor").arg(format!("unix:{},server=on,wait=off", escape(&self.monitor_socket())));
         // QEMU does not buffer writes to a raw image, so SIGKILL loses exactly what is still in the guest's memory.
-        let root = if is_small_board { SD_CARD } else { "cache=writeback" };
+        let cache = if self.flushes_host_disk { "cache=writeback" } else { "cache=unsafe" };
+        let root = if is_small_board { SD_CARD } else { cache };
         for (id, disk, mode) in [("root", self.root_disk(), root), ("test", self.test_disk(), "readonly=on")] {
             command.arg("-drive").arg(format!("if=none,id={id},format=raw,{mode},file={}", escape(&disk)));
             command.arg("-device").arg(format!("virtio-blk-pci,drive={id}"));
         }
+
+        for (index, sector) in self.data_disks.iter().enumerate() {
+            let file = escape(&self.data_disk(index));
+            let sizes = format!("logical_block_size={sector},physical_block_size={sector}");
+            command.arg("-drive").arg(format!("if=none,id=data{index},format=raw,{cache},file={file}"));
+            command.arg("-device").arg(format!("virtio-blk-pci,drive=data{index},{sizes}"));
+        }
+
         let local = escape(&self.network_socket());
         let remote = escape(&switch::socket_path(&self.sockets));
         let network = format!("dgram,id=net,local.type=unix,local.path={local},remote.type=unix,remote.path={remote}");
@@ -155,7 +179,7 @@ fn host_machine() -> &'static str {
 }
 
 /// A path as the value of a QEMU option.
-fn escape(path: &Path) -> String {
+pub(super) fn escape(path: &Path) -> String {
     path.display().to_string().replace(',', ",,")
 }
 
@@ -171,6 +195,8 @@ mod tests {
             accelerator: Accelerator::Kvm,
             kernel: "kernel".into(),
             initramfs: "initramfs".into(),
+            data_disks: &[],
+            flushes_host_disk: true,
             disks: "/disks".into(),
             sockets: "/a,b".into(),
         };

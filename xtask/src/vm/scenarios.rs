@@ -1,12 +1,18 @@
 //! The scenarios, as lists of steps. A step calls a shell function of xtask/guest, or controls the guest's power.
 
+mod operations;
+mod replica_disks;
+
+use std::time::Duration;
+
 use super::faults::{FAULTS, Fault};
+use super::guest::Shutdown;
 use super::profile::{self, DEBIAN, PROFILES, Profile};
 use super::qemu::Role;
 use crate::arch::Arch;
 
-/// The commit of the release that the upgrade scenario starts from.
-pub(super) const PREVIOUS_RELEASE: &str = "f9f78e0d";
+/// The commit of the release that upgrades start from.
+pub(super) const PREVIOUS_RELEASE: &str = "915d274e";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Scenario {
@@ -24,6 +30,10 @@ pub(super) enum Scenario {
     Clock,
     /// Run PostgreSQL on a replicated volume through power cuts and partitions.
     Replication,
+    /// Run PostgreSQL on a replicated volume through an upgrade, shutdowns, restores and the uninstall.
+    Operations,
+    /// Test replicas on failing and unusual disks, replicas that differ, and the conversion to a local volume.
+    ReplicaDisks,
     /// Test only the guests and their network. This needs no release.
     Guests,
 }
@@ -49,7 +59,12 @@ pub(super) struct Step {
 #[derive(Clone, Copy)]
 pub(super) enum Action {
     Boot,
+    /// Boots without waiting for the services, because rk may not become ready yet.
+    SwitchOn,
     Reboot,
+    ShutDown(Shutdown),
+    /// Reports the step as skipped.
+    Skip,
     Call(&'static str),
     /// Passes a join token as the argument: that for an agent, a server or a witness.
     CallWithToken(&'static str, &'static str),
@@ -66,6 +81,10 @@ pub(super) enum Action {
 impl Step {
     const fn new(name: &'static str, action: Action) -> Self {
         Self { name, role: Role::Server, action, is_required: true }
+    }
+
+    const fn on(self, role: Role) -> Self {
+        Self { role, ..self }
     }
 
     const fn on_agent(self) -> Self {
@@ -99,7 +118,7 @@ const VERSION: Step = check("rk --version", "check_version");
 
 const LIFECYCLE: &[Step] = &[
     BOOT,
-    require("record the state of the host", "record_host_state"),
+    RECORD_HOST,
     require("install with curl | sh", "install_release"),
     VERSION,
     NODE_READY,
@@ -223,7 +242,7 @@ const CLOCK: &[Step] = &[
 const CLIENT: Step = require("start a client", "start_client");
 const START_MANUAL: Step = require("configure DRBD by hand", "start_manual_resource");
 const STOP_MANUAL: Step = require("remove that resource", "stop_manual_resource");
-const REPLICATION: &[Step] = &[
+const TWO_SERVERS_AND_WITNESS: &[Step] = &[
     BOOT,
     require("install the first server", "install_first_server"),
     IMPORT,
@@ -232,6 +251,8 @@ const REPLICATION: &[Step] = &[
     IMPORT.on_agent(),
     Step::new("boot the witness", Action::Boot).on_witness(),
     Step::new("join the witness", Action::CallWithToken("join_as_witness", "witness")).on_witness(),
+];
+const REPLICATION: &[Step] = &[
     measure("the memory for ten volumes", "measure_memory"),
     START_MANUAL,
     START_MANUAL.on_agent(),
@@ -271,7 +292,29 @@ const AFTER_FAULTS: &[Step] = &[
 
 fn replication_steps(faults: usize) -> Vec<Step> {
     let faults = FAULTS.into_iter().cycle().take(faults).map(|(name, fault)| Step::new(name, Action::Inject(fault)));
-    REPLICATION.iter().copied().chain(faults).chain(AFTER_FAULTS.iter().copied()).collect()
+    [TWO_SERVERS_AND_WITNESS, REPLICATION, &faults.collect::<Vec<_>>(), AFTER_FAULTS].concat()
+}
+
+const SWITCH_ON: Step = Step::new("boot", Action::SwitchOn);
+const SWITCH_OFF: Step = Step::new("cut the power", Action::SwitchOff);
+const RECORD_HOST: Step = require("record the state of the host", "record_host_state");
+const PRIMARY: Step = require("the node is the primary", "check_primary");
+const CONNECTED: Step = require("the replicas are connected and up to date", "check_connected");
+const CURRENT: Step = require("both replicas are Current", "check_current");
+const CLEAN_SHUTDOWN: Step = check("rk stopped by itself in the shutdown", "check_previous_shutdown");
+const SAVE_SNAPSHOT: Step = require("save a snapshot", "save_snapshot");
+const RESTORE_SNAPSHOT: Step = require("restore the older snapshot", "restore_snapshot");
+const STOP_RK: Step = measure("rk stops within 5 s", "measure_stop stop");
+const RESTART_RK: Step = measure("rk stops within 5 s in a restart", "measure_stop restart");
+const START_RK: Step = require("start rk", "start_rk_and_wait");
+const NO_REPLICA: Step = check("no DRBD device, loop device, mount or replica file is left", "wait_for_no_replica");
+
+fn uninstall(role: Role) -> Vec<Step> {
+    vec![
+        require("uninstall", "uninstall").on(role),
+        NO_REPLICA.on(role),
+        check("nothing else remains", "compare_host_state").on(role),
+    ]
 }
 
 const GUEST: &[Step] =
@@ -293,12 +336,29 @@ impl Scenario {
             Self::Profiles => "profiles",
             Self::Clock => "clock",
             Self::Replication => "replication",
+            Self::Operations => "operations",
+            Self::ReplicaDisks => "replica-disks",
             Self::Guests => "guests",
         }
     }
 
     pub(super) fn needs_release(self) -> bool {
         self != Self::Guests
+    }
+
+    /// Whether the scenario is tuned to end, or to fail, soon.
+    pub(super) fn is_short(self) -> bool {
+        matches!(self, Self::Operations | Self::ReplicaDisks)
+    }
+
+    /// How long a step waits for a condition. Emulation is slow, especially on a busy host.
+    pub(super) fn wait(self) -> Duration {
+        Duration::from_secs(if self.is_short() { 120 } else { 400 })
+    }
+
+    /// The sector sizes of each guest's empty disks.
+    pub(super) fn data_disks(self) -> &'static [u32] {
+        if self == Self::ReplicaDisks { &[512, 4096, 512] } else { &[] }
     }
 
     /// The plans for the selected architectures, or the reason why the scenario is skipped.
@@ -320,10 +380,11 @@ impl Scenario {
                 (formats.map(|(format, arch, steps)| self.plan(format, &[arch], steps)).collect(), "amd64 or arm64")
             }
             Self::Clock => (vec![self.plan("", &[Amd64], CLOCK)], "amd64"),
-            Self::Replication => {
-                let plan = self.plan("", &[Amd64; 3], &replication_steps(faults));
-                (vec![Plan { name: "replication amd64".to_owned(), profile: profile::REPLICATION, ..plan }], "amd64")
+            Self::Replication => (vec![self.volume_plan(Role::Witness, replication_steps(faults))], "amd64"),
+            Self::Operations => {
+                (vec![self.volume_plan(Role::Witness, operations::steps(has_previous_release))], "amd64")
             }
+            Self::ReplicaDisks => (vec![self.volume_plan(Role::SecondAgent, replica_disks::steps())], "amd64"),
             Self::Mixed => (vec![self.plan("", &[Amd64, Arm64], MIXED)], "amd64 and arm64"),
             Self::Profiles => {
                 let plan = |profile: &Profile| {
@@ -340,6 +401,17 @@ impl Scenario {
         };
         plans.retain(|plan| plan.guests.iter().all(|(_, arch)| selected.contains(arch)));
         if plans.is_empty() { Err(format!("--arch must include {needed}")) } else { Ok(plans) }
+    }
+
+    /// A plan with three amd64 guests that have DRBD.
+    fn volume_plan(self, third: Role, steps: Vec<Step>) -> Plan {
+        Plan {
+            scenario: self,
+            name: format!("{} amd64", self.name()),
+            profile: profile::REPLICATION,
+            guests: [Role::Server, Role::Agent, third].map(|role| (role, Arch::Amd64)).into(),
+            steps,
+        }
     }
 
     /// A plan with a server of the first architecture, an agent of the second, and a witness of the third.
@@ -393,6 +465,13 @@ mod tests {
     #[test]
     fn a_skipped_upgrade_explains_how_to_build_the_previous_release() {
         assert!(names(Scenario::Upgrade, &Arch::ALL).unwrap_err().contains("cargo build"));
+    }
+
+    #[test]
+    fn operations_report_a_skipped_upgrade() {
+        let skips = |steps: Vec<Step>| steps.iter().any(|step| matches!(step.action, Action::Skip));
+        assert!(skips(operations::steps(false)));
+        assert!(!skips(operations::steps(true)));
     }
 
     #[test]

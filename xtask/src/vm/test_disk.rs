@@ -19,15 +19,19 @@ pub(super) fn write(plan: &Plan, arch: Arch, args: &Args, disk: &Path) -> anyhow
     copy_files(&cargo::workspace().join("xtask/guest"), tree, |_| true)?;
     let Plan { scenario, profile, .. } = plan;
     let variables = format!(
-        "ARCH={arch}\nVERSION={}\nPROFILE={}\nREMOVED_MODULES='{}'\nHOST_TIME={}\n",
+        "ARCH={arch}\nVERSION={}\nPROFILE={}\nREMOVED_MODULES='{}'\nHOST_TIME={}\nWAIT={}\n",
         env!("CARGO_PKG_VERSION"),
         profile.name,
         profile.removed_modules.join(" "),
         UNIX_EPOCH.elapsed()?.as_secs(),
+        scenario.wait().as_secs(),
     );
     host::write(&tree.join("variables"), 0o644, variables)?;
     if scenario.needs_release() {
-        copy_files(&args.dist, &tree.join("release"), |name| is_for(arch, name))?;
+        match &args.rk {
+            Some(executable) => write_unsigned_release(executable, &tree.join("release"))?,
+            None => copy_files(&args.dist, &tree.join("release"), |name| is_for(arch, name))?,
+        }
         let executables = Arch::ALL.into_iter().map(|arch| Ok((arch, busybox_image::executable(arch)?)));
         let executables = executables.collect::<anyhow::Result<Vec<_>>>()?;
         for tag in ["first", "second"] {
@@ -35,13 +39,22 @@ pub(super) fn write(plan: &Plan, arch: Arch, args: &Args, disk: &Path) -> anyhow
             host::write(&tree.join(format!("busybox-{tag}.tar")), 0o644, archive)?;
         }
     }
-    if let (Scenario::Upgrade, Some(previous)) = (scenario, &args.upgrade_from) {
+    if let (Scenario::Upgrade | Scenario::Operations, Some(previous)) = (scenario, &args.upgrade_from) {
         let mut git = Command::new("git");
         git.current_dir(cargo::workspace()).args(["show", &format!("{PREVIOUS_RELEASE}:install.sh")]);
         host::write(&tree.join("previous/install.sh"), 0o755, host::run(&mut git)?)?;
         fs::copy(previous, tree.join("previous/rk")).with_context(|| format!("cannot copy {}", previous.display()))?;
     }
     host::make_ext4(tree, disk)
+}
+
+/// The checkout's install.sh has no public key, so it verifies only the checksum.
+fn write_unsigned_release(executable: &Path, release: &Path) -> anyhow::Result<()> {
+    copy_files(cargo::workspace(), release, |name| name == "install.sh")?;
+    fs::copy(executable, release.join("rk-amd64")).with_context(|| format!("cannot copy {}", executable.display()))?;
+
+    let checksum = host::run(Command::new("sha256sum").arg("rk-amd64").current_dir(release))?;
+    host::write(&release.join("sha256sum-amd64.txt"), 0o644, checksum)
 }
 
 fn copy_files(from: &Path, to: &Path, is_needed: impl Fn(&str) -> bool) -> anyhow::Result<()> {
