@@ -118,7 +118,7 @@ check_continues_on() { # NODE POD
 save_commits() { cp ~/commits ~/saved-commits; }
 restore_commits() { cp ~/saved-commits ~/commits; }
 
-backup() { RK_BACKUP_REPOSITORY=~/backups RK_BACKUP_PASSWORD=only-a-test timeout "$WAIT" rk backup "$@"; }
+backup() { RK_BACKUP_REPOSITORY=~/backups RK_BACKUP_PASSWORD=only-a-test rk backup "$@"; }
 create_backup() { backup create; }
 restore_backup() { backup restore latest --volume default/data-db-0 --yes; }
 
