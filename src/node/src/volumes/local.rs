@@ -493,9 +493,9 @@ async fn remove(
     match context.local.resolve(&path, None).await {
         // A pod of the outer volume has replaced the directory. What the link leads to is not the volume's data.
         Err(LocalVolumeError::LinkInVolume(_)) => return Ok(None),
-        Err(error @ LocalVolumeError::Interrupted(_)) => return Err(error),
-        // The other errors concern a final link, which the removal does not follow.
-        _ => {}
+        // The removal does not follow a final link.
+        Ok(_) | Err(LocalVolumeError::UntrustedLink(_) | LocalVolumeError::Gone { .. }) => {}
+        Err(error) => return Err(error),
     }
     let gone = path.clone();
     in_background(&path, move || {
