@@ -139,6 +139,18 @@ fn backup_is_one_instant_and_hooks_always_complete() {
     state_is("resumed");
     wait_for_entries(volume.parent().expect("the storage directory"), 1);
     assert_eq!(ready_pod(&cluster, "server"), pod);
+
+    // An administrator has moved the volume, and left a link.
+    let target = cluster.server.folder.join("other-disk");
+    fs::rename(&volume, &target).expect("move the volume");
+    std::os::unix::fs::symlink(&target, &volume).expect("create the link");
+    fs::rename(target.join("hang"), target.join("saved")).expect("release the pre-hook");
+    cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "pod", &pod, "backup.rk.io/freeze-timeout-"]));
+    until("the backup succeeds", TIMEOUT, || check(&mut backup(&cluster, &["create"]), None));
+
+    fs::remove_file(target.join("saved")).expect("delete a file");
+    check(&mut backup(&cluster, &["restore", "latest", "--volume=default/data", "--yes"]), None).expect("restore");
+    assert!(volume.is_symlink() && target.join("saved").exists());
 }
 
 /// Creates files of several kinds. While `/data/busy` exists, the container does not stop.

@@ -66,8 +66,8 @@ pub(crate) enum LocalVolumeError {
     #[error("{} is a symbolic link in another volume, which rk does not follow: replace it with a directory", .0.display())]
     LinkInVolume(PathBuf),
     #[error(
-        "{} is a symbolic link that a pod may have created, or that leads through a volume: use a directory, or a \
-         link that belongs to root and is outside all volumes",
+        "{} is a symbolic link that a pod may have created, or that leads through a volume: use a directory or a \
+         bind mount",
         .0.display()
     )]
     UntrustedLink(PathBuf),

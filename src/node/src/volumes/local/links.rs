@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use nix::unistd::geteuid;
-use objects::local_volumes::{is_local, is_shared, path};
+use objects::local_volumes::{is_local, path};
 
 use super::{LocalVolumeError, LocalVolumes, in_background, io_error, was_created};
 
@@ -25,7 +25,6 @@ struct VolumePath {
     claim: Option<PathBuf>,
     /// The node has checked the path before.
     was_created: bool,
-    is_shared: bool,
 }
 
 impl VolumePath {
@@ -36,7 +35,6 @@ impl VolumePath {
             volume: volume.metadata.name.clone()?,
             claim: claim.and_then(|claim| Some(Path::new(claim.namespace.as_ref()?).join(claim.name.as_ref()?))),
             was_created: was_created(volume),
-            is_shared: is_shared(volume),
         })
     }
 
@@ -57,7 +55,8 @@ impl VolumePath {
         }
     }
 
-    /// Whether only an administrator can have made the directory itself a link.
+    /// Whether only an administrator can have made the directory itself a link. Owners and modes do not prove that,
+    /// because a pod that runs as root can set them.
     fn is_trusted_link(&self) -> bool {
         if !fs::symlink_metadata(&self.dir).is_ok_and(|link| link.uid() == geteuid().as_raw()) {
             return false;
@@ -65,13 +64,7 @@ impl VolumePath {
 
         let name = self.dir.file_name().unwrap_or_default().to_string_lossy();
         let has_usual_name = name.starts_with(&self.volume) || self.is_claim_dir(&self.dir);
-        if has_usual_name && !self.is_below_claim_dir(&self.dir) {
-            return true;
-        }
-
-        // A node does not know all volumes on a shared file system.
-        let parent = self.dir.parent().and_then(|parent| parent.metadata().ok());
-        self.was_created && !self.is_shared && parent.is_some_and(|parent| parent.mode() & 0o002 == 0)
+        has_usual_name && !self.is_below_claim_dir(&self.dir)
     }
 
     /// `all` are the node's volumes.
@@ -152,7 +145,7 @@ impl LocalVolumes {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 
@@ -175,13 +168,13 @@ mod tests {
 
         fn volume(&self, dir: &str, was_created: bool) -> VolumePath {
             let claim = Some("shop/data".into());
-            VolumePath { dir: self.path(dir), volume: "pvc-1".into(), claim, was_created, is_shared: false }
+            VolumePath { dir: self.path(dir), volume: "pvc-1".into(), claim, was_created }
         }
     }
 
     #[test]
     fn follows_the_links_of_an_administrator() {
-        for (dir, was_created) in [("v/pvc-1_shop_data", false), ("v/shop/data", false), ("v/shop/data/x", true)] {
+        for (dir, was_created) in [("v/pvc-1_shop_data", false), ("v/shop/data", false), ("v/shop/data", true)] {
             let host = Host::with_links(&[(dir, "disk")]);
             let all = [host.volume(dir, was_created)];
             assert_eq!(all[0].resolve(&all).unwrap(), host.path("disk"), "{dir}");
@@ -204,7 +197,7 @@ mod tests {
             host.volume(dir, false).resolve(&[]).unwrap_err();
         }
 
-        fs::set_permissions(host.path("v/old"), fs::Permissions::from_mode(0o777)).unwrap();
+        host.volume("v/shop/data/pvc-1", true).resolve(&[]).unwrap_err();
         host.volume("v/old/x", true).resolve(&[]).unwrap_err();
     }
 

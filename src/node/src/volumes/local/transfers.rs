@@ -185,13 +185,20 @@ impl Handler<'_> {
                 if self.is_static() {
                     return self.receive_in_place(session);
                 }
+
+                let dir = self.real_dir()?;
+                if dir != request.path {
+                    // The old and the new files may not fit in the quota together. The next pod sets it again.
+                    drop(project_quota::release(&dir));
+                    return self.receive_in_place(session);
+                }
                 self.receive(session, &request.path)
             }
             Operation::Export if request.path.parent() == Some(Path::new("/dev")) => self.export_replica(session),
             Operation::Export => {
                 let _lock = self.lock_unused()?;
                 self.check_exists()?;
-                session.send_files(&request.path)
+                session.send_files(&self.real_dir()?)
             }
             Operation::Import => {
                 let _lock = self.lock()?;
@@ -223,7 +230,7 @@ impl Handler<'_> {
             self.check_exists()?;
             // Pods keep running, so the temporary directory must not be in a volume.
             let top = context.local.nested_dir(&request.path).map_or_else(|| request.path.clone(), |dir| dir.outer);
-            (request.path.clone(), top.parent().unwrap_or(&top).to_owned())
+            (self.real_dir()?, top.parent().unwrap_or(&top).to_owned())
         };
         let mut pods = VolumePods { context, request, post_hooks: Vec::new() };
         self.with_work_dir_in(&work_parent, |work| {
@@ -259,8 +266,13 @@ impl Handler<'_> {
         // The next mount has another path, so an interrupted transfer is cleaned up by the next one.
         let work = WorkDir { path: mounted.path().join(".rk-transfer"), min_free_percent: 0 };
         remove_work_dir(&work.path)?;
-        let is_conversion = context.local.volumes.get("", &request.volume).is_some_and(|volume| is_local(&volume));
-        if is_conversion {
+        if let Some(converted) = context.local.volumes.get("", &request.volume).filter(|volume| is_local(volume)) {
+            // After a restore of the datastore, the conversion may be complete, and the replicas have the only copy.
+            let source = PathBuf::from(path(&converted).unwrap_or_default());
+            if !source.is_dir() {
+                return Err(refused(LocalVolumeError::Gone { path: source, volume: request.volume.clone() }));
+            }
+
             // The copy of an earlier attempt would only take space.
             DirBuilder::new().mode(0o700).create(&work.path)?;
             transfer::replace_contents(&work.path, mounted.path()).and_then(|()| remove_work_dir(&work.path))?;
@@ -402,8 +414,9 @@ impl Handler<'_> {
                 "a snapshot or clone of the volume is not complete: finish or delete it first",
             ));
         }
-        // The directory of a static volume stays, so it may be a mount point.
-        let kept = self.is_static().then(|| self.static_dir()?.for_writing()).transpose()?;
+        // The directory of a static volume and the target of a link stay, so they may be mount points.
+        let writes_to_link = self.request.operation == Operation::Write && dir.is_symlink();
+        let kept = (self.is_static() || writes_to_link).then(|| self.static_dir()?.for_writing()).transpose()?;
         let mounts = mountinfo::mounts_below(&kept.clone().map_or_else(|| self.removable_path(), Ok)?)?;
         if let Some(point) = mounts.iter().find(|point| Some(*point) != kept.as_ref()) {
             return Err(io::Error::other(format!("{} is a mount point: unmount it first", point.display())));
@@ -425,6 +438,11 @@ impl Handler<'_> {
         }
         let why = "is in a system or home directory, where rk replaces and moves only directories that it named";
         Err(io::Error::other(format!("{} {why}", real.display())))
+    }
+
+    /// The volume's directory, or its target if it is an administrator's link.
+    fn real_dir(&self) -> io::Result<PathBuf> {
+        Handle::current().block_on(self.context.local.resolve(&self.request.path, None)).map_err(refused)
     }
 
     fn check_exists(&self) -> io::Result<()> {
@@ -486,7 +504,7 @@ impl Handler<'_> {
         session.reply(&totals)
     }
 
-    /// Receives files for a static volume. Its previous files are deleted only after all new ones are on its disk.
+    /// Receives files for a static volume or a link. The previous files are deleted only after all new ones are on disk.
     fn receive_in_place(&self, session: &mut Session) -> io::Result<()> {
         let (volume, dir) = (&self.request.volume, self.static_dir()?.for_writing()?);
         // rk sets no quota on a static volume.
