@@ -1,7 +1,7 @@
 //! Hands the replicated volumes over to their other nodes when the host shuts down.
 //!
 //! ```text
-//! each volume: its pods stop ─► unmount ─► the worker releases it ─► the worker stops the device
+//! each volume: its pods stop ─► unmount ─► the worker stops the device ─► the worker releases it
 //! each pod:                                all its volumes are released ─► delete it, so that it is recreated
 //! ```
 //! Invariant: every wait has a time limit, after which the `device` is stopped by force. A primary that outlived the
@@ -30,14 +30,15 @@ use crate::volumes::VolumeContext;
 
 /// For the unmount, which writes the page cache, and for the worker.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(12);
-const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
+/// For each change in the API, which may have no quorum.
+const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct StoppingVolume {
     name: String,
     handle: Arc<ReplicaHandle>,
     /// `None` unless pods get the volume from its device.
     claim: Option<ObjectKey>,
-    /// Cancelled when the device has stopped, or cannot be stopped.
+    /// Cancelled when the volume is released, or its time is over.
     finished: CancellationToken,
 }
 
@@ -131,11 +132,15 @@ impl StoppingVolume {
 
         if have_stopped && are_killed && timeout(RELEASE_TIMEOUT, Box::pin(release)).await.is_ok() {
             tracing::info!(volume = self.name, "stopped the replica for the shutdown");
-            return;
+        } else {
+            self.stop_worker();
+            device::force_stop(&context.config.root, &resource).await;
         }
 
-        self.stop_worker();
-        device::force_stop(&context.config.root, &resource).await;
+        let released = self.wait_for(|status| rules::is_released(&status.record, &context.config.name));
+        if timeout(API_TIMEOUT, released).await.is_err() {
+            tracing::warn!(volume = self.name, "cannot record that the replica has stopped; failover will take longer");
+        }
     }
 }
 
@@ -196,5 +201,5 @@ async fn move_pod(context: &VolumeContext, stopping: &StoppingPod, volumes: &[St
         Some(claim)
     };
 
-    timeout(DELETE_TIMEOUT, Box::pin(delete)).await.ok().flatten()
+    timeout(API_TIMEOUT, Box::pin(delete)).await.ok().flatten()
 }

@@ -25,6 +25,8 @@ const DRBD_MAJOR: u64 = 147;
 /// How long a device that still works may take to stop before its I/O is made to fail.
 const CLEAN_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const FORCE_TIMEOUT: Duration = Duration::from_secs(12);
+/// Without `cgroup.kill`, a process may fork before it is killed.
+const KILL_ROUNDS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Stops the replicas that an rk service has left running on this host.
@@ -66,7 +68,8 @@ async fn try_stop(agent_dir: &Path, resource: &Resource, is_overdue: bool) -> io
 
     // DRBD completes suspended writes as successful, so no container may survive to see that.
     let minor = resource.minor;
-    spawn_blocking(move || kill_containers(minor)).await??;
+    let pods = pods_with_host_mounts(agent_dir, resource)?;
+    spawn_blocking(move || kill_pods(pods, minor)).await??;
 
     if device.role == Role::Suspended || (device.role == Role::Primary && is_overdue) {
         resource.fail_io().await?;
@@ -76,35 +79,55 @@ async fn try_stop(agent_dir: &Path, resource: &Resource, is_overdue: bool) -> io
     timeout(CLEAN_STOP_TIMEOUT, Box::pin(host::stop(resource))).await?
 }
 
-/// Sends SIGKILL to the pods' processes that have the device mounted. The host's own mounts may be gone already.
-fn kill_containers(minor: u16) -> io::Result<()> {
-    let mut killed = BTreeSet::new();
+/// Returns the UIDs.
+fn pods_with_host_mounts(agent_dir: &Path, resource: &Resource) -> io::Result<BTreeSet<String>> {
+    let Ok(pods_dir) = agent_dir.join("pods").canonicalize() else { return Ok(BTreeSet::new()) };
+    let points = mounts(resource)?;
+    let uids = points.iter().filter_map(|point| point.strip_prefix(&pods_dir).ok()?.iter().next()?.to_str());
 
-    // A process may fork before it is killed.
-    loop {
-        let count = killed.len();
-
-        for process in fs::read_dir("/proc")?.flatten() {
-            let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            let read =
-                |file| String::from_utf8_lossy(&fs::read(process.path().join(file)).unwrap_or_default()).into_owned();
-
-            if is_in_pod(&read("cgroup")) && has_mounted(&read("mountinfo"), minor) && killed.insert(pid) {
-                match kill(Pid::from_raw(pid), Signal::SIGKILL) {
-                    Ok(()) | Err(Errno::ESRCH) => {}
-                    Err(errno) => return Err(errno.into()),
-                }
-            }
-        }
-
-        if killed.len() == count {
-            return Ok(());
-        }
-    }
+    Ok(uids.map(str::to_owned).collect())
 }
 
-fn is_in_pod(cgroups: &str) -> bool {
-    cgroups.split('/').any(|name| name == KUBEPODS_CGROUP)
+/// Kills these pods, and those in which a process has the device mounted: the host's own mounts may be gone already.
+fn kill_pods(mut uids: BTreeSet<String>, minor: u16) -> io::Result<()> {
+    for _ in 0..KILL_ROUNDS {
+        for process in fs::read_dir("/proc")?.flatten() {
+            let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let cgroups = read_text(&process.path().join("cgroup"));
+            let Some((cgroup, uid)) = cgroups.lines().find_map(pod_cgroup) else { continue };
+
+            if !uids.contains(uid) && !has_mounted(&read_text(&process.path().join("mountinfo")), minor) {
+                continue;
+            }
+
+            uids.insert(uid.to_owned());
+
+            // The file needs cgroup v2 and Linux 5.14.
+            drop(fs::write(format!("/sys/fs/cgroup{cgroup}/cgroup.kill"), "1"));
+
+            match kill(Pid::from_raw(pid), Signal::SIGKILL) {
+                Ok(()) | Err(Errno::ESRCH) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Empty if the process has exited.
+fn read_text(file: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
+}
+
+/// The pod's cgroup and UID in a line of `/proc/PID/cgroup`.
+fn pod_cgroup(line: &str) -> Option<(&str, &str)> {
+    let path = line.splitn(3, ':').nth(2)?;
+    let (_, below_kubepods) = path.split_once(&format!("/{KUBEPODS_CGROUP}"))?;
+    let (_, from_uid) = below_kubepods.split_once("/pod")?;
+    let uid = from_uid.split('/').next()?;
+
+    Some((&path[..path.len() - from_uid.len() + uid.len()], uid))
 }
 
 fn has_mounted(mountinfo: &str, minor: u16) -> bool {
@@ -158,8 +181,9 @@ mod tests {
 
     #[test]
     fn selects_only_pods_with_the_device() {
-        assert!(is_in_pod("0::/kubepods/burstable/pod1/c\n") && is_in_pod("4:memory:/custom/kubepods/pod1/c\n"));
-        assert!(!is_in_pod("0::/system.slice/rk.service\n"));
+        assert_eq!(pod_cgroup("0::/kubepods/burstable/pod1/c/pod2"), Some(("/kubepods/burstable/pod1", "1")));
+        assert_eq!(pod_cgroup("4:memory:/pods/kubepods/pod1"), Some(("/pods/kubepods/pod1", "1")));
+        assert_eq!(pod_cgroup("0::/system.slice/rk.service"), None);
 
         let table = "1 0 8:1 / /147:17001 rw - ext4 /dev/sda1 rw\n2 1 147:17000 / /data rw - ext4 /dev/drbd17000 rw\n";
         assert!(has_mounted(table, 17000) && !has_mounted(table, 17001));
