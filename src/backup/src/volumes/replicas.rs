@@ -117,8 +117,8 @@ impl Cluster {
 
             let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
             let body: Value = serde_json::from_slice(&body.map_err(anyhow::Error::msg)?.to_bytes())?;
-            let dir = body["storageDir"].as_str().filter(|dir| !dir.contains(char::is_control));
-            dir.map(PathBuf::from).context("the response is invalid")
+            let dir = body["storageDir"].as_str().filter(|dir| is_storage_dir(dir));
+            dir.map(PathBuf::from).context("it reports an invalid storage directory")
         };
 
         let result = tokio::time::timeout(UPGRADE_TIMEOUT, Box::pin(exchange)).await;
@@ -365,6 +365,11 @@ impl Cluster {
     }
 }
 
+/// Whether a node's response is plausible. It becomes the path of a volume, which a move reuses on another node.
+fn is_storage_dir(dir: &str) -> bool {
+    dir.starts_with('/') && dir.ends_with("/storage") && !dir.contains("/../") && !dir.contains(char::is_control)
+}
+
 fn check_target(node: Option<&Node>, name: &str, pods: &[Pod], class: Option<&StorageClass>) -> anyhow::Result<()> {
     let node = node.with_context(|| format!("node {name} does not exist"))?;
     match shared::obstacle(node, &pods.iter().filter_map(|pod| pod.spec.as_ref()).collect::<Vec<_>>(), class) {
@@ -426,5 +431,11 @@ pub(super) mod tests {
         assert!(choose(None, Current, None, "").unwrap_err().contains("--from a or --from b"));
         assert!(choose(Some("a"), Current, Some("a"), "").unwrap_err().contains("drain"));
         assert!(choose(None, Outdated, Some("a"), "").unwrap_err().contains("only current"));
+    }
+
+    #[test]
+    fn a_node_cannot_report_an_arbitrary_storage_directory() {
+        assert!(is_storage_dir("/var/lib/rk/storage"));
+        assert_eq!(["rk/storage", "/etc/cron.d", "/a/../storage", "/a\n/storage"].map(is_storage_dir), [false; 4]);
     }
 }

@@ -54,6 +54,11 @@ fn consequence(chosen: &Replication, other: &str, image: &Path) -> String {
     )
 }
 
+fn move_warning(record: &Replication) -> Option<String> {
+    let (_, node) = record.moved_replica()?;
+    Some(format!("A replica has moved to node {node} since the snapshot. This choice abandons any newer data there."))
+}
+
 /// Applies the choice to the record `now`, unless the facts differ from those that were `shown`.
 fn choose(shown: &Replication, now: &Replication, keep: &str) -> anyhow::Result<Replication> {
     let facts = |record: &Replication| {
@@ -84,7 +89,8 @@ impl Cluster {
             parent = self.storage_dir(other).await.unwrap_or_else(|_| "DATA_DIR/storage".into()).join("replicated");
         }
         let consequence = consequence(&chosen, other, &parent.join(&shown.name).join("data.img"));
-        let warning = format!("volume {volume} continues with the data on node {keep}. {consequence}");
+        let moved = move_warning(&shown).unwrap_or_default();
+        let warning = format!("volume {volume} continues with the data on node {keep}. {consequence}\n{moved}");
         tokio::task::spawn_blocking(move || host::terminal::confirm(&warning, yes)).await??;
 
         // The question may have taken long.
@@ -119,5 +125,13 @@ mod tests {
         let warning = |record| consequence(&choose(record, record, "a").unwrap(), "b", Path::new("/v/data.img"));
         assert!(warning(&waiting).contains("choose again"));
         assert!(warning(&conflict).contains("/v/data.img on node b"));
+    }
+
+    #[test]
+    fn warns_about_a_replica_on_a_third_node() {
+        let history = History { content: Content::Equal, peer: "c".into(), ..History::default() };
+        let record = healthy().restored().with_report("a", Report { history, ..Report::default() });
+
+        assert!(move_warning(&record).unwrap().contains("node c"));
     }
 }

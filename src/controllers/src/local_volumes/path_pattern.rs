@@ -48,6 +48,11 @@ pub(super) fn expand(pattern: &str, volume: &str, claim: &ObjectMeta, free: bool
     if !(free || is_below) {
         return Err(format!("pathPattern must start with {{{{ .PVC.Namespace }}}}/{{{{ .PVC.Name }}}}: {path}"));
     }
+
+    // A replica may have no PersistentVolume, and a record need not name its node's storage directory.
+    if !free && ["replicated/pvc-", "replicated/volume-"].iter().any(|prefix| path.starts_with(prefix)) {
+        return Err(format!("the directory {path} is reserved for replicas: give the PVC another name"));
+    }
     Ok(path)
 }
 
@@ -76,7 +81,7 @@ pub(super) fn check_overlap(
         let is_same_node = non_empty_value(&other.metadata, NODE) == non_empty_value(&volume.metadata, NODE);
         let is_neighbor = is_local(other) && (is_same_node || is_shared(other) || is_shared(volume));
         let is_nested = is_neighbor && path(other).map(Path::new).is_some_and(|dir| dir != own && overlaps(dir));
-        let replica_dir = replicated_volumes::record(other).and_then(|record| replica_dir(&record, own));
+        let replica_dir = replicated_volumes::record(other).map(|one| Path::new(&one.directory).join(one.name));
         if is_nested || replica_dir.is_some_and(|dir| overlaps(&dir)) {
             let name = other.metadata.name.as_deref().unwrap_or_default();
             return Err(format!(
@@ -86,15 +91,6 @@ pub(super) fn check_overlap(
         }
     }
     Ok(())
-}
-
-/// The directory of a replica. A node's own storage directory is not known here, so any that `near` is in counts.
-fn replica_dir(record: &replicated_volumes::Replication, near: &Path) -> Option<std::path::PathBuf> {
-    let parent = match record.directory.as_str() {
-        "" => near.ancestors().filter(|dir| dir.ends_with("storage/replicated")).last()?,
-        directory => Path::new(directory),
-    };
-    Some(parent.join(&record.name))
 }
 
 fn text(field: &Option<String>) -> &str {
@@ -187,11 +183,12 @@ mod tests {
     }
 
     #[test]
-    fn finds_a_replica_in_the_storage_directory_of_its_node() {
-        let record = Replication::new("pvc-2".into(), String::new(), 17000, 1, ["a", "b"]);
-        let near = |dir: &str| replica_dir(&record, Path::new(dir));
+    fn a_safe_pattern_cannot_name_a_replica() {
+        let is_allowed = |name: &str| {
+            let claim = serde_json::from_value(json!({"namespace": "replicated", "name": name})).unwrap();
+            expand("{{ .PVC.Namespace }}/{{ .PVC.Name }}", "pvc-1", &claim, false).is_ok()
+        };
 
-        assert_eq!(near("/rk/storage/replicated/pvc-2/x"), Some("/rk/storage/replicated/pvc-2".into()));
-        assert_eq!(near("/rk/storage/shop/pvc-2"), None);
+        assert_eq!(["pvc-2", "volume-2", "data"].map(is_allowed), [false, false, true]);
     }
 }

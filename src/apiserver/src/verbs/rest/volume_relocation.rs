@@ -2,15 +2,19 @@
 //! under maintenance, so that a move or restore can point it to another node with one atomic write. The node affinity
 //! of a replicated volume follows its replicas. Under maintenance, either kind of volume can become the other.
 
-use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SOURCE};
+use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SIZE, SOURCE};
 use objects::replicated_volumes;
 use serde_json::Value;
 
 use crate::access::{authn::User, authz::Attributes};
 
 const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
-/// The annotations that name a directory that a node reads, writes or deletes. `rk volume move` writes the last one.
-const PATH_ANNOTATIONS: [&str; 5] = [
+/// The annotations and labels that decide which directory a node reads, writes or deletes. `rk volume move` writes the
+/// last one.
+const PATH_ANNOTATIONS: [&str; 8] = [
+    SIZE,
+    replicated_volumes::NODE_LABELS[0],
+    replicated_volumes::NODE_LABELS[1],
     SOURCE,
     replicated_volumes::RECORD,
     replicated_volumes::CONVERTED_FROM,
@@ -91,6 +95,9 @@ mod tests {
         let old = with("annotations", MAINTENANCE);
         assert!(changes_path_annotation(&old, &with("annotations", SOURCE)));
         assert!(changes_path_annotation(&old, &with("labels", SOURCE)));
+        assert!(changes_path_annotation(&with("labels", replicated_volumes::NODE_LABELS[1]), &old));
+        assert!(changes_path_annotation(&with("annotations", SIZE), &old));
+        assert!(changes_path_annotation(&old, &with("annotations", replicated_volumes::RETIRED)));
         assert!(changes_path_annotation(&old, &with("annotations", "rk.io/local-volume-move")));
         assert!(!changes_path_annotation(&old, &with("annotations", "example.com/owner")));
     }

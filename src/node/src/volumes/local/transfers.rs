@@ -460,6 +460,10 @@ impl Handler<'_> {
         if known_dirs(&self.context.local).iter().any(|known| *known != self.request.path && dir.starts_with(known)) {
             return Err(io::Error::other(format!("{} is inside another volume", dir.display())));
         }
+        if is_in_own_state(&dir, &self.context.config.root) {
+            let text = format!("{} is among rk's own files: choose another --storage-path", dir.display());
+            return Err(io::Error::other(text));
+        }
         if dir.symlink_metadata().is_err() {
             return Ok(());
         }
@@ -550,6 +554,13 @@ impl Handler<'_> {
     }
 }
 
+/// Whether a resolved path is in the agent's or the server's directory, from which rk loads manifests and images.
+fn is_in_own_state(dir: &Path, agent_dir: &Path) -> bool {
+    let server_dir = agent_dir.with_file_name("server");
+    let own = [agent_dir.to_owned(), server_dir.join("manifests"), server_dir];
+    own.into_iter().any(|own| dir.starts_with(own.canonicalize().unwrap_or(own)))
+}
+
 fn check_request(request: &Request) -> io::Result<()> {
     let Request { volume, path, .. } = request;
     let is_normal = path.is_absolute() && path.components().skip(1).all(|part| matches!(part, Component::Normal(_)));
@@ -585,5 +596,13 @@ mod tests {
             assert!(!work.is_symlink(), "{target}");
         }
         assert!(top.path().join("host").is_dir());
+    }
+
+    #[test]
+    fn no_volume_is_imported_into_the_manifests() {
+        let is_refused = |dir: &str| is_in_own_state(Path::new(dir), Path::new("/missing/agent"));
+
+        assert!(is_refused("/missing/server/manifests/storage/pvc-1"));
+        assert!(!is_refused("/missing/storage/pvc-1"));
     }
 }
