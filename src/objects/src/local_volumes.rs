@@ -24,6 +24,15 @@ pub const SIZE: &str = "rk.io/local-volume-size";
 pub const SOURCE: &str = "rk.io/local-volume-source";
 /// Volume annotation: no pod may start with the volume, because it is being restored or moved. The value says why.
 pub const MAINTENANCE: &str = "rk.io/local-volume-maintenance";
+/// Volume annotation: the plan of `rk volume move`, as JSON.
+#[doc(hidden)]
+pub const MOVE: &str = "rk.io/local-volume-move";
+/// Volume annotation: why rk changed the reclaim policy to `Retain`. An administrator can then change it back.
+#[doc(hidden)]
+pub const RETAINED: &str = "rk.io/local-volume-retained";
+/// Annotation of a volume or PVC that had no data in a restored snapshot. Its node warns if it finds none.
+#[doc(hidden)]
+pub const RESTORED: &str = "rk.io/local-volume-restored";
 /// Snapshot annotation: its directory.
 pub const DIRECTORY: &str = "rk.io/local-volume-folder";
 

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SIZE};
+use objects::local_volumes::{MAINTENANCE, MOVE, PROVISIONED_BY, PROVISIONER, RESTORED, RETAINED, SIZE};
 use objects::replicated_volumes::CONVERTED_FROM;
 use objects::{status::Status, strategy::Part};
 use serde_json::Value;
@@ -15,13 +15,6 @@ use crate::{admission::Api, tasks::writer::LoopbackWriter, verbs::rest::update::
 
 const VOLUMES: &str = "persistentvolumes";
 const CLAIMS: &str = "persistentvolumeclaims";
-
-/// The plan of `rk volume move`.
-const MOVE: &str = "rk.io/local-volume-move";
-/// Why rk changed the reclaim policy to `Retain`.
-const RETAINED: &str = "rk.io/local-volume-retained";
-/// The volume had no data in the snapshot. Its node warns if it finds none, because the data may be elsewhere.
-const RESTORED: &str = "rk.io/local-volume-restored";
 
 /// Changes only objects that were last written before a restore, so an interrupted run continues at the next start.
 pub(super) async fn correct(api: &Arc<Api>) -> Result<(), Status> {

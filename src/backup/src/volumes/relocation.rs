@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use host::terminal::format_size;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+pub(crate) use objects::local_volumes::MOVE;
 use objects::local_volumes::{MAINTENANCE, SOURCE, non_empty_value};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -22,8 +23,6 @@ use super::maintenance::{is_ready, location_patch, node_of};
 use super::{Cluster, Volume};
 use crate::signals::until_signal;
 
-/// Volume annotation: the [`MovePlan`] as JSON.
-pub(crate) const MOVE: &str = "rk.io/local-volume-move";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

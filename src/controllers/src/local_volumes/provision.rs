@@ -11,7 +11,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::local_volumes::{FINALIZER, NODE, PROVISIONED_BY, PROVISIONER, SOURCE, may_remove, non_empty_value};
+use objects::local_volumes::{
+    FINALIZER, NODE, PROVISIONED_BY, PROVISIONER, RESTORED, SOURCE, may_remove, non_empty_value,
+};
 use objects::quantity::Quantity;
 
 use super::node_paths::{LocalPathConfig, PathQuery, VolumeLocation};
@@ -22,8 +24,6 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 const MAX_DIR_NAME_BYTES: usize = 240;
 /// The annotation that k3s's provisioner uses.
 pub(super) const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
-/// The PVC was Pending in a restored snapshot. The node warns if it finds no data, which may be on another node.
-const RESTORED: &str = "rk.io/local-volume-restored";
 
 /// Why provisioning failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

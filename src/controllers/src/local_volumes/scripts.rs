@@ -5,14 +5,13 @@
 
 use client::{Informer, Scope};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+pub(super) use objects::local_volumes::RETAINED;
 use objects::local_volumes::{is_local, non_empty_value};
 use serde_json::{Map, Value};
 
 use crate::context::Context;
 
 pub(super) const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
-/// Volume annotation: why rk changed the reclaim policy to `Retain`. An administrator can then change it back.
-pub(super) const RETAINED: &str = "rk.io/local-volume-retained";
 
 /// The keys of `config.json` that rk applies, or that make no difference without scripts.
 const KNOWN_KEYS: [&str; 6] =

@@ -226,7 +226,7 @@ impl Host for Node {
     }
 
     fn services(&self) -> String {
-        self.subsystems.services.proxy_status.metrics() + &self.subsystems.peer_liveness.metrics()
+        self.subsystems.services.proxy_status.metrics() + &self.subsystems.network.peer_liveness.metrics()
     }
 
     async fn gpus(&self) -> Vec<gpu::Sample> {

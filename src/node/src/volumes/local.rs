@@ -30,7 +30,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Resource;
 use kube::api::{ListParams, Patch, PatchParams};
 use objects::local_volumes::{
-    DIRECTORY, NODE, SIZE, SOURCE, awaits_removal, capacity, is_local, is_shared, non_empty_value, path, without_ours,
+    DIRECTORY, NODE, RESTORED, SIZE, SOURCE, awaits_removal, capacity, is_local, is_shared, non_empty_value, path,
+    without_ours,
 };
 use objects::snapshots::VolumeSnapshotContent;
 use parking_lot::{Mutex, MutexGuard};
@@ -44,8 +45,6 @@ use crate::volumes::VolumeContext;
 
 /// How long a pod waits for a locked directory before it reports that.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Volume annotation: the volume had no data in a snapshot of the datastore that was restored.
-const RESTORED: &str = "rk.io/local-volume-restored";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalVolumeError {

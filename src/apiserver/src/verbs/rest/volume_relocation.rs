@@ -2,7 +2,7 @@
 //! under maintenance, so that a move or restore can point it to another node with one atomic write. The node affinity
 //! of a replicated volume follows its replicas. Under maintenance, either kind of volume can become the other.
 
-use objects::local_volumes::{MAINTENANCE, PROVISIONED_BY, PROVISIONER, SIZE, SOURCE};
+use objects::local_volumes::{MAINTENANCE, MOVE, PROVISIONED_BY, PROVISIONER, SIZE, SOURCE};
 use objects::replicated_volumes;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ const PATH_ANNOTATIONS: [&str; 8] = [
     replicated_volumes::RECORD,
     replicated_volumes::CONVERTED_FROM,
     replicated_volumes::RETIRED,
-    "rk.io/local-volume-move",
+    MOVE,
 ];
 
 /// The object to validate an update against: `old` with the location of `new`. `None` unless `old` is under maintenance
@@ -98,7 +98,7 @@ mod tests {
         assert!(changes_path_annotation(&with("labels", replicated_volumes::NODE_LABELS[1]), &old));
         assert!(changes_path_annotation(&with("annotations", SIZE), &old));
         assert!(changes_path_annotation(&old, &with("annotations", replicated_volumes::RETIRED)));
-        assert!(changes_path_annotation(&old, &with("annotations", "rk.io/local-volume-move")));
+        assert!(changes_path_annotation(&old, &with("annotations", MOVE)));
         assert!(!changes_path_annotation(&old, &with("annotations", "example.com/owner")));
     }
 
