@@ -201,7 +201,6 @@ impl ServerConfig {
         };
         let settings = cluster_settings(&cluster_flags, &node, !server.is_empty())?;
         check_demo_network(demo, &settings)?;
-        let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
         let advertise_address = advertise_address.or_else(|| external_address(&node, &settings));
         let mut config = Self {
             name: node.name.clone(),
@@ -220,6 +219,7 @@ impl ServerConfig {
             tls_sans: tls_san.iter().map(|name| parse_tls_san(name)).collect::<anyhow::Result<_>>()?,
             cipher_suites: cipher_suites(&tls)?,
             node_ports: settings.node_ports(),
+            load_balancers: crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?,
             network: settings.network,
             cluster_flags,
             agent_certificate_life: parse_life(&agent_certificate_life)?,
@@ -236,7 +236,6 @@ impl ServerConfig {
             encryption: super::encryption::resolve(encryption)?,
             audit: audit::resolve(audit, &node.data_dir)?,
             waits,
-            load_balancers,
             helm_image: crate::addons::helm_charts::resolve(&disable, helm_job_image),
             has_storage_path: default_local_storage_path.is_some(),
             local_storage: crate::addons::local_storage::resolve(&disable, default_local_storage_path, &node.data_dir)?,
