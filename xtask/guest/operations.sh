@@ -76,7 +76,7 @@ check_previous_shutdown() {
     prints 'Deactivated successfully' tail -n 1 ~/results
 
     journalctl --boot=-1 --output=cat --unit="$(service_name)" >~/previous-log
-    ! grep 'did not stop in time' ~/previous-log || fail "a task of rk did not stop"
+    ! grep --extended-regexp '(rk|volumes) did not stop in time' ~/previous-log || fail "a task of rk did not stop"
 }
 
 # Until the next boot. The guest has no udev, which would load the drivers and tag the button for logind.

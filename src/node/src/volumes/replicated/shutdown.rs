@@ -183,8 +183,11 @@ async fn move_pod(context: &VolumeContext, stopping: &StoppingPod, volumes: &[St
     let key = ObjectKey::of(&*stopping.pod);
     let delete = async {
         // The informer's copy may lack the managed fields.
-        let pod = Api::<Pod>::namespaced(context.client.clone(), &key.namespace).get(&key.name).await.ok()?;
-        if pod.metadata.uid != stopping.pod.metadata.uid || has_running_containers(&context.runtime, &stopping.uid) {
+        let pod = Api::<Pod>::namespaced(context.client.clone(), &key.namespace).get_opt(&key.name).await.ok()?;
+        // The volume controller may have been faster. A server must then wait for the replacement too.
+        let Some(pod) = pod.filter(|pod| pod.metadata.uid == stopping.pod.metadata.uid) else { return Some(claim) };
+
+        if has_running_containers(&context.runtime, &stopping.uid) {
             return None;
         }
 
