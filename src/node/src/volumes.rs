@@ -9,6 +9,7 @@ mod atomic_writer;
 mod block;
 pub(crate) mod bound_files;
 pub(crate) mod csi;
+mod deleted_pods;
 mod empty_dir;
 mod ext4;
 mod fs_group;
@@ -374,6 +375,7 @@ impl PodVolumes {
         local::maintenance::check(context, pod.metadata.uid.as_deref().unwrap_or_default(), &found)?;
         if !self.adopted {
             pvc::check(context, pod, &named, &found)?;
+            Box::pin(deleted_pods::wait_until_stopped(context, &found)).await?;
         }
         let group = pvc::group(&found);
         if let Some(wanted) = csi::CsiVolumeSpec::persistent(&volume.name, named.read_only, &claim, &found)? {

@@ -202,6 +202,12 @@ fn replicated_volume() -> Value {
         "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/none"}}})
 }
 
+/// The database, with a pod that stops only when its volume has the file `exit`.
+fn slow_database() -> String {
+    let patient = DATABASE.replace("Seconds: 1", "Seconds: 600");
+    patient.replace("exec tail -f /dev/null", "until [ -e /data/exit ]; do sleep 0.2; done")
+}
+
 fn is_recovering(kubectl: &Kubectl<'_>) -> bool {
     let record = kubectl.ok(&["get", "pv/replicated", r"-o=jsonpath={.metadata.annotations.rk\.io/replication}"]);
     record.contains(r#""recovery":"Waiting""#)
@@ -243,6 +249,11 @@ fn restore_of_an_older_snapshot_keeps_newer_volume_data() {
             rescued.dir.clone(),
         ]
     });
+    let database = cluster.kubectl(|kubectl| {
+        kubectl.ok_with(&["apply", "-f", "-"], &slow_database());
+        has_started(kubectl, 2);
+        bound_volume(kubectl, "data-db-0").dir
+    });
     for dir in &newer_dirs {
         assert_eq!(read_log(dir), "start\n");
         fs::write(dir.join("log"), "newer").expect("write to the volume");
@@ -257,6 +268,13 @@ fn restore_of_an_older_snapshot_keeps_newer_volume_data() {
 
     cluster.kubectl(|kubectl| {
         assert!(is_recovering(kubectl));
+
+        // The snapshot's pod must not run beside the newer one.
+        wait_for_event(kubectl, "a deleted pod still runs with this volume");
+        assert_eq!(read_log(&database), "start\n".repeat(2));
+        fs::write(database.join("exit"), "").expect("let the newer pod exit");
+        has_started(kubectl, 3);
+
         patch(kubectl, "pvc/rescued", &no_finalizers);
         kubectl.ok(&["delete", &rescued.object, WAIT]);
         wait_for(kubectl, "volumesnapshot/deleted", ".status.readyToUse", "false");

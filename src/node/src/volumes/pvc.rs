@@ -31,6 +31,8 @@ pub(crate) enum PvcError {
     NodeAffinity(String),
     #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
     InUse,
+    #[error("a deleted pod still runs with this volume; waiting until it has stopped")]
+    UsedByDeletedPod,
     #[error("cannot query the API server for the pod's claim or its volume")]
     Api(#[source] Box<kube::Error>),
 }
