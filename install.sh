@@ -1077,7 +1077,7 @@ if [ -e "$OPENRC_DIR/$NAME" ]; then
 fi
 # The markers of replicated volumes may belong to another rk on this host.
 if [ -L /run/rk-drbd-owner ] && [ "$(readlink /run/rk-drbd-owner)" = "$(readlink -f "$data/agent")" ]; then
-    rm -f /run/rk-drbd-owner /run/rk-*.attaching
+    rm -f /run/rk-drbd-owner /run/rk-*.attaching /var/lock/drbd-147-17[0-2][0-9][0-9]
 fi
 for directory in "$@"; do
     remove "$directory"
