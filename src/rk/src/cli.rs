@@ -105,7 +105,7 @@ pub(crate) enum Command {
     Migrate(migrate::MigrateArgs),
     /// Revoke a node's access to the cluster, or allow it to join again
     Node(nodes::NodeCommandArgs),
-    /// List and move local volumes, and delete orphaned volume directories
+    /// List, move, convert and repair local and replicated volumes
     Volume(volumes::VolumeArgs),
     /// Debug NetworkPolicies
     Net(net_why::NetArgs),

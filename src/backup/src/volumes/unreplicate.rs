@@ -124,7 +124,8 @@ impl Cluster {
         yes: bool,
     ) -> anyhow::Result<()> {
         let (object, volume) = self.bound_object(namespace, claim).await?;
-        if shared::is_replicated(&object) {
+        let was_replicated = shared::is_replicated(&object);
+        if was_replicated {
             let conversion = Box::pin(self.confirm_conversion(&object, &volume, node, storage, yes)).await?;
             let hint = format!(
                 "the conversion is not complete: run this command again, or keep the replicated volume with \
@@ -136,7 +137,8 @@ impl Cluster {
 
         let (object, volume) = self.object(&volume.name).await?;
         self.delete_stranded_pods(&volume).await?;
-        println!("volume {volume} is a local volume in {} on node {}", volume.path, volume.node);
+        let verb = if was_replicated { "is now" } else { "was already" };
+        println!("volume {volume} {verb} a local volume in {} on node {}", volume.path, volume.node);
 
         let nodes = self.all_nodes().await?;
         let retired = shared::record(&object).filter(|record| shared::is_retired(&object, record));

@@ -41,7 +41,10 @@ impl<'a> Placement<'a> {
             if reasons.is_empty() {
                 reasons.push("add a node, or use the StorageClass local-path".to_owned());
             }
-            format!("a replicated volume needs two nodes with DRBD: {}", reasons.join("; "))
+            format!(
+                "a replicated volume needs two nodes with DRBD (`rk check` on a node lists what it lacks): {}",
+                reasons.join("; ")
+            )
         })
     }
 }
