@@ -1076,7 +1076,7 @@ if [ -e "$OPENRC_DIR/$NAME" ]; then
     rm -f "$OPENRC_DIR/$NAME" "$OPENRC_DIR/$NAME-shutdown" "/var/log/$NAME.log" "$BIN_DIR/rk-supervised.sh"
 fi
 # The markers of replicated volumes may belong to another rk on this host.
-if [ -L /run/rk-drbd-owner ] && [ "$(readlink /run/rk-drbd-owner)" = "$(readlink -f "$data/agent")" ]; then
+if [ ! -L /run/rk-drbd-owner ] || [ "$(readlink /run/rk-drbd-owner)" = "$(readlink -f "$data/agent")" ]; then
     rm -f /run/rk-drbd-owner /run/rk-*.attaching /var/lock/drbd-147-17[0-2][0-9][0-9]
 fi
 for directory in "$@"; do
