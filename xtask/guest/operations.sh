@@ -42,8 +42,10 @@ measure_handover() {
     stopped=$((${stopped/./} + $(cat ~/clock-offset)))
     started=${lines[1]%% *}
     started=$((${started/./} + $(clock_offset)))
-    echo "rk's share: $((started - stopped)) ms from the old container's exit to the new container's start"
+    echo "$((started - stopped)) ms from the old container's exit to the new container's start"
 }
+
+replace_database_pod() { kubectl delete pod db-0 --timeout="${WAIT}s"; }
 
 upgrade_rk() {
     install_release

@@ -31,6 +31,14 @@ const NO_UPGRADE: &[Step] = &[Step::new("upgrade: --upgrade-from is not set", Ac
 const STOP_AND_RESTART: &[Step] =
     &[BEGIN, STOP_RK, ROWS, START_RK, RESTART_RK.on(Agent), RESTART_RK, CURRENT, ROWS, SAME_CONTAINER];
 
+/// The baseline for the time of a handover.
+const REPLACE_POD: &[Step] = &[
+    BEGIN,
+    require("replace the pod on its node", "replace_database_pod"),
+    ROWS,
+    measure("PostgreSQL was stopped cleanly", "measure_handover").on(Witness),
+];
+
 const REBOOT_SECONDARY: &[Step] = &[BEGIN, Step::new("reboot the secondary", Action::ShutDown(Shutdown::Reboot)), ROWS];
 
 /// The snapshot names the second server as the primary, but the first one has newer rows.
@@ -78,6 +86,7 @@ pub(super) fn steps(has_previous_release: bool) -> Vec<Step> {
         DEPLOY,
         if has_previous_release { UPGRADE } else { NO_UPGRADE },
         STOP_AND_RESTART,
+        REPLACE_POD,
         &hand_over("reboot the primary without logind", Shutdown::Reboot, Server, Agent),
         REBOOT_SECONDARY,
         &bring_back(Server),
