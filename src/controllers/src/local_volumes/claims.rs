@@ -5,7 +5,7 @@ mod colocation;
 
 use std::sync::Arc;
 
-use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
+use client::{Change, EventRecorder, EventType, Index, Informer, ObjectKey};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -96,14 +96,20 @@ fn awaiting(claims: &Informer<PersistentVolumeClaim>, snapshot: &VolumeSnapshot)
     begun.iter().filter(|claim| is_waiting(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
 }
 
+/// The waiting PVCs, by the namespace and name of their data source.
+const BY_SOURCE: Index<PersistentVolumeClaim> = Index {
+    name: "waiting claims by data source",
+    values: |claim| {
+        let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
+        let source = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref()).filter(|_| is_waiting(claim));
+        source.map(|source| ObjectKey::new(namespace, source.name.as_str()).to_string()).into_iter().collect()
+    },
+};
+
 /// The PVCs that wait until `source` is bound.
 fn waiting_clones(claims: &Informer<PersistentVolumeClaim>, source: &PersistentVolumeClaim) -> Vec<ObjectKey> {
-    let names_source = |claim: &PersistentVolumeClaim| {
-        let named = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref());
-        named.map(|named| &named.name) == source.metadata.name.as_ref()
-    };
-    let all = claims.in_namespace(source.metadata.namespace.as_deref().unwrap_or_default());
-    all.iter().filter(|claim| is_waiting(claim) && names_source(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
+    let clones = claims.by_index(&BY_SOURCE, &ObjectKey::of(source).to_string());
+    clones.iter().map(|claim| ObjectKey::of(&**claim)).collect()
 }
 
 /// Whether the claim may wait for a volume of this provisioner.
