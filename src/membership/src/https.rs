@@ -116,6 +116,10 @@ fn explanation(status: StatusCode, body: &[u8]) -> String {
     }
     match serde_json::from_slice::<Message>(body) {
         Ok(Message { message }) => message,
+        // A node explains in plain text why it refuses to remove a directory.
+        Err(_) if status == StatusCode::CONFLICT && !body.is_empty() => {
+            String::from_utf8_lossy(body).chars().filter(|one| !one.is_control()).take(1000).collect()
+        }
         Err(_) => format!("the server responded with {status}"),
     }
 }

@@ -144,8 +144,8 @@ fn script_passes_lint() {
 }
 
 #[test]
-fn the_package_builder_gets_only_the_unit() {
-    if !need::met("the_package_builder_gets_only_the_unit", &[NEEDS, &[Need::Program("setpriv")]].concat()) {
+fn the_package_builder_gets_only_the_units() {
+    if !need::met("the_package_builder_gets_only_the_units", &[NEEDS, &[Need::Program("setpriv")]].concat()) {
         return;
     }
     let place = InstallEnv::fake();
@@ -155,8 +155,9 @@ fn the_package_builder_gets_only_the_unit() {
     let functions = text.strip_suffix("main \"$@\"\n").expect("the last line calls main");
     let call = "BIN_DIR=/usr/bin SYSTEMD_DIR=systemd/new CONFIG_DIR=/etc/rk NAME=rk-agent role=agent in_unit=' agent'";
     fs::write(place.path("build.sh"), format!("{functions}{call}\nwrite_systemd\n")).expect("write the script");
-    let code = "chmod 755 .; chown 65534 systemd; setpriv --reuid=65534 sh build.sh; find systemd ! -type d";
-    assert_eq!(place.run(&[], code), "systemd/new/rk-agent.service\n");
+    let code =
+        "chmod 755 .; chown 65534 systemd; setpriv --reuid=65534 sh build.sh; find systemd ! -type d | LC_ALL=C sort";
+    assert_eq!(place.run(&[], code), "systemd/new/rk-agent-shutdown.service\nsystemd/new/rk-agent.service\n");
     assert_contains(&place.read("systemd/new/rk-agent.service"), &["ExecStart=/usr/bin/rk agent\n"]);
 }
 
