@@ -25,6 +25,7 @@ const UPGRADE: &[Step] = &[
     CURRENT,
     ROWS,
     SAME_CONTAINER,
+    check("the running replica is now written synchronously", "check_synchronous_image").on(Agent),
 ];
 const NO_UPGRADE: &[Step] = &[Step::new("upgrade: --upgrade-from is not set", Action::Skip)];
 
