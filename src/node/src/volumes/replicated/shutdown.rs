@@ -183,7 +183,12 @@ async fn move_pod(context: &VolumeContext, stopping: &StoppingPod, volumes: &[St
     let key = ObjectKey::of(&*stopping.pod);
     let delete = async {
         // The informer's copy may lack the managed fields.
-        let pod = Api::<Pod>::namespaced(context.client.clone(), &key.namespace).get_opt(&key.name).await.ok()?;
+        let pod = match Api::<Pod>::namespaced(context.client.clone(), &key.namespace).get_opt(&key.name).await {
+            // A node may read only its own pods, so it gets 403 for a deleted one.
+            Err(kube::Error::Api(status)) if status.code == 403 => None,
+            found => found.ok()?,
+        };
+
         // The volume controller may have been faster. A server must then wait for the replacement too.
         let Some(pod) = pod.filter(|pod| pod.metadata.uid == stopping.pod.metadata.uid) else { return Some(claim) };
 
