@@ -236,7 +236,7 @@ impl Lifecycle {
             volume.is_some_and(|volume| shared::is_replicated(&volume))
         };
         let mut inline = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let is_fenced = reason == Stranded::NodeIsLost
+        let is_fenced = reason != Stranded::ReplicaIsUnusable
             && claims_of(pod).into_iter().all(is_replicated)
             && !inline.any(|one| one.nfs.is_some() || one.iscsi.is_some());
         if pod.metadata.deletion_timestamp.is_some() && !is_fenced {
@@ -248,12 +248,14 @@ impl Lifecycle {
             let params =
                 DeleteParams { preconditions, grace_period_seconds: is_fenced.then_some(0), ..Default::default() };
             client::retry::optional(api.delete(&key.name, &params).await)?;
-            self.events.event(
-                pod,
-                EventType::Warning,
-                "VolumeFailover",
-                format!("Deleting the pod: {}", FAILOVER.message),
-            );
+
+            if reason == Stranded::NodeHasShutDown {
+                let message = "Deleting the pod: its node is shutting down, and has released its replicated volume";
+                self.events.event(pod, EventType::Normal, "VolumeHandover", message);
+            } else {
+                let message = format!("Deleting the pod: {}", FAILOVER.message);
+                self.events.event(pod, EventType::Warning, "VolumeFailover", message);
+            }
         }
         Ok(())
     }

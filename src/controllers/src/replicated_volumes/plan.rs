@@ -8,6 +8,8 @@ use objects::replicated_volumes::{Recovery, Replica, ReplicaState, Replication};
 pub(super) enum Stranded {
     /// The node may be dead, and its replica cannot be written.
     NodeIsLost,
+    /// The node has stopped the pod and its replica.
+    NodeHasShutDown,
     /// The node can stop the pod.
     ReplicaIsUnusable,
 }
@@ -31,7 +33,7 @@ pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(
     let scheduled = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled");
     let has_alternative = peer.is_current() && !peer.stopped && is_ready(&peer.node);
     if own.state == ReplicaState::Fenced || (!is_ready(node) && has_alternative) {
-        return scheduled.map(|_| Stranded::NodeIsLost);
+        return scheduled.map(|_| if own.stopped { Stranded::NodeHasShutDown } else { Stranded::NodeIsLost });
     }
     let mut managers = pod.metadata.managed_fields.iter().flatten().filter_map(|entry| entry.fields_v1.as_ref());
     let is_pinned = managers.any(|fields| !fields.0["f:spec"]["f:nodeName"].is_null());
@@ -100,6 +102,14 @@ mod tests {
         let mut stopped = record(None, [Current, Current]);
         stopped.replicas[0].stopped = true;
         assert_eq!(stranded(&stopped, &pod, |node| node == "b"), None, "a bare pod survives a reboot");
+
+        let owner = json!({"apiVersion": "v1", "kind": "K", "name": "db", "uid": "u", "controller": true});
+        let mut managed = pod.clone();
+        managed.metadata.owner_references = Some(vec![from_value(owner).unwrap()]);
+        assert_eq!(stranded(&stopped, &managed, |node| node == "b"), Some(Stranded::NodeHasShutDown));
+
+        stopped.replicas[1].stopped = true;
+        assert_eq!(stranded(&stopped, &managed, |node| node == "b"), None, "both nodes are shutting down");
 
         let mut broken = record(None, [Outdated, Current]);
         assert_eq!(stranded(&broken, &pod, |_| true), None, "it waits for a resync");

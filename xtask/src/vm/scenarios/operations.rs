@@ -92,7 +92,10 @@ pub(super) fn steps(has_previous_release: bool) -> Vec<Step> {
         REBOOT_SECONDARY,
         &bring_back(Server),
         &[CLEAN_SHUTDOWN, SAME_CONTAINER],
-        &hand_over("power off the primary without logind", Shutdown::PowerOff, Agent, Server),
+        // Like the only server of a cluster, the old primary must keep the API available until the new pod is ready.
+        &[STOP_RK.on(Witness)],
+        &hand_over("power off a primary that the quorum needs, without logind", Shutdown::PowerOff, Agent, Server),
+        &[START_RK.on(Witness)],
         &[require("start logind", "start_logind")],
         &hand_over("press the primary's power button", Shutdown::PowerButton, Server, Agent),
         RESTORE_OLDER_SNAPSHOT,

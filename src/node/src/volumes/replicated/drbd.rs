@@ -8,13 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use nix::sys::stat::makedev;
 use nix::unistd::{SysconfVar, sysconf};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
 use super::disk_monitor::has_local_requests;
 use super::plan::{Connection, Device, Disk, Role};
+use crate::volumes::mountinfo;
 
+pub(super) const DRBD_MAJOR: u64 = 147;
 pub(super) const TOOL: &str = "drbdsetup";
 /// The prefix of rk's resource names.
 const PREFIX: &str = "rk-";
@@ -190,6 +193,11 @@ impl Resource {
 
     pub(super) fn record_name(&self) -> &str {
         &self.name[PREFIX.len()..]
+    }
+
+    /// The device's mount points in the host's mount namespace.
+    pub(super) fn mounts(&self) -> io::Result<Vec<PathBuf>> {
+        mountinfo::mounts_of(makedev(DRBD_MAJOR, self.minor.into()))
     }
 
     /// `None` if the resource does not exist.

@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use runtime::{FileAttribute, block_in_place};
 
 use super::drbd::run;
-pub(super) use super::loop_device::all_loop_devices;
 use super::loop_device::{self, WriteMode};
 use super::plan::Files;
 use crate::node_status::machine;

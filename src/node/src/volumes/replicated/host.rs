@@ -9,7 +9,6 @@ use std::path::Path;
 use client::{Api, format_error};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
-use nix::sys::stat::makedev;
 use objects::replicated_volumes::{SUPPORT, SUPPORTED};
 use runtime::Runtime;
 use serde_json::json;
@@ -17,11 +16,11 @@ use serde_json::json;
 use self::requirements::ReplicationSupport;
 use super::access;
 use super::drbd::{self, Resource};
-use super::files::{ReplicaDir, all_loop_devices};
+use super::files::ReplicaDir;
+use super::loop_device::all_loop_devices;
 use super::plan::Role;
-use crate::volumes::{VolumeContext, mountinfo};
+use crate::volumes::VolumeContext;
 
-const DRBD_MAJOR: u64 = 147;
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
 fn has_drbdsetup() -> bool {
@@ -56,7 +55,7 @@ pub(super) async fn publish(context: &VolumeContext, support: Option<&str>) {
 /// Sends SIGKILL to the pods that have mounted the device, and then fails its I/O. No pod sees a write succeed afterwards.
 pub(super) async fn abort(runtime: &Runtime, agent_dir: &Path, resource: &Resource) -> io::Result<()> {
     let pods_dir = agent_dir.join("pods").canonicalize()?;
-    let mounts = mountinfo::mounts_of(makedev(DRBD_MAJOR, resource.minor.into()))?;
+    let mounts = resource.mounts()?;
     for pod in runtime.list_pods() {
         let dir = pods_dir.join(pod.spec.id.to_string());
         if mounts.iter().any(|point| point.starts_with(&dir)) {
@@ -90,7 +89,7 @@ pub async fn abort_suspended(runtime: &Runtime, agent_dir: &Path) -> io::Result<
 /// Stops all replicas of this node. No pod may have mounted them.
 pub async fn stop_all(agent_dir: &Path) -> io::Result<()> {
     for resource in drbd::resources(agent_dir).await? {
-        let mounts = mountinfo::mounts_of(makedev(DRBD_MAJOR, resource.minor.into()))?;
+        let mounts = resource.mounts()?;
         let mut own = mounts.iter().filter(|point| point.parent().is_some_and(|dir| dir.ends_with(access::MOUNTS_DIR)));
         own.try_for_each(|point| access::unmount(point))?;
         stop(&resource).await?;

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! each volume: its pods stop ─► unmount ─► the worker stops the device ─► the worker releases it
-//! each pod:                                all its volumes are released ─► delete it, so that it is recreated
 //! ```
+//! The volume controller then deletes the pods, as in a failover.
+//!
 //! Invariant: every wait has a time limit, after which the `device` is stopped by force. A primary that outlived the
 //! network would be suspended, and would block the host's unmounts permanently.
 
@@ -14,23 +15,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use client::{Api, EventType, ObjectKey};
+use client::ObjectKey;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use objects::pods::{is_terminal, uses_claim};
 use objects::replicated_volumes::is_replicated;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::drbd::Resource;
 use super::{ReplicaHandle, ReplicaStatus};
-use crate::pods::cleanup;
 use crate::pods::graceful_node_shutdown::{StoppingPod, has_running_containers};
 use crate::volumes::VolumeContext;
 
 /// For the unmount, which writes the page cache, and for the worker.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(12);
-/// For each change in the API, which may have no quorum.
+/// For the change in the API, which may have no quorum.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct StoppingVolume {
@@ -38,11 +37,9 @@ struct StoppingVolume {
     handle: Arc<ReplicaHandle>,
     /// `None` unless pods get the volume from its device.
     claim: Option<ObjectKey>,
-    /// Cancelled when the volume is released, or its time is over.
-    finished: CancellationToken,
 }
 
-/// Stops all replicas. Returns the PVCs whose pods are being recreated on another node.
+/// Stops all replicas. Returns the PVCs whose pods are expected to start on another node.
 pub(crate) async fn hand_over(context: &VolumeContext, pods: &[StoppingPod]) -> Vec<ObjectKey> {
     let replicas = context.replicated.replicas.borrow().clone();
     let volumes: Vec<_> =
@@ -51,14 +48,12 @@ pub(crate) async fn hand_over(context: &VolumeContext, pods: &[StoppingPod]) -> 
     // A transfer would keep a device open, and must not report success for a volume that was unmounted meanwhile.
     context.transfers.disconnect_all();
 
-    let stops = join_all(volumes.iter().map(|volume| volume.stop(context, pods)));
-    let moves = join_all(pods.iter().map(|pod| move_pod(context, pod, &volumes)));
-    let (_, claims) = tokio::join!(stops, moves);
+    join_all(volumes.iter().map(|volume| volume.stop(context, pods))).await;
 
     // These have no worker, or one that has not read its device yet.
     device::force_stop_all(&context.config.root).await;
 
-    claims.into_iter().flatten().collect()
+    volumes.into_iter().filter(|volume| volume.is_moving(context, pods)).filter_map(|volume| volume.claim).collect()
 }
 
 /// Waits until no primary on another node needs the API to continue without this node.
@@ -79,7 +74,7 @@ impl StoppingVolume {
             Some(ObjectKey::new(reference.namespace.as_deref()?, reference.name.as_deref()?))
         });
 
-        Self { name, handle, claim, finished: CancellationToken::new() }
+        Self { name, handle, claim }
     }
 
     fn is_used_by(&self, pod: &Pod) -> bool {
@@ -89,15 +84,18 @@ impl StoppingVolume {
             && self.claim.as_ref().is_some_and(|claim| claim.namespace == namespace && uses_claim(pod, &claim.name))
     }
 
-    /// Returns `None` if the volume's stop has finished without such a status.
-    async fn wait_for(&self, is_met: impl Fn(&ReplicaStatus) -> bool) -> Option<ReplicaStatus> {
+    fn is_moving(&self, context: &VolumeContext, pods: &[StoppingPod]) -> bool {
+        let Some(status) = self.handle.status.borrow().clone() else { return false };
+        let successor = rules::successor(&status.record, &context.config.name);
+        let Some(successor) = successor.and_then(|name| context.node.get("", name)) else { return false };
+
+        pods.iter().any(|one| self.is_used_by(&one.pod) && rules::is_recreated_on(&one.pod, &successor))
+    }
+
+    async fn wait_for(&self, is_met: impl Fn(&ReplicaStatus) -> bool) {
         let mut status = self.handle.status.subscribe();
 
-        tokio::select! {
-            biased;
-            met = status.wait_for(|status| status.as_ref().is_some_and(&is_met)) => met.ok()?.clone(),
-            () = self.finished.cancelled() => None,
-        }
+        drop(status.wait_for(|status| status.as_ref().is_some_and(&is_met)).await);
     }
 
     fn stop_worker(&self) {
@@ -106,7 +104,6 @@ impl StoppingVolume {
     }
 
     async fn stop(&self, context: &VolumeContext, pods: &[StoppingPod]) {
-        let _finished = self.finished.clone().drop_guard();
         let users: Vec<_> = pods.iter().filter(|one| self.is_used_by(&one.pod)).collect();
 
         join_all(users.iter().map(|user| user.finished.cancelled())).await;
@@ -151,7 +148,7 @@ fn kill_remaining_processes(
     resource: &Resource,
     users: &[&StoppingPod],
 ) -> std::io::Result<()> {
-    let mounts = device::mounts(resource)?;
+    let mounts = resource.mounts()?;
     let pods_dir = context.config.pods_root().canonicalize()?;
 
     for pod in context.runtime.list_pods() {
@@ -164,50 +161,4 @@ fn kill_remaining_processes(
     }
 
     Ok(())
-}
-
-/// Deletes the pod if its replacement can run on the other node, and then returns one of its PVCs.
-async fn move_pod(context: &VolumeContext, stopping: &StoppingPod, volumes: &[StoppingVolume]) -> Option<ObjectKey> {
-    let node = &context.config.name;
-    let used: Vec<_> = volumes.iter().filter(|volume| volume.is_used_by(&stopping.pod)).collect();
-    let claim = used.first()?.claim.clone()?;
-
-    stopping.finished.cancelled().await;
-
-    let mut records = Vec::new();
-    for volume in used {
-        let status = volume.wait_for(|status| rules::is_released(&status.record, node)).await?;
-        records.push((volume.claim.as_ref()?.name.as_str(), status.record));
-    }
-
-    let key = ObjectKey::of(&*stopping.pod);
-    let delete = async {
-        // The informer's copy may lack the managed fields.
-        let pod = match Api::<Pod>::namespaced(context.client.clone(), &key.namespace).get_opt(&key.name).await {
-            // A node may read only its own pods, so it gets 403 for a deleted one.
-            Err(kube::Error::Api(status)) if status.code == 403 => None,
-            found => found.ok()?,
-        };
-
-        // The volume controller may have been faster. A server must then wait for the replacement too.
-        let Some(pod) = pod.filter(|pod| pod.metadata.uid == stopping.pod.metadata.uid) else { return Some(claim) };
-
-        if has_running_containers(&context.runtime, &stopping.uid) {
-            return None;
-        }
-
-        if let Err(reason) = rules::check_move(&pod, &records, node, |name| context.node.get("", name)) {
-            tracing::info!(pod = %key, reason, "the pod does not move with its replicated volume");
-            return None;
-        }
-
-        let message = "Deleting the pod: its node is shutting down, and has released its replicated volumes";
-        context.pod_event(&pod, EventType::Normal, "VolumeHandover", message);
-        cleanup::delete_object(context, &pod).await;
-        tracing::info!(pod = %key, "deleted the pod, so that it is recreated on the other node of its volumes");
-
-        Some(claim)
-    };
-
-    timeout(API_TIMEOUT, Box::pin(delete)).await.ok().flatten()
 }

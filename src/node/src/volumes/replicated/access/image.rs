@@ -16,7 +16,8 @@ use transfer::WorkDir;
 use super::{Mount, mount_point};
 use crate::node_status::machine;
 use crate::volumes::replicated::drbd;
-use crate::volumes::replicated::files::{ReplicaDir, all_loop_devices};
+use crate::volumes::replicated::files::ReplicaDir;
+use crate::volumes::replicated::loop_device::all_loop_devices;
 use crate::volumes::{VolumeContext, ext4};
 
 const CHUNK_BYTES: usize = 1 << 20;

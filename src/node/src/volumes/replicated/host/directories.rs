@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::volumes::VolumeContext;
 use crate::volumes::local::inventory::VolumeDirectory;
-use crate::volumes::replicated::files::all_loop_devices;
+use crate::volumes::replicated::loop_device::all_loop_devices;
 
 /// The response to `/volumes/replicas`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

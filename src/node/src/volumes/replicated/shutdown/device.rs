@@ -2,7 +2,7 @@
 //! host shuts down while rk is stopped.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -10,18 +10,15 @@ use futures::future::join_all;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
-use nix::sys::stat::makedev;
 use nix::unistd::Pid;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::eviction::reserved_memory::KUBEPODS_CGROUP;
-use crate::volumes::mountinfo;
-use crate::volumes::replicated::drbd::{self, Resource};
+use crate::volumes::replicated::drbd::{self, DRBD_MAJOR, Resource};
 use crate::volumes::replicated::plan::Role;
 use crate::volumes::replicated::{access, host};
 
-const DRBD_MAJOR: u64 = 147;
 /// How long a device that still works may take to stop before its I/O is made to fail.
 const CLEAN_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const FORCE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -82,7 +79,7 @@ async fn try_stop(agent_dir: &Path, resource: &Resource, is_overdue: bool) -> io
 /// Returns the UIDs.
 fn pods_with_host_mounts(agent_dir: &Path, resource: &Resource) -> io::Result<BTreeSet<String>> {
     let Ok(pods_dir) = agent_dir.join("pods").canonicalize() else { return Ok(BTreeSet::new()) };
-    let points = mounts(resource)?;
+    let points = resource.mounts()?;
     let uids = points.iter().filter_map(|point| point.strip_prefix(&pods_dir).ok()?.iter().next()?.to_str());
 
     Ok(uids.map(str::to_owned).collect())
@@ -136,14 +133,10 @@ fn has_mounted(mountinfo: &str, minor: u16) -> bool {
     mountinfo.lines().any(|line| line.split(' ').nth(2) == Some(&number))
 }
 
-pub(super) fn mounts(resource: &Resource) -> io::Result<Vec<PathBuf>> {
-    mountinfo::mounts_of(makedev(DRBD_MAJOR, resource.minor.into()))
-}
-
 /// Removes all mounts of the device. It does not finish while the device is suspended.
 pub(super) async fn unmount(agent_dir: &Path, resource: &Resource) -> io::Result<()> {
     let agent_dir = agent_dir.to_owned();
-    let points = mounts(resource)?;
+    let points = resource.mounts()?;
 
     spawn_blocking(move || points.iter().rev().try_for_each(|point| detach(&agent_dir, point))).await?
 }
