@@ -3,6 +3,7 @@
 
 use super::Cli;
 use crate::config::file;
+use anyhow::ensure;
 use apiserver::external_auth::AuthenticationConfiguration;
 use apiserver::{AuditPolicy, EncryptionConfiguration};
 use clap::{Arg, Command, CommandFactory};
@@ -36,6 +37,10 @@ const OTHERS: &[&str] = &[
     "take-ownership",
     "version",
 ];
+/// The first line of a block that shows settings.
+const CONFIG_HEADER: &str = "# /etc/rk/config.yaml";
+/// Keys in the guides' inline code that look like settings of rk, but are not.
+const OTHER_KEYS: &[&str] = &["default-runtime", "k8s-app"];
 /// Pages and directories about building and measuring rk. They show the flags of other programs.
 const NOT_FOR_USERS: &[&str] = &["docs/internals", "docs/reference/benchmarks.md", "docs/reference/conformance.md"];
 /// Replaces the placeholder for a secret: 32 bytes in Base64.
@@ -83,9 +88,11 @@ fn parts(page: &str) -> (Vec<(&str, String)>, String) {
     (blocks, around)
 }
 
-/// The `rk` commands of a script, split into words. Quoting is ignored.
+/// The `rk` commands of a script, split into words. Quoting is ignored. An installer line that names a role counts as
+/// the command of the service that it installs.
 fn commands(script: &str) -> Vec<Vec<String>> {
     let script = script.replace("\\\n", " ");
+    let script = script.replace("sh -s - server", "rk server").replace("sh -s - agent", "rk agent --server=URL");
     let lines = script.lines().map(|line| line.split(" #").next().unwrap_or_default());
     let commands = lines.flat_map(|line| line.split(['|', ';', '&', '>']));
     let words = commands.map(|command| {
@@ -128,13 +135,40 @@ fn is_called(flag: &Arg, name: &str) -> bool {
     flag.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name))
 }
 
+/// Whether `key` is a key of `config.yaml`. A server has all keys of an agent.
+fn is_setting(rk: &Command, key: &str) -> bool {
+    rk.find_subcommand("server").unwrap().get_arguments().any(|flag| is_called(flag, key))
+}
+
+/// Turns inline code such as `max-pods: 50` into a configuration file. Kubernetes fields have no hyphens.
+fn inline_setting(rk: &Command, code: &str) -> Option<String> {
+    let (key, _) = code.split_once(": ")?;
+    let is_hyphenated = key.contains('-') && key.chars().all(|sign| matches!(sign, 'a'..='z' | '0'..='9' | '-'));
+    let is_ours = is_setting(rk, key) || (is_hyphenated && !OTHER_KEYS.contains(&key));
+
+    is_ours.then(|| format!("{CONFIG_HEADER}\n{code}"))
+}
+
+/// The top-level keys of a YAML document, if it is a mapping.
+fn keys(text: &str) -> anyhow::Result<Vec<String>> {
+    let Some(document) = yaml::single(text)? else { return Ok(Vec::new()) };
+    let members = document.members().unwrap_or_default();
+
+    Ok(members.into_keys().map(str::to_owned).collect())
+}
+
 /// Parses a YAML block as rk parses that file. The black-box suite validates API objects.
-fn read(block: &str, path: &Path) -> anyhow::Result<()> {
+fn read(rk: &Command, block: &str, path: &Path) -> anyhow::Result<()> {
     let text = block.replace('…', SECRET);
     fs::write(path, &text)?;
-    if text.starts_with("# /etc/rk/config.yaml") {
+    if text.starts_with(CONFIG_HEADER) {
+        // rk itself only warns about a key that resembles no flag.
+        for key in keys(&text)? {
+            ensure!(is_setting(rk, key.trim_end_matches('+')), "rk has no setting {key:?}");
+        }
+
         let typed = vec!["rk".into(), "server".into(), format!("--config={}", path.display()).into()];
-        Cli::command().try_get_matches_from(file::merge(&Cli::command(), typed)?)?;
+        rk.clone().try_get_matches_from(file::merge(rk, typed)?)?;
         return Ok(());
     }
     if text.starts_with("# /etc/rk/registries.yaml") {
@@ -146,7 +180,10 @@ fn read(block: &str, path: &Path) -> anyhow::Result<()> {
         Some("AuthenticationConfiguration") => drop(AuthenticationConfiguration::read(&text)?),
         Some("EncryptionConfiguration") => drop(EncryptionConfiguration::parse(&text)?),
         Some(_) => {}
-        None => drop(yaml::single(&text)?),
+        None => {
+            let has_settings = keys(&text)?.iter().any(|key| is_setting(rk, key));
+            ensure!(!has_settings, "start a block of settings with {CONFIG_HEADER:?}");
+        }
     }
     Ok(())
 }
@@ -222,15 +259,37 @@ fn commands_and_flags_of_the_manual_exist() {
 
 #[test]
 fn configuration_files_of_the_manual_parse() {
+    let rk = Cli::command();
     let file = std::env::temp_dir().join(format!("rk-manual-{}.yaml", std::process::id()));
     let mut problems = Vec::new();
     for (name, page) in pages() {
-        for (_, block) in parts(&page).0.iter().filter(|(language, _)| *language == "yaml") {
-            problems.extend(read(block, &file).err().map(|error| format!("{name}: {error:#}\n{block}\n")));
+        let (blocks, around) = parts(&page);
+        let blocks = blocks.into_iter().filter(|(language, _)| *language == "yaml").map(|(_, text)| text);
+
+        // Only the guides' inline code is checked, because the reference quotes many keys of other programs.
+        let prose = if name.starts_with("docs/guides/") { around.as_str() } else { "" };
+        let code = prose.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+
+        for block in blocks.chain(code.filter_map(|code| inline_setting(&rk, code))) {
+            problems.extend(read(&rk, &block, &file).err().map(|error| format!("{name}: {error:#}\n{block}\n")));
         }
     }
     fs::remove_file(&file).unwrap();
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn wrong_settings_are_detected() {
+    let rk = Cli::command();
+    let file = std::env::temp_dir().join(format!("rk-manual-wrong-{}.yaml", std::process::id()));
+
+    for (code, is_valid) in [("network: cni", true), ("network: other", false), ("no-such-thing: true", false)] {
+        let block = inline_setting(&rk, code).unwrap();
+        assert_eq!(read(&rk, &block, &file).is_ok(), is_valid, "{code}");
+    }
+    assert!(read(&rk, "network: cni", &file).is_err(), "the block lacks its first line");
+
+    fs::remove_file(&file).unwrap();
 }
 
 #[test]
