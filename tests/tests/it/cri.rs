@@ -76,7 +76,8 @@ impl Cri<'_> {
 
 #[test]
 fn tools_inspect_and_control_containers() {
-    if !need::met("tools_inspect_and_control_containers", &[need::CLUSTER, &[Need::Program("grpcurl-cri")]].concat()) {
+    let needs = [need::CLUSTER, &[Need::Program("grpcurl"), Need::Program("grpcurl-cri")]].concat();
+    if !need::met("tools_inspect_and_control_containers", &needs) {
         return;
     }
     let cluster = Cluster::ready();
