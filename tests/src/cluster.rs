@@ -164,6 +164,11 @@ impl Machine {
         self.folder.join("data")
     }
 
+    #[doc(hidden)]
+    pub fn cgroup_root(&self) -> String {
+        cgroup_root(&self.folder)
+    }
+
     pub fn kubeconfig(&self) -> PathBuf {
         self.folder.join("rk.yaml")
     }

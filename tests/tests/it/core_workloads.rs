@@ -1,53 +1,13 @@
-//! The main use cases from the README: the demo, and every workload kind.
+//! Runs every workload kind.
 
-use nix::sys::signal::Signal;
 use rk_tests::image::fetch;
 use rk_tests::kubectl::Kubectl;
-use rk_tests::process::check;
-use rk_tests::{Cluster, TestNamespace, need, until};
+use rk_tests::{Cluster, TestNamespace, need};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const WAIT: &str = "--timeout=60s";
-
-#[test]
-fn demo_serves_and_shuts_down_cleanly() {
-    if !need::met("demo_serves_and_shuts_down_cleanly", need::CLUSTER) {
-        return;
-    }
-    let mut cluster = Cluster::prepare(&["--demo"]);
-    cluster.server.start();
-    let log = until("the demo runs", TIMEOUT, || {
-        let log = cluster.server.log();
-        if log.contains("demo running: 3 pods ready") && log.contains("Ctrl-C stops") { Ok(log) } else { Err(log) }
-    });
-    for scare in ["waiting for replication from the leader", "retrying"] {
-        assert!(!log.contains(scare), "a first start has nothing to worry about: {log}");
-    }
-    let kubeconfig = cluster.server.kubeconfig().display().to_string();
-    for told in ["https://", kubeconfig.as_str(), "curl http://localhost:30080", "kubectl scale"] {
-        assert!(log.contains(told), "{told}: {log}");
-    }
-    let names = cluster.kubectl(|kubectl| {
-        let pods = kubectl.ok(&[
-            "get",
-            "pods",
-            "-l",
-            "app=hello",
-            "-o",
-            "jsonpath={range .items[*]}{.metadata.name} {.status.podIP}\n{end}",
-        ]);
-        pods.lines().map(str::to_owned).collect::<Vec<_>>()
-    });
-    assert_eq!(names.len(), 3, "{names:?}");
-    let mut outside = cluster.server.host.command("/bin/busybox");
-    let page = check(outside.args(["sh", "-c", &fetch("127.0.0.1", "30080")]), None).expect("the node port answers");
-    let shown = |line: &String| line.split(' ').all(|part| page.contains(part));
-    assert!(names.iter().any(shown) && page.contains("server"), "pod, node and address of {names:?}: {page}");
-    let mut process = cluster.server.process.take().expect("the server runs");
-    assert!(process.end(Signal::SIGINT).success(), "{}", process.log());
-}
 
 const CONFIGURATION: &str = r"
 apiVersion: v1

@@ -4,6 +4,7 @@
 mod constants;
 mod links;
 mod quick_start;
+mod readme;
 
 use rk_tests::cluster::Machine;
 use rk_tests::need::{self, Need};
@@ -45,7 +46,6 @@ fn repository() -> PathBuf {
 fn pages() -> Vec<PathBuf> {
     let mut pages = links::table_of_contents();
     pages.retain(|page| !page.ends_with(quick_start::PAGE));
-    pages.push(repository().join("README.md"));
     pages
 }
 

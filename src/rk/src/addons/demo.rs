@@ -1,8 +1,12 @@
 //! `rk server --demo`: deploys a small web app whose image is built from the rk executable, so nothing has to be
 //! pulled.
 
+mod banner;
+
+use self::banner::Banner;
+use crate::config::{NodeConfig, ServerConfig};
+use crate::manifests;
 use crate::process::progress::Progress;
-use crate::{config::ServerConfig, manifests};
 use anyhow::Context;
 use client::Informers;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -89,10 +93,12 @@ pub(crate) async fn run(
     client: &Client,
     informers: &Informers,
     config: &ServerConfig,
-    node: &str,
+    node: &NodeConfig,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    manifests::apply(client, &manifest(node)).await.context("cannot apply the demo")?;
+    let banner = Banner::new(&config.kubeconfig, node)?;
+
+    manifests::apply(client, &manifest(&node.name)).await.context("cannot apply the demo")?;
     progress.step("demo applied: Deployment and Service hello");
     let deployments = informers.of::<Deployment>();
     let available = deployments.until("default", "hello", |deployment| {
@@ -100,24 +106,27 @@ pub(crate) async fn run(
         let wanted = deployment.spec.replicas;
         wanted.is_some() && status.and_then(|status| status.ready_replicas) == wanted
     });
-    let Ok(running) = tokio::time::timeout(STARTUP_TIMEOUT, available).await else {
-        tracing::warn!("the demo's pods are not all ready after a minute: see `kubectl describe pods`");
-        return Ok(());
-    };
-    anyhow::ensure!(running, "the server is stopping");
+
     // IPv6 NodePorts are not reachable on loopback.
     let is_ipv6 = config.network.is_ipv6_primary();
     let at = SocketAddr::new(if is_ipv6 { config.advertise } else { Ipv4Addr::LOCALHOST.into() }, NODE_PORT);
-    if tokio::time::timeout(STARTUP_TIMEOUT, wait_for_port(at)).await.is_err() {
-        tracing::warn!("the demo's pods are ready, but NodePort {NODE_PORT} on this host does not accept connections");
-        return Ok(());
+
+    if let Ok(running) = tokio::time::timeout(STARTUP_TIMEOUT, available).await {
+        anyhow::ensure!(running, "the server is stopping");
+        if tokio::time::timeout(STARTUP_TIMEOUT, wait_for_port(at)).await.is_ok() {
+            progress.step("demo running: 3 pods ready");
+        } else {
+            tracing::warn!(
+                "the demo's pods are ready, but NodePort {NODE_PORT} on this host does not accept connections"
+            );
+        }
+    } else {
+        tracing::warn!("the demo's pods are not all ready after a minute: list them with the command below");
     }
-    progress.step("demo running: 3 pods ready");
-    let place = if is_ipv6 { at.to_string() } else { format!("localhost:{NODE_PORT}") };
-    progress.line(&format!(
-        "\nTry:\n  curl http://{place}\n  export KUBECONFIG={}\n  kubectl get pods -o wide\n  kubectl scale deployment hello --replicas=5\n\nCtrl-C stops the cluster.",
-        config.kubeconfig.display()
-    ));
+
+    // The commands are also needed to inspect and stop a demo that has failed.
+    let address = if is_ipv6 { at.to_string() } else { format!("localhost:{NODE_PORT}") };
+    progress.line(&banner.text(&address));
     Ok(())
 }
 

@@ -111,7 +111,7 @@ impl Server {
         progress.step(&format!("node {} ready", node_config.name));
         if config.demo {
             demo::build_image(worker.runtime.images().clone()).await?;
-            demo::run(&self.manifests_client(), &self.informers, config, &node_config.name, progress).await?;
+            demo::run(&self.manifests_client(), &self.informers, config, node_config, progress).await?;
         }
         Ok(())
     }
