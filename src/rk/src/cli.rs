@@ -15,6 +15,7 @@ mod dispatch;
 pub(crate) mod encryption;
 pub(crate) mod gpu;
 mod heading;
+mod help;
 pub(crate) mod images;
 pub(crate) mod kill_all;
 #[cfg(test)]
@@ -91,7 +92,7 @@ pub(crate) enum Command {
     Backup(Box<backups::BackupArgs>),
     /// Write logs, status, configuration and events to one archive, without secrets
     SupportBundle(support_bundle::SupportBundleArgs),
-    /// Save, list, restore and delete snapshots of the cluster state
+    /// Save, list, restore and delete snapshots of the cluster state, without the data of volumes
     Snapshot(Box<snapshot::SnapshotArgs>),
     /// Print, create and rotate join tokens
     Token(tokens::TokenArgs),
@@ -101,7 +102,7 @@ pub(crate) enum Command {
     Certificate(certificates::CertificateArgs),
     /// Manage the encryption of Secrets at rest
     SecretsEncrypt(encryption::SecretsEncryptArgs),
-    /// Import objects and local volumes from another distribution
+    /// Import objects and local volumes from k3s
     Migrate(migrate::MigrateArgs),
     /// Revoke a node's access to the cluster, or allow it to join again
     Node(nodes::NodeCommandArgs),
@@ -109,7 +110,7 @@ pub(crate) enum Command {
     Volume(volumes::VolumeArgs),
     /// Debug NetworkPolicies
     Net(net_why::NetArgs),
-    /// List and monitor NVIDIA GPUs, or generate a CDI specification
+    /// List, monitor and test NVIDIA GPUs, or generate a CDI specification
     Gpu(gpu::GpuArgs),
     /// Kill all containers on this host and remove rk's mounts, interfaces, nftables table and cgroups; data is kept
     KillAll(kill_all::KillAllArgs),
@@ -121,6 +122,8 @@ pub(crate) enum Command {
         /// The shell
         shell: completion::Shell,
     },
+    /// Print the version of this executable, and the Kubernetes version that it implements
+    Version,
     /// Print the completions of the last word (used by the completion scripts)
     #[command(name = "__complete", hide = true)]
     Complete { words: Vec<String> },
@@ -148,7 +151,7 @@ pub(crate) struct HelloArgs {
 
 /// Parses the arguments. Flags and environment variables take precedence over the configuration file.
 pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
-    let command = Cli::command();
+    let command = help::with_groups(Cli::command());
     let args = config::file::merge(&command, args)?;
     let matches = match command.try_get_matches_from(args) {
         Ok(matches) => matches,
@@ -232,6 +235,7 @@ impl Command {
             }
             Self::ShutdownHook => Box::pin(supervisor::shutdown_kind::run_hook()).await?,
             Self::Completion { shell } => print!("{}", shell.script()),
+            Self::Version => println!("rk {}", VERSION.as_str()),
             Self::Complete { words } => {
                 completion::candidates(Cli::command(), &words).iter().for_each(|word| println!("{word}"));
             }

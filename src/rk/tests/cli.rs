@@ -13,7 +13,10 @@ fn prints_its_version_and_commands() {
     };
     let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("RK_SHORT_COMMIT"));
     assert_eq!(run("--version"), format!("rk {version} (commit {commit}, Kubernetes v{})\n", host::KUBERNETES_VERSION));
+    assert_eq!(run("version"), run("--version"));
+
     let help = run("--help");
+    assert!(help.contains("\nRun a cluster:\n"), "{help}");
     for command in ["server", "agent", "images", "token", "kill-all"] {
         assert!(help.contains(&format!("\n  {command} ")), "{command}: {help}");
     }

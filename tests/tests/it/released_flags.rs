@@ -39,8 +39,14 @@ fn listed_commands(text: &str) -> impl Iterator<Item = &str> {
 fn add_command(words: &[&str], interface: &mut Interface) {
     let text = help(words);
     interface.insert([&["rk"], words].concat().join(" "), defined_names(&text));
-    let heading = if words == ["kubectl"] { "\n\n" } else { "\nCommands:\n" };
-    for name in text.split_once(heading).into_iter().flat_map(|(_, list)| listed_commands(list)) {
+
+    let lists: Vec<&str> = match words {
+        // `rk --help` has a heading for each group of commands, and one for the options.
+        [] => text.split(":\n").skip(1).filter(|list| !list.starts_with("  -")).collect(),
+        ["kubectl"] => text.split("\n\n").skip(1).take(1).collect(),
+        _ => text.split("\nCommands:\n").skip(1).take(1).collect(),
+    };
+    for name in lists.into_iter().flat_map(listed_commands) {
         add_command(&words.iter().copied().chain(name.split(' ')).collect::<Vec<_>>(), interface);
     }
 }
