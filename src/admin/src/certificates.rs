@@ -14,8 +14,7 @@ use std::path::Path;
 
 /// Lists all certificates. Fails if one expires within the duration `within`.
 pub async fn check_expiry(kubeconfig: &Path, within: &str, output: ListFormat) -> anyhow::Result<()> {
-    let within =
-        objects::duration::parse(within).with_context(|| format!("--within {within:?} must look like 720h"))?;
+    let within = host::duration::parse_signed(within).with_context(|| format!("invalid --within {within:?}"))?;
     let all: CertificateList = admin_request(kubeconfig, Method::GET, CERTIFICATES_PATH).await?;
     let now = Timestamp::now();
     match output {

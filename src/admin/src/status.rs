@@ -30,7 +30,7 @@ mod workloads;
 use crate::ListFormat;
 use crate::local_machine::{self, LocalMachine, Role};
 use crate::requests::{Deadline, Failure, Requests};
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use client::{Api, Kubeconfig};
 use futures::FutureExt;
 use futures::future::{join, join_all, join3};
@@ -70,14 +70,16 @@ pub async fn run(options: StatusOptions) -> anyhow::Result<ExitAction> {
     Ok(if report.well { ExitAction::Success } else { ExitAction::Failure })
 }
 
+fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
+    let timeout = host::duration::parse(text).with_context(|| format!("invalid --timeout {text:?}"))?;
+    ensure!(!timeout.is_zero() && timeout <= MAX_TIMEOUT, "--timeout {text:?} must be more than 0 and at most 1h");
+    Ok(timeout)
+}
+
 pub(crate) async fn collect(options: &StatusOptions) -> anyhow::Result<Report> {
-    let within = objects::duration::parse(&options.within)
-        .with_context(|| format!("--within {:?} must look like 720h", options.within))?;
-    let timeout = objects::duration::parse(&options.timeout).ok().and_then(|timeout| Duration::try_from(timeout).ok());
-    let timeout = timeout
-        .filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT)
-        .with_context(|| format!("--timeout {:?} must look like 30s, and be at most 1h", options.timeout))?;
-    let deadline = Deadline::after(timeout);
+    let within = host::duration::parse_signed(&options.within)
+        .with_context(|| format!("invalid --within {:?}", options.within))?;
+    let deadline = Deadline::after(parse_timeout(&options.timeout)?);
     let (data_dir, owner) = (options.data_dir.clone(), local_machine::socket_owner(&options.state_dir).await);
     let machine = deadline.blocking(move || LocalMachine::find(data_dir, owner)).await;
     let machine = machine.map_err(|failure| anyhow!("cannot read the data directory: {failure}; check its disk"))?;
@@ -178,4 +180,15 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
     checks.extend(others);
     checks.extend(listed.into_iter().flat_map(|(.., optional)| optional).flatten());
     checks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_is_at_most_an_hour() {
+        assert_eq!(parse_timeout("0d1h").unwrap(), MAX_TIMEOUT);
+        assert!(parse_timeout("1d").unwrap_err().to_string().contains("at most 1h"));
+    }
 }

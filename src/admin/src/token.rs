@@ -177,7 +177,7 @@ fn parse_bootstrap_token(token: &str) -> anyhow::Result<IdAndSecret> {
 
 /// The expiration of a token created now. `None` means never.
 fn expiration(ttl: &str, now: Timestamp) -> anyhow::Result<Option<Timestamp>> {
-    let ttl = objects::duration::parse(ttl).with_context(|| format!("--ttl {ttl:?} must look like 30m or 24h"))?;
+    let ttl = host::duration::parse_signed(ttl).with_context(|| format!("invalid --ttl {ttl:?}"))?;
     ensure!(ttl >= SignedDuration::ZERO, "--ttl must be positive, or 0 for a token that never expires");
     let end = now.checked_add(ttl).context("--ttl is too long")?;
     Ok(if ttl.is_zero() { None } else { Some(Timestamp::from_second(end.as_second())?) })
@@ -236,6 +236,7 @@ mod tests {
     fn computes_the_expiration() {
         let now = Timestamp::from_second(100).unwrap();
         assert_eq!(expiration("1m", now).unwrap(), Some(Timestamp::from_second(160).unwrap()));
+        assert_eq!(expiration("7d", now).unwrap(), expiration("168h", now).unwrap());
         assert_eq!(expiration("0", now).unwrap(), None);
         assert!(expiration("-1m", now).is_err() && expiration("soon", now).is_err());
     }

@@ -120,15 +120,9 @@ fn times<'a>(mut report: impl Iterator<Item = &'a NodeReport>) -> Option<TimeAxi
     Some(TimeAxis { from: history.from, step: Duration::from_secs(history.step_seconds), zone: TimeZone::system() })
 }
 
-/// Parses a Go duration, or a number of days such as `7d`.
 fn parse_since(text: &str) -> anyhow::Result<SignedDuration> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
-    let length = match days {
-        Some(days) => Some(SignedDuration::from_hours(24 * i64::from(days))),
-        None => objects::duration::parse(text).ok(),
-    };
-    let length = length.filter(|length| *length >= SignedDuration::from_mins(1));
-    let length = length.with_context(|| format!("--since {text:?} must look like 30m, 24h or 7d"))?;
+    let length = host::duration::parse_signed(text).with_context(|| format!("invalid --since {text:?}"))?;
+    ensure!(length >= SignedDuration::from_mins(1), "--since {text:?} must be at least 1m");
     ensure!(length <= MAX_HISTORY, "--since {text}: nodes keep only 7 days of history");
     Ok(length)
 }
@@ -272,8 +266,9 @@ mod tests {
     #[test]
     fn since_accepts_days() {
         assert_eq!(parse_since("7d").unwrap(), MAX_HISTORY);
+        assert_eq!(parse_since("1d12h").unwrap().as_hours(), 36);
         assert_eq!(parse_since("90m").unwrap().as_secs(), 5400);
-        for (bad, why) in [("8d", "7 days"), ("1s", "must look"), ("", "must look"), ("-1h", "must look")] {
+        for (bad, why) in [("8d", "7 days"), ("1s", "at least"), ("", "invalid"), ("-1h", "at least")] {
             assert!(parse_since(bad).unwrap_err().to_string().contains(why), "{bad}");
         }
     }

@@ -2,6 +2,8 @@
 //! and terminal output. It also defines rk's version and the outcome of a command.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod duration;
 mod exiting_process;
 pub mod machine_name;
 pub mod paths;

@@ -12,6 +12,7 @@ pub(crate) mod confirmation;
 pub(crate) mod crictl;
 pub(crate) mod dashboard;
 mod dispatch;
+mod durations;
 pub(crate) mod encryption;
 pub(crate) mod gpu;
 mod heading;

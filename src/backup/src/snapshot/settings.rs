@@ -80,14 +80,22 @@ fn parse_schedule(text: &str) -> anyhow::Result<Option<Schedule>> {
 pub(crate) fn parse_schedule_flag(flag: &str, text: &str) -> anyhow::Result<Option<Schedule>> {
     let malformed = || {
         format!(
-            "{flag} {text:?} must be a duration of at least 1s such as 12h, 0 to disable, or a \
+            "{flag} {text:?} must be a duration of at least 1s such as 12h or 7d, 0 to disable, or a \
              cron expression such as \"0 */5 * * *\""
         )
     };
-    if let Ok(interval) = objects::duration::parse(text) {
+
+    // A cron expression has several fields, or is a name such as @daily.
+    if !text.contains(char::is_whitespace) && !text.starts_with('@') {
+        let interval = host::duration::parse_signed(text).with_context(malformed)?;
         ensure!(interval.is_zero() || interval >= SignedDuration::from_secs(1), malformed());
         return Ok(Some(Schedule::Every(interval)).filter(|_| !interval.is_zero()));
     }
+
+    if let Some(Ok(interval)) = text.strip_prefix("@every ").map(host::duration::parse_signed) {
+        return Ok(Some(Schedule::Every(SignedDuration::from_secs(interval.as_secs().max(1)))));
+    }
+
     let schedule = Schedule::parse(text).with_context(malformed)?;
     let comes = schedule.next(Timestamp::now(), &TimeZone::UTC).is_some();
     ensure!(comes, "{flag} {text:?} never fires: no month has such a day");
@@ -157,15 +165,16 @@ impl S3Settings {
         );
         let authority =
             s3_endpoint_ca.map(|path| std::fs::read(&path).with_context(|| format!("cannot read {}", path.display())));
-        let timeout = objects::duration::parse(&s3_timeout).ok().and_then(|timeout| Duration::try_from(timeout).ok());
-        let timeout = timeout.filter(|timeout| !timeout.is_zero());
+        let timeout =
+            host::duration::parse(&s3_timeout).with_context(|| format!("invalid --s3-timeout {s3_timeout:?}"))?;
+        ensure!(!timeout.is_zero(), "--s3-timeout must be more than 0");
         Ok(Self {
             bucket,
             credentials,
             folder: folder.map(|folder| folder + "/").unwrap_or_default(),
             ca_pem: authority.transpose().context("--s3-endpoint-ca")?,
             part_size: parse_size(&s3_part_size)?,
-            timeout: timeout.with_context(|| format!("--s3-timeout {s3_timeout:?} must look like 5m"))?,
+            timeout,
         })
     }
 }
@@ -299,5 +308,14 @@ mod tests {
                 resolve(|args| (args.s3_endpoint, args.s3_region) = (endpoint.map(Into::into), region.into()));
             assert_eq!(settings.unwrap().bucket.base_url().host_str(), Some(host));
         }
+    }
+
+    #[test]
+    fn schedules_and_the_timeout_accept_days() {
+        for text in ["1d12h", "@every 1d12h"] {
+            assert_eq!(parse_schedule(text).unwrap(), Some(Schedule::Every(SignedDuration::from_hours(36))));
+        }
+
+        assert_eq!(resolve(|args| args.s3_timeout = "1d".into()).unwrap().timeout.as_secs(), 86_400);
     }
 }

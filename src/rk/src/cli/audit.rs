@@ -14,8 +14,9 @@ pub(crate) struct AuditArgs {
     /// directory]
     #[arg(long, env = "RK_AUDIT_LOG_PATH", help_heading = heading::AUDIT)]
     pub(crate) audit_log_path: Option<PathBuf>,
-    /// Days to keep rotated audit log files; 0 means no limit
+    /// Days to keep rotated audit log files, such as 30 or 30d; 0 means no limit
     #[arg(long, env = "RK_AUDIT_LOG_MAXAGE", default_value_t = 0, help_heading = heading::AUDIT)]
+    #[arg(value_name = "DURATION", value_parser = super::durations::days)]
     pub(crate) audit_log_maxage: u32,
     /// Number of rotated audit log files to keep; 0 keeps all
     #[arg(long, env = "RK_AUDIT_LOG_MAXBACKUP", default_value_t = 9, help_heading = heading::AUDIT)]

@@ -48,7 +48,7 @@ pub(crate) struct AuthenticationArgs {
     pub(crate) authentication_token_webhook_config_file: Option<PathBuf>,
     /// How long to cache responses of the token authentication webhook; 0 disables the cache
     #[arg(long, env = "RK_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL", default_value = "2m")]
-    #[arg(help_heading = heading::AUTHENTICATION)]
+    #[arg(help_heading = heading::AUTHENTICATION, value_name = "DURATION")]
     pub(crate) authentication_token_webhook_cache_ttl: String,
     /// TokenReview version to send to the token authentication webhook: v1 or v1beta1
     #[arg(long, env = "RK_AUTHENTICATION_TOKEN_WEBHOOK_VERSION", default_value = "v1beta1")]
@@ -59,11 +59,11 @@ pub(crate) struct AuthenticationArgs {
     pub(crate) authorization_webhook_config_file: Option<PathBuf>,
     /// How long to cache "authorized" responses of the authorization webhook; 0 disables the cache
     #[arg(long, env = "RK_AUTHORIZATION_WEBHOOK_CACHE_AUTHORIZED_TTL", default_value = "5m")]
-    #[arg(help_heading = heading::AUTHORIZATION)]
+    #[arg(help_heading = heading::AUTHORIZATION, value_name = "DURATION")]
     pub(crate) authorization_webhook_cache_authorized_ttl: String,
     /// How long to cache "unauthorized" responses of the authorization webhook; 0 disables the cache
     #[arg(long, env = "RK_AUTHORIZATION_WEBHOOK_CACHE_UNAUTHORIZED_TTL", default_value = "30s")]
-    #[arg(help_heading = heading::AUTHORIZATION)]
+    #[arg(help_heading = heading::AUTHORIZATION, value_name = "DURATION")]
     pub(crate) authorization_webhook_cache_unauthorized_ttl: String,
     /// SubjectAccessReview version to send to the authorization webhook: v1 or v1beta1
     #[arg(long, env = "RK_AUTHORIZATION_WEBHOOK_VERSION", default_value = "v1beta1")]

@@ -23,7 +23,7 @@ const DEFAULT_VOLUME_TIMEOUT: &str = "6h";
 pub(crate) struct BackupScheduleArgs {
     /// Interval between scheduled backups, such as 24h, or a cron expression in the host's time zone [default: no
     /// scheduled backups]
-    #[arg(long, env = "RK_BACKUP_SCHEDULE", help_heading = heading::BACKUPS)]
+    #[arg(long, env = "RK_BACKUP_SCHEDULE", help_heading = heading::BACKUPS, value_name = "SCHEDULE")]
     pub(crate) backup_schedule: Option<String>,
     /// Repository for backups: a directory or s3://BUCKET/FOLDER
     #[arg(long, env = "RK_BACKUP_REPOSITORY", help_heading = heading::BACKUPS)]
@@ -36,11 +36,13 @@ pub(crate) struct BackupScheduleArgs {
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, help_heading = heading::BACKUPS)]
     pub(crate) backup_retention: Retention,
     /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
-    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
+    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT)]
+    #[arg(value_name = "DURATION", value_parser = host::duration::parse)]
     #[arg(help_heading = heading::BACKUPS)]
     pub(crate) backup_volume_timeout: Duration,
     /// Interval or cron expression for reading and checking all backups, after the next scheduled backup; 0 disables it
-    #[arg(long, env = "RK_BACKUP_VERIFY_SCHEDULE", default_value = "168h", help_heading = heading::BACKUPS)]
+    #[arg(long, env = "RK_BACKUP_VERIFY_SCHEDULE", default_value = "7d", help_heading = heading::BACKUPS)]
+    #[arg(value_name = "SCHEDULE")]
     pub(crate) backup_verify_schedule: String,
 }
 
@@ -91,7 +93,8 @@ pub(crate) struct BackupArgs {
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, hide = true)]
     backup_retention: Retention,
     /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
-    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT, value_parser = parse_duration)]
+    #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT)]
+    #[arg(value_name = "DURATION", value_parser = host::duration::parse)]
     #[arg(global = true)]
     backup_volume_timeout: Duration,
     #[command(subcommand)]
@@ -108,7 +111,7 @@ pub(crate) struct BackupFlags {
     #[arg(long, visible_alias = "backup-password-file", env = "RK_BACKUP_PASSWORD_FILE", global = true)]
     password_file: Option<PathBuf>,
     /// How long to wait if another process has locked the repository
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration, global = true)]
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = host::duration::parse, global = true)]
     retry_lock: Duration,
     /// Path to the server's configuration file; keys that are not flags of this command are ignored
     #[arg(long, env = "RK_CONFIG", global = true, default_value = config::DEFAULT_CONFIG_FILE)]
@@ -124,11 +127,6 @@ pub(crate) struct BackupFlags {
     pub(crate) kubeconfig: PathBuf,
     #[command(flatten)]
     s3: S3Args,
-}
-
-fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    let duration = objects::duration::parse(text).ok().and_then(|duration| Duration::try_from(duration).ok());
-    duration.ok_or("expected a duration such as 10m")
 }
 
 impl BackupFlags {

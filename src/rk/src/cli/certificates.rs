@@ -18,7 +18,7 @@ pub(crate) enum CertificateCommand {
         #[command(flatten)]
         api: KubeconfigArgs,
         /// Fail if a certificate expires within this duration
-        #[arg(long, default_value = "720h")]
+        #[arg(long, default_value = "30d", value_name = "DURATION")]
         within: String,
         /// Output format
         #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]

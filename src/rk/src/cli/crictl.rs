@@ -187,8 +187,9 @@ pub(crate) enum CrictlCommand {
     Version,
     /// Stop containers; the node restarts those that should be running
     Stop {
-        /// Seconds to wait before killing the containers
+        /// How long to wait before killing the containers; a plain number means seconds
         #[arg(short, long, default_value_t = 0)]
+        #[arg(value_name = "DURATION", value_parser = super::durations::seconds::<u64>)]
         timeout: u64,
         #[arg(required = true)]
         ids: Vec<String>,

@@ -36,8 +36,9 @@ pub(crate) enum GpuCommand {
         /// Directory for sockets and mounts
         #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
         state_dir: PathBuf,
-        /// Seconds to wait for the test pod to finish
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
+        /// How long to wait for the test pod to finish, at most 1h; a plain number means seconds
+        #[arg(long, default_value_t = 60)]
+        #[arg(value_name = "DURATION", value_parser = super::durations::seconds_up_to_an_hour)]
         timeout: u64,
     },
     /// Generate a CDI specification, which lets other container engines (Podman, Docker) use the GPUs
@@ -61,7 +62,8 @@ pub(crate) struct TopArgs {
     /// Output format; json prints once and exits
     #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
     pub(crate) output: ListFormat,
-    /// Seconds between refreshes in a terminal
-    #[arg(short, long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// Time between refreshes in a terminal, at most 1h; a plain number means seconds
+    #[arg(short, long, default_value_t = 2)]
+    #[arg(value_name = "DURATION", value_parser = super::durations::seconds_up_to_an_hour)]
     pub(crate) interval: u64,
 }

@@ -4,6 +4,7 @@ use super::heading;
 use super::node_flags::NodeArgs;
 use super::{audit, authentication, encryption, snapshot};
 use crate::config::ip_families::{AddressPair, CidrPair};
+use anyhow::ensure;
 use clap::Args;
 use controllers::FastFailover;
 use membership::members::api_vip::VipSetting;
@@ -27,7 +28,7 @@ pub(crate) struct TlsArgs {
 pub(crate) struct TimeoutArgs {
     /// How long to keep Events
     #[arg(long, env = "RK_EVENT_TTL", default_value = "1h", value_parser = parse_event_ttl)]
-    #[arg(help_heading = heading::API_SERVER)]
+    #[arg(help_heading = heading::API_SERVER, value_name = "DURATION")]
     pub(crate) event_ttl: Duration,
     /// Replace a dead node's pods within 30 seconds; must be the same on all servers. Changes the defaults of the node
     /// monitor grace period to 20s, of the unreachable toleration to 3 and of the NotReady toleration to 20
@@ -36,19 +37,19 @@ pub(crate) struct TimeoutArgs {
     pub(crate) fast_failover: bool,
     /// Seconds before a pod is evicted from a NotReady node, unless the pod has its own toleration; applies to new pods
     #[arg(long, env = "RK_DEFAULT_NOT_READY_TOLERATION_SECONDS", default_value_t = 300)]
-    #[arg(value_parser = clap::value_parser!(i64).range(0..), help_heading = heading::EVICTION)]
-    #[arg(default_value_if("fast_failover", "true", "20"))]
+    #[arg(value_parser = super::durations::seconds::<i64>, help_heading = heading::EVICTION)]
+    #[arg(default_value_if("fast_failover", "true", "20"), value_name = "DURATION")]
     pub(crate) default_not_ready_toleration_seconds: i64,
     /// Seconds before a pod is evicted from an unreachable node, unless the pod has its own toleration; applies to new
     /// pods
     #[arg(long, env = "RK_DEFAULT_UNREACHABLE_TOLERATION_SECONDS", default_value_t = 300)]
-    #[arg(value_parser = clap::value_parser!(i64).range(0..), help_heading = heading::EVICTION)]
-    #[arg(default_value_if("fast_failover", "true", "3"))]
+    #[arg(value_parser = super::durations::seconds::<i64>, help_heading = heading::EVICTION)]
+    #[arg(default_value_if("fast_failover", "true", "3"), value_name = "DURATION")]
     pub(crate) default_unreachable_toleration_seconds: i64,
     /// Time without a heartbeat before a node is marked unreachable; must be the same on all servers
     #[arg(long, env = "RK_NODE_MONITOR_GRACE_PERIOD", default_value = "50s", value_parser = parse_grace_period)]
     #[arg(help_heading = heading::EVICTION)]
-    #[arg(default_value_if("fast_failover", "true", "20s"))]
+    #[arg(default_value_if("fast_failover", "true", "20s"), value_name = "DURATION")]
     pub(crate) node_monitor_grace_period: Duration,
 }
 
@@ -61,19 +62,19 @@ impl TimeoutArgs {
     }
 }
 
-fn parse_event_ttl(text: &str) -> Result<Duration, String> {
-    at_least(1, text).ok_or_else(|| "expected a duration of at least 1s, such as 1h".to_owned())
+fn parse_event_ttl(text: &str) -> anyhow::Result<Duration> {
+    let ttl = host::duration::parse(text)?;
+    ensure!(ttl >= Duration::from_secs(1), "expected a duration of at least 1s, such as 1h");
+    Ok(ttl)
 }
 
-fn parse_grace_period(text: &str) -> Result<Duration, String> {
-    at_least(15, text).ok_or_else(|| {
-        "expected a duration of at least 15s, such as 50s, because nodes send a heartbeat every 10s".to_owned()
-    })
-}
-
-fn at_least(seconds: u64, text: &str) -> Option<Duration> {
-    let time = objects::duration::parse(text).ok().and_then(|time| Duration::try_from(time).ok());
-    time.filter(|time| *time >= Duration::from_secs(seconds))
+fn parse_grace_period(text: &str) -> anyhow::Result<Duration> {
+    let period = host::duration::parse(text)?;
+    ensure!(
+        period >= Duration::from_secs(15),
+        "expected a duration of at least 15s, such as 50s, because nodes send a heartbeat every 10s"
+    );
+    Ok(period)
 }
 
 #[derive(Debug, Args)]
@@ -125,7 +126,8 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "RK_SERVICE_NODE_PORT_RANGE", help_heading = heading::NETWORKING)]
     pub(crate) service_node_port_range: Option<String>,
     /// Lifetime of agent certificates; agents renew them after two thirds of it
-    #[arg(long, env = "RK_AGENT_CERTIFICATE_LIFE", default_value = "8760h", help_heading = heading::CLUSTER)]
+    #[arg(long, env = "RK_AGENT_CERTIFICATE_LIFE", default_value = "365d", help_heading = heading::CLUSTER)]
+    #[arg(value_name = "DURATION")]
     pub(crate) agent_certificate_life: String,
     /// IP address of the cluster DNS Service; must be the same on all servers. Of two addresses, the one in the
     /// cluster's primary IP family is used [default: the tenth address of the Service CIDR]

@@ -13,6 +13,7 @@ pub(crate) struct ScheduleArgs {
     /// Interval between scheduled snapshots, such as 12h, or a cron expression in the host's time zone; 0 disables
     /// them. A snapshot is skipped if nothing has changed
     #[arg(long, env = "RK_SNAPSHOT_INTERVAL", default_value = "12h", help_heading = heading::SNAPSHOTS)]
+    #[arg(value_name = "SCHEDULE")]
     pub(crate) snapshot_interval: String,
     /// Number of this server's scheduled snapshots to keep, locally and in the S3 bucket
     #[arg(long, env = "RK_SNAPSHOT_RETENTION", default_value_t = 5, help_heading = heading::SNAPSHOTS)]
@@ -72,6 +73,7 @@ pub(crate) struct S3Args {
     pub(crate) s3_part_size: String,
     /// Timeout of each S3 request
     #[arg(long, env = "RK_S3_TIMEOUT", global = true, default_value = TIMEOUT, help_heading = heading::S3)]
+    #[arg(value_name = "DURATION")]
     pub(crate) s3_timeout: String,
 }
 

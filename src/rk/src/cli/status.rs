@@ -16,10 +16,10 @@ pub(crate) struct StatusArgs {
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
     pub(crate) state_dir: PathBuf,
     /// Warn about certificates that expire within this duration
-    #[arg(long, default_value = "720h")]
+    #[arg(long, default_value = "30d", value_name = "DURATION")]
     pub(crate) within: String,
     /// Report a check as not checked if it has no result after this duration
-    #[arg(long, default_value = "10s")]
+    #[arg(long, default_value = "10s", value_name = "DURATION")]
     pub(crate) timeout: String,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]

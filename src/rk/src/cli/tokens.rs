@@ -44,7 +44,7 @@ pub(crate) enum TokenCommand {
         /// Token to create, ID.SECRET, as printed by `kubeadm token generate` [default: a random token]
         token: Option<String>,
         /// Lifetime of the token, such as 30m or 24h; 0 never expires
-        #[arg(long, default_value = "24h")]
+        #[arg(long, default_value = "24h", value_name = "DURATION")]
         ttl: String,
         /// Description of the token, shown by `rk token list`
         #[arg(long, default_value = "", hide_default_value = true)]

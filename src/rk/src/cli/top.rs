@@ -10,7 +10,7 @@ pub(crate) struct TopArgs {
     #[command(flatten)]
     pub(crate) api: KubeconfigArgs,
     /// Time range to show, such as 30m, 24h or 7d
-    #[arg(long, default_value = "24h")]
+    #[arg(long, default_value = "24h", value_name = "DURATION")]
     pub(crate) since: String,
     /// Show only pods in this namespace
     #[arg(short, long)]

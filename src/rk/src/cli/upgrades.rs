@@ -40,10 +40,10 @@ struct RolloutArgs {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=1000))]
     batch_size: u16,
     /// Time after which a machine that is not healthy on the new version goes back to its previous version
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = host::duration::parse)]
     health_timeout: Duration,
     /// Time for which a machine must be healthy on the new version before that version is installed
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = host::duration::parse)]
     min_ready: Duration,
     #[command(flatten)]
     api: KubeconfigArgs,
@@ -63,11 +63,6 @@ enum UpgradeCommand {
     Rollback(RolloutArgs),
     /// Stop the upgrade by deleting its plan; upgraded machines keep the new version
     Cancel(KubeconfigArgs),
-}
-
-fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    let duration = objects::duration::parse(text).ok().and_then(|duration| Duration::try_from(duration).ok());
-    duration.ok_or("expected a duration such as 30s or 5m")
 }
 
 impl From<RolloutArgs> for RolloutOptions {

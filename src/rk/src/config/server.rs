@@ -344,8 +344,10 @@ fn parse_port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
 }
 
 fn parse_life(text: &str) -> anyhow::Result<SignedDuration> {
-    let life = objects::duration::parse(text).ok().filter(|life| *life >= SignedDuration::from_secs(10));
-    life.with_context(|| format!("--agent-certificate-life {text:?} must look like 8760h, and be 10s or more"))
+    let life =
+        host::duration::parse_signed(text).with_context(|| format!("invalid --agent-certificate-life {text:?}"))?;
+    ensure!(life >= SignedDuration::from_secs(10), "--agent-certificate-life {text:?} must be at least 10s");
+    Ok(life)
 }
 
 #[cfg(test)]
@@ -400,7 +402,7 @@ mod tests {
 
     #[test]
     fn certificate_lifetime_has_a_minimum() {
-        assert_eq!(parse_life("36h").unwrap(), SignedDuration::from_hours(36));
+        assert_eq!(parse_life("1d12h").unwrap(), SignedDuration::from_hours(36));
         for bad in ["", "1", "9s", "-5h", "a year"] {
             assert!(parse_life(bad).unwrap_err().to_string().contains("--agent-certificate-life"), "{bad}");
         }

@@ -161,8 +161,7 @@ fn version(flag: &str, text: &str) -> anyhow::Result<ReviewVersion> {
 }
 
 fn ttl(flag: &str, text: &str) -> anyhow::Result<Duration> {
-    let parsed = objects::duration::parse(text).ok().and_then(|ttl| Duration::try_from(ttl).ok());
-    parsed.with_context(|| format!("{flag} {text:?} must look like 2m, or be 0"))
+    host::duration::parse(text).with_context(|| format!("invalid {flag} {text:?}"))
 }
 
 #[cfg(test)]
@@ -212,7 +211,12 @@ mod tests {
         assert!(fault(&[ISSUER, CLIENT, "--oidc-required-claim=hd"]).contains("claim=value"));
         assert!(fault(&["--authentication-config=/nowhere/a.yaml"]).contains("/nowhere/a.yaml"));
         let hook = "--authentication-token-webhook-config-file=/hook";
-        assert!(fault(&[hook, "--authentication-token-webhook-cache-ttl=soon"]).contains("must look like 2m"));
+        assert!(fault(&[hook, "--authentication-token-webhook-cache-ttl=soon"]).contains("cache-ttl \"soon\""));
         assert!(fault(&[hook, "--authentication-token-webhook-version=v2"]).contains("must be v1 or v1beta1"));
+    }
+
+    #[test]
+    fn cache_ttl_accepts_days() {
+        assert_eq!(ttl("--ttl", "1d").unwrap().as_secs(), 86_400);
     }
 }

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: DashboardArgs) -> anyhow::Result<()> {
 }
 
 fn life(ttl: &str) -> anyhow::Result<SignedDuration> {
-    let life = objects::duration::parse(ttl).with_context(|| format!("--ttl {ttl:?} must look like 30m or 8h"))?;
+    let life = host::duration::parse_signed(ttl).with_context(|| format!("invalid --ttl {ttl:?}"))?;
     ensure!(life >= MIN_TTL, "--ttl must be 10m or more");
     Ok(life)
 }
@@ -85,6 +85,7 @@ mod tests {
 
     #[test]
     fn rejects_a_ttl_below_the_minimum() {
+        assert_eq!(life("1d").unwrap(), SignedDuration::from_hours(24));
         assert_eq!(life("8h").unwrap(), SignedDuration::from_hours(8));
         for bad in ["5m", "soon", "-1h"] {
             assert!(life(bad).is_err(), "{bad}");
