@@ -17,6 +17,7 @@ pub(crate) mod encryption;
 pub(crate) mod gpu;
 mod heading;
 mod help;
+mod hints;
 pub(crate) mod images;
 pub(crate) mod kill_all;
 #[cfg(test)]
@@ -154,12 +155,9 @@ pub(crate) struct HelloArgs {
 pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
     let command = help::with_groups(Cli::command());
     let args = config::file::merge(&command, args)?;
-    let matches = match command.try_get_matches_from(args) {
+    let matches = match command.try_get_matches_from(&args) {
         Ok(matches) => matches,
-        Err(error) => match config::k3s::usage_error_hint(&error) {
-            Some(explanation) => anyhow::bail!(explanation),
-            None => error.exit(),
-        },
+        Err(error) => hints::replace(Cli::command(), &args, error).exit(),
     };
     Ok(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command)
 }

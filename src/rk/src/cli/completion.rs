@@ -96,7 +96,7 @@ pub(super) fn candidates(mut command: Command, words: &[String]) -> Vec<String> 
     found
 }
 
-fn takes_next_word(flag: &Arg, word: &str) -> bool {
+pub(super) fn takes_next_word(flag: &Arg, word: &str) -> bool {
     let is_named = flag.get_long().is_some_and(|name| word.strip_prefix("--") == Some(name))
         || flag.get_short().is_some_and(|letter| word == format!("-{letter}"));
     is_named && flag.get_num_args().is_some_and(|count| count.min_values() > 0)

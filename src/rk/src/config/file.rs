@@ -251,7 +251,10 @@ fn suggestion(subcommand: &clap::Command, key: &str) -> String {
     if let Some(way_out) = k3s::alternative(key) {
         return format!("; in rk, {way_out}");
     }
-    let best = most_similar_flag(subcommand, key).filter(|(likeness, _)| *likeness > 0.7);
+
+    // A name that starts differently may mean the opposite, as with `enable-` and `disable-`.
+    let best = most_similar_flag(subcommand, key)
+        .filter(|(likeness, name)| *likeness >= TYPO_SIMILARITY && name.chars().next() == key.chars().next());
     best.map(|(_, name)| format!("; did you mean {name:?}?")).unwrap_or_default()
 }
 
@@ -432,5 +435,13 @@ mod tests {
         let warnings: Vec<_> = settings.iter().flat_map(metrics_warnings).collect();
         assert_eq!(warnings.len(), 2);
         assert!(warnings[1].contains("line 2: ignoring bind-address in kube-scheduler-arg"), "{warnings:?}");
+    }
+
+    #[test]
+    fn does_not_suggest_the_opposite_key() {
+        let rk = Cli::command();
+        for key in ["enable-network-policy", "offline-start"] {
+            assert_eq!(suggestion(rk.find_subcommand("server").unwrap(), key), "", "{key}");
+        }
     }
 }

@@ -1,11 +1,10 @@
-//! k3s compatibility: translates k3s flags, configuration keys and commands, or explains what to use instead. [`flags`]
+//! k3s compatibility: translates k3s flags and configuration keys, or explains what to use instead. [`flags`]
 //! has the table. Only [`translate_args`] and [`warn_about_k3s_variables`] have side effects: they print warnings.
 
 mod flags;
 
 use crate::addons::helm_charts;
 use anyhow::bail;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 use flags::{API, FlagMapping, K3S_FLAGS, K3sFlag};
 use objects::cron::Schedule;
 use std::ffi::OsString;
@@ -20,27 +19,6 @@ const SHORT: [(&str, &str); 7] = [
     ("-s", "--server"),
     ("-t", "--token"),
 ];
-
-/// The k3s commands that rk does not have, with their replacements.
-const COMMANDS: [(&str, &str); 7] = [
-    ("check-config", "use `rk check`"),
-    (
-        "ctr",
-        "there is no containerd; use `rk images` to import, list, pull and remove images, and `rk crictl` to \
-         list containers",
-    ),
-    ("etcd-snapshot", "use `rk snapshot`"),
-    ("generate", "use `rk token create`, which generates a token and registers it with the cluster"),
-    ("prepare", ENCRYPTION),
-    ("reencrypt", ENCRYPTION),
-    ("rotate", ENCRYPTION),
-];
-/// Flags of k3s subcommands that rk lacks, and what to do instead.
-const OPTIONS: [(&str, &str); 2] = [
-    ("path", "the cluster generates the new CA itself: remove the flag"),
-    ("service", "all certificates are rotated together: remove the flag"),
-];
-const ENCRYPTION: &str = "use `rk secrets-encrypt rotate-keys`, which runs all steps";
 
 /// Component settings that only configure a port for metrics and health checks.
 const METRICS_SETTINGS: [&str; 9] = [
@@ -179,9 +157,6 @@ fn advice(mapping: FlagMapping) -> String {
 
 /// The replacement in rk. `None` if k3s does not have the name either.
 pub(super) fn alternative(name: &str) -> Option<String> {
-    if let Some((_, way_out)) = COMMANDS.iter().find(|(command, _)| *command == name) {
-        return Some((*way_out).to_owned());
-    }
     let of_api = || API.iter().find(|(known, _)| *known == name).map(|(_, mapping)| *mapping);
     row(name).map(|row| row.mapping).or_else(of_api).map(advice)
 }
@@ -247,19 +222,22 @@ pub(crate) fn warn_about_k3s_variables() {
     }
 }
 
-/// A hint for a rejected command line that is valid in k3s.
-pub(crate) fn usage_error_hint(error: &clap::Error) -> Option<String> {
-    let given = match error.kind() {
-        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
-        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
+/// Advice for a flag that the command `path` rejects, but that the same command of k3s accepts. `has` reports whether
+/// the command has a flag.
+pub(crate) fn flag_advice(path: &str, name: &str, has: &dyn Fn(&str) -> bool) -> Option<String> {
+    // `k3s etcd-snapshot` takes the server's flags with or without this prefix.
+    let etcd_name = format!("etcd-{}", name.trim_start_matches("etcd-"));
+
+    match (path, name) {
+        ("rk certificate rotate", "service") => Some("all certificates are rotated together: remove the flag".into()),
+        ("rk certificate rotate-ca", "path") => Some("the cluster generates the new CA itself: remove the flag".into()),
+        ("rk server", _) => alternative(name).or_else(|| alternative(&etcd_name)),
+        _ if path.starts_with("rk snapshot") => match row(&etcd_name)?.mapping {
+            FlagMapping::Is(flag) | FlagMapping::Means(flag) if !has(flag_of(flag)) => None,
+            mapping => Some(advice(mapping)),
+        },
         _ => None,
-    };
-    let Some(ContextValue::String(given)) = given else { return None };
-    let name = given.trim_start_matches('-');
-    // The flags of `etcd-snapshot` are the server's flags without the `etcd-` prefix.
-    let option = OPTIONS.iter().find(|(option, _)| *option == name).map(|(_, way_out)| (*way_out).to_owned());
-    let way_out = option.or_else(|| alternative(name)).or_else(|| alternative(&format!("etcd-{name}")))?;
-    Some(format!("{given} is not supported; in rk, {way_out}"))
+    }
 }
 
 /// Tests that every k3s flag is handled, and how.
@@ -385,26 +363,6 @@ mod tests {
         }
         let refused = translate_flag("etcd-snapshot-schedule-cron", "61 * * * *", &has).unwrap().unwrap_err();
         assert!(refused.contains("snapshot-interval") && refused.contains("61"), "{refused}");
-    }
-
-    #[test]
-    fn k3s_commands_get_advice() {
-        let refused = |line: &str| usage_error_hint(&Cli::command().try_get_matches_from(line.split(' ')).unwrap_err());
-        for (line, words) in [
-            ("rk secrets-encrypt prepare", "rotate-keys"),
-            ("rk ctr images import a.tar", "rk images"),
-            ("rk check-config", "rk check"),
-            ("rk server --authorization-mode=Node,RBAC", "always enabled"),
-            ("rk server --admission-control-config-file=/psa.yaml", "Pod Security labels on namespaces"),
-            ("rk snapshot --etcd-s3-bucket=b ls", "s3-bucket"),
-            ("rk snapshot save --s3-skip-ssl-verify", "s3-endpoint-ca"),
-            ("rk certificate rotate --service=api-server", "all certificates"),
-            ("rk token generate", "rk token create"),
-        ] {
-            let told = refused(line).unwrap_or_default();
-            assert!(told.contains(words), "{line}: {told:?}");
-        }
-        assert_eq!(refused("rk server --no-such-flag"), None);
     }
 
     #[test]
