@@ -70,10 +70,13 @@ fn table(all: &CertificateList, now: Timestamp) -> String {
 fn check(all: &CertificateList, within: SignedDuration, now: Timestamp) -> anyhow::Result<()> {
     let rows = all.authorities.iter().chain(&all.leaves);
     let soon = rows.filter(|held| expires_within(held, within, now)).count();
-    ensure!(
-        soon == 0,
-        "{soon} of these certificates expire soon or have expired: renew them with `rk certificate rotate`"
-    );
+
+    let advice = if all.authorities.iter().any(|held| expires_within(held, within, now)) {
+        "replace the CA with `rk certificate rotate-ca`"
+    } else {
+        "renew them with `rk certificate rotate`"
+    };
+    ensure!(soon == 0, "{soon} of these certificates expire soon or have expired: {advice}");
     Ok(())
 }
 
@@ -102,6 +105,9 @@ mod tests {
         for days in [29, -1] {
             assert!(check(&all(days), day * 30, now).unwrap_err().to_string().contains("1 of these"), "{days}");
         }
+
+        let ca_expires = CertificateList { authorities: vec![held(29)], leaves: Vec::new() };
+        assert!(check(&ca_expires, day * 30, now).unwrap_err().to_string().contains("rotate-ca"));
         assert_eq!(row(&held(31), now), ["node a", "2026-07-02T00:00:00Z", "31", "unknown"]);
     }
 }

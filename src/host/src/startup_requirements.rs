@@ -12,10 +12,8 @@ use std::path::Path;
 
 /// Root is needed to create mounts, namespaces and network interfaces.
 pub fn require_root(what: &str) -> anyhow::Result<()> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "{what} must run as root: use sudo, or `rk server --disable-agent` for the API server alone"
-    );
+    let alternative = if what == "rk server" { ", or add --disable-agent to run only the control plane" } else { "" };
+    ensure!(nix::unistd::geteuid().is_root(), "{what} must run as root: use sudo{alternative}");
     Ok(())
 }
 

@@ -81,7 +81,7 @@ fn wrong_token_and_wrong_cluster_give_different_errors() {
     let error = join(format!("{cluster_part}:guess"));
     assert!(error.contains("the token is not valid for this cluster"), "{error}");
     let error = join(format!("K10{}::node:secret", "0".repeat(64)));
-    assert!(error.contains("belongs to another cluster"), "{error}");
+    assert!(error.contains("belongs to another cluster") && error.contains("rk token server"), "{error}");
     let mut create = cluster.server.rk(&["token", "create", "--ttl=1s"]);
     create.arg(format!("--kubeconfig={}", cluster.server.kubeconfig().display()));
     let short = rk_tests::process::check(&mut create, None).expect("make a token");
@@ -136,6 +136,7 @@ fn non_root_user_gets_a_clear_error() {
         assert!(!output.status.success(), "rk {command} succeeded");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains("must run as root") && error.contains("sudo"), "rk {command}: {error}");
+        assert_eq!(error.contains("--disable-agent"), command == "server", "rk {command}: {error}");
     }
 }
 

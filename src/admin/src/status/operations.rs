@@ -62,7 +62,7 @@ fn locked_volume(volume: &Value) -> Option<Finding> {
         format!("volume {name}{owner} is in maintenance, so no pod can start with it: {why}"),
         format!(
             "wait for the restore or move, or run it again if it was interrupted; cancel a move with rk volume move \
-             --cancel, and a restore with: rk kubectl annotate pv {name} {MAINTENANCE}-"
+             NAMESPACE/PVC --cancel, and a restore with: rk kubectl annotate pv {name} {MAINTENANCE}-"
         ),
     ))
 }

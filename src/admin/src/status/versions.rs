@@ -38,7 +38,7 @@ fn compare(nodes: &[Node]) -> Option<Check> {
     if servers.len() > 1 {
         check.findings.push(Finding::new(
             format!("the servers run different versions of rk: {}", Vec::from_iter(servers).join(", ")),
-            "finish the upgrade with rk upgrade, or run rk upgrade rollback".to_owned(),
+            "finish the upgrade with rk upgrade --to VERSION, or run rk upgrade rollback".to_owned(),
         ));
     }
     (counts.len() > 1).then_some(check)

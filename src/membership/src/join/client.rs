@@ -99,7 +99,8 @@ pub fn machine_secret(config: &AgentOptions) -> anyhow::Result<String> {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the CA of the server at {0} does not match the token: the server belongs to another cluster, or its CA \
-     was rotated; run `rk token` on that server to get the current token, or correct --server"
+     was rotated; correct --server, or get the current token on that server with `rk token agent`, \
+     `rk token server` or `rk token witness`, according to this machine's role"
 )]
 struct OtherCluster(String);
 

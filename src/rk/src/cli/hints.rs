@@ -38,7 +38,7 @@ const ADVICE: &[(&str, &[&str], &str)] = &[
     ("rk secrets-encrypt", &["prepare", "reencrypt", "rotate"], "`rk secrets-encrypt rotate-keys` runs all steps"),
     ("rk snapshot", &["create"], "use `rk snapshot save`"),
     ("rk token", &["generate"], "`rk token create` generates a token and registers it with the cluster"),
-    ("rk volume", &["backup", "snapshot"], "create a VolumeSnapshot, or back up all volumes with `rk backup create`"),
+    ("rk volume", &["backup", "snapshot"], "create a VolumeSnapshot, or back up local volumes with `rk backup create`"),
     ("rk volume", &["create", "delete", "resize"], "manage the volume's PersistentVolumeClaim with `rk kubectl`"),
     ("rk volume", &["replica", "replicas", "status"], "`rk volume ls` lists the volumes and their replicas"),
     ("rk volume", &["restore"], "use `rk backup restore BACKUP --volume NAMESPACE/PVC`"),
