@@ -10,8 +10,8 @@ pub(crate) struct AuditArgs {
     /// routine requests of system components]
     #[arg(long, env = "RK_AUDIT_POLICY_FILE", help_heading = heading::AUDIT)]
     pub(crate) audit_policy_file: Option<PathBuf>,
-    /// Path to the audit log; - is standard output, none disables the log [default: server/logs/audit.log in the data
-    /// directory]
+    /// Path to the audit log. The value `-` writes to standard output, and `none` disables the log [default:
+    /// server/logs/audit.log in the data directory]
     #[arg(long, env = "RK_AUDIT_LOG_PATH", help_heading = heading::AUDIT)]
     pub(crate) audit_log_path: Option<PathBuf>,
     /// Days to keep rotated audit log files, such as 30 or 30d; 0 means no limit

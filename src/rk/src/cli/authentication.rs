@@ -15,8 +15,8 @@ pub(crate) struct AuthenticationArgs {
     /// OIDC claim to use as the username [default: sub]
     #[arg(long, env = "RK_OIDC_USERNAME_CLAIM", help_heading = heading::AUTHENTICATION)]
     pub(crate) oidc_username_claim: Option<String>,
-    /// Prefix for OIDC usernames; - disables it [default: none for the email claim, otherwise the issuer URL followed
-    /// by #]
+    /// Prefix for OIDC usernames; the value `-` disables the prefix [default: none for the email claim, otherwise the
+    /// issuer URL followed by #]
     #[arg(long, env = "RK_OIDC_USERNAME_PREFIX", allow_hyphen_values = true, help_heading = heading::AUTHENTICATION)]
     pub(crate) oidc_username_prefix: Option<String>,
     /// OIDC claim to use as the user's groups

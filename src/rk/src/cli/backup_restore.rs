@@ -38,7 +38,8 @@ pub(crate) struct RestoreArgs {
     /// not write to the original cluster's repository or bucket
     #[arg(long, conflicts_with_all = ["namespace", "volume", "volumes_of"])]
     disable_schedules: bool,
-    /// Directory in which the restore may create volumes, besides storage in the data directory; repeatable
+    /// Additional directory in which the restore may create volumes; repeatable. The subdirectory `storage` of the data
+    /// directory is always allowed
     #[arg(long, value_name = "DIRECTORY")]
     storage_dir: Vec<PathBuf>,
     #[command(flatten)]

@@ -35,12 +35,14 @@ pub(crate) struct BackupScheduleArgs {
     /// yearly
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, help_heading = heading::BACKUPS)]
     pub(crate) backup_retention: Retention,
-    /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
+    /// Time limit for backing up the volumes of one namespace, including their hooks. When the limit is reached, the
+    /// namespace's remaining volumes are not saved
     #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT)]
     #[arg(value_name = "DURATION", value_parser = host::duration::parse)]
     #[arg(help_heading = heading::BACKUPS)]
     pub(crate) backup_volume_timeout: Duration,
-    /// Interval or cron expression for reading and checking all backups, after the next scheduled backup; 0 disables it
+    /// How often to read and verify all backups: an interval, a cron expression, or 0 for never. A verification that is
+    /// due runs after the next scheduled backup
     #[arg(long, env = "RK_BACKUP_VERIFY_SCHEDULE", default_value = "7d", help_heading = heading::BACKUPS)]
     #[arg(value_name = "SCHEDULE")]
     pub(crate) backup_verify_schedule: String,
@@ -92,7 +94,8 @@ pub(crate) struct BackupArgs {
     /// The default of `prune --keep`, which the configuration file sets
     #[arg(long, env = "RK_BACKUP_RETENTION", default_value = DEFAULT_RETENTION, hide = true)]
     backup_retention: Retention,
-    /// Time limit for backing up the volumes of one namespace, including their hooks; the remaining volumes are not saved
+    /// Time limit for backing up the volumes of one namespace, including their hooks. When the limit is reached, the
+    /// namespace's remaining volumes are not saved
     #[arg(long, env = "RK_BACKUP_VOLUME_TIMEOUT", default_value = DEFAULT_VOLUME_TIMEOUT)]
     #[arg(value_name = "DURATION", value_parser = host::duration::parse)]
     #[arg(global = true)]

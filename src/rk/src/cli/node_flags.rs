@@ -47,8 +47,8 @@ pub(crate) struct NodeArgs {
     /// External IP address to publish for this node. For dual-stack, give an IPv4 and an IPv6 address
     #[arg(long, env = "RK_NODE_EXTERNAL_IP", help_heading = heading::NETWORKING)]
     pub(crate) node_external_ip: Vec<AddressPair>,
-    /// Reach this node at its --node-external-ip, for nodes behind NAT. On a server, it applies to the pod traffic of all
-    /// nodes, and --advertise-address defaults to the external IP
+    /// Make other nodes connect to this node at its --node-external-ip; use it for nodes behind NAT. On a server, this
+    /// flag applies to the pod traffic of all nodes, and --advertise-address defaults to the external IP
     #[arg(long, env = "RK_NETWORK_EXTERNAL_IP", help_heading = heading::NETWORKING)]
     pub(crate) network_external_ip: bool,
     /// UDP port for pod traffic between nodes, with --network wireguard
@@ -68,15 +68,15 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "RK_POD_MAX_PIDS", default_value_t = 4096, help_heading = heading::NODE)]
     pub(crate) pod_max_pids: u32,
     /// Resources reserved for rk and the operating system, such as memory=1Gi,cpu=200m,ephemeral-storage=5Gi,pid=2000;
-    /// repeated values are added up [default: one eighth of the memory, at most 512 MiB, and one tenth of the PIDs]
+    /// repeated values are added up [default: one eighth of the memory (at most 512 MiB) and one tenth of the PIDs]
     #[arg(long, env = "RK_SYSTEM_RESERVED", visible_alias = "kube-reserved", value_delimiter = ',')]
     #[arg(help_heading = heading::NODE)]
     pub(crate) system_reserved: Vec<String>,
     /// Node setting by its kubelet flag name, such as eviction-hard=memory.available<200Mi; repeatable
     #[arg(long, env = "RK_KUBELET_ARG", help_heading = heading::NODE)]
     pub(crate) kubelet_arg: Vec<String>,
-    /// Further RuntimeClass handler name that selects the built-in runtime, such as crun; it adds no isolation;
-    /// repeatable
+    /// Additional RuntimeClass handler name, such as crun; repeatable. Pods with this handler use the built-in runtime
+    /// and get no additional isolation
     #[arg(long, env = "RK_RUNTIME_HANDLER_ALIAS", value_delimiter = ',', help_heading = heading::NODE)]
     pub(crate) runtime_handler_alias: Vec<String>,
     /// Confine containers with SELinux, if the host has it enabled
@@ -86,7 +86,7 @@ pub(crate) struct NodeArgs {
     /// For rk's own tests: shorten a period, NAME=SECONDS; repeatable
     #[arg(long, hide = true)]
     pub(crate) test_timing: Vec<String>,
-    /// Policy that selects the images already on this node for which a pod must prove its pull credentials
+    /// When to verify the pull credentials of a pod whose image is already on this node
     #[arg(long, env = "RK_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_enum, default_value_t = VerificationPolicy::NeverVerifyPreloadedImages)]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_pull_credentials_verification_policy: VerificationPolicy,
@@ -103,13 +103,13 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "RK_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_gc_low_threshold: u8,
-    /// Parent cgroup of all pods and of rk's own processes [default: /kubepods for pods, and /rk]
+    /// Parent cgroup of all pods and of rk's own processes [default: /kubepods for pods, and /rk for rk's processes]
     #[arg(long, env = "RK_CGROUP_ROOT", help_heading = heading::NODE)]
     pub(crate) cgroup_root: Option<String>,
     /// Directory for container logs, which go into its subdirectories `pods` and `containers`
     #[arg(long, env = "RK_LOG_DIR", default_value = "/var/log", help_heading = heading::DATA)]
     pub(crate) log_dir: PathBuf,
-    /// Directory of pod volumes and plugin sockets, where add-ons expect it
+    /// Directory of pod volumes and plugin sockets. Add-ons such as CSI drivers expect the default path
     #[arg(long, env = "RK_KUBELET_DIR", default_value = "/var/lib/kubelet", help_heading = heading::DATA)]
     pub(crate) kubelet_dir: PathBuf,
     /// Path to the GPU sharing and MIG configuration, in the format of NVIDIA's device plugin; the file is optional

@@ -30,8 +30,9 @@ pub(crate) struct TimeoutArgs {
     #[arg(long, env = "RK_EVENT_TTL", default_value = "1h", value_parser = parse_event_ttl)]
     #[arg(help_heading = heading::API_SERVER, value_name = "DURATION")]
     pub(crate) event_ttl: Duration,
-    /// Replace a dead node's pods within 30 seconds; must be the same on all servers. Changes the defaults of the node
-    /// monitor grace period to 20s, of the unreachable toleration to 3 and of the NotReady toleration to 20
+    /// Replace a dead node's pods within 30 seconds; must be the same on all servers. It changes three defaults:
+    /// --node-monitor-grace-period to 20s, --default-unreachable-toleration-seconds to 3 and
+    /// --default-not-ready-toleration-seconds to 20
     #[arg(long, env = "RK_FAST_FAILOVER", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::EVICTION)]
     pub(crate) fast_failover: bool,
@@ -91,7 +92,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "RK_ADVERTISE_ADDRESS", help_heading = heading::API_SERVER)]
     pub(crate) advertise_address: Option<IpAddr>,
     /// Virtual IP address of the API server: a free address in the servers' subnet, which moves to a working server.
-    /// Set it on one server for the whole cluster; none removes it
+    /// Setting it on one server applies it to the whole cluster. The value `none` removes the address
     #[arg(long, env = "RK_API_VIP", value_name = "ADDRESS", help_heading = heading::API_SERVER)]
     pub(crate) api_vip: Option<VipSetting>,
     /// Additional hostname or IP address for the API server's certificate; repeatable
@@ -103,8 +104,8 @@ pub(crate) struct ServerArgs {
     /// repeatable. Only needed until this server has joined
     #[arg(long, env = "RK_URL", value_delimiter = ',', help_heading = heading::CLUSTER)]
     pub(crate) server: Vec<String>,
-    /// Join the cluster of --server as a witness: a third voter for two servers, without an API server, a node or
-    /// readable data. The flags of these components are ignored
+    /// Join the cluster of --server as a witness, which is the third voter in a cluster of two servers. A witness
+    /// cannot read the cluster's data. It runs no API server and no node, and ignores their flags
     #[arg(long, env = "RK_WITNESS", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::CLUSTER)]
     pub(crate) witness: bool,
@@ -125,20 +126,20 @@ pub(crate) struct ServerArgs {
     /// Port range for NodePort Services; must be the same on all servers [default: 30000-32767]
     #[arg(long, env = "RK_SERVICE_NODE_PORT_RANGE", help_heading = heading::NETWORKING)]
     pub(crate) service_node_port_range: Option<String>,
-    /// Lifetime of agent certificates; agents renew them after two thirds of it
+    /// Lifetime of agent certificates; an agent renews its certificates after two thirds of their lifetime
     #[arg(long, env = "RK_AGENT_CERTIFICATE_LIFE", default_value = "365d", help_heading = heading::CLUSTER)]
     #[arg(value_name = "DURATION")]
     pub(crate) agent_certificate_life: String,
-    /// IP address of the cluster DNS Service; must be the same on all servers. Of two addresses, the one in the
-    /// cluster's primary IP family is used [default: the tenth address of the Service CIDR]
+    /// IP address of the cluster DNS Service; must be the same on all servers. If you give two addresses, rk uses the
+    /// one in the cluster's primary IP family [default: the tenth address of the Service CIDR]
     #[arg(long, env = "RK_CLUSTER_DNS", help_heading = heading::NETWORKING)]
     pub(crate) cluster_dns: Vec<AddressPair>,
     /// DNS domain of the cluster; must be the same on all servers [default: cluster.local]
     #[arg(long, env = "RK_CLUSTER_DOMAIN", help_heading = heading::NETWORKING)]
     pub(crate) cluster_domain: Option<String>,
-    /// Pod network backend; must be the same on all servers. rk is a VXLAN overlay; host-gw routes directly between
-    /// nodes on one subnet; wireguard encrypts traffic between nodes; cni uses each node's plugins in /opt/cni/bin and
-    /// /etc/cni/net.d [default: rk]
+    /// Pod network backend; must be the same on all servers. `rk` is a VXLAN overlay. `host-gw` routes directly between
+    /// nodes on one subnet. `wireguard` encrypts traffic between nodes. `cni` uses each node's plugins in /opt/cni/bin
+    /// and /etc/cni/net.d [default: rk]
     #[arg(long, env = "RK_NETWORK", value_enum, help_heading = heading::NETWORKING)]
     pub(crate) network: Option<PodNetwork>,
     /// Disable the built-in Service proxy, because another program such as Cilium replaces it; must be the same on all
@@ -156,7 +157,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "RK_WRITE_KUBECONFIG_GROUP", help_heading = heading::KUBECONFIG)]
     pub(crate) write_kubeconfig_group: Option<String>,
     /// Address on which to serve the etcd v3 gRPC API, such as 127.0.0.1:2379. Clients need the certificate in
-    /// server/tls/etcd in the data directory, which grants full access to all cluster data
+    /// server/tls/etcd in the data directory. That certificate grants full access to all cluster data
     #[arg(long, env = "RK_ETCD_LISTEN", help_heading = heading::API_SERVER)]
     pub(crate) etcd_listen: Option<SocketAddr>,
     #[command(flatten)]
@@ -171,10 +172,11 @@ pub(crate) struct ServerArgs {
     pub(crate) audit: audit::AuditArgs,
     #[command(flatten)]
     pub(crate) waits: TimeoutArgs,
-    /// Component to disable; repeatable; must be the same on all servers: local-storage (the local-path StorageClass),
-    /// servicelb (LoadBalancer Services), ingress (the proxy on ports 80 and 443), helm-controller (HelmCharts),
-    /// coredns (cluster DNS), metrics-server (the metrics APIService), runtimes (the nvidia RuntimeClass) or
-    /// dashboard. Any other NAME skips NAME.yaml in the manifests directory and deletes its objects
+    /// Component to disable; repeatable; must be the same on all servers. The components are local-storage (the
+    /// local-path StorageClass), servicelb (LoadBalancer Services), ingress (the proxy on ports 80 and 443),
+    /// helm-controller (HelmCharts), coredns (cluster DNS), metrics-server (the metrics APIService), runtimes (the
+    /// nvidia RuntimeClass) and dashboard. For any other NAME, rk skips NAME.yaml in the manifests directory and
+    /// deletes its objects
     #[arg(long, env = "RK_DISABLE", value_delimiter = ',', help_heading = heading::COMPONENTS)]
     pub(crate) disable: Vec<String>,
     /// Default image of the Jobs that install HelmCharts

@@ -49,7 +49,7 @@ pub(crate) struct S3Args {
     /// S3 bucket name
     #[arg(long, env = "RK_S3_BUCKET", global = true, help_heading = heading::S3)]
     pub(crate) s3_bucket: Option<String>,
-    /// S3 addressing style; auto uses dns for Amazon and path for other endpoints
+    /// S3 addressing style; `auto` selects `dns` for Amazon and `path` for other endpoints
     #[arg(long, alias = "s3-bucket-lookup-type", env = "RK_S3_BUCKET_LOOKUP", global = true, value_enum, default_value_t = BucketLookup::Auto)]
     #[arg(help_heading = heading::S3)]
     pub(crate) s3_bucket_lookup: BucketLookup,

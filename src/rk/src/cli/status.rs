@@ -18,7 +18,7 @@ pub(crate) struct StatusArgs {
     /// Warn about certificates that expire within this duration
     #[arg(long, default_value = "30d", value_name = "DURATION")]
     pub(crate) within: String,
-    /// Report a check as not checked if it has no result after this duration
+    /// Time limit for the checks, at most 1h. A check that takes longer is reported as "not checked"
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     pub(crate) timeout: String,
     /// Output format

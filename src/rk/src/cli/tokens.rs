@@ -23,7 +23,7 @@ pub(crate) enum TokenCommand {
     Server,
     /// Print the join token for agents
     Agent,
-    /// Print the join token for a witness, which admits nothing else; it changes with the server token
+    /// Print the join token for a witness. Only a witness can join with it, and it changes with the server token
     Witness,
     /// Replace the join tokens on all servers; nodes that have joined are not affected
     Rotate {
@@ -43,7 +43,7 @@ pub(crate) enum TokenCommand {
     Create {
         /// Token to create, ID.SECRET, as printed by `kubeadm token generate` [default: a random token]
         token: Option<String>,
-        /// Lifetime of the token, such as 30m or 24h; 0 never expires
+        /// Lifetime of the token, such as 30m or 7d. With 0, the token never expires
         #[arg(long, default_value = "24h", value_name = "DURATION")]
         ttl: String,
         /// Description of the token, shown by `rk token list`

@@ -41,7 +41,8 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
         output: ListFormat,
     },
-    /// Move a local volume, whose pods are stopped meanwhile, or one replica of a replicated volume to another node
+    /// Move a local volume or one replica of a replicated volume to another node. A local volume's pods are stopped
+    /// during the move
     Move {
         #[command(flatten)]
         api: KubeconfigArgs,
@@ -62,7 +63,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         confirmation: super::confirmation::Confirmation,
     },
-    /// Convert a local volume to a replicated volume; its pods are stopped meanwhile
+    /// Convert a local volume to a replicated volume; its pods are stopped during the conversion
     Replicate {
         #[command(flatten)]
         api: KubeconfigArgs,
@@ -74,13 +75,15 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         confirmation: super::confirmation::Confirmation,
     },
-    /// Convert a replicated volume to a local volume, also without DRBD; its pods are stopped meanwhile
+    /// Convert a replicated volume to a local volume, even if DRBD is not available; its pods are stopped during the
+    /// conversion
     Unreplicate {
         #[command(flatten)]
         api: KubeconfigArgs,
         #[command(flatten)]
         claim: ClaimArgs,
-        /// Node of a replica that gets the local volume [default: the node that used the volume last]
+        /// Node on which to store the local volume; it must have a replica [default: the node that used the volume
+        /// last]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
         /// Directory in which to store the local volume [default: the storage directory of the replica]
