@@ -50,6 +50,7 @@ pub(crate) struct NodeArgs {
     /// Make other nodes connect to this node at its --node-external-ip; use it for nodes behind NAT. On a server, this
     /// flag applies to the pod traffic of all nodes, and --advertise-address defaults to the external IP
     #[arg(long, env = "RK_NETWORK_EXTERNAL_IP", help_heading = heading::NETWORKING)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     pub(crate) network_external_ip: bool,
     /// UDP port for pod traffic between nodes, with --network wireguard
     #[arg(long, env = "RK_WIREGUARD_PORT", default_value_t = 51820, value_parser = clap::value_parser!(u16).range(1..))]

@@ -190,7 +190,9 @@ fn arguments(
     for setting in settings.iter().filter(is_general).chain(settings.iter().filter(|setting| !is_general(setting))) {
         let key = setting.key.as_str();
         let known = find(subcommand, key).filter(|_| key != "config");
-        if let Some(flag) = known {
+        if known.is_some_and(|flag| matches!(flag.get_action(), clap::ArgAction::Count)) {
+            arguments.extend(counted_flag(setting)?);
+        } else if let Some(flag) = known {
             let switch = is_switch(flag);
             arguments.extend(setting.items.iter().map(|item| format!("--{key}={}", item.word(switch))));
         } else if !others.iter().any(|other| find(other, key).is_some()) {
@@ -209,6 +211,16 @@ fn arguments(
     };
     arguments.retain(|word| !is_set(word));
     Ok(arguments)
+}
+
+/// A flag such as `--verbose` takes no value, so its key states how often to repeat the flag.
+fn counted_flag(setting: &Setting) -> anyhow::Result<Vec<String>> {
+    let Setting { key, location, items } = setting;
+    let Some(item) = items.last() else { return Ok(Vec::new()) };
+
+    let count = item.flag.map(u8::from).or_else(|| item.text.parse().ok());
+    let count = count.with_context(|| format!("{location}: {key} must be true, false or a number such as 2"))?;
+    Ok(vec![format!("--{key}"); usize::from(count)])
 }
 
 /// Translates a k3s key to rk arguments, or returns the error with advice.
@@ -443,5 +455,20 @@ mod tests {
         for key in ["enable-network-policy", "offline-start"] {
             assert_eq!(suggestion(rk.find_subcommand("server").unwrap(), key), "", "{key}");
         }
+    }
+
+    #[test]
+    fn every_switch_can_be_a_key() {
+        let rk = Cli::command();
+        let flags = rk.find_subcommand("server").unwrap().get_arguments();
+        for key in flags.filter(|flag| !flag.get_action().takes_values()).filter_map(clap::Arg::get_long) {
+            let mut words = vec!["rk".to_owned(), "server".to_owned()];
+            words.extend(read(&format!("{key}: true\n")).unwrap());
+            assert!(rk.clone().try_get_matches_from(words).is_ok(), "{key}");
+        }
+
+        assert_eq!(read("verbose: 2\n").unwrap(), ["--verbose", "--verbose"]);
+        assert!(read("verbose: false\n").unwrap().is_empty());
+        assert!(read("verbose: loud\n").is_err());
     }
 }
