@@ -226,7 +226,9 @@ fn agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown() {
     let agent = cluster.prepare_agent("edge", &[]);
     let programs = agent.folder.join("bin");
     std::fs::create_dir(&programs).expect("create the directory");
-    crate::install::script_at(&programs.join("systemctl"), "echo 1 shutdown.target start waiting");
+    // A busy systemd responds only after the deadline of an ordinary stop.
+    let systemctl = "[ $1 != list-jobs ] || sleep 5; echo 1 shutdown.target start waiting";
+    crate::install::script_at(&programs.join("systemctl"), systemctl);
     crate::install::script_at(&programs.join("drbdsetup"), "");
     agent.lay_down_busybox();
     agent.start_with_programs(&programs);

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// With [`LOG_TIMEOUT`] and the exit itself, this is less than 5 seconds.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4600);
 const LOG_TIMEOUT: Duration = Duration::from_millis(200);
+const MIN_TIME_AFTER_OVERRUN: Duration = Duration::from_secs(2);
 
 static SIGNALLED: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
 /// `None` until a signal arrives.
@@ -89,6 +90,17 @@ pub(crate) async fn postpone<T>(limit: Duration, work: impl Future<Output = T>) 
     move_deadline(STOP_TIMEOUT);
 
     result.ok()
+}
+
+/// Runs `work`, which is normally short, for at most `limit`. The deadline moves only if too little time would remain.
+pub(crate) async fn allow_overrun<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    let started = Instant::now();
+    let left = time_left(Duration::ZERO).min(STOP_TIMEOUT);
+
+    let result = postpone(limit, work).await;
+    move_deadline(left.saturating_sub(started.elapsed()).max(MIN_TIME_AFTER_OVERRUN));
+
+    result
 }
 
 fn move_deadline(from_now: Duration) {

@@ -13,7 +13,8 @@ const OPENRC_RUNLEVEL_FILE: &str = "/run/openrc/softlevel";
 /// Part of every shutdown: reboot, halt, kexec and container stop. `systemctl is-system-running` is unreliable, because
 /// it reports `starting` if the host shuts down during boot.
 const TARGET: &str = "shutdown.target";
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
+/// systemd is slowest when a shutdown begins. Giving up would leave the pods to be killed.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(20);
 /// With the rest of the stop, this fits in the 60 seconds of the OpenRC service and the 90 of the systemd unit.
 const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(55);
 /// How long a server keeps the API available for the nodes that take over its replicated volumes.
@@ -99,10 +100,17 @@ async fn is_host_shutting_down() -> bool {
     if let Ok(level) = tokio::fs::read_to_string(OPENRC_RUNLEVEL_FILE).await {
         return is_shutdown_runlevel(&level);
     }
-    let jobs = ["list-jobs", "--no-legend", TARGET];
-    let requested = Command::new("systemctl").args(jobs).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, requested).await;
-    matches!(output, Ok(Ok(output)) if has_shutdown_job(&String::from_utf8_lossy(&output.stdout)))
+
+    let mut command = Command::new("systemctl");
+    command.args(["list-jobs", "--no-legend", TARGET]).stdin(Stdio::null()).kill_on_drop(true);
+
+    // `output` starts the program at once, which can also be slow. The block defers that until the deadline has moved.
+    let Some(output) = stop::allow_overrun(SYSTEMCTL_TIMEOUT, async { command.output().await }).await else {
+        tracing::warn!("systemd does not respond; assuming that the host is not shutting down");
+        return false;
+    };
+
+    output.is_ok_and(|output| has_shutdown_job(&String::from_utf8_lossy(&output.stdout)))
 }
 
 /// Whether systemd has a start job for the shutdown target.
