@@ -227,6 +227,7 @@ fn agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown() {
     let programs = agent.folder.join("bin");
     std::fs::create_dir(&programs).expect("create the directory");
     // A busy systemd responds only after the deadline of an ordinary stop.
+    let systemd_delay = Duration::from_secs(5);
     let systemctl = "[ $1 != list-jobs ] || sleep 5; echo 1 shutdown.target start waiting";
     crate::install::script_at(&programs.join("systemctl"), systemctl);
     crate::install::script_at(&programs.join("drbdsetup"), "");
@@ -245,7 +246,7 @@ fn agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown() {
     let status = cluster.agents[0].process.take().expect("it runs").end(Signal::SIGTERM);
     let log = cluster.agents[0].log();
 
-    assert!(status.success() && signalled.elapsed() >= grace, "{status}: {log}");
+    assert!(status.success() && signalled.elapsed() >= systemd_delay + grace, "{status}: {log}");
     assert!(log.contains("stopping because the host is shutting down") && !log.contains("did not stop"), "{log}");
 }
 
