@@ -9,6 +9,7 @@ mod nested;
 mod stats;
 mod v2_devices;
 
+use crate::mountinfo;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -38,29 +39,25 @@ const ROOT: &str = "/sys/fs/cgroup";
 impl Cgroups {
     /// Reads the mount table. The unified hierarchy is only used if it is mounted at /sys/fs/cgroup itself.
     pub(crate) fn detect() -> io::Result<Self> {
-        let table = crate::sys::fs::mount_table()?;
+        let table = mountinfo::read()?;
         Self::from_mount_table(&table).ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, "no cgroup hierarchy is mounted under /sys/fs/cgroup")
         })
     }
 
-    fn from_mount_table(table: &str) -> Option<Self> {
+    fn from_mount_table(table: &[u8]) -> Option<Self> {
         let mut hierarchies: Vec<Hierarchy> = Vec::new();
-        for line in table.lines() {
-            let (Some(mount), Some((_, tail))) = (line.split(' ').nth(4), line.split_once(" - ")) else { continue };
-            let mut tail = tail.split(' ');
-            match tail.next() {
-                Some("cgroup2") if mount == ROOT => return Some(Self::V2(mount.into())),
-                Some("cgroup") => {
-                    let controllers: Vec<String> = tail.nth(1).map_or_else(Vec::new, |options| {
-                        options
-                            .split(',')
-                            .filter(|o| !matches!(*o, "rw" | "ro" | "xattr" | "clone_children"))
-                            .map(str::to_owned)
-                            .collect()
-                    });
+        for mount in mountinfo::parse(table) {
+            match mount.fs_type {
+                b"cgroup2" if mount.point() == Path::new(ROOT) => return Some(Self::V2(ROOT.into())),
+                b"cgroup" => {
+                    let controllers: Vec<String> = mount
+                        .super_options()
+                        .map(|option| String::from_utf8_lossy(option).into_owned())
+                        .filter(|option| !matches!(option.as_str(), "rw" | "ro" | "xattr" | "clone_children"))
+                        .collect();
                     if !hierarchies.iter().any(|h| h.controllers == controllers) {
-                        hierarchies.push(Hierarchy { controllers, mount: mount.into() });
+                        hierarchies.push(Hierarchy { controllers, mount: mount.point() });
                     }
                 }
                 _ => {}
@@ -330,7 +327,7 @@ mod tests {
     #[test]
     fn a_unified_mount_at_the_root_means_v2() {
         let table = "30 24 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate";
-        assert!(matches!(Cgroups::from_mount_table(table), Some(Cgroups::V2(_))));
+        assert!(matches!(Cgroups::from_mount_table(table.as_bytes()), Some(Cgroups::V2(_))));
     }
 
     #[test]
@@ -338,7 +335,7 @@ mod tests {
         let table = "40 24 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
                      41 24 0:31 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                      42 24 0:32 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory";
-        let cgroups = Cgroups::from_mount_table(table).unwrap();
+        let cgroups = Cgroups::from_mount_table(table.as_bytes()).unwrap();
         assert_eq!(cgroups.directory("cpuacct", "/a/b"), Some("/sys/fs/cgroup/cpu,cpuacct/a/b".into()));
         assert_eq!(cgroups.directory("pids", "/a"), None);
         assert_eq!(cgroups.directories("/a").len(), 2);
@@ -353,7 +350,7 @@ mod tests {
     #[test]
     fn only_privileged_containers_run_without_devices_controller() {
         let table = "42 24 0:32 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory";
-        let cgroups = Cgroups::from_mount_table(table).unwrap();
+        let cgroups = Cgroups::from_mount_table(table.as_bytes()).unwrap();
         let refused = cgroups.limit_devices("/a", &crate::bundle::device::rules(&[], false)).unwrap_err();
         assert!(refused.to_string().contains("mount -t cgroup -o devices"), "{refused}");
         cgroups.limit_devices("/a", &crate::bundle::device::rules(&[], true)).unwrap();

@@ -26,6 +26,8 @@ pub mod images;
 mod libraries;
 #[doc(hidden)]
 pub mod lifecycle;
+#[doc(hidden)]
+pub mod mountinfo;
 mod netns;
 pub mod open_files;
 mod overlay;

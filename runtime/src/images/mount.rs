@@ -7,6 +7,7 @@
 use super::ImageRecord;
 use super::digest::Digest;
 use super::store::{EMPTY, LayerName, Store};
+use crate::mountinfo::{self, Mount};
 use crate::overlay;
 use crate::selinux;
 use crate::tenant_files::{self, Confine};
@@ -96,13 +97,13 @@ fn mount_source(snapshots: &Path) -> io::Result<String> {
 
 /// The layer directories in `snapshots` that image mounts use. Containers' layers are protected by leases instead.
 pub(super) fn mounted(snapshots: &Path) -> io::Result<HashSet<String>> {
-    Ok(named_in(&crate::sys::fs::mount_table()?, &mount_source(snapshots)?))
+    Ok(named_in(&mountinfo::read()?, &mount_source(snapshots)?))
 }
 
-fn named_in(mountinfo: &str, mark: &str) -> HashSet<String> {
-    let ours = format!(" - overlay {mark} ");
-    let options = mountinfo.lines().filter_map(|line| Some(line.split_once(ours.as_str())?.1));
-    let dirs = options.flat_map(|options| options.split([',', '=', ':'])).filter_map(|part| part.strip_suffix("/fs"));
+fn named_in(table: &[u8], mark: &str) -> HashSet<String> {
+    let ours = mountinfo::parse(table).filter(|mount| mount.fs_type == b"overlay" && mount.source == mark.as_bytes());
+    let options = ours.flat_map(Mount::super_options).filter_map(|option| std::str::from_utf8(option).ok());
+    let dirs = options.flat_map(|option| option.split(['=', ':'])).filter_map(|part| part.strip_suffix("/fs"));
     dirs.map(str::to_owned).collect()
 }
 
@@ -128,6 +129,6 @@ mod tests {
                      4 0 0:53 / /c/rootfs rw - overlay overlay rw,lowerdir=678/fs,upperdir=/w/upper\n\
                      5 0 8:1 / /other/fs rw - ext4 /dev/sda1 rw\n";
         let expected = HashSet::from(["abc", "def", "012", "empty"].map(str::to_owned));
-        assert_eq!(named_in(table, "rk-images-8-1"), expected);
+        assert_eq!(named_in(table.as_bytes(), "rk-images-8-1"), expected);
     }
 }

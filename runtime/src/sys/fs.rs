@@ -69,12 +69,6 @@ pub(crate) fn read_entries(dir: impl AsFd, max_bytes: usize) -> io::Result<Vec<u
     Ok(entries)
 }
 
-/// This process's mount table. Containers can create mount points whose names are not UTF-8; those are converted
-/// lossily.
-pub(crate) fn mount_table() -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
-}
-
 /// Flushes the whole file system that contains `file`.
 pub(crate) fn sync_file_system(file: impl AsFd) -> io::Result<()> {
     // SAFETY: takes a descriptor that lives through the call.

@@ -10,6 +10,7 @@ use net::{Net, NetConfig};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use runtime::images::RegistriesConfig;
+use runtime::mountinfo::{self, Mount};
 use runtime::sandbox::Sandboxes;
 use runtime::{Runtime, RuntimeConfig};
 use std::path::{Path, PathBuf};
@@ -116,9 +117,8 @@ fn mount_parents(data_dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 /// Unmounts everything below the given directories: pod volumes and root file systems. Succeeds if no mount remains.
 fn unmount_below(directories: &[&Path]) -> anyhow::Result<()> {
     let mounted = || -> anyhow::Result<Vec<PathBuf>> {
-        // Mount points chosen by pods may not be UTF-8.
-        let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
-        Ok(points_below(&String::from_utf8_lossy(&table), directories))
+        let table = mountinfo::read().context("cannot read /proc/self/mountinfo")?;
+        Ok(points_below(&table, directories))
     };
     let mut errors = Vec::new();
     // Unmount in reverse order, because mounts may be stacked.
@@ -137,22 +137,9 @@ fn unmount_below(directories: &[&Path]) -> anyhow::Result<()> {
 }
 
 /// The mounts below `directories`. A mount on the directory itself is the user's disk and is skipped.
-fn points_below(table: &str, directories: &[&Path]) -> Vec<PathBuf> {
+fn points_below(table: &[u8], directories: &[&Path]) -> Vec<PathBuf> {
     let below = |point: &PathBuf| directories.iter().any(|top| point.starts_with(top) && point != top);
-    mount_points(table).into_iter().filter(below).collect()
-}
-
-/// The octal escapes of proc_pid_mountinfo(5). The backslash must be replaced last.
-const ESCAPES: [(&str, &str); 5] = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\043", "#"), ("\\134", "\\")];
-
-/// Unescapes a path from the mount table.
-pub(crate) fn unescaped(field: &str) -> String {
-    ESCAPES.iter().fold(field.to_owned(), |text, (code, sign)| text.replace(code, sign))
-}
-
-/// Returns the mount points, which are the fifth field of each line.
-fn mount_points(table: &str) -> Vec<PathBuf> {
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(|field| PathBuf::from(unescaped(field))).collect()
+    mountinfo::parse(table).map(Mount::point).filter(below).collect()
 }
 
 #[cfg(test)]
@@ -162,14 +149,24 @@ mod tests {
     #[test]
     fn parses_mount_points_with_spaces() {
         let table = "22 1 0:21 / /sys rw - sysfs sysfs rw\n23 1 0:22 / /var/a\\040b\\134c rw - tmpfs tmpfs rw\n";
-        assert_eq!(mount_points(table), [PathBuf::from("/sys"), PathBuf::from("/var/a b\\c")]);
+        assert_eq!(
+            points_below(table.as_bytes(), &[Path::new("/")]),
+            [PathBuf::from("/sys"), PathBuf::from("/var/a b\\c")]
+        );
+    }
+
+    #[test]
+    fn keeps_the_bytes_of_a_mount_point_that_is_not_utf8() {
+        let found = points_below(b"23 1 0:22 / /data/\xff rw - ext4 x rw\n", &[Path::new("/data")]);
+
+        assert_eq!(found[0].as_os_str().as_encoded_bytes(), b"/data/\xff");
     }
 
     #[test]
     fn unmounts_below_a_data_disk_but_not_the_disk() {
         let line = |point: &str| format!("23 1 0:22 / {point} rw - ext4 x rw\n");
         let table = [line("/data"), line("/data/agent/v"), line("/database"), line("/run/rk/netns/a")].concat();
-        let found = points_below(&table, &[Path::new("/data"), Path::new("/run/rk")]);
+        let found = points_below(table.as_bytes(), &[Path::new("/data"), Path::new("/run/rk")]);
         assert_eq!(found, [Path::new("/data/agent/v"), Path::new("/run/rk/netns/a")]);
     }
 
@@ -183,7 +180,7 @@ mod tests {
             ["server", "server/db", "storage", "storage/v", "agent", "agent/pods", "agent/containers", "photos"];
         let table = theirs.iter().chain(&own).map(line).collect::<Vec<_>>().concat();
         let folders = mount_parents(data.path()).unwrap();
-        let found = points_below(&table, &folders.iter().map(PathBuf::as_path).collect::<Vec<_>>());
+        let found = points_below(table.as_bytes(), &folders.iter().map(PathBuf::as_path).collect::<Vec<_>>());
         assert_eq!(found, own.map(|point| data.path().join(point)));
     }
 

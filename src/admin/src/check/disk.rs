@@ -5,6 +5,7 @@ use nix::dir::Dir;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
+use runtime::mountinfo;
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -49,8 +50,7 @@ pub(super) fn existing_store_parent(data_dir: &Path) -> PathBuf {
 impl DiskCheck {
     pub(super) fn read(plan: &CheckConfig, depth: Depth) -> Self {
         let place = &existing_store_parent(&plan.data_dir);
-        let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-        let table = String::from_utf8_lossy(&table);
+        let table = mountinfo::read().unwrap_or_default();
         let mut facts =
             Self { dir: plan.data_dir.clone(), mount: mount_of(&table, place).unwrap_or_default(), ..Self::default() };
         if let Ok(disk) = statvfs(place) {
@@ -170,14 +170,11 @@ fn unsupported_fs_fix(kind: &str) -> String {
     format!("{first}choose a directory on ext4, XFS or Btrfs with --data-dir")
 }
 
-/// Finds the mount that contains `path` in a proc_pid_mountinfo(5) table. The last mount on a mount point wins.
-fn mount_of(table: &str, path: &Path) -> Option<Mount> {
-    let mounts = table.lines().filter_map(|line| {
-        let (place, system) = line.split_once(" - ")?;
-        let point = PathBuf::from(crate::kill_all::unescaped(place.split(' ').nth(4)?));
-        Some(Mount { point, kind: system.split(' ').next()?.to_owned() })
-    });
-    mounts.filter(|mount| path.starts_with(&mount.point)).max_by_key(|mount| mount.point.components().count())
+/// Finds the mount that contains `path`.
+fn mount_of(table: &[u8], path: &Path) -> Option<Mount> {
+    let mount = mountinfo::containing(table, path)?;
+
+    Some(Mount { point: mount.point(), kind: String::from_utf8_lossy(mount.fs_type).into_owned() })
 }
 
 /// Whether directory entries have a `d_type`. True for an empty directory.
@@ -251,7 +248,7 @@ mod tests {
                      23 22 8:2 / /var/lib rw,noexec - xfs /dev/sdb1 rw\n\
                      24 23 8:3 / /var/lib rw - btrfs /dev/sdc1 ro\n\
                      25 22 8:4 / /var/library rw - vfat /dev/sdd1 rw\n";
-        let at = |path: &str| mount_of(table, Path::new(path)).unwrap();
+        let at = |path: &str| mount_of(table.as_bytes(), Path::new(path)).unwrap();
         assert_eq!(at("/srv").kind, "ext4");
         assert_eq!(at("/var/lib/rk").kind, "btrfs");
     }

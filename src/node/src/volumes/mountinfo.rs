@@ -1,12 +1,8 @@
-//! Reads the kernel's mount table, for setting up and tearing down a pod's volumes.
-//!
-//! The table is parsed as bytes, not as UTF-8: once a subPath is mounted, it contains names that pods have chosen.
+//! Queries the kernel's mount table, for setting up and tearing down a pod's volumes.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,47 +10,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{major, minor};
-
-const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
+use runtime::mountinfo::{self, Mount};
 
 /// Mount points at or below `root`, the newest first.
 pub(crate) fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(parse(&fs::read(MOUNTINFO_PATH)?, root))
+    Ok(points_below(&mountinfo::read()?, root))
 }
 
-fn lines(mountinfo: &[u8]) -> impl Iterator<Item = &[u8]> {
-    mountinfo.split(|byte| *byte == b'\n')
-}
-
-fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    line.split(|byte| *byte == b' ')
-}
-
-fn parse(mountinfo: &[u8], root: &Path) -> Vec<PathBuf> {
-    let points = lines(mountinfo).filter_map(|line| words(line).nth(4)).map(unescape);
+fn points_below(table: &[u8], root: &Path) -> Vec<PathBuf> {
+    let points = mountinfo::parse(table).map(Mount::point);
     let mut found: Vec<PathBuf> = points.filter(|p| p.starts_with(root)).collect();
     found.reverse();
     found
-}
-
-/// The kernel escapes spaces and backslashes in octal.
-fn unescape(path: &[u8]) -> PathBuf {
-    let mut out = Vec::with_capacity(path.len());
-    let mut rest = path;
-    while let [first, after @ ..] = rest {
-        let digits = after.get(..3).filter(|_| *first == b'\\').and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(code) => {
-                out.push(code);
-                rest = &after[3..];
-            }
-            None => {
-                out.push(*first);
-                rest = after;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(out))
 }
 
 /// Whether `path` is a mount point. It checks only that path, because the whole table grows with every volume.
@@ -76,15 +43,14 @@ pub(super) struct LabeledMounts(Vec<Vec<u8>>);
 
 impl LabeledMounts {
     pub(super) fn read() -> io::Result<Self> {
-        Ok(Self::parse(&fs::read(MOUNTINFO_PATH)?))
+        Ok(Self::parse(&mountinfo::read()?))
     }
 
-    fn parse(mountinfo: &[u8]) -> Self {
-        let has = |list: Option<&[u8]>, name: &[u8]| {
-            list.is_some_and(|list| list.split(|b| *b == b',').any(|one| one == name))
-        };
-        let is_labeled = |line: &&[u8]| has(words(line).nth(5), b"rw") && has(words(line).last(), b"seclabel");
-        Self(lines(mountinfo).filter(is_labeled).filter_map(|line| words(line).next()).map(<[u8]>::to_vec).collect())
+    fn parse(table: &[u8]) -> Self {
+        let writable = mountinfo::parse(table).filter(|mount| mount.options().any(|option| option == b"rw"));
+        let labeled = writable.filter(|mount| mount.super_options().any(|option| option == b"seclabel"));
+
+        Self(labeled.map(|mount| mount.id.to_vec()).collect())
     }
 
     pub(super) fn contain(&self, path: &Path) -> bool {
@@ -128,28 +94,24 @@ pub(crate) fn is_device_mounted(device: u64) -> io::Result<bool> {
 /// The mount points of the block device with this number.
 pub(super) fn mounts_of(device: u64) -> io::Result<Vec<PathBuf>> {
     let number = format!("{}:{}", major(device), minor(device));
-    let table = fs::read(MOUNTINFO_PATH)?;
-    let mounts = lines(&table).filter(|line| words(line).nth(2) == Some(number.as_bytes()));
-    Ok(mounts.filter_map(|line| words(line).nth(4)).map(unescape).collect())
+    let table = mountinfo::read()?;
+    let mounts = mountinfo::parse(&table).filter(|mount| mount.device == number.as_bytes());
+    Ok(mounts.map(Mount::point).collect())
 }
 
 /// The mount point that contains `path`, and whether it has shared propagation.
 pub(crate) fn propagation(path: &Path) -> io::Result<Option<(PathBuf, bool)>> {
-    Ok(propagation_in(&fs::read(MOUNTINFO_PATH)?, path))
+    Ok(propagation_in(&mountinfo::read()?, path))
 }
 
-fn propagation_in(mountinfo: &[u8], path: &Path) -> Option<(PathBuf, bool)> {
-    let mounts = lines(mountinfo).filter_map(|line| {
-        let point = unescape(words(line).nth(4)?);
-        let shared = words(line).skip(6).take_while(|tag| *tag != b"-").any(|tag| tag.starts_with(b"shared:"));
-        path.starts_with(&point).then_some((point, shared))
-    });
-    // If a path has several mounts, the last one is on top.
-    mounts.max_by_key(|(point, _)| point.components().count())
+fn propagation_in(table: &[u8], path: &Path) -> Option<(PathBuf, bool)> {
+    mountinfo::containing(table, path).map(|mount| (mount.point(), mount.is_shared))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+    use std::os::unix::ffi::OsStringExt;
     use std::os::unix::fs::PermissionsExt;
 
     use nix::sched::{CloneFlags, unshare};
@@ -185,7 +147,7 @@ mod tests {
     fn finds_mounts_below_a_directory_newest_first() {
         let table = b"36 35 98:0 / /pods/u1/a rw - tmpfs tmpfs rw\n37 35 98:0 / /pods/u1/a/b\\040c rw - ext4 x rw\n\
                       38 35 98:0 / /pods/u10 rw - ext4 x rw\n";
-        let found = parse(table, Path::new("/pods/u1"));
+        let found = points_below(table, Path::new("/pods/u1"));
         assert_eq!(found, [Path::new("/pods/u1/a/b c"), Path::new("/pods/u1/a")]);
     }
 
@@ -201,7 +163,7 @@ mod tests {
         let table = b"1 0 8:1 /cache/\xff /pods/u2/part rw - ext4 x rw\n2 0 8:1 / /pods/u1/\xfe rw - ext4 x rw\n\
                       3 0 8:1 / /pods/u1/a rw - ext4 x rw\n";
         let odd = PathBuf::from(OsString::from_vec(b"/pods/u1/\xfe".to_vec()));
-        assert_eq!(parse(table, Path::new("/pods/u1")), [PathBuf::from("/pods/u1/a"), odd]);
+        assert_eq!(points_below(table, Path::new("/pods/u1")), [PathBuf::from("/pods/u1/a"), odd]);
     }
 
     #[test]

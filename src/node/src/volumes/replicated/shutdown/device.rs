@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use runtime::mountinfo;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -90,10 +91,11 @@ fn kill_pods(mut uids: BTreeSet<String>, minor: u16) -> io::Result<()> {
     for _ in 0..KILL_ROUNDS {
         for process in fs::read_dir("/proc")?.flatten() {
             let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            let cgroups = read_text(&process.path().join("cgroup"));
+            let cgroups = read_process_file(&process.path().join("cgroup"));
+            let cgroups = String::from_utf8_lossy(&cgroups);
             let Some((cgroup, uid)) = cgroups.lines().find_map(pod_cgroup) else { continue };
 
-            if !uids.contains(uid) && !has_mounted(&read_text(&process.path().join("mountinfo")), minor) {
+            if !uids.contains(uid) && !has_mounted(&read_process_file(&process.path().join("mountinfo")), minor) {
                 continue;
             }
 
@@ -113,8 +115,8 @@ fn kill_pods(mut uids: BTreeSet<String>, minor: u16) -> io::Result<()> {
 }
 
 /// Empty if the process has exited.
-fn read_text(file: &Path) -> String {
-    String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
+fn read_process_file(file: &Path) -> Vec<u8> {
+    fs::read(file).unwrap_or_default()
 }
 
 /// The pod's cgroup and UID in a line of `/proc/PID/cgroup`.
@@ -127,10 +129,10 @@ fn pod_cgroup(line: &str) -> Option<(&str, &str)> {
     Some((&path[..path.len() - from_uid.len() + uid.len()], uid))
 }
 
-fn has_mounted(mountinfo: &str, minor: u16) -> bool {
+fn has_mounted(table: &[u8], minor: u16) -> bool {
     let number = format!("{DRBD_MAJOR}:{minor}");
 
-    mountinfo.lines().any(|line| line.split(' ').nth(2) == Some(&number))
+    mountinfo::parse(table).any(|mount| mount.device == number.as_bytes())
 }
 
 /// Removes all mounts of the device. It does not finish while the device is suspended.
@@ -178,7 +180,7 @@ mod tests {
         assert_eq!(pod_cgroup("4:memory:/pods/kubepods/pod1"), Some(("/pods/kubepods/pod1", "1")));
         assert_eq!(pod_cgroup("0::/system.slice/rk.service"), None);
 
-        let table = "1 0 8:1 / /147:17001 rw - ext4 /dev/sda1 rw\n2 1 147:17000 / /data rw - ext4 /dev/drbd17000 rw\n";
+        let table = b"1 0 8:1 / /147:17001 rw - ext4 /dev/sda1 rw\n2 1 147:17000 / /data rw - ext4 /dev/drbd17000 rw\n";
         assert!(has_mounted(table, 17000) && !has_mounted(table, 17001));
     }
 
