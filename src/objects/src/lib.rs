@@ -26,6 +26,8 @@ pub mod intstr;
 #[doc(hidden)]
 pub mod json_text;
 #[doc(hidden)]
+pub mod json_tokenizer;
+#[doc(hidden)]
 pub mod jsonpath;
 pub mod kinds;
 pub mod kubeconfig;

@@ -3,6 +3,7 @@
 //! before each write, and patches check it while they are applied.
 
 pub use crate::compat::in_nesting::*;
+use crate::json_tokenizer::outside_strings;
 use serde_json::Value;
 
 /// Maximum depth of a stored object, including the root. Real CRDs with their `managedFields` reach about half of it.
@@ -57,10 +58,11 @@ pub struct Extent {
 
 /// Measures the leading array or object of `json` at any depth, without validating it. `None` if it is truncated.
 pub fn measure(json: &[u8]) -> Option<Extent> {
-    let (mut at, mut open, mut levels) = (0, 0_usize, 0);
-    loop {
-        match json.get(at)? {
-            b'"' => at = end_of_string(json, at + 1)?,
+    let mut open = 0_usize;
+    let mut levels = 0;
+
+    for (at, byte) in outside_strings(json) {
+        match byte {
             b'{' | b'[' => {
                 open += 1;
                 levels = levels.max(open);
@@ -73,19 +75,9 @@ pub fn measure(json: &[u8]) -> Option<Extent> {
             }
             _ => {}
         }
-        at += 1;
     }
-}
 
-/// The offset of the string's closing quote.
-pub(crate) fn end_of_string(json: &[u8], mut at: usize) -> Option<usize> {
-    loop {
-        at += json.get(at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-        if json[at] == b'"' {
-            return Some(at);
-        }
-        at += 2;
-    }
+    None
 }
 
 #[cfg(test)]

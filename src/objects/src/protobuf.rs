@@ -9,7 +9,6 @@
 mod decode;
 mod encode;
 mod json_shape;
-mod json_tokenizer;
 mod special_types;
 mod table;
 mod wire;

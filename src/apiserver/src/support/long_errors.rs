@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use objects::json_tokenizer::split_string;
 use objects::status::Status;
 use serde_json::Value;
 
@@ -40,23 +41,14 @@ fn shorten_text(text: &str, limit: usize) -> String {
     let mut short = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('"')
-        && let Some(length) = quoted_length(after)
+        && let Some((quoted, _)) = split_string(after.as_bytes())
     {
+        let length = quoted.len();
         short.extend([before, "\"", &*keep_ends(&after[..length], MAX_VALUE_BYTES), "\""]);
         rest = &after[length + 1..];
     }
     short.push_str(rest);
     keep_ends(&short, limit).into_owned()
-}
-
-/// The number of bytes before the closing quotation mark.
-fn quoted_length(text: &str) -> Option<usize> {
-    let mut is_escaped = false;
-    text.bytes().position(|byte| {
-        let is_end = byte == b'"' && !is_escaped;
-        is_escaped = byte == b'\\' && !is_escaped;
-        is_end
-    })
 }
 
 fn keep_ends(text: &str, limit: usize) -> Cow<'_, str> {

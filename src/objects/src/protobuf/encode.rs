@@ -4,10 +4,10 @@
 //! therefore does not depend on the order of members, except for map entries and for JSON text in raw fields, which
 //! keep their order.
 
-use super::json_tokenizer::Scanner;
 use super::table::{Definition, FieldRow, Message, Shape, Type};
 use super::wire::{Writer, varint_size};
 use super::{MAX_DEPTH, ProtobufError, special_types};
+use crate::json_tokenizer::Scanner;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 

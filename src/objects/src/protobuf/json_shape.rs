@@ -11,10 +11,10 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value};
 
-use super::json_tokenizer::Scanner;
 use super::special_types::Special;
 use super::table::{Definition, FieldRow, Shape, Type};
 use super::{MAX_DEPTH, ProtobufError, definition_of, special_types};
+use crate::json_tokenizer::Scanner;
 use crate::kinds::KINDS;
 
 /// The only field that is tagged `omitzero`, which omits a struct too.

@@ -9,7 +9,7 @@ use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
 use crate::field::shortened;
-use crate::nesting::end_of_string;
+use crate::json_tokenizer::outside_strings;
 
 use super::strict_validation::{LIMIT, push_index, push_name};
 
@@ -21,16 +21,7 @@ pub fn duplicates(json: &[u8], parsed: &Value) -> Vec<String> {
 
 /// Counts the members in a valid JSON document.
 fn count_raw_members(json: &[u8]) -> usize {
-    let (mut members, mut at) = (0, 0);
-    while let Some(byte) = json.get(at) {
-        match byte {
-            b'"' => at = end_of_string(json, at + 1).unwrap_or(json.len()),
-            b':' => members += 1,
-            _ => {}
-        }
-        at += 1;
-    }
-    members
+    outside_strings(json).filter(|(_, byte)| *byte == b':').count()
 }
 
 fn count_parsed_members(value: &Value) -> usize {

@@ -5,6 +5,7 @@
 use k8s_openapi::api::core::v1::{
     Container, ContainerStatus, EnvVar, EphemeralContainer, PersistentVolumeClaim, Pod, Volume, VolumeProjection,
 };
+use objects::json_tokenizer::split_string;
 use objects::kinds::KINDS;
 use serde_json::Value;
 
@@ -72,7 +73,7 @@ impl DecodedForm {
             let parent = open.last().copied().unwrap_or(Scope::ROOT);
             let bytes = match byte {
                 b'"' => {
-                    (last_string, rest) = split_string(rest);
+                    (last_string, rest) = split_string(rest).unwrap_or((rest, &[][..]));
                     let is_field_name = parent.member_bytes == FIELD_BYTES && rest.first() == Some(&b':');
                     if is_field_name { 0 } else { STRING_BYTES + last_string.len() }
                 }
@@ -186,19 +187,6 @@ fn is_map(field: &[u8]) -> bool {
             | b"selector"
             | b"volumeAttributes"
     )
-}
-
-/// Splits text at the quote that ends a JSON string.
-fn split_string(text: &[u8]) -> (&[u8], &[u8]) {
-    let mut at = 0;
-    while let Some(byte) = text.get(at) {
-        match byte {
-            b'"' => return (&text[..at], &text[at + 1..]),
-            b'\\' => at += 2,
-            _ => at += 1,
-        }
-    }
-    (text, &[])
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! limits alone are not enough. No I/O. The constants describe `serde_json::Value` and overestimate.
 
 use objects::{
+    json_tokenizer::outside_strings,
     patch::MAX_COPIED_VALUES,
     status::Status,
     yaml::{self, Node},
@@ -89,22 +90,10 @@ pub(crate) fn json_tree_size(bytes: &[u8]) -> usize {
     if bytes.len() <= SMALL_DOCUMENT_BYTES {
         return 0;
     }
-    let (mut weight, mut in_text, mut escaped) = (bytes.len(), false, false);
-    for byte in bytes {
-        if in_text {
-            match byte {
-                _ if escaped => escaped = false,
-                b'\\' => escaped = true,
-                b'"' => in_text = false,
-                _ => {}
-            }
-            continue;
-        }
+
+    let mut weight = bytes.len();
+    for (_, byte) in outside_strings(bytes) {
         weight += match byte {
-            b'"' => {
-                in_text = true;
-                0
-            }
             b'{' => OBJECT_BYTES,
             b'[' => LIST_BYTES,
             b':' => MEMBER_BYTES,

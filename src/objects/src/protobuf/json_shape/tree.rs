@@ -4,8 +4,8 @@
 use serde_json::{Map, Value};
 
 use super::{Shaper, ZERO_TIMES, counts_as_absent};
+use crate::json_tokenizer::Scanner;
 use crate::protobuf::MAX_DEPTH;
-use crate::protobuf::json_tokenizer::Scanner;
 use crate::protobuf::special_types::{self, Special};
 use crate::protobuf::table::{Definition, FieldRow, Shape, Type};
 

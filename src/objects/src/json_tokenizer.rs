@@ -1,17 +1,21 @@
-//! A zero-copy JSON tokenizer for `encode` and `json_shape`. It expects valid JSON from the store. Invalid input may be
-//! rejected or misread, but is never read out of bounds.
+//! A zero-copy JSON tokenizer, for code that measures or converts a document without building a tree.
+//!
+//! It does not validate. Invalid input may be rejected or misread, but is never read out of bounds. Any input takes linear
+//! time, and nothing recurses.
 
 use std::borrow::Cow;
 
-use super::ProtobufError;
+use crate::nesting;
+use crate::protobuf::ProtobufError;
 
-pub(super) struct Scanner<'a> {
+/// Reads the members, items and values of valid JSON from the store.
+pub(crate) struct Scanner<'a> {
     text: &'a str,
     at: usize,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(json: &'a [u8]) -> Result<Scanner<'a>, ProtobufError> {
+    pub(crate) fn new(json: &'a [u8]) -> Result<Scanner<'a>, ProtobufError> {
         let text = std::str::from_utf8(json).map_err(|error| ProtobufError::Json(error.valid_up_to()))?;
         Ok(Scanner { text, at: 0 })
     }
@@ -20,8 +24,12 @@ impl<'a> Scanner<'a> {
         ProtobufError::Json(self.at)
     }
 
+    fn truncated(&self) -> ProtobufError {
+        ProtobufError::Json(self.text.len())
+    }
+
     /// The first byte of the next token.
-    pub(super) fn peek(&mut self) -> Result<u8, ProtobufError> {
+    pub(crate) fn peek(&mut self) -> Result<u8, ProtobufError> {
         while let Some(byte) = self.text.as_bytes().get(self.at) {
             if !matches!(byte, b' ' | b'\n' | b'\r' | b'\t') {
                 return Ok(*byte);
@@ -32,7 +40,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes the next token if it is `byte`.
-    pub(super) fn consume_if(&mut self, byte: u8) -> Result<bool, ProtobufError> {
+    pub(crate) fn consume_if(&mut self, byte: u8) -> Result<bool, ProtobufError> {
         let is = self.peek()? == byte;
         self.at += usize::from(is);
         Ok(is)
@@ -44,7 +52,7 @@ impl<'a> Scanner<'a> {
 
     /// The next member name of an open object, or `None` after consuming the closing brace. `first` is true for the
     /// first call.
-    pub(super) fn member(&mut self, first: &mut bool) -> Result<Option<Cow<'a, str>>, ProtobufError> {
+    pub(crate) fn member(&mut self, first: &mut bool) -> Result<Option<Cow<'a, str>>, ProtobufError> {
         if !self.item(b'}', first)? {
             return Ok(None);
         }
@@ -54,7 +62,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Whether an open array has another item. Consumes the separator, or `close`.
-    pub(super) fn item(&mut self, close: u8, first: &mut bool) -> Result<bool, ProtobufError> {
+    pub(crate) fn item(&mut self, close: u8, first: &mut bool) -> Result<bool, ProtobufError> {
         if self.consume_if(close)? {
             return Ok(false);
         }
@@ -65,7 +73,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// A string's value.
-    pub(super) fn string(&mut self) -> Result<Cow<'a, str>, ProtobufError> {
+    pub(crate) fn string(&mut self) -> Result<Cow<'a, str>, ProtobufError> {
         self.expect_byte(b'"')?;
         let begin = self.at;
         let escaped = self.skip_string()?;
@@ -78,31 +86,14 @@ impl<'a> Scanner<'a> {
 
     /// Advances past the closing quote. Returns whether the string contained an escape.
     fn skip_string(&mut self) -> Result<bool, ProtobufError> {
-        let bytes = self.text.as_bytes();
-        let mut escaped = false;
-        loop {
-            match bytes.get(self.at) {
-                Some(b'"') => {
-                    self.at += 1;
-                    return Ok(escaped);
-                }
-                Some(b'\\') => {
-                    escaped = true;
-                    self.at += 2;
-                }
-                Some(_) => self.at += 1,
-                None => return Err(self.malformed()),
-            }
-            while let Some(chunk) = bytes.get(self.at..).and_then(<[u8]>::first_chunk)
-                && !contains_quote_or_backslash(u64::from_le_bytes(*chunk))
-            {
-                self.at += 8;
-            }
-        }
+        let (end, escaped) = scan_string(self.text.as_bytes(), self.at).ok_or_else(|| self.truncated())?;
+        self.at = end + 1;
+
+        Ok(escaped)
     }
 
     /// Consumes the next value of any type and returns its text.
-    pub(super) fn value(&mut self) -> Result<&'a str, ProtobufError> {
+    pub(crate) fn value(&mut self) -> Result<&'a str, ProtobufError> {
         let first = self.peek()?;
         let begin = self.at;
         match first {
@@ -124,33 +115,88 @@ impl<'a> Scanner<'a> {
     }
 
     fn nested(&mut self) -> Result<(), ProtobufError> {
-        let mut depth = 0_usize;
-        loop {
-            let byte = *self.text.as_bytes().get(self.at).ok_or_else(|| self.malformed())?;
-            self.at += 1;
-            match byte {
-                b'"' => {
-                    self.skip_string()?;
-                }
-                b'{' | b'[' => depth += 1,
-                b'}' | b']' => {
-                    depth -= 1;
-                    if depth == 0 {
-                        return Ok(());
-                    }
-                }
-                _ => {}
+        let extent = nesting::measure(&self.text.as_bytes()[self.at..]).ok_or_else(|| self.truncated())?;
+        self.at += extent.size;
+
+        Ok(())
+    }
+}
+
+/// The bytes outside strings, with their offsets. A string appears only as its opening quote. A string without a closing
+/// quote extends to the end of `json`.
+pub fn outside_strings(json: &[u8]) -> impl Iterator<Item = (usize, u8)> {
+    OutsideStrings { json, at: 0 }
+}
+
+struct OutsideStrings<'a> {
+    json: &'a [u8],
+    at: usize,
+}
+
+impl Iterator for OutsideStrings<'_> {
+    type Item = (usize, u8);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let offset = self.at;
+        let byte = *self.json.get(offset)?;
+
+        self.at += 1;
+        if byte == b'"' {
+            self.at = scan_string(self.json, self.at).map_or(self.json.len(), |(end, _)| end + 1);
+        }
+
+        Some((offset, byte))
+    }
+}
+
+/// Splits the text after an opening quote at the closing quote, which is in neither part.
+#[inline]
+pub fn split_string(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (end, _) = scan_string(text, 0)?;
+
+    Some((&text[..end], &text[end + 1..]))
+}
+
+/// For the string whose content starts at `at`: the offset of its closing quote, and whether it contains an escape.
+#[inline]
+fn scan_string(json: &[u8], mut at: usize) -> Option<(usize, bool)> {
+    let mut escaped = false;
+
+    loop {
+        match json.get(at)? {
+            b'"' => return Some((at, escaped)),
+            b'\\' => {
+                escaped = true;
+                at += 2;
             }
+            _ => at = skip_plain_text(json, at + 1),
         }
     }
 }
 
-/// Whether any of the eight bytes is a quote or a backslash. A zero byte is detected by the borrow when 1 is
-/// subtracted.
-fn contains_quote_or_backslash(bytes: u64) -> bool {
+/// Advances to the next quote or backslash, or until fewer than eight bytes remain.
+#[inline]
+fn skip_plain_text(json: &[u8], mut at: usize) -> usize {
+    while let Some(chunk) = json.get(at..).and_then(<[u8]>::first_chunk) {
+        let found = find_quote_or_backslash(u64::from_le_bytes(*chunk));
+        if found != 0 {
+            return at + found.trailing_zeros() as usize / 8;
+        }
+
+        at += 8;
+    }
+
+    at
+}
+
+/// A mask whose lowest set bit is in the first of the eight bytes that is a quote or a backslash, or 0 if there is none.
+/// A zero byte is detected by the borrow when 1 is subtracted.
+#[inline]
+fn find_quote_or_backslash(bytes: u64) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     let zero = |word: u64| word.wrapping_sub(ONES) & !word & (ONES << 7);
-    (zero(bytes ^ (ONES * 0x22)) | zero(bytes ^ (ONES * 0x5c))) != 0
+    zero(bytes ^ (ONES * 0x22)) | zero(bytes ^ (ONES * 0x5c))
 }
 
 #[cfg(test)]
@@ -180,6 +226,27 @@ mod tests {
             }
             assert!(!scanner.item(b']', &mut first).unwrap());
         }
+    }
+
+    #[test]
+    fn finds_escapes_and_quotes_at_every_offset() {
+        for length in 0..20 {
+            for middle in ["", r"\\", r#"\""#, "é#]"] {
+                let content = format!("{0}{middle}{0}", "a".repeat(length));
+                let rest = r#","the next string""#;
+                let text = format!("{content}\"{rest}");
+
+                assert_eq!(split_string(text.as_bytes()), Some((content.as_bytes(), rest.as_bytes())));
+                assert_eq!(split_string(content.as_bytes()), None);
+            }
+        }
+    }
+
+    #[test]
+    fn skips_strings_that_are_truncated_or_not_utf8() {
+        let found: Vec<_> = outside_strings(b"[\"\xff]\",\"{\\").collect();
+
+        assert_eq!(found, [(0, b'['), (1, b'"'), (5, b','), (6, b'"')]);
     }
 
     #[test]
