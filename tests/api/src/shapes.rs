@@ -292,6 +292,8 @@ fn alias(path: &Path, item: &syn::ItemType, rewriter: &mut Rewriter<'_>) -> Toke
 /// Implements a trait twice: with only its required items, and with all of them.
 fn implementations(path: &Path, item: &ItemTrait, rewriter: &mut Rewriter<'_>) -> TokenStream {
     let mut item = item.clone();
+    item.items.retain(|member| !matches!(member, TraitItem::Fn(one) if one.default.is_some() && is_hidden(&one.attrs)));
+
     for member in &mut item.items {
         if let TraitItem::Fn(syn::TraitItemFn { default: Some(body), .. }) = member {
             body.stmts.clear();

@@ -10,6 +10,7 @@ use rk_api::names::{Hidden, Names};
 #[expect(warnings, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated, and never run")]
 mod shapes {
     include!("../released/66c0c5c8.in");
+    include!("../released/915d274e.in");
 }
 
 #[test]
