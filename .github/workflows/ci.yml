@@ -34,6 +34,8 @@ jobs:
         - /lib/modules:/lib/modules:ro
     env:
       XDG_CACHE_HOME: /var/cache
+      # The data of incremental builds would not fit in the cache.
+      CARGO_INCREMENTAL: "0"
     defaults:
       run:
         shell: bash

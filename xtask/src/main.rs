@@ -59,8 +59,8 @@ impl Forwarded {
     fn run(&self, task: &str) -> anyhow::Result<()> {
         let mut command = cargo::command();
         command.args(["run", "--package", "xtask-load"]);
-        // `cargo run --release -p xtask` asks for optimized tasks.
-        command.args((!cfg!(debug_assertions)).then_some("--release"));
+        // `cargo run --release -p xtask` asks for optimized tasks. The test profile optimizes only the datastore.
+        command.args(["--profile", if cfg!(debug_assertions) { "test" } else { "release" }]);
         Err(command.args(["--", task]).args(&self.arguments).exec()).context("cannot run cargo")
     }
 }
