@@ -2,7 +2,6 @@
 //!
 //! [`client`] calls a plugin, and [`server`] serves calls. Messages are uncompressed and limited in size.
 
-mod authority;
 pub(crate) mod client;
 pub(crate) mod server;
 

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Empty, Limited, StreamBody};
+use http2::authority::AuthorityRewritingStream;
 use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -23,7 +24,6 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::authority::AuthorityRewritingStream;
 use super::{Code, MAX_MESSAGE_BYTES, Status};
 
 /// The maximum number of concurrent connections. Further clients wait.

@@ -1,5 +1,5 @@
 //! Rewrites the `:authority` header of incoming gRPC calls. Go, C++ and Python clients that dial a Unix socket send its
-//! path there, and the HTTP/2 library rejects that as invalid. Nothing here uses the header.
+//! path there, and etcdctl 3.4 can send a URL. The HTTP/2 library rejects both as invalid. rk does not use the header.
 //!
 //! HPACK compresses headers with a table that both sides maintain. The new value has the same length as the old one, so
 //! that both tables evict entries at the same time. Anything that cannot be parsed passes through unchanged.
@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
-use http2::hpack::{Field, Literal, Name, write_literal};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
+
+use crate::hpack::{Field, Literal, Name, write_literal};
 
 /// The length of the client's connection preface.
 const PREFACE_BYTES: usize = 24;
@@ -26,18 +26,18 @@ const AUTHORITY_INDEX: usize = 1;
 
 /// A client connection whose `:authority` headers are rewritten.
 #[derive(Debug)]
-pub(super) struct AuthorityRewritingStream {
-    stream: UnixStream,
+pub struct AuthorityRewritingStream<T> {
+    stream: T,
     rewriter: Rewriter,
 }
 
-impl AuthorityRewritingStream {
-    pub(super) fn new(stream: UnixStream) -> AuthorityRewritingStream {
+impl<T> AuthorityRewritingStream<T> {
+    pub fn new(stream: T) -> Self {
         AuthorityRewritingStream { stream, rewriter: Rewriter::default() }
     }
 }
 
-impl AsyncRead for AuthorityRewritingStream {
+impl<T: AsyncRead + Unpin> AsyncRead for AuthorityRewritingStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl AsyncRead for AuthorityRewritingStream {
     }
 }
 
-impl AsyncWrite for AuthorityRewritingStream {
+impl<T: AsyncWrite + Unpin> AsyncWrite for AuthorityRewritingStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, data)
     }
@@ -85,7 +85,8 @@ impl Rewriter {
     fn feed(&mut self, bytes: &[u8]) {
         self.received.extend_from_slice(bytes);
         if !self.preface_seen {
-            if self.received.len() < PREFACE_BYTES {
+            // The library's handshake ends with the preface. This makes a handshake timeout wait for SETTINGS too.
+            if self.received.len() < PREFACE_BYTES + FRAME_HEADER_BYTES {
                 return;
             }
             self.preface_seen = true;
