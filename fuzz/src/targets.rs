@@ -6,7 +6,6 @@ mod cron;
 mod dns;
 mod etcd;
 mod expressions;
-mod hpack;
 mod members;
 mod patches;
 mod protobuf;
@@ -60,14 +59,6 @@ pub const TARGETS: &[(&str, Harness)] = &[
     ("quantities", |input| with_text(input, quantities::run)),
     ("references", |input| with_text(input, references::run)),
     ("images", |input| with_directory(input, runtime::fuzz::image_archive)),
-    ("http2", |input| {
-        with_read_size(input, |frames, size| {
-            // The preface and an empty SETTINGS frame.
-            let start = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-            storage::etcd::read_frames([start.as_slice(), frames].concat().chunks(size))
-        })
-    }),
-    ("hpack", hpack::run),
     ("etcd", etcd::run),
     ("members", members::run),
     ("store", store::run),

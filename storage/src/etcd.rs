@@ -8,9 +8,8 @@ mod alarm;
 mod backup;
 pub mod client;
 mod cluster;
-mod fast_path;
 mod grpc;
-mod http2;
+pub(crate) mod http2;
 mod http_endpoints;
 mod kv;
 mod lease;
@@ -33,9 +32,10 @@ use parking_lot::Mutex;
 
 pub use backup::BackupError;
 pub use grpc::MAX_MESSAGE;
-pub use http2::{Violation, read_frames, read_headers};
 pub use limits::{MAX_CALLS, MAX_READERS, MAX_WATCHES};
-pub use serve::ServeError;
+pub use serve::{ServeError, Violation};
+
+pub use crate::compat::in_etcd::*;
 
 use crate::error::StoreError;
 use crate::member_types::MemberId;

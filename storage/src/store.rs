@@ -65,26 +65,10 @@ impl Requests {
         // Validate before waiting for queue space.
         let size = request_validation::check(&command)?;
         let permit = self.sender.reserve().await.map_err(|_| StoreError::Closed)?;
-        Ok(Slot { permit }.take(command, size, here_only))
-    }
-}
 
-/// A reserved slot in the writer's queue.
-pub(crate) struct Slot<'a> {
-    permit: mpsc::Permit<'a, Pending>,
-}
-
-impl Slot<'_> {
-    /// Queues a request and returns the receiver for its result.
-    pub(crate) fn submit(self, command: Command) -> Result<ReplyReceiver, StoreError> {
-        let size = request_validation::check(&command)?;
-        Ok(self.take(command, size, false))
-    }
-
-    fn take(self, command: Command, size: usize, local_only: bool) -> ReplyReceiver {
         let (reply, responded) = oneshot::channel();
-        self.permit.send(Pending { command, size, local_only, arrived: Instant::now(), reply });
-        responded
+        permit.send(Pending { command, size, local_only: here_only, arrived: Instant::now(), reply });
+        Ok(responded)
     }
 }
 
@@ -226,10 +210,11 @@ impl Store {
         sender.max_capacity() - sender.capacity()
     }
 
-    /// Reserves a queue slot, if one is free.
-    pub(crate) fn slot(&self) -> Option<Slot<'_>> {
-        let permit = self.inner.requests.sender.try_reserve().ok().filter(|_| !*self.inner.closing.borrow())?;
-        Some(Slot { permit })
+    /// Queues a request without yielding to the writer.
+    #[cfg(test)]
+    pub(crate) fn enqueue_now(&self, command: Command) -> ReplyReceiver {
+        let enqueue = tokio::task::unconstrained(self.inner.requests.enqueue(command));
+        futures::FutureExt::now_or_never(enqueue).expect("the queue has space").expect("a valid request")
     }
 
     /// Reads this member's applied state from memory. A large range is slow and should run on a blocking thread; it

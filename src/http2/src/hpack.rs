@@ -1,6 +1,6 @@
 //! The representation of fields in an HPACK header block (RFC 7541, sections 5 and 6). The tables are the caller's.
 
-pub mod huffman;
+mod huffman;
 
 use bytes::BufMut;
 
@@ -12,14 +12,8 @@ pub enum Malformed {
     Truncated,
     #[error("a header block has a number that is too large")]
     Number,
-    #[error("a header block refers to an entry that is not in the table")]
-    Index,
     #[error("a header block has a string with invalid Huffman coding")]
     Huffman,
-    #[error("a header block has a misplaced or too large dynamic table size update")]
-    TableSize,
-    #[error("a header block exceeds the decoded size limit")]
-    Large,
 }
 
 /// One instruction of a header block.
@@ -116,7 +110,7 @@ fn read_integer(input: &mut &[u8], bits: u32) -> Result<usize, Malformed> {
 }
 
 /// Writes an integer with a prefix of `bits` bits. `kind` has the other bits of the first byte.
-pub fn write_integer(output: &mut impl BufMut, kind: u8, bits: u32, value: usize) {
+fn write_integer(output: &mut impl BufMut, kind: u8, bits: u32, value: usize) {
     let low = |value: usize| value.to_le_bytes()[0];
     let mask = (1_usize << bits) - 1;
     output.put_u8(kind | low(value.min(mask)));

@@ -4,7 +4,6 @@
 //! [`Limits`]. Responses respect the client's flow control. An undecodable request gets an error status and does not
 //! close the connection.
 
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use http2::grpc::{FrameError, PREFIX, message_length, put_prefix};
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::http2::streams::{Body, Respond};
+use super::http2::{Body, Respond};
 use super::limits::{Limits, SMALL};
 use super::status::{Code, Status};
 
@@ -62,7 +61,7 @@ impl Inbound {
                 self.memory_permit = self.limits.incoming(length).await;
                 self.buffer.reserve(PREFIX + length - self.buffer.len());
             }
-            match poll_fn(|cx| self.body.poll(cx)).await {
+            match self.body.next().await.transpose() {
                 Some(Ok(piece)) if self.buffer.is_empty() => self.buffer = piece,
                 Some(Ok(piece)) => self.buffer.extend_from_slice(&piece),
                 Some(Err(Disconnected)) => {
@@ -82,16 +81,6 @@ impl Inbound {
             None => Ok(message),
             Some(_) => Err(Status::new(Code::Internal, "the request has more than one message")),
         }
-    }
-}
-
-/// Decodes a unary request if `framed` is exactly one small message and `wanted` accepts it.
-pub(super) fn whole<M: Message + Default>(framed: &[u8], wanted: impl FnOnce(&M) -> bool) -> Option<Result<M, Status>> {
-    let length = message_length(framed, SMALL).ok()??;
-    let message = framed.get(PREFIX..).filter(|message| message.len() == length)?;
-    match decode(message) {
-        Ok(message) if !wanted(&message) => None,
-        decoded => Some(decoded),
     }
 }
 
@@ -124,14 +113,9 @@ pub(super) fn write(framed: &mut BytesMut, message: &impl Message) -> Result<(),
         return Err(Status::new(Code::ResourceExhausted, "the response is too large"));
     }
     framed.reserve(PREFIX + length);
-    put(framed, message, length);
-    Ok(())
-}
-
-/// Like [`write()`], for a message whose length is known and within the limit.
-pub(super) fn put(framed: &mut BytesMut, message: &impl Message, length: usize) {
     put_prefix(framed, length);
     message.encode_raw(framed);
+    Ok(())
 }
 
 /// Runs slow work on the blocking pool, off the store's thread.
@@ -149,49 +133,19 @@ pub(super) async fn answer<M: Message + 'static>(respond: Respond, outcome: Resu
         Err(status) => return respond.refuse(&status),
     };
     let size = message.encoded_len();
-    if size <= SMALL {
-        return respond.answer(&message);
-    }
     let _permit = limits.outgoing(size).await;
     let framed = if size <= LONG { frame(&message) } else { offload(move || frame(&message)).await };
     let framed = match framed {
         Ok(framed) => framed,
         Err(status) => return respond.refuse(&status),
     };
-    let Ok(mut outbound) = Outbound::open(respond) else { return };
+    if size <= SMALL {
+        return respond.answer(framed);
+    }
+
+    let Ok(mut outbound) = respond.open() else { return };
     if outbound.push(framed).await.is_ok() {
         outbound.finish(&Status::ok());
-    }
-}
-
-/// A response stream.
-pub(super) struct Outbound {
-    respond: Respond,
-}
-
-impl Outbound {
-    pub(super) fn open(respond: Respond) -> Result<Self, Disconnected> {
-        respond.begin()?;
-        Ok(Self { respond })
-    }
-
-    /// Sends one message, waiting for flow control if the client is not reading.
-    pub(super) async fn send(&mut self, message: &impl Message) -> Result<(), Disconnected> {
-        self.push(frame(message).map_err(|_| Disconnected)?).await
-    }
-
-    /// Sends messages that are already framed.
-    pub(super) async fn push(&mut self, mut framed: Bytes) -> Result<(), Disconnected> {
-        poll_fn(|cx| self.respond.poll_send(cx, &mut framed)).await
-    }
-
-    /// Waits until the client cancels the call.
-    pub(super) async fn gone(&mut self) -> Disconnected {
-        poll_fn(|cx| self.respond.poll_gone(cx)).await
-    }
-
-    pub(super) fn finish(self, status: &Status) {
-        self.respond.finish(status);
     }
 }
 

@@ -16,20 +16,20 @@ fn only(response: TxnResponse) -> Result<OpResult, Status> {
     response.results.into_iter().next().ok_or_else(|| Status::new(Code::Internal, "an operation without a result"))
 }
 
-pub(super) fn put_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::PutResponse, Status> {
+fn put_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::PutResponse, Status> {
     let header = endpoint.header(response.revision);
     let prev = if let OpResult::Put { prev } = only(response)? { prev } else { None };
     Ok(txn::put_response(prev, header))
 }
 
-pub(super) fn delete_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::DeleteRangeResponse, Status> {
+fn delete_response(response: TxnResponse, endpoint: &Endpoint) -> Result<wire::DeleteRangeResponse, Status> {
     let header = endpoint.header(response.revision);
     let (deleted, prev) =
         if let OpResult::Delete { deleted, prev } = only(response)? { (deleted, prev) } else { (0, Vec::new()) };
     Ok(txn::delete_response(deleted, prev, header))
 }
 
-pub(super) fn txn_response(response: TxnResponse, forms: &txn::TxnFormat, endpoint: &Endpoint) -> wire::TxnResponse {
+fn txn_response(response: TxnResponse, forms: &txn::TxnFormat, endpoint: &Endpoint) -> wire::TxnResponse {
     let header = endpoint.header(response.revision);
     forms.write(response, header)
 }

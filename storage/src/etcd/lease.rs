@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::error::StoreError;
 
-use super::grpc::{Disconnected, Inbound, Outbound};
+use super::grpc::{Disconnected, Inbound};
+use super::http2::Outbound;
 use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, wire};

@@ -1,7 +1,7 @@
 //! Per-connection memory limits. A client that sends incomplete messages or reads no responses blocks only itself.
 //!
 //! HTTP/2 flow control bounds unread input ([`STREAM_WINDOW`] per call). This module bounds large requests and
-//! responses, and the number of concurrent large reads.
+//! responses, pending output, and the numbers of handlers, watches and concurrent large reads.
 
 use std::sync::Arc;
 
@@ -13,6 +13,8 @@ pub const MAX_CALLS: u32 = 2048;
 pub const MAX_WATCHES: usize = 131_072;
 /// The maximum number of concurrent multi-key reads per connection. Further reads wait.
 pub const MAX_READERS: usize = 32;
+/// The maximum decoded size of the headers of a call.
+pub(super) const MAX_HEADER_BYTES: u32 = 16 << 10;
 /// The receive window per call. It is small because a client can fill it on every call.
 pub(super) const STREAM_WINDOW: u32 = 64 << 10;
 /// Large enough that waiting calls never block the others.
@@ -21,10 +23,14 @@ pub(super) const CONNECTION_WINDOW: u32 = MAX_CALLS * STREAM_WINDOW;
 pub(super) const SMALL: usize = 16 << 10;
 /// The budget for large requests, and separately for large responses.
 const BYTES: usize = 64 << 20;
+/// The budget for streamed and large responses that wait for the socket.
+const PENDING_OUTPUT_BYTES: usize = 256 << 10;
 const UNIT: usize = 1 << 10;
 
 #[derive(Debug)]
 pub(super) struct Limits {
+    calls: Arc<Semaphore>,
+    pending_output: Arc<Semaphore>,
     incoming: Arc<Semaphore>,
     outgoing: Arc<Semaphore>,
     readers: Arc<Semaphore>,
@@ -35,6 +41,8 @@ impl Default for Limits {
     fn default() -> Self {
         let of = |permits| Arc::new(Semaphore::new(permits));
         Self {
+            calls: of(MAX_CALLS as usize),
+            pending_output: of(PENDING_OUTPUT_BYTES / UNIT),
             incoming: of(BYTES / UNIT),
             outgoing: of(BYTES / UNIT),
             readers: of(MAX_READERS),
@@ -54,6 +62,18 @@ async fn reserve(of: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePerm
 }
 
 impl Limits {
+    /// Returns `None` if the connection has too many calls. `h2` stops counting a stream when the client resets it, but
+    /// its handler may still run (the Rapid Reset attack).
+    pub(super) fn call(&self) -> Option<OwnedSemaphorePermit> {
+        self.calls.clone().try_acquire_owned().ok()
+    }
+
+    /// Reserves the space for one DATA frame.
+    pub(super) async fn pending_output(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
+        self.pending_output.clone().acquire_many_owned(units).await.ok()
+    }
+
     pub(super) async fn incoming(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         reserve(&self.incoming, bytes).await
     }

@@ -2,7 +2,8 @@
 
 use crate::member_types::{MemberError, MemberStatus, Role};
 
-use super::grpc::{Disconnected, Inbound, Outbound};
+use super::grpc::{Disconnected, Inbound};
+use super::http2::Outbound;
 use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, VERSION, backup, wire};

@@ -1,33 +1,25 @@
-//! The connection task: does the socket I/O, handles simple writes itself, and spawns a task for every other call.
+//! The connection task, which drives `h2` and spawns a task for each call, and the life cycle of a call.
 
-use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
+use h2::RecvStream;
+use http::{HeaderValue, Method, Request, StatusCode};
+use http2::authority::AuthorityRewritingStream;
 use prost::Message;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::fast_path::{FastPathResult, Writes};
-use super::grpc::{self, Disconnected, Inbound, Outbound};
+use super::grpc::{self, Disconnected, Inbound};
 use super::http_endpoints::{self, Page};
-use super::http2::Violation;
-use super::http2::receive::{self, Head, Method, NewRequest, Receiver};
-use super::http2::streams::{Respond, Shared};
+use super::http2::{Body, GRPC, Outbound, Respond, builder};
 use super::limits::Limits;
 use super::status::{Code, Status};
 use super::{Endpoint, require_leader};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for sending GOAWAY after a protocol error.
-const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The read buffer size.
-const READ: usize = 32 << 10;
 /// The timeout for receiving the message of a unary call.
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -40,6 +32,20 @@ pub enum ServeError {
     Http(#[from] Violation),
     #[error("the etcd client's connection failed")]
     Io(#[from] std::io::Error),
+}
+
+/// A protocol violation by the peer, which closes the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("protocol violation by the etcd client: {reason}")]
+pub struct Violation {
+    reason: h2::Reason,
+}
+
+fn serve_error(error: h2::Error) -> ServeError {
+    match error.reason() {
+        Some(reason) if !error.is_remote() => Violation { reason }.into(),
+        _ => io::Error::new(error.get_io().map_or(io::ErrorKind::Other, io::Error::kind), error).into(),
+    }
 }
 
 /// One call.
@@ -55,20 +61,8 @@ pub(super) struct Call {
 /// A response that is determined by the request headers alone.
 enum EarlyResponse {
     Page(Page),
-    Http(u16),
+    Http(StatusCode),
     Grpc(Status),
-}
-
-/// The state of a client connection.
-struct Connection<'a, T> {
-    endpoint: &'a Endpoint,
-    io: T,
-    receiver: Receiver,
-    streams: Shared,
-    /// The bytes of an incomplete frame.
-    input: BytesMut,
-    writes: Writes,
-    limits: Arc<Limits>,
 }
 
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -96,185 +90,67 @@ impl Endpoint {
         if !begun.is_http2() {
             return Ok(self.serve_http1(begun).await?);
         }
-        let mut connection = Connection {
-            endpoint: self,
-            io: begun,
-            receiver: Receiver::default(),
-            streams: Shared::new(),
-            input: BytesMut::new(),
-            writes: Writes::default(),
-            limits: Arc::default(),
-        };
-        let served = connection.run().await;
-        if let Err(ServeError::Http(violation)) = &served {
-            connection.streams.lock().end_with(violation.reason);
-            // The client may not be reading.
-            drop(timeout(GOAWAY_TIMEOUT, poll_fn(|cx| connection.send(cx))).await);
-        }
-        served
-    }
-}
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
-    async fn run(&mut self) -> Result<(), ServeError> {
-        receive::greet(&mut self.streams.lock());
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        while !self.receiver.is_greeted() {
-            let news = timeout_at(deadline, poll_fn(|cx| self.poll_events(cx))).await;
-            if !news.map_err(|_| ServeError::Slow)?? {
-                return Ok(());
+        let handshake = builder().handshake(AuthorityRewritingStream::new(begun));
+        let handshake = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| ServeError::Slow)?;
+        let mut connection = handshake.map_err(serve_error)?;
+        let limits = Arc::default();
+
+        while let Some(accepted) = connection.accept().await {
+            let (request, sender) = accepted.map_err(serve_error)?;
+            if let Some(respond) = Respond::admit(sender, &limits) {
+                self.start_call(request, respond, &limits);
             }
-        }
-        while poll_fn(|cx| self.poll_events(cx)).await? {
-            // With several calls open, batch the responses that are ready.
-            if self.streams.lock().has_multiple_streams() {
-                tokio::task::yield_now().await;
-            }
-            poll_fn(|cx| {
-                self.respond_to_writes(cx);
-                // If the socket is not writable, `poll_events` is woken when it is.
-                match self.send(cx) {
-                    Poll::Ready(sent) => Poll::Ready(sent),
-                    Poll::Pending => Poll::Ready(Ok(())),
-                }
-            })
-            .await?;
         }
         Ok(())
     }
 
-    /// Waits for input, a completed write or handler output, and sends pending output meanwhile. Returns false when the
-    /// client has closed the connection.
-    fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
-        let responded = self.respond_to_writes(cx);
-        let full = self.streams.lock().is_full();
-        if !full && let Poll::Ready(more) = self.read(cx)? {
-            return Poll::Ready(Ok(more));
-        }
-        if self.streams.lock().take_new_output(cx) || responded {
-            return Poll::Ready(Ok(true));
-        }
-        if let Poll::Ready(sent) = self.send(cx) {
-            sent?;
-        }
-        // The output buffer has drained, so resume reading.
-        if full && !self.streams.lock().is_full() { Poll::Ready(Ok(true)) } else { Poll::Pending }
-    }
-
-    fn respond_to_writes(&mut self, cx: &mut Context<'_>) -> bool {
-        self.writes.answer(self.endpoint, &self.limits, &self.streams, cx)
-    }
-
-    fn send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ServeError>> {
-        loop {
-            let mut streams = self.streams.lock();
-            if streams.out().is_empty() {
-                break;
-            }
-            let sent = ready!(Pin::new(&mut self.io).poll_write(cx, streams.out()))?;
-            if sent == 0 {
-                return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero).into()));
-            }
-            streams.sent(sent);
-        }
-        Pin::new(&mut self.io).poll_flush(cx).map_err(ServeError::from)
-    }
-
-    /// Reads the available input and starts the calls in it. Returns false at EOF.
-    fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
-        let mut space = [std::mem::MaybeUninit::uninit(); READ];
-        let mut read = ReadBuf::uninit(&mut space);
-        ready!(Pin::new(&mut self.io).poll_read(cx, &mut read))?;
-        let read = read.filled();
-        if read.is_empty() {
-            return Poll::Ready(Ok(false));
-        }
-        if self.input.is_empty() {
-            let taken = self.take(read)?;
-            self.input.extend_from_slice(&read[taken..]);
-        } else {
-            self.input.extend_from_slice(read);
-            let mut input = std::mem::take(&mut self.input);
-            let taken = self.take(&input)?;
-            input.advance(taken);
-            // An idle connection keeps no buffer.
-            self.input = if input.is_empty() { BytesMut::new() } else { input };
-        }
-        Poll::Ready(Ok(true))
-    }
-
-    /// Consumes all complete frames and returns their size.
-    fn take(&mut self, input: &[u8]) -> Result<usize, Violation> {
-        let mut at = 0;
-        loop {
-            let (taken, begun) = self.receiver.next(&mut self.streams.lock(), &input[at..])?;
-            at += taken;
-            let Some(begun) = begun else { return Ok(at) };
-            self.call(begun)?;
-        }
-    }
-
-    fn call(&mut self, begun: NewRequest<'_>) -> Result<(), Violation> {
-        let NewRequest { id, head, whole } = begun;
-        let (deadline, leaderless) = match self.endpoint.begin(&head) {
+    fn start_call(&self, request: Request<RecvStream>, respond: Respond, limits: &Arc<Limits>) {
+        let (deadline, leaderless) = match self.begin(&request) {
             Ok(begun) => begun,
-            Err(early) => {
-                let mut streams = self.streams.lock();
-                match early {
-                    EarlyResponse::Page(Page { content_type, body }) => {
-                        streams.respond_http(id, 200, content_type, body)
-                    }
-                    EarlyResponse::Http(code) => streams.respond_http(id, code, "", String::new()),
-                    EarlyResponse::Grpc(status) => streams.refuse(id, &status),
-                }
-                return Ok(());
-            }
+            Err(EarlyResponse::Page(page)) => return respond.page(page),
+            Err(EarlyResponse::Http(code)) => return respond.http_error(code),
+            Err(EarlyResponse::Grpc(status)) => return respond.refuse(&status),
         };
-        if let Some(framed) = whole {
-            match self.endpoint.try_fast_path(id, &head.path, deadline, framed) {
-                FastPathResult::Write(write) => {
-                    self.writes.push(write);
-                    return Ok(());
-                }
-                FastPathResult::Refused(status) => {
-                    self.streams.lock().refuse(id, &status);
-                    return Ok(());
-                }
-                FastPathResult::NotEligible => self.streams.lock().store_body(id, framed),
-            }
-        }
-        let ((body, respond), limits) = (self.streams.call(id), self.limits.clone());
+
+        let path = request.uri().path().to_owned();
+        let (body, receive) = Body::new(request.into_body());
         let inbound = Inbound::new(body, limits.clone());
-        let call = Call { inbound, limits, respond, deadline, leaderless };
-        let endpoint = self.endpoint.clone();
-        tokio::spawn(async move { endpoint.dispatch(&head.path, call).await });
-        Ok(())
-    }
-}
+        let call = Call { inbound, limits: limits.clone(), respond, deadline, leaderless };
+        let endpoint = self.clone();
 
-impl<T> Drop for Connection<'_, T> {
-    fn drop(&mut self) {
-        self.streams.lock().close_all();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = receive => {}
+                () = endpoint.dispatch(&path, call) => {}
+            }
+        });
     }
-}
 
-impl Endpoint {
     /// Validates the request headers. Returns the deadline, and the endpoint if the call requires a leader.
-    fn begin(&self, head: &Head) -> Result<(Option<Instant>, Option<Self>), EarlyResponse> {
-        match head.method {
-            _ if head.too_long => return Err(EarlyResponse::Http(431)),
-            Method::Get => return Err(self.page(&head.path).map_or(EarlyResponse::Http(404), EarlyResponse::Page)),
-            Method::Other => return Err(EarlyResponse::Http(405)),
-            Method::Post if !head.grpc => return Err(EarlyResponse::Http(415)),
-            Method::Post => {}
+    fn begin(&self, request: &Request<RecvStream>) -> Result<(Option<Instant>, Option<Self>), EarlyResponse> {
+        let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
+        let is_grpc = header("content-type").is_some_and(|value| value.starts_with(GRPC.as_bytes()));
+
+        match *request.method() {
+            Method::POST if is_grpc => {}
+            Method::POST => return Err(EarlyResponse::Http(StatusCode::UNSUPPORTED_MEDIA_TYPE)),
+            Method::GET => {
+                let page = self.page(request.uri().path());
+                return Err(page.map_or(EarlyResponse::Http(StatusCode::NOT_FOUND), EarlyResponse::Page));
+            }
+            _ => return Err(EarlyResponse::Http(StatusCode::METHOD_NOT_ALLOWED)),
         }
-        let timeout = head.timeout.clone().map_err(EarlyResponse::Grpc)?;
-        if head.wants_leader && self.store().reachable_leader().is_none() {
+
+        let timeout = header("grpc-timeout").map_or(Ok(None), grpc::timeout).map_err(EarlyResponse::Grpc)?;
+        let wants_leader = header("hasleader").is_some_and(|value| value == b"true");
+        if wants_leader && self.store().reachable_leader().is_none() {
             return Err(EarlyResponse::Grpc(require_leader::no_leader()));
         }
         // A deadline that overflows the clock is treated as none.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Ok((deadline, head.wants_leader.then(|| self.clone())))
+        Ok((deadline, wants_leader.then(|| self.clone())))
     }
 
     async fn dispatch(&self, path: &str, call: Call) {
@@ -300,7 +176,7 @@ fn request_read_timeout() -> Status {
     Status::new(Code::DeadlineExceeded, "timed out reading the request")
 }
 
-pub(super) fn deadline_exceeded() -> Status {
+fn deadline_exceeded() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
@@ -354,7 +230,7 @@ impl Call {
     ) {
         let Self { mut inbound, respond, deadline, leaderless, .. } = self;
         inbound.streamed();
-        let Ok(mut outbound) = Outbound::open(respond) else { return };
+        let Ok(mut outbound) = respond.open() else { return };
         let given_up = async {
             match (deadline, &leaderless) {
                 (None, None) => std::future::pending().await,

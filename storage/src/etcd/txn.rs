@@ -35,12 +35,6 @@ pub(super) fn may_be_large(request: &wire::TxnRequest) -> bool {
     })
 }
 
-/// Whether the transaction has a top-level write. Nested transactions are not inspected.
-pub(super) fn writes(request: &wire::TxnRequest) -> bool {
-    let mut ops = request.success.iter().chain(&request.failure);
-    ops.any(|op| matches!(&op.request, Some(Request::Put(_) | Request::DeleteRange(_))))
-}
-
 /// Converts a request to the store's transaction and its response format.
 pub(super) fn split(request: wire::TxnRequest) -> Result<(types::Txn, TxnFormat), Status> {
     nested(request, MAX_OPS)

@@ -23,7 +23,8 @@ use crate::store::Store;
 use crate::types::{EventKind, WatchBatch, WatchRequest};
 use crate::watch::{Ready, WatchPoll, Watcher};
 
-use super::grpc::{self, Disconnected, Inbound, Outbound};
+use super::grpc::{self, Disconnected, Inbound};
+use super::http2::Outbound;
 use super::limits::Limits;
 use super::status::Status;
 use super::{Endpoint, range, wire};

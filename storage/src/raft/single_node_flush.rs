@@ -521,8 +521,7 @@ mod tests {
         allow(before);
         let mut answers = Vec::new();
         let mut submit = |value: &str| {
-            let slot = store.slot().unwrap();
-            answers.push(slot.submit(Command::Txn(put("key", value, Durability::Synced))).unwrap());
+            answers.push(store.enqueue_now(Command::Txn(put("key", value, Durability::Synced))));
         };
         // Too large for an inline flush.
         submit(&"x".repeat(64 << 10));

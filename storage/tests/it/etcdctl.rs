@@ -34,7 +34,6 @@ async fn server() -> Server {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(storage::Config::new(dir.path().join("db"), 1)).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    // With an `http://` prefix, etcdctl 3.4 sends an invalid `:authority`. `https://` works.
     let url = listener.local_addr().unwrap().to_string();
     let config = Config { name: "one".to_owned(), client_urls: vec![format!("https://{url}")], ..Config::default() };
     serve(listener, Endpoint::new(store.clone(), config).await.unwrap());

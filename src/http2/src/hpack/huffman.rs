@@ -74,7 +74,7 @@ const fn code() -> Code {
 }
 
 /// Appends the decoded string, which is at most 8/5 of the input's length.
-pub fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(super) fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     out.reserve(string.len() + string.len() / 2);
     // The next `count` bits, left-aligned and inverted, so that the bits after them read as ones, like padding.
     let (mut bits, mut count) = (0_u64, 0_u32);
@@ -115,7 +115,8 @@ fn long(window: u32) -> (Option<u8>, u32) {
 }
 
 /// Writes what [`decode`] reads. It is slow, and only tests use it.
-pub fn encode(bytes: &[u8]) -> Vec<u8> {
+#[cfg(test)]
+fn encode(bytes: &[u8]) -> Vec<u8> {
     let (mut out, mut bits, mut count) = (Vec::new(), 0_u64, 0_u32);
     for byte in bytes {
         let length = u32::from(LENGTHS[usize::from(*byte)]);
@@ -132,4 +133,39 @@ pub fn encode(bytes: &[u8]) -> Vec<u8> {
         out.push((bits << (8 - count) & 0xff) as u8 | 0xff >> count);
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn padding_is_less_than_a_byte_of_ones() {
+        let of = |string: &str| {
+            let string: Vec<u8> = string.split_whitespace().map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
+            let mut out = Vec::new();
+            decode(&string, &mut out).map(|()| out)
+        };
+        assert_eq!(of(""), Ok(Vec::new()));
+        assert_eq!(of("1f"), Ok(b"a".to_vec()));
+        // Invalid endings: zero padding, a whole byte of ones, EOS alone, and EOS after a symbol.
+        for bad in
+            ["18", "1e", "1f ff", "ff", "ff ff ff ff", "ff ff ff fc", "1f ff ff ff ff", "ff ff ff fb ff ff ff ff"]
+        {
+            assert_eq!(of(bad), Err(Malformed::Huffman), "{bad}");
+        }
+    }
+
+    #[test]
+    fn all_symbols_have_codes() {
+        let all: Vec<u8> = (0..=255).collect();
+        let mut out = Vec::new();
+        decode(&encode(&all), &mut out).unwrap();
+        assert_eq!(out, all);
+        for byte in all {
+            let mut out = Vec::new();
+            decode(&encode(&[byte]), &mut out).unwrap();
+            assert_eq!(out, [byte]);
+        }
+    }
 }

@@ -5,13 +5,15 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
 use http::Request;
-use storage::etcd::{MAX_CALLS, wire};
+use storage::etcd::{MAX_CALLS, ServeError, wire};
 use storage::{Durability, Op, Txn};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::etcd::{Server, all, ask, connect, everything, put_request, range, refused, server};
 
 const DEADLINE: Duration = Duration::from_secs(60);
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
 
 /// A raw HTTP/2 connection.
 async fn raw(server: &Server) -> SendRequest<Bytes> {
@@ -87,7 +89,50 @@ async fn rejects_oversized_message_by_its_length_prefix() {
     assert_eq!(server.put("k", "v").await, 2);
 }
 
-/// Unfragmented writes take the fast path; fragmented ones must behave the same.
+#[tokio::test]
+async fn protocol_error_closes_the_connection() {
+    let server = server().await;
+    let (mut near, far) = tokio::io::duplex(1024);
+    let data_on_stream_zero = [0; 9];
+    near.write_all(&[PREFACE, EMPTY_SETTINGS, &data_on_stream_zero].concat()).await.unwrap();
+
+    assert!(matches!(server.endpoint.serve(far).await, Err(ServeError::Http(_))));
+}
+
+#[tokio::test]
+async fn invalid_authority_is_ignored() {
+    let server = server().await;
+    let (mut near, far) = tokio::io::duplex(1024);
+    let endpoint = server.endpoint.clone();
+    tokio::spawn(async move { endpoint.serve(far).await });
+
+    let get = b"\0\0\x16\x01\x05\0\0\0\x01\x82\x86\x04\x08/version\x01\x08http://a";
+    near.write_all(&[PREFACE, EMPTY_SETTINGS, get].concat()).await.unwrap();
+
+    let mut received = Vec::new();
+    while !String::from_utf8_lossy(&received).contains("etcdserver") {
+        assert_ne!(tokio::time::timeout(DEADLINE, near.read_buf(&mut received)).await.unwrap().unwrap(), 0);
+    }
+}
+
+#[tokio::test]
+async fn rejects_invalid_headers() {
+    let server = server().await;
+    let requests = raw(&server).await;
+    let post = async |content_type: &str, timeout: &str| {
+        let request = Request::post("http://etcd/etcdserverpb.KV/Put")
+            .header("content-type", content_type)
+            .header("grpc-timeout", timeout)
+            .body(())
+            .unwrap();
+        requests.clone().ready().await.unwrap().send_request(request, true).unwrap().0.await.unwrap()
+    };
+
+    assert_eq!(post("text/plain", "5S").await.status(), 415);
+    assert_eq!(post("application/grpc", "5").await.headers()["grpc-message"], "malformed grpc-timeout");
+    assert_eq!(post("application/grpc", &"1".repeat(17 << 10)).await.status(), 431);
+}
+
 #[tokio::test]
 async fn write_may_be_fragmented() {
     let server = server().await;
@@ -179,7 +224,7 @@ async fn incomplete_messages_use_bounded_memory() {
 async fn slow_request_times_out() {
     let server = server().await;
     let (mut near, far) = tokio::io::duplex(1024);
-    near.write_all(b"PRI * HTTP/2.0").await.unwrap();
+    near.write_all(PREFACE).await.unwrap();
     let error = server.endpoint.serve(far).await.unwrap_err();
     assert_eq!(error.to_string(), "the etcd client did not start HTTP/2 in time");
     let requests = raw(&server).await;
