@@ -68,7 +68,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 fn build() -> anyhow::Result<PathBuf> {
     let mut command = cargo::command();
     command.current_dir(cargo::workspace()).env("RUSTC_WORKSPACE_WRAPPER", cargo::workspace().join("fuzz/instrument"));
-    command.args(["build", "--package=rk-fuzz", "--features=libfuzzer", "--message-format=json-render-diagnostics"]);
+    command.args([
+        "build",
+        "--profile=test",
+        "--package=rk-fuzz",
+        "--features=libfuzzer",
+        "--message-format=json-render-diagnostics",
+    ]);
     let output = command.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
     ensure!(output.status.success(), "cannot build the fuzz targets");
     let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
