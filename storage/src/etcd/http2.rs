@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use h2::server::{Builder, SendResponse};
@@ -33,7 +34,9 @@ pub(crate) fn builder() -> Builder {
         .initial_connection_window_size(CONNECTION_WINDOW)
         // Either side may end all calls at once, such as when the leader fails. The defaults treat that as an attack.
         .max_pending_accept_reset_streams(MAX_CALLS as usize)
-        .max_concurrent_reset_streams(MAX_CALLS as usize);
+        .max_concurrent_reset_streams(MAX_CALLS as usize)
+        // On a slow link, a refused call's data arrives late. `h2` counts data for a forgotten stream as an error.
+        .reset_stream_duration(Duration::from_secs(30));
     builder
 }
 
@@ -265,8 +268,6 @@ fn trailers(status: &Status) -> HeaderMap {
 /// The clock is paused, so a timeout expires only when no task can make progress.
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use h2::client::{ResponseFuture, SendRequest};
     use tokio::sync::mpsc;
     use tokio::task::JoinHandle;

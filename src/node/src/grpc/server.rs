@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use ::http2::authority::AuthorityRewritingStream;
 use ::http2::grpc;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
@@ -13,7 +14,6 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Empty, Limited, StreamBody};
-use http2::authority::AuthorityRewritingStream;
 use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
