@@ -239,9 +239,12 @@ impl Lifecycle {
         let is_fenced = reason != Stranded::ReplicaIsUnusable
             && claims_of(pod).into_iter().all(is_replicated)
             && !inline.any(|one| one.nfs.is_some() || one.iscsi.is_some());
-        if pod.metadata.deletion_timestamp.is_some() && !is_fenced {
+
+        // After a shutdown, a pod with other storage waits for the boot, and keeps its ephemeral volumes.
+        if !is_fenced && (pod.metadata.deletion_timestamp.is_some() || reason == Stranded::NodeHasShutDown) {
             return Ok(());
         }
+
         let api = self.context.api::<CachedPod>(&key.namespace);
         if disruption_target::mark(&api, pod, Some(FAILOVER), false, Timestamp::now()).await? {
             let preconditions = Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None });

@@ -23,9 +23,12 @@ pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(
         return (record.recovery == Some(Recovery::Conflict) && is_running).then_some(Stranded::ReplicaIsUnusable);
     }
 
-    // Nothing would recreate the pod, so it waits for the boot.
-    let has_controller = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
-    if own.stopped && !has_controller {
+    let mut managers = pod.metadata.managed_fields.iter().flatten().filter_map(|entry| entry.fields_v1.as_ref());
+    let is_pinned = managers.any(|fields| !fields.0["f:spec"]["f:nodeName"].is_null());
+
+    // Nothing would recreate the pod on the other node, so it waits for the boot.
+    let controller = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
+    if own.stopped && (is_pinned || controller.is_none_or(|owner| owner.kind == "DaemonSet")) {
         return None;
     }
 
@@ -35,8 +38,7 @@ pub(super) fn stranded(record: &Replication, pod: &CachedPod, is_ready: impl Fn(
     if own.state == ReplicaState::Fenced || (!is_ready(node) && has_alternative) {
         return scheduled.map(|_| if own.stopped { Stranded::NodeHasShutDown } else { Stranded::NodeIsLost });
     }
-    let mut managers = pod.metadata.managed_fields.iter().flatten().filter_map(|entry| entry.fields_v1.as_ref());
-    let is_pinned = managers.any(|fields| !fields.0["f:spec"]["f:nodeName"].is_null());
+
     let is_elsewhere = record.is_primary(&peer.node) || (own.problem.is_some() && peer.problem.is_none());
     // A running pod without a primary has a failed disk.
     let has_failed = own.problem.is_some() && is_running;
@@ -107,6 +109,10 @@ mod tests {
         let mut managed = pod.clone();
         managed.metadata.owner_references = Some(vec![from_value(owner).unwrap()]);
         assert_eq!(stranded(&stopped, &managed, |node| node == "b"), Some(Stranded::NodeHasShutDown));
+
+        let mut pinned = managed.clone();
+        pinned.metadata.managed_fields = from_value(json!([{"fieldsV1": {"f:spec": {"f:nodeName": {}}}}])).unwrap();
+        assert_eq!(stranded(&stopped, &pinned, |node| node == "b"), None);
 
         stopped.replicas[1].stopped = true;
         assert_eq!(stranded(&stopped, &managed, |node| node == "b"), None, "both nodes are shutting down");

@@ -13,8 +13,9 @@ const OPENRC_RUNLEVEL_FILE: &str = "/run/openrc/softlevel";
 /// Part of every shutdown: reboot, halt, kexec and container stop. `systemctl is-system-running` is unreliable, because
 /// it reports `starting` if the host shuts down during boot.
 const TARGET: &str = "shutdown.target";
-/// systemd is slowest when a shutdown begins. Giving up would leave the pods to be killed.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(20);
+/// systemd is slowest when a shutdown begins. Giving up would leave the pods to be killed. With a forced stop of the
+/// replicas, this fits in the 30 seconds of the shutdown hook.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(15);
 /// With the rest of the stop, this fits in the 60 seconds of the OpenRC service and the 90 of the systemd unit.
 const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(55);
 /// How long a server keeps the API available for the nodes that take over its replicated volumes.
