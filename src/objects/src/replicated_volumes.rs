@@ -128,11 +128,13 @@ pub fn allocated_bytes(node: &str, records: &[Replication]) -> u64 {
 
 /// Why the volume would not survive the loss of a node, if so.
 pub fn degradation(record: &Replication, is_ready: impl Fn(&str) -> bool) -> Option<String> {
+    let has_source = record.replicas.iter().any(|one| one.is_current() && !one.stopped && is_ready(&one.node));
     let describe = |replica: &Replica| {
         let state = match replica.state {
             _ if !is_ready(&replica.node) => "is unavailable, because the node is not Ready",
             _ if replica.stopped => "has stopped for a shutdown of the node",
             ReplicaState::Current => return None,
+            ReplicaState::Syncing if !has_source => "is incomplete, so pods must wait for the other node",
             ReplicaState::Syncing => "is resynchronizing",
             ReplicaState::Outdated if record.epoch == 0 => "has not connected to the other replica yet",
             ReplicaState::Outdated | ReplicaState::Fenced => "is outdated",
@@ -164,6 +166,16 @@ mod tests {
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         merge_patch(&mut node, more);
         from_value(node).unwrap()
+    }
+
+    #[test]
+    fn a_replica_resynchronizes_only_while_its_source_is_up() {
+        let mut record = Replication::new("v".to_owned(), String::new(), 17000, 1, ["a", "b"]);
+        record.replicas[0].state = ReplicaState::Current;
+        record.replicas[1].state = ReplicaState::Syncing;
+
+        assert!(degradation(&record, |_| true).unwrap().ends_with("is resynchronizing"));
+        assert!(degradation(&record, |node| node == "b").unwrap().ends_with("pods must wait for the other node"));
     }
 
     #[test]

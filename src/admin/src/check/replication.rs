@@ -25,7 +25,15 @@ fn evaluate(support: &ReplicationSupport) -> Vec<Finding> {
             Finding::new(Level::Ok, format!("{} (only replicated volumes need this)", unmet.problem), &unmet.fix)
         }
     });
-    findings.collect()
+
+    let slow_writes = (support.is_wanted && support.has_slow_writes).then(|| {
+        Finding::warning(
+            "this kernel flushes the disk for every 4 KiB that is written to a replica, which is very slow",
+            "boot Linux 6.0 or later, such as Ubuntu's HWE kernel",
+        )
+    });
+
+    findings.chain(slow_writes).collect()
 }
 
 #[cfg(test)]
@@ -39,7 +47,10 @@ mod tests {
         for (is_wanted, level) in [(false, Level::Ok), (true, Level::Warning)] {
             let unmet = vec![UnmetRequirement { problem: "no module".into(), fix: "install it".into() }];
 
-            assert_eq!(evaluate(&ReplicationSupport { is_wanted, unmet })[0].result, level);
+            assert_eq!(evaluate(&ReplicationSupport { is_wanted, unmet, has_slow_writes: false })[0].result, level);
+
+            let old_kernel = ReplicationSupport { is_wanted, unmet: Vec::new(), has_slow_writes: true };
+            assert_eq!(evaluate(&old_kernel).len(), usize::from(is_wanted));
         }
     }
 }

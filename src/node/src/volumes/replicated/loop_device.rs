@@ -76,8 +76,11 @@ fn make_synchronous(file: &File) -> io::Result<WriteMode> {
 
     // With direct I/O, Btrfs can store wrong checksums. A file without copy-on-write has none.
     let has_checksums = file_system == BTRFS_SUPER_MAGIC && !FileAttribute::NoCopyOnWrite.set_on(file).unwrap_or(false);
-    let is_kernel_suitable = kernel_version().is_some_and(|major| major >= FIRST_KERNEL_WITH_SYNCHRONOUS_DIRECT_IO);
-    Ok(if is_kernel_suitable && !has_checksums { WriteMode::Direct } else { WriteMode::Buffered })
+    Ok(if has_synchronous_direct_io() && !has_checksums { WriteMode::Direct } else { WriteMode::Buffered })
+}
+
+pub(super) fn has_synchronous_direct_io() -> bool {
+    kernel_version().is_some_and(|major| major >= FIRST_KERNEL_WITH_SYNCHRONOUS_DIRECT_IO)
 }
 
 fn kernel_version() -> Option<u32> {

@@ -8,6 +8,8 @@ use std::{fs, io};
 
 use tokio::process::Command;
 
+use crate::volumes::replicated::loop_device::has_synchronous_direct_io;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A requirement of replicated volumes that a host does not meet.
@@ -23,6 +25,8 @@ pub struct ReplicationSupport {
     /// Whether `drbdsetup` is installed. A host without it is not meant to have replicas.
     pub is_wanted: bool,
     pub unmet: Vec<UnmetRequirement>,
+    /// Whether the kernel needs a disk flush for each page that is written to a replica.
+    pub has_slow_writes: bool,
 }
 
 impl ReplicationSupport {
@@ -68,7 +72,7 @@ impl ReplicationSupport {
             add(problem.to_owned(), "keep replicas on other nodes".to_owned());
         }
 
-        Self { is_wanted: super::has_drbdsetup(), unmet }
+        Self { is_wanted: super::has_drbdsetup(), unmet, has_slow_writes: !has_synchronous_direct_io() }
     }
 }
 
