@@ -23,7 +23,7 @@ const FIRST_KERNEL_WITH_SYNCHRONOUS_DIRECT_IO: u32 = 6;
 /// How a loop device writes to its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteMode {
-    /// Synchronously, and without a second page cache if the disk's sectors allow that.
+    /// Synchronously, and without a second page cache.
     Direct,
     /// Synchronously, through the page cache.
     Buffered,
@@ -31,7 +31,8 @@ pub(super) enum WriteMode {
     Unconfirmed,
 }
 
-/// Returns the loop device of a file. Sets it up if it is missing, and otherwise updates its size and its settings.
+/// Returns the loop device of a file, and its actual write mode. Sets the device up if it is missing, and otherwise
+/// updates its size and its settings.
 pub(super) async fn ensure(path: &Path) -> io::Result<(String, WriteMode)> {
     let owned_path = path.to_owned();
     let open = move || -> io::Result<_> {
@@ -39,7 +40,7 @@ pub(super) async fn ensure(path: &Path) -> io::Result<(String, WriteMode)> {
         let mode = make_synchronous(&file)?;
         Ok((file, mode))
     };
-    let (file, mode) = hung_io::run(path, hung_io::STAT_TIMEOUT, open).await??;
+    let (file, mut mode) = hung_io::run(path, hung_io::STAT_TIMEOUT, open).await??;
 
     let device = match of_file(path).pop() {
         Some(device) => run("losetup", &["--set-capacity", &device]).await.map(|_| device)?,
@@ -54,6 +55,7 @@ pub(super) async fn ensure(path: &Path) -> io::Result<(String, WriteMode)> {
         && let Err(error) = run("losetup", &["--direct-io=on", &device]).await
     {
         tracing::debug!(%device, %error, "a replica writes through the page cache");
+        mode = WriteMode::Buffered;
     }
 
     // A discard would punch a hole into the file.

@@ -328,6 +328,9 @@ impl Worker {
         if self.write_mode.is_none() && device.role != Role::Suspended {
             let (_, mode) = self.dir.loop_devices().await?;
             self.resource.apply_disk_options().await?;
+            if let Some(endpoints) = &self.endpoints {
+                self.resource.resize_buffers(endpoints, mode).await?;
+            }
             self.write_mode = Some(mode);
         }
 
@@ -540,7 +543,9 @@ impl Worker {
             }
             Step::Connect { discards } => {
                 let endpoints = seen.endpoints.as_ref().ok_or_else(|| io::Error::other("the peer has no address"))?;
-                resource.connect(endpoints, discards).await
+                // After a restart of rk, `maintain` finds the mode and corrects the connection.
+                let mode = self.write_mode.unwrap_or(WriteMode::Buffered);
+                resource.connect(endpoints, mode, discards).await
             }
             Step::Disconnect => resource.disconnect().await,
             Step::Initialize => resource.command("new-current-uuid", &["--clear-bitmap"]).await,
