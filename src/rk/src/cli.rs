@@ -114,7 +114,7 @@ pub(crate) enum Command {
     Net(net_why::NetArgs),
     /// List, monitor and test NVIDIA GPUs, or generate a CDI specification
     Gpu(gpu::GpuArgs),
-    /// Kill all containers on this host and remove rk's mounts, interfaces, nftables table and cgroups; data is kept
+    /// Kill all containers of rk on this host and remove its mounts, interfaces, nftables table and cgroups; data is kept
     KillAll(kill_all::KillAllArgs),
     /// If the host is shutting down, stop the replicated volumes that rk has left running (used by the service files)
     #[command(hide = true)]

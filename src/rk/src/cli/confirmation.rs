@@ -19,7 +19,7 @@ impl Confirmation {
     }
 }
 
-pub(super) const KILL_ALL: &str = "all containers on this host will be killed without a graceful shutdown, and the host \
+pub(super) const KILL_ALL: &str = "all containers of rk on this host will be killed without a graceful shutdown, and the host \
      stops serving Ingresses, Services and DNS. Volumes, images and the cluster state are kept.";
 
 pub(super) fn member_removal(member: &str) -> String {

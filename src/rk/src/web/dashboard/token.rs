@@ -27,8 +27,8 @@ pub(crate) async fn run(args: DashboardArgs) -> anyhow::Result<()> {
     if let Err(error) = https.send(Request::get(PREFIX).body(Bytes::new())?).await {
         if error.downcast_ref::<ErrorResponse>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND) {
             bail!(
-                "the dashboard is not available on this server: remove dashboard from --disable, or upgrade \
-                 the server"
+                "the dashboard is not available on this server: remove dashboard from --disable or from the \
+                 disable list in config.yaml, or upgrade the server"
             );
         }
         return Err(error);
