@@ -45,6 +45,11 @@ fn degraded(volume: &PersistentVolume, nodes: &[Node], is_ready: impl Fn(&str) -
     }
 
     if let Some((node, reason)) = unsupported_node(&record, nodes) {
+        // That node's own report would repeat the reason.
+        let mut record = record;
+        record.replicas.iter_mut().filter(|replica| replica.node == node).for_each(|replica| replica.problem = None);
+
+        let why = replicated_volumes::degradation(&record, &is_ready);
         let also = why.map(|why| format!("; {why}")).unwrap_or_default();
         return Some(Finding::new(
             format!("replicated volume {title} is degraded: node {node} does not support replicas ({reason}){also}"),

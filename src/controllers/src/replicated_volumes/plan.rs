@@ -110,6 +110,10 @@ mod tests {
         managed.metadata.owner_references = Some(vec![from_value(owner).unwrap()]);
         assert_eq!(stranded(&stopped, &managed, |node| node == "b"), Some(Stranded::NodeHasShutDown));
 
+        let mut daemon = managed.clone();
+        daemon.metadata.owner_references.as_mut().unwrap()[0].kind = "DaemonSet".to_owned();
+        assert_eq!(stranded(&stopped, &daemon, |node| node == "b"), None);
+
         let mut pinned = managed.clone();
         pinned.metadata.managed_fields = from_value(json!([{"fieldsV1": {"f:spec": {"f:nodeName": {}}}}])).unwrap();
         assert_eq!(stranded(&stopped, &pinned, |node| node == "b"), None);

@@ -22,9 +22,10 @@ pub(super) fn successor<'r>(record: &'r Replication, node: &str) -> Option<&'r s
 
 /// Whether a replacement of the pod is worth waiting for. A wrong answer only changes how long a server keeps running.
 pub(super) fn is_recreated_on(pod: &Pod, successor: &Node) -> bool {
-    let has_controller = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
+    let controller = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
+    let can_move = controller.is_some_and(|owner| owner.kind != "DaemonSet");
 
-    has_controller && pod.spec.as_ref().is_some_and(|spec| obstacle(successor, &[spec], None).is_none())
+    can_move && pod.spec.as_ref().is_some_and(|spec| obstacle(successor, &[spec], None).is_none())
 }
 
 #[cfg(test)]
@@ -64,9 +65,9 @@ mod tests {
 
     #[test]
     fn a_replacement_needs_a_controller_and_a_suitable_node() {
-        let is_recreated = |has_controller: bool, selector: Value, ready: &str| {
+        let is_recreated = |kind: &str, has_controller: bool, selector: Value, ready: &str| {
             let owner =
-                json!({"apiVersion": "v1", "kind": "K", "name": "db", "uid": "u", "controller": has_controller});
+                json!({"apiVersion": "v1", "kind": kind, "name": "db", "uid": "u", "controller": has_controller});
             let pod = json!({
                 "metadata": {"ownerReferences": [owner]},
                 "spec": {"nodeName": "own", "nodeSelector": selector, "containers": []},
@@ -79,10 +80,11 @@ mod tests {
             is_recreated_on(&serde_json::from_value(pod).unwrap(), &serde_json::from_value(node).unwrap())
         };
 
-        assert!(is_recreated(true, json!({}), "True"));
-        assert!(!is_recreated(false, json!({}), "True"));
-        assert!(!is_recreated(true, json!({"disk": "fast"}), "True"));
-        assert!(!is_recreated(true, json!({}), "False"));
+        assert!(is_recreated("K", true, json!({}), "True"));
+        assert!(!is_recreated("DaemonSet", true, json!({}), "True"));
+        assert!(!is_recreated("K", false, json!({}), "True"));
+        assert!(!is_recreated("K", true, json!({"disk": "fast"}), "True"));
+        assert!(!is_recreated("K", true, json!({}), "False"));
     }
 
     #[test]
