@@ -12,6 +12,7 @@ pub(crate) mod host;
 mod loop_device;
 mod peer_timer;
 mod plan;
+mod resync_pacing;
 pub(crate) mod shutdown;
 #[cfg(test)]
 mod simulation;

@@ -5,35 +5,65 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::files::METADATA;
 use super::{ReplicaHandle, ReplicatedVolumes, drbd};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk is hung after this many intervals without progress. SD cards can pause for several seconds.
 const HUNG_AFTER_INTERVALS: u32 = 4;
+const SECTOR_BYTES: u64 = 512;
 
 /// The requests of a replica's two loop devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Requests {
-    completed: u64,
-    pending: u64,
+pub(super) struct Requests {
+    pub(super) completed: u64,
+    pub(super) pending: u64,
+    pub(super) writes: u64,
+    pub(super) written_bytes: u64,
+    /// The sum of the times that the completed writes took.
+    pub(super) write_milliseconds: u64,
 }
 
 impl Requests {
-    fn read(minor: u16) -> Self {
-        let devices = fs::read_dir(format!("/sys/block/drbd{minor}/slaves")).into_iter().flatten().flatten();
-        let lines = devices.filter_map(|device| fs::read_to_string(device.path().join("stat")).ok());
+    pub(super) fn read(minor: u16) -> Self {
+        Self::sum(loop_devices(minor))
+    }
+
+    fn sum(devices: impl Iterator<Item = PathBuf>) -> Self {
+        let lines = devices.filter_map(|device| fs::read_to_string(device.join("stat")).ok());
         lines.fold(Self::default(), |sum, line| sum.with_device(&line))
     }
 
     /// Adds the `stat` file of a block device.
     fn with_device(self, stat: &str) -> Self {
         let field = |index| stat.split_whitespace().nth(index).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-        let [reads, writes, in_flight] = [0, 4, 8].map(field);
-        Self { completed: self.completed + reads + writes, pending: self.pending + in_flight }
+        let [reads, writes, written_sectors, write_milliseconds, in_flight] = [0, 4, 6, 7, 8].map(field);
+
+        Self {
+            completed: self.completed + reads + writes,
+            pending: self.pending + in_flight,
+            writes: self.writes + writes,
+            written_bytes: self.written_bytes + written_sectors * SECTOR_BYTES,
+            write_milliseconds: self.write_milliseconds + write_milliseconds,
+        }
     }
+}
+
+/// The sysfs directories of a replica's loop devices.
+fn loop_devices(minor: u16) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(format!("/sys/block/drbd{minor}/slaves")).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
+}
+
+pub(super) fn has_metadata_requests(minor: u16) -> bool {
+    let is_metadata = |device: &PathBuf| {
+        fs::read_to_string(device.join("loop/backing_file")).is_ok_and(|path| path.trim_end().ends_with(METADATA))
+    };
+    Requests::sum(loop_devices(minor).filter(is_metadata)).pending > 0
 }
 
 #[derive(Default)]

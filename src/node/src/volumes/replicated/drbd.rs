@@ -9,12 +9,10 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use nix::sys::stat::makedev;
-use nix::unistd::{SysconfVar, sysconf};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
 use super::disk_monitor::has_local_requests;
-use super::loop_device::WriteMode;
 use super::plan::{Connection, Device, Disk, Role};
 use crate::volumes::mountinfo;
 
@@ -28,13 +26,6 @@ pub(super) const OWNER: &str = "/run/rk-drbd-owner";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const FENCING: &str = "--fencing=resource-and-stonith";
 
-/// The receive buffers of one volume. A resync fills them if the disk is slow, and writes then queue behind that data.
-/// They also limit the resync to five times their size per second.
-const BUFFER_BYTES_WITH_DIRECT_IO: i64 = 32 << 20;
-/// Without direct I/O, a loop device flushes the disk for each page.
-const BUFFER_BYTES_WITHOUT_DIRECT_IO: i64 = 1 << 20;
-/// DRBD rejects a smaller value for `max-buffers`.
-const MIN_BUFFER_PAGES: i64 = 32;
 /// How long a forced detach waits for the requests that the disk is working on, and how often it checks them.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
@@ -259,9 +250,10 @@ impl Resource {
         self.command("disk-options", &DISK_OPTIONS).await
     }
 
-    /// Updates a connection that was made by an earlier release, or before the write mode was known.
-    pub(super) async fn resize_buffers(&self, endpoints: &Endpoints, mode: WriteMode) -> io::Result<()> {
-        let buffers = buffers_option(mode, page_bytes()?);
+    /// Sets the number of this node's receive buffers. The kernel first waits for DRBD's metadata writes, and blocks all
+    /// other DRBD commands meanwhile.
+    pub(super) async fn resize_buffers(&self, endpoints: &Endpoints, buffers: u64) -> io::Result<()> {
+        let buffers = format!("--max-buffers={buffers}");
         run(TOOL, &["net-options", &address(endpoints.own), &address(endpoints.peer), &buffers]).await.map(drop)
     }
 
@@ -272,7 +264,7 @@ impl Resource {
         self.command("verify", &["--start=0"]).await
     }
 
-    pub(super) async fn connect(&self, endpoints: &Endpoints, mode: WriteMode, discards: bool) -> io::Result<()> {
+    pub(super) async fn connect(&self, endpoints: &Endpoints, buffers: u64, discards: bool) -> io::Result<()> {
         // DRBD would retry without an error.
         if TcpListener::bind(endpoints.own).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
             let port = endpoints.own.port();
@@ -280,7 +272,7 @@ impl Resource {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
 
-        let buffers = buffers_option(mode, page_bytes()?);
+        let buffers = format!("--max-buffers={buffers}");
         let (own, peer) = (address(endpoints.own), address(endpoints.peer));
         let secret = format!("--shared-secret={}", endpoints.secret);
         let mut arguments = [&["connect", &self.name, &own, &peer, &secret, &buffers], &NET_OPTIONS[..]].concat();
@@ -334,18 +326,6 @@ impl Resource {
         }
         Ok(())
     }
-}
-
-fn page_bytes() -> io::Result<i64> {
-    Ok(sysconf(SysconfVar::PAGE_SIZE)?.unwrap_or(4096))
-}
-
-fn buffers_option(mode: WriteMode, page_bytes: i64) -> String {
-    let bytes = match mode {
-        WriteMode::Direct => BUFFER_BYTES_WITH_DIRECT_IO,
-        WriteMode::Buffered | WriteMode::Unconfirmed => BUFFER_BYTES_WITHOUT_DIRECT_IO,
-    };
-    format!("--max-buffers={}", (bytes / page_bytes).max(MIN_BUFFER_PAGES))
 }
 
 fn address(address: SocketAddr) -> String {
@@ -459,14 +439,6 @@ exists -
         assert_eq!(changed("Established", "VerifyS"), Device { is_comparing: true, ..healthy });
         assert!(State(Some(STATE.into())).device(&Resource::new("v", 17001)).is_err());
         assert!(parse(STATE.trim_end_matches("exists -\n"), "rk-other").is_err(), "a cut listing proves no absence");
-    }
-
-    #[test]
-    fn a_replica_without_direct_io_has_fewer_buffers() {
-        assert_eq!(buffers_option(WriteMode::Direct, 4096), "--max-buffers=8192");
-        assert_eq!(buffers_option(WriteMode::Buffered, 4096), "--max-buffers=256");
-        assert_eq!(buffers_option(WriteMode::Unconfirmed, 4096), "--max-buffers=256");
-        assert_eq!(buffers_option(WriteMode::Buffered, 64 << 10), "--max-buffers=32", "the minimum of DRBD");
     }
 
     #[test]

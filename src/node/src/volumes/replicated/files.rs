@@ -21,7 +21,7 @@ use super::plan::Files;
 use crate::node_status::machine;
 
 const DATA: &str = "data.img";
-const METADATA: &str = "metadata.img";
+pub(super) const METADATA: &str = "metadata.img";
 const ID: &str = "id";
 const HISTORY: &str = "history";
 /// In the order of their deletion.

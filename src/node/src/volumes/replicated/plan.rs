@@ -77,6 +77,10 @@ impl Device {
         self.connection == Connection::Connected && (self.disk == Disk::Diskless || self.peer_disk == Disk::Diskless)
     }
 
+    pub(super) fn is_resync_target(&self) -> bool {
+        self.connection == Connection::Connected && (self.disk, self.peer_disk) == (Disk::Inconsistent, Disk::UpToDate)
+    }
+
     pub(super) fn is_in_sync(&self) -> bool {
         self.connection == Connection::Connected && (self.disk, self.peer_disk) == (Disk::UpToDate, Disk::UpToDate)
     }

@@ -11,6 +11,7 @@ use std::{io, mem};
 
 use client::backoff::{self, Backoff};
 use client::{Api, format_error};
+use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
 use objects::pods::{is_terminal, uses_claim};
@@ -19,11 +20,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use super::comparison::{self, Next};
+use super::disk_monitor::has_metadata_requests;
 use super::drbd::{self, Endpoints, Resource};
 use super::files::ReplicaDir;
 use super::loop_device::WriteMode;
 use super::peer_timer::PeerTimer;
 use super::plan::{self, Connection, Demand, Device, Files, Input, Link, PeerNode, Role, Step};
+use super::resync_pacing::{self, Pacer};
 use super::{ReplicaHandle, ReplicaStatus, host};
 use crate::volumes::{VolumeContext, hung_io};
 
@@ -38,6 +41,7 @@ const REPORT_AFTER_FAILURES: u32 = 3;
 /// A healthy replica needs a server only for its next comparison.
 const SETTLED_OFFLINE_DELAY: Duration = Duration::from_secs(600);
 const COMPARISON_RETRY_DELAY: Duration = Duration::from_secs(30);
+const BUSY_DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A comparison reads the whole volume, so a node starts one at a time.
 static COMPARISON_SLOT: Semaphore = Semaphore::const_new(1);
@@ -94,6 +98,10 @@ pub(super) struct Worker {
     files: Option<Files>,
     /// `None` until this process has configured the loop devices.
     write_mode: Option<WriteMode>,
+    /// The number of the connection's receive buffers. `None` until this process has set it.
+    buffers: Option<u64>,
+    resize_retry_at: Option<Instant>,
+    pacer: Option<Pacer>,
     comparison: Option<RunningComparison>,
     peer_timer: PeerTimer,
     request_timeout: Duration,
@@ -121,6 +129,9 @@ impl Worker {
             created_files: None,
             files: None,
             write_mode: None,
+            buffers: None,
+            resize_retry_at: None,
+            pacer: None,
             comparison: None,
             peer_timer: PeerTimer::default(),
             request_timeout: REQUEST_TIMEOUTS.0,
@@ -147,8 +158,12 @@ impl Worker {
                     Some(Instant::now() + STEP_RETRY_DELAYS.1)
                 }
             };
+            let deadline = deadline.into_iter().chain(self.resize_retry_at.take()).min();
+
             while self.surroundings().as_ref() == Some(&seen) {
+                let pace_change = OptionFuture::from(self.pacer.as_mut().map(Pacer::changed));
                 tokio::select! {
+                    Some(()) = pace_change => break,
                     () = backoff::until(deadline) => break,
                     () = self.handle.wake.notified() => break,
                     Ok(()) = changes.changed() => {}
@@ -222,6 +237,7 @@ impl Worker {
         }
         self.read_files(device).await?;
         self.drop_interrupted_comparison(device);
+        self.update_pacer(device);
 
         let link = self.link(device, seen).await?;
         let timer = self.peer_timer.overdue_at().filter(|at| Instant::now() < *at);
@@ -230,6 +246,10 @@ impl Worker {
 
         let step = plan::next_step(&input);
         if !is_online && (step == Step::Wait || !step.works_offline(&input)) {
+            if step == Step::Wait && self.write_mode.is_some() {
+                self.resize_buffers(device).await;
+            }
+
             // Without a server, only a device that needs a decision has to keep asking for one.
             let is_settled = step == Step::Wait
                 && seen.version == self.volume.metadata.resource_version
@@ -328,11 +348,9 @@ impl Worker {
         if self.write_mode.is_none() && device.role != Role::Suspended {
             let (_, mode) = self.dir.loop_devices().await?;
             self.resource.apply_disk_options().await?;
-            if let Some(endpoints) = &self.endpoints {
-                self.resource.resize_buffers(endpoints, mode).await?;
-            }
             self.write_mode = Some(mode);
         }
+        self.resize_buffers(Some(device)).await;
 
         let now = jiff::Timestamp::now().as_second();
         let has_started = self.comparison.is_some();
@@ -356,6 +374,45 @@ impl Worker {
         });
         self.report(warning.as_ref()).await;
         Ok(Outcome::Idle(delay.map(|delay| Instant::now() + delay)))
+    }
+
+    fn update_pacer(&mut self, device: Option<Device>) {
+        if device.is_some_and(|device| device.is_resync_target()) {
+            self.pacer.get_or_insert_with(|| Pacer::new(self.resource.minor));
+        } else {
+            self.pacer = None;
+        }
+    }
+
+    fn wanted_buffers(&self) -> u64 {
+        // After a restart of rk, the mode is unknown until `maintain` has run.
+        let mode = self.write_mode.unwrap_or(WriteMode::Buffered);
+        self.pacer.as_ref().map_or_else(|| resync_pacing::normal_buffers(mode), Pacer::buffers)
+    }
+
+    /// The size affects only the speed, so a failure does not delay other work.
+    async fn resize_buffers(&mut self, device: Option<Device>) {
+        let Some(endpoints) = &self.endpoints else { return };
+        let buffers = self.wanted_buffers();
+        let is_replicating =
+            device.is_some_and(|device| device.connection == Connection::Connected && device.role != Role::Suspended);
+        if !is_replicating || self.buffers == Some(buffers) {
+            return;
+        }
+
+        // If the disk hangs, the command would block the other volumes too.
+        if has_metadata_requests(self.resource.minor) {
+            self.resize_retry_at = Some(Instant::now() + BUSY_DISK_RETRY_DELAY);
+            return;
+        }
+
+        match self.resource.resize_buffers(endpoints, buffers).await {
+            Ok(()) => self.buffers = Some(buffers),
+            Err(error) => {
+                tracing::warn!(volume = self.name(), %error, "cannot resize the buffers of a replica; retrying");
+                self.resize_retry_at = Some(Instant::now() + STEP_RETRY_DELAYS.1);
+            }
+        }
     }
 
     fn drop_interrupted_comparison(&mut self, device: Option<Device>) {
@@ -543,9 +600,9 @@ impl Worker {
             }
             Step::Connect { discards } => {
                 let endpoints = seen.endpoints.as_ref().ok_or_else(|| io::Error::other("the peer has no address"))?;
-                // After a restart of rk, `maintain` finds the mode and corrects the connection.
-                let mode = self.write_mode.unwrap_or(WriteMode::Buffered);
-                resource.connect(endpoints, mode, discards).await
+                let buffers = self.wanted_buffers();
+                self.buffers = Some(buffers);
+                resource.connect(endpoints, buffers, discards).await
             }
             Step::Disconnect => resource.disconnect().await,
             Step::Initialize => resource.command("new-current-uuid", &["--clear-bitmap"]).await,
