@@ -75,7 +75,7 @@ impl Pacer {
             tokio::time::sleep_until(self.measured_at + INTERVAL).await;
 
             let requests = Requests::read(self.minor);
-            self.buffer_bytes = adjusted(old_bytes, self.last_requests, requests);
+            self.buffer_bytes = next_buffer_bytes(old_bytes, self.last_requests, requests);
             self.last_requests = requests;
             self.measured_at = Instant::now();
         }
@@ -83,7 +83,7 @@ impl Pacer {
 }
 
 /// Returns the next size of the buffers, given the disk's counters before and after one interval.
-fn adjusted(buffer_bytes: u64, before: Requests, after: Requests) -> u64 {
+fn next_buffer_bytes(buffer_bytes: u64, before: Requests, after: Requests) -> u64 {
     let writes = after.writes.saturating_sub(before.writes);
     let written_bytes = after.written_bytes.saturating_sub(before.written_bytes);
     let milliseconds = after.write_milliseconds.saturating_sub(before.write_milliseconds);
@@ -116,7 +116,7 @@ mod tests {
                 write_milliseconds: 10 * queued_bytes * 1000 / disk_rate,
                 ..Requests::default()
             };
-            buffer_bytes = adjusted(buffer_bytes, Requests::default(), second);
+            buffer_bytes = next_buffer_bytes(buffer_bytes, Requests::default(), second);
         }
         buffer_bytes
     }
@@ -147,7 +147,7 @@ mod tests {
         let idle = Requests::default();
         let stalled = Requests { pending: 3, ..idle };
 
-        assert_eq!(adjusted(MIB, idle, idle), MIB);
-        assert_eq!(adjusted(MIB, stalled, stalled), MIB);
+        assert_eq!(next_buffer_bytes(MIB, idle, idle), MIB);
+        assert_eq!(next_buffer_bytes(MIB, stalled, stalled), MIB);
     }
 }
