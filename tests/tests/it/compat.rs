@@ -9,6 +9,7 @@ mod dns;
 mod http;
 mod migration;
 mod nginx;
+mod rbac;
 mod replacements;
 mod spellings;
 mod traefik;

@@ -48,7 +48,7 @@ pub(crate) struct Attributes<'a> {
     /// The request's selectors, set only if a webhook may need them.
     pub(crate) selectors: Option<&'a Selectors>,
     /// The path of a non-resource request. All fields above except user and verb are then empty.
-    pub(crate) path: &'a str,
+    pub(crate) path: Option<&'a str>,
 }
 
 impl<'a> Attributes<'a> {
@@ -65,12 +65,12 @@ impl<'a> Attributes<'a> {
             name: "",
             selected_node: "",
             selectors: None,
-            path: "",
+            path: None,
         }
     }
 
     pub(crate) fn is_resource(&self) -> bool {
-        self.path.is_empty()
+        self.path.is_none()
     }
 
     /// Upstream's denial message, which follows `... is forbidden: `.

@@ -90,7 +90,7 @@ impl Authorizer for CelAuthorizer<'_> {
             subresource: &subject.subresource,
             namespace: &subject.namespace,
             name: &subject.name,
-            path: subject.path.as_deref().unwrap_or_default(),
+            path: subject.path.as_deref(),
             ..Attributes::for_user(account.as_ref().unwrap_or(user))
         };
         // RBAC is evaluated from memory. An expression cannot wait for an authorization webhook.

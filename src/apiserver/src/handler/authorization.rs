@@ -66,7 +66,7 @@ pub(super) async fn authorize_path(call: &RequestContext, verb: &str, path: &str
     if ALWAYS_ALLOWED.contains(&path) {
         return Ok(String::new());
     }
-    let attributes = Attributes { user: &call.user, verb, path, ..Attributes::for_user(&call.user) };
+    let attributes = Attributes { user: &call.user, verb, path: Some(path), ..Attributes::for_user(&call.user) };
     match call.api.authz.authorize(&attributes).await {
         Decision::Allow(reason) => Ok(reason),
         Decision::Deny(_) | Decision::NoOpinion(_) => Err(Status::forbidden_path(&call.user.name, verb, path)),
@@ -95,7 +95,7 @@ pub(super) async fn authorize_resource(
         name: selected.unwrap_or(&at.name),
         selected_node: node.as_deref().or(fields.exact("spec.nodeName")).unwrap_or_default(),
         selectors: selectors.as_ref(),
-        path: "",
+        path: None,
     };
     let reason = call.api.authz.require(&attributes).await?;
     if verb != "create" && is_pod_stream(at, call.headers()) {

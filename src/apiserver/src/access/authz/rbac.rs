@@ -339,7 +339,7 @@ fn covers_resource(rule: &PolicyRule, verb: &str, group: &str, resource: &str, n
 fn covers_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
     has(Some(&rule.verbs), verb)
         && any(rule.non_resource_urls.as_deref(), |own| match own.strip_suffix('*') {
-            Some(prefix) => path.starts_with(prefix),
+            Some(prefix) => path.starts_with(prefix.trim_end_matches('*')),
             None => own == path,
         })
 }
@@ -362,29 +362,32 @@ pub(crate) fn describe(rule: &PolicyRule) -> String {
 
 /// Whether a rule allows a request.
 pub(crate) fn allows(rule: &PolicyRule, requested: &Attributes<'_>) -> bool {
-    if !rule.verbs.iter().any(|verb| verb == "*" || verb == requested.verb) {
-        return false;
+    if let Some(path) = requested.path {
+        return covers_path(rule, requested.verb, path);
     }
-    if !requested.is_resource() {
-        return any(rule.non_resource_urls.as_deref(), |url| match url.strip_suffix('*') {
-            Some(prefix) => requested.path.starts_with(prefix),
-            None => url == requested.path,
-        });
-    }
-    any(rule.api_groups.as_deref(), |group| group == "*" || group == requested.group)
+
+    // As upstream, the empty name in a rule matches the requests that have no name, such as a list.
+    let names = rule.resource_names.as_deref().unwrap_or_default();
+
+    has(Some(&rule.verbs), requested.verb)
+        && has(rule.api_groups.as_deref(), requested.group)
         && any(rule.resources.as_deref(), |resource| resource_matches(resource, requested))
-        && (rule.resource_names.as_deref().unwrap_or_default().is_empty()
-            || any(rule.resource_names.as_deref(), |name| !requested.name.is_empty() && name == requested.name))
+        && (names.is_empty() || names.iter().any(|name| name == requested.name))
 }
 
+/// Compares a rule's resource with the request's `resource/subresource`. Either part can contain a slash, as in an
+/// access review of the resource `pods/status`, so the rule cannot be split at its first slash.
 fn resource_matches(rule: &str, requested: &Attributes<'_>) -> bool {
     if rule == "*" {
         return true;
     }
-    match rule.split_once('/') {
-        None => requested.subresource.is_empty() && rule == requested.resource,
-        Some((resource, sub)) => sub == requested.subresource && (resource == "*" || resource == requested.resource),
+
+    if requested.subresource.is_empty() {
+        return rule == requested.resource;
     }
+
+    let parent = rule.strip_suffix(requested.subresource).and_then(|rest| rest.strip_suffix('/'));
+    parent.is_some_and(|parent| parent == "*" || parent == requested.resource)
 }
 
 #[cfg(test)]
@@ -417,6 +420,44 @@ mod tests {
     }
 
     #[test]
+    fn compares_the_joined_resource_and_subresource() {
+        let user = User::new("u", Vec::<String>::new());
+
+        for (granted, resource, subresource, expected) in [
+            ("pods/status", "pods/status", "", true),
+            ("pods/status", "pods", "status", true),
+            ("pods/a/b", "pods/a", "b", true),
+            ("pods/a/b", "pods", "a/b", true),
+            ("https://vault.example.com", "https://vault.example.com", "", true),
+            ("pods", "pods/status", "", false),
+            ("pods/status", "pods", "", false),
+            ("podsstatus", "pods", "status", false),
+            ("*/status", "pods/status", "", false),
+            ("pods/*", "pods", "exec", false),
+            ("pods/", "pods", "", false),
+            ("*/", "secrets", "", false),
+        ] {
+            let requested = Attributes { verb: "get", resource, subresource, ..Attributes::for_user(&user) };
+            let is_allowed = allows(&rule(&["get"], &[""], &[granted], &[]), &requested);
+            assert_eq!(is_allowed, expected, "{granted} for {resource:?} and {subresource:?}");
+        }
+    }
+
+    #[test]
+    fn empty_resource_name_matches_only_requests_without_a_name() {
+        let user = User::new("u", Vec::<String>::new());
+        let list = Attributes { verb: "list", resource: "pods", ..Attributes::for_user(&user) };
+        let with_names = |names: &[&str]| rule(&["list"], &[""], &["pods"], names);
+
+        assert!(allows(&with_names(&[""]), &list));
+        assert!(!allows(&with_names(&[""]), &Attributes { name: "a", ..list }));
+
+        // A user cannot turn a name into the empty name, or the empty name into all names.
+        assert_eq!(missing(&[with_names(&["a"])], &with_names(&[""])).len(), 1);
+        assert_eq!(missing(&[with_names(&[""])], &with_names(&[])).len(), 1);
+    }
+
+    #[test]
     fn reports_missing_permissions_per_verb() {
         let own = [rule(&["get"], &["*"], &["*"], &[]), rule(&["list"], &[""], &["pods"], &[])];
         let told = |own: &[PolicyRule], requested: &PolicyRule| -> Vec<String> {
@@ -443,13 +484,16 @@ mod tests {
         let user = User::new("u", Vec::<String>::new());
         let rule = PolicyRule {
             verbs: vec!["get".into()],
-            non_resource_urls: Some(vec!["/healthz".into(), "/apis/*".into()]),
+            non_resource_urls: Some(vec!["/healthz".into(), "/apis/*".into(), "/logs/**".into(), "/".into()]),
             ..PolicyRule::default()
         };
-        let at = |path| Attributes { verb: "get", path, ..Attributes::for_user(&user) };
+        let at = |path| Attributes { verb: "get", path: Some(path), ..Attributes::for_user(&user) };
         assert!(allows(&rule, &at("/healthz")));
         assert!(allows(&rule, &at("/apis/apps")));
         assert!(!allows(&rule, &at("/healthz/x")));
+        assert!(allows(&rule, &at("/logs/x")));
+        assert!(!allows(&rule, &at("/logs")));
+        assert!(!allows(&rule, &at("")));
     }
 
     #[test]

@@ -92,7 +92,7 @@ fn review(attributes: &Attributes<'_>, version: ReviewVersion) -> Value {
         ];
         ("resourceAttributes", named.into_iter().filter(|(_, value)| !value.is_empty()).collect::<Vec<_>>())
     } else {
-        ("nonResourceAttributes", vec![("path", attributes.path), ("verb", attributes.verb)])
+        ("nonResourceAttributes", vec![("path", attributes.path.unwrap_or_default()), ("verb", attributes.verb)])
     };
     spec[fields.0] = fields.1.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).collect();
     if let Some(selectors) = attributes.selectors {
@@ -135,8 +135,10 @@ mod tests {
         let resource = json!({"verb": "get", "version": "v1", "resource": "pods", "name": "a"});
         let spec = json!({"user": "jane", "groups": ["dev", "system:authenticated"], "resourceAttributes": resource});
         assert_eq!(sent["spec"], spec);
-        let sent =
-            review(&Attributes { verb: "get", path: "/x", ..Attributes::for_user(&user) }, ReviewVersion::V1Beta1);
+        let sent = review(
+            &Attributes { verb: "get", path: Some("/x"), ..Attributes::for_user(&user) },
+            ReviewVersion::V1Beta1,
+        );
         assert_eq!(sent["spec"]["group"], json!(["dev", "system:authenticated"]));
         assert_eq!(sent["spec"]["nonResourceAttributes"], json!({"path": "/x", "verb": "get"}));
     }

@@ -202,14 +202,13 @@ async fn decide(call: &RequestContext, user: &User, spec: &ReviewSpec, namespace
             name: &name,
             selected_node: selectors.exact("spec.nodeName").unwrap_or_default(),
             selectors: Some(&selectors),
-            path: "",
+            path: None,
         };
         call.api.authz.authorize(&requested).await
     } else {
         let requested = spec.non_resource_attributes.clone().unwrap_or_default();
         let (verb, path) = (text(&requested.verb), text(&requested.path));
-        let path = if path.is_empty() { "/".to_owned() } else { path };
-        let requested = Attributes { verb: &verb, path: &path, ..Attributes::for_user(user) };
+        let requested = Attributes { verb: &verb, path: Some(&path), ..Attributes::for_user(user) };
         call.api.authz.authorize(&requested).await
     };
     let mut status = json!({ "allowed": matches!(decision, Decision::Allow(_)) });
