@@ -37,6 +37,7 @@ struct Controller {
     statuses: Expectations,
     edits: ScheduleChanges,
     events: EventRecorder,
+    host_zone: TimeZone,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -48,18 +49,18 @@ pub(crate) fn start(context: &Context) {
     let events = context.recorder("cronjob-controller");
     let (expectations, statuses, edits) =
         (Expectations::default(), Expectations::default(), ScheduleChanges::default());
+    let host_zone = time_zone::of_host(std::env::var("TZ").ok().as_deref());
+
     context.run(
         queue,
-        Controller { context: context.clone(), crons, jobs, expectations, statuses, edits, events },
+        Controller { context: context.clone(), crons, jobs, expectations, statuses, edits, events, host_zone },
         ready,
     );
 }
 
-/// The schedule's time zone; UTC by default.
-fn zone_of(cron: &CronJob) -> Result<TimeZone, String> {
-    let spec = &cron.spec;
-    let prefixed = plan::prefixed_zone(&spec.schedule).map(|(zone, _)| zone);
-    let Some(name) = spec.time_zone.as_deref().or(prefixed) else { return Ok(TimeZone::UTC) };
+/// The schedule's time zone. The default is the host's.
+fn zone_of(cron: &CronJob, host_zone: &TimeZone) -> Result<TimeZone, String> {
+    let Some(name) = plan::zone_name(&cron.spec) else { return Ok(host_zone.clone()) };
     time_zone::find(name).ok_or_else(|| format!("invalid timeZone: \"{name}\": unknown time zone {name}"))
 }
 
@@ -165,7 +166,7 @@ impl Reconcile for Controller {
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
         let mut jobs: Vec<Arc<Job>> = controller_ref::owned(&self.jobs, &key.namespace, uid);
         jobs.retain(|job| controller_ref::is_controlled_by(&job.metadata, uid));
-        let zone = zone_of(&cron);
+        let zone = zone_of(&cron, &self.host_zone);
         let plan = plan::plan(&cron, &jobs, zone.as_ref().map_err(Clone::clone), edited, now);
         let next = plan.next;
         self.apply_plan(&key, &cron, plan).await?;
@@ -249,6 +250,19 @@ mod tests {
         let _stop = started(&fake);
         fake.wait_for(|f| (f.list::<Job>().len() == 2).then_some(())).await.expect("a new job");
         assert!(fake.writes().iter().any(|write| write.starts_with("DELETE ")));
+    }
+
+    #[test]
+    fn host_time_zone_is_the_default() {
+        let host_zone = time_zone::of_host(Some("Asia/Tokyo"));
+        let hour = |cron: &CronJob| zone_of(cron, &host_zone).unwrap().to_datetime(Timestamp::UNIX_EPOCH).hour();
+
+        assert_eq!(hour(&cron("@daily")), 9);
+        assert_eq!(hour(&cron("TZ=UTC @daily")), 0);
+
+        let mut explicit = cron("@daily");
+        explicit.spec.time_zone = Some("Etc/UTC".into());
+        assert_eq!(hour(&explicit), 0);
     }
 
     #[tokio::test]

@@ -103,9 +103,14 @@ pub(super) fn plan(
 }
 
 /// The schedule without a leading `TZ=…`, and the zone it names.
-pub(super) fn prefixed_zone(schedule: &str) -> Option<(&str, &str)> {
+fn prefixed_zone(schedule: &str) -> Option<(&str, &str)> {
     let rest = schedule.strip_prefix("CRON_TZ=").or_else(|| schedule.strip_prefix("TZ="))?;
     rest.split_once(' ').map(|(zone, rest)| (zone, rest.trim()))
+}
+
+/// The time zone that the CronJob names, if any.
+pub(super) fn zone_name(spec: &CronJobSpec) -> Option<&str> {
+    spec.time_zone.as_deref().or_else(|| prefixed_zone(&spec.schedule).map(|(zone, _)| zone))
 }
 
 fn bare(schedule: &str) -> &str {
@@ -217,6 +222,18 @@ fn last_before(
     (latest, schedule.next(latest, zone))
 }
 
+/// Whether the run at `at` has already happened, at the same date and time in UTC. Earlier releases used UTC instead of
+/// the host's time zone. West of UTC, the last run of each CronJob would therefore look missed after an upgrade.
+fn already_ran_in_utc(cron: &CronJob, schedule: &Schedule, zone: &TimeZone, at: Timestamp) -> bool {
+    let Some(last) = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref()) else { return false };
+    let Ok(just_before) = last.0.checked_sub(SignedDuration::from_secs(1)) else { return false };
+
+    zone_name(&cron.spec).is_none()
+        && matches!(schedule, Schedule::At(_))
+        && zone.to_datetime(at) == TimeZone::UTC.to_datetime(last.0)
+        && schedule.next(just_before, zone) != Some(last.0)
+}
+
 fn start(
     cron: &CronJob,
     (schedule, zone): (&Schedule, &TimeZone),
@@ -245,6 +262,9 @@ fn start(
     };
     plan.next = due.next.and_then(|next| Duration::try_from(next.duration_since(now)).ok());
     let Some(at) = due.at else { return };
+    if edited.is_none() && already_ran_in_utc(cron, schedule, zone, at) {
+        return;
+    }
     if due.missed > MANY_MISSED {
         let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
         plan.events.push(warning("TooManyMissedTimes", message));
@@ -397,6 +417,29 @@ mod tests {
         let at = |now: &str| plan(&cron, &[], Ok(&TimeZone::UTC), edited, when(now));
         assert_eq!((created(&at("00:26:00")), at("00:26:00").next), (None, Some(Duration::from_secs(240))));
         assert_eq!(created(&at("00:30:00")), Some(when("00:30:00")));
+    }
+
+    #[test]
+    fn change_from_utc_to_the_host_time_zone_neither_repeats_nor_skips_a_run() {
+        let in_2027 = |text: &str| format!("2027-{text}:00Z").parse::<Timestamp>().unwrap();
+
+        for (schedule, offset, now, expected) in [
+            ("0 3 1 * *", -5, "01-01T08:00", None),
+            ("0 3 1 * *", -5, "01-15T12:00", None),
+            ("0 3 1 * *", -5, "02-01T08:00", Some("02-01T08:00")),
+            ("0 3 * * *", 9, "01-01T12:00", None),
+            ("0 3 * * *", 9, "01-01T20:00", Some("01-01T18:00")),
+            ("0 3,22 * * *", -5, "01-01T08:00", Some("01-01T08:00")),
+            ("@every 5h", -5, "01-01T08:00", Some("01-01T08:00")),
+        ] {
+            let mut cron = cron(|spec| spec.schedule = schedule.into());
+            cron.status.get_or_insert_default().last_schedule_time = Some(Time(in_2027("01-01T03:00")));
+            let zone = TimeZone::fixed(jiff::tz::offset(offset));
+
+            let plan = plan(&cron, &[], Ok(&zone), None, in_2027(now));
+            assert_eq!(created(&plan), expected.map(in_2027), "{schedule} at {now}");
+            assert!(plan.next.is_some());
+        }
     }
 
     #[test]

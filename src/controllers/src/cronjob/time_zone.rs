@@ -11,6 +11,12 @@ pub(super) fn find(name: &str) -> Option<TimeZone> {
     TimeZone::tzif(name, data).ok()
 }
 
+/// The host's time zone: that of the `TZ` variable or of `/etc/localtime`, and otherwise UTC. `variable` is the value
+/// of `TZ`, which can name a time zone that only the built-in database has.
+pub(super) fn of_host(variable: Option<&str>) -> TimeZone {
+    variable.and_then(|name| find(name.trim_start_matches(':'))).unwrap_or_else(TimeZone::system)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
