@@ -81,6 +81,11 @@ async fn run(context: Arc<EvictionContext>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last_seen, mut memory_limit) = (PressureLastSeen::default(), PodsMemoryLimit::default());
     let started_at = Instant::now();
+
+    // After a reboot there are no containers, so only the pod list shows which images are in use.
+    memory_limit.enforce(&context);
+    context.pods.synced().await;
+
     loop {
         ticks.tick().await;
         let left_to_pods = memory_limit.enforce(&context).unwrap_or(u64::MAX);
@@ -189,11 +194,31 @@ fn retained_images(context: &EvictionContext) -> HashSet<String> {
     let mut retained: HashSet<String> = containers.map(|container| container.image_id.clone()).collect();
     retained.extend(context.volumes.images());
 
+    let mut desired = context.pods.list();
+    desired.retain(|pod| context.is_bound_here(pod));
+    let names: HashSet<&str> = desired.iter().flat_map(|pod| needed_images(pod)).collect();
+    let needed = names.into_iter().filter_map(|name| context.runtime.images().get_without_config(name));
+    retained.extend(needed.map(|image| image.id));
+
     let minimum_age = jiff::SignedDuration::try_from(context.config.image_gc.minimum_age).unwrap_or_default();
     let now = jiff::Timestamp::now();
     let images = context.runtime.images().list_without_config().into_iter();
     retained.extend(images.filter(|image| now.duration_since(image.added_at) < minimum_age).map(|image| image.id));
     retained
+}
+
+/// The images that the pod needs for its next start, whether or not it has containers now.
+fn needed_images(pod: &Pod) -> Vec<&str> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    if objects::pods::is_terminal(pod) && !is_static(pod) {
+        return Vec::new();
+    }
+
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let mut names: Vec<&str> = containers.filter_map(|container| container.image.as_deref()).collect();
+    names.extend(spec.ephemeral_containers.iter().flatten().filter_map(|container| container.image.as_deref()));
+    names.extend(spec.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref()?.reference.as_deref()));
+    names
 }
 
 /// Removes unused images, oldest first, because their records need too much memory.
@@ -339,6 +364,25 @@ mod tests {
         let above_high = rank(&pod(100, "1Mi"), 9 << 20, "memory");
         let below = rank(&pod(0, "1Gi"), 5 << 20, "memory");
         assert!(above_low > above_high && above_high > below);
+    }
+
+    #[test]
+    fn a_pod_needs_all_its_images_until_it_has_finished() {
+        let in_phase = |phase: &str| -> Pod {
+            serde_json::from_value(serde_json::json!({"metadata": {}, "status": {"phase": phase}, "spec": {
+                "containers": [{"name": "a", "image": "app"}],
+                "initContainers": [{"name": "i", "image": "init"}],
+                "ephemeralContainers": [{"name": "d", "image": "debug"}],
+                "volumes": [{"name": "m", "image": {"reference": "model"}}, {"name": "e", "emptyDir": {}}]}}))
+            .unwrap()
+        };
+
+        for phase in ["Pending", "Running"] {
+            assert_eq!(needed_images(&in_phase(phase)), ["app", "init", "debug", "model"]);
+        }
+        for phase in ["Succeeded", "Failed"] {
+            assert!(needed_images(&in_phase(phase)).is_empty());
+        }
     }
 
     #[test]

@@ -13,6 +13,37 @@ use serde_json::json;
 use crate::test_host::{NODE, SERVE, is_phase, is_ready, on_test_host, shell};
 
 #[test]
+fn a_reboot_with_a_full_disk_keeps_the_images_of_pods() {
+    on_test_host(|machine, rk| async move {
+        // The oldest image is removed first, so the unused image is the last candidate.
+        let names = ["init", "app", "unused"];
+        for name in names {
+            let config = runtime::ImageConfig { user: name.to_owned(), ..Default::default() };
+            rk.runtime.images().add_layer_image(&name.parse().unwrap(), &[], &config).unwrap();
+            rk.runtime.images().pin(name, false).unwrap();
+        }
+
+        // The missing ConfigMap keeps the pod from getting containers.
+        let spec = json!({
+            "initContainers": [{"name": "i", "image": "init", "imagePullPolicy": "Never"}],
+            "containers": [{"name": "c", "image": "app", "imagePullPolicy": "Never",
+                "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
+            "volumes": [{"name": "v", "configMap": {"name": "missing"}}]});
+        machine.create("waits", spec);
+        machine.pod("waits", "a status", |pod| pod.status.as_ref()?.container_statuses.clone()).await;
+        rk.store.flush();
+
+        machine.image_gc.set(node::ImageGc { high_percent: 0, low_percent: 0, minimum_age: Duration::ZERO }).unwrap();
+        let rk = machine.reboot(rk).await;
+
+        let is_present = |name: &str| rk.runtime.images().get(name).is_some();
+        crate::waits::until("garbage collection", &machine.path("runtime"), || !is_present("unused")).await;
+        assert_eq!(names.map(is_present), [true, true, false]);
+        (machine, rk)
+    });
+}
+
+#[test]
 fn pods_over_their_storage_limit_are_evicted_and_others_stay() {
     on_test_host(|machine, rk| async move {
         let write = |to: &str| shell("c", &format!("busybox dd if=/dev/zero of={to} bs=1M count=8; {SERVE}"));

@@ -38,6 +38,8 @@ pub(crate) struct TestHost {
     number: u32,
     /// The GPU settings for the next start of rk. Initially there are no GPUs.
     pub(crate) gpus: OnceLock<gpu::Settings>,
+    /// The image garbage collection settings for the next start of rk.
+    pub(crate) image_gc: OnceLock<node::ImageGc>,
 }
 
 /// A running instance of rk on the host.
@@ -85,8 +87,13 @@ where
 {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = (std::process::id() * 8 + NUMBER.fetch_add(1, Ordering::Relaxed)) & 0x3fff;
-    let machine =
-        Arc::new(TestHost { dir: tempfile::tempdir().unwrap(), api: FakeApi::new(), number, gpus: OnceLock::new() });
+    let machine = Arc::new(TestHost {
+        dir: tempfile::tempdir().unwrap(),
+        api: FakeApi::new(),
+        number,
+        gpus: OnceLock::new(),
+        image_gc: OnceLock::new(),
+    });
     let rk = machine.start().await;
     import_busybox(&rk.runtime);
     let mut own: NodeObject = machine.api.get("", NODE).expect("the node registers");
@@ -178,6 +185,7 @@ impl TestHost {
                 inodes_free_percent: 0,
                 ..Eviction::default()
             },
+            image_gc: self.image_gc.get().cloned().unwrap_or_default(),
             timing: Timing { pressure_check: Duration::from_millis(500), ..Timing::default() },
             ..NodeConfig::default()
         };
