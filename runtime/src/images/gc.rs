@@ -17,6 +17,14 @@ use std::time::SystemTime;
 /// little disk space that the disk thresholds would not bound their number.
 pub(super) const MAX_INDEX_BYTES: usize = 8 << 20;
 
+impl super::Images {
+    /// A directory on the file system that holds the images.
+    #[doc(hidden)]
+    pub fn file_system_path(&self) -> PathBuf {
+        self.snapshots_dir()
+    }
+}
+
 impl Store {
     /// Records the use of an image. `layers` are its layers, topmost first; the top one represents the image.
     pub(super) fn record_use(&self, layers: &[LayerName]) {

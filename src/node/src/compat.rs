@@ -435,6 +435,7 @@ mod start {
             stop: CancellationToken,
         ) -> Result<Node, StartError> {
             let options = LaunchOptions {
+                eviction_hard: Default::default(),
                 launcher,
                 runtime_handler_aliases,
                 usage_sample_interval: USAGE_SAMPLE_INTERVAL,

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
+use crate::eviction::thresholds::EvictionThresholds;
 
 /// Makes a subsystem's context dereference to its `base` field, so that it can be used wherever a [`Context`] is
 /// expected.
@@ -41,6 +42,7 @@ pub(crate) struct Ipv6State {
 /// Shared by reference. After the start, only the values inside channels change.
 pub(crate) struct Context {
     pub(crate) config: NodeConfig,
+    pub(crate) eviction_hard: EvictionThresholds,
     /// The RuntimeClass handler names that select rk's runtime.
     pub(crate) runtime_handlers: BTreeSet<String>,
     /// The bytes of memory that rk can use: the machine's, or less if a cgroup limits rk.

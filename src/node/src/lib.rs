@@ -53,6 +53,8 @@ pub use config::{Eviction, ImageGc, ImageVerification, NodeConfig, Timing};
 pub use devices::gpu_sharing_config::FILE as GPU_CONFIG;
 pub use devices::gpu_usage::{GpuHolder, GpuProcess, GpuUse};
 pub use devices::topology::TopologyPolicy;
+#[doc(hidden)]
+pub use eviction::thresholds::{EvictionThreshold, EvictionThresholds, PressureSignal};
 pub use images::pull_authorization::proof as image_proof;
 pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
 pub use network::dual_stack::lasting as lasting_ipv6;

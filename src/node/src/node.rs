@@ -87,6 +87,8 @@ pub struct LaunchOptions {
     pub is_upgrade_trial: bool,
     /// `--network-external-ip`
     pub network_external_ip: bool,
+    /// Overrides the thresholds in [`NodeConfig::eviction`].
+    pub eviction_hard: crate::EvictionThresholds,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -157,7 +159,7 @@ impl Node {
         let (path, private) = (config.pod_logs.clone(), Permissions::from_mode(0o750));
         std::fs::set_permissions(&path, private).map_err(|source| StartError::Folder { path, source })?;
         let data_plane = Arc::new(DataPlane::adopt(&options.launcher, &stop).await);
-        let settings = (config, options.runtime_handler_aliases);
+        let settings = (config, options.runtime_handler_aliases, options.eviction_hard);
         let subsystems = Arc::new(Subsystems::new(settings, client, informers, runtime, net, data_plane, stop));
         let context = subsystems.base.clone();
         if reserved_memory::pods_memory_limit(&context.config, &subsystems.pods.machine) == 0 {

@@ -228,7 +228,7 @@ fn extended_resource_changes(devices: &DeviceManager, stored: &NodeStatus) -> BT
 }
 
 fn compute(context: &NodeStatusContext, health: NodeHealth, old: Option<&NodeStatus>, now: Timestamp) -> NodeStatus {
-    let mut resources = registration::resources(&context.config, &context.machine);
+    let mut resources = registration::resources(&context.config, &context.eviction_hard, &context.machine);
     context.devices.add_to_status(&mut resources);
     let (ips, stored) = (context.ips(), context.own_node());
     let stored = stored.as_ref().and_then(|node| node.status.as_ref());

@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::Pod;
 use runtime::{ContainerId, PodId, Runtime};
 use tokio::sync::watch;
 
-use crate::config::Eviction;
 use crate::context::{Context, deref_to_base};
 use crate::eviction::ephemeral_storage;
 use crate::eviction::reserved_memory::PodsMemoryLimit;
+use crate::eviction::thresholds::{EvictionThresholds, PressureSignal};
 use crate::images::ImagePuller;
 use crate::metrics::kubelet_metrics::{EvictionSignal, KubeletMetrics};
 use crate::node_status::health::NodeHealth;
@@ -52,23 +52,11 @@ pub(crate) struct EvictionContext {
 
 deref_to_base!(EvictionContext);
 
-/// The host's available resources at one instant.
-#[derive(Clone, Copy, Debug)]
-struct ResourceSample {
-    memory_available: u64,
-    nodefs_available_percent: u64,
-    inodes_free_percent: u64,
-    imagefs_available_percent: u64,
-    pids_available_percent: u64,
-}
+/// A signal, its available amount and its capacity.
+type Observation = (PressureSignal, u64, u64);
 
-impl ResourceSample {
-    fn has_disk_pressure(&self, eviction: &Eviction) -> bool {
-        self.nodefs_available_percent < u64::from(eviction.nodefs_available_percent)
-            || self.imagefs_available_percent < u64::from(eviction.imagefs_available_percent)
-            || self.inodes_free_percent < u64::from(eviction.inodes_free_percent)
-    }
-}
+/// The signals that are below their thresholds.
+type Shortages = BTreeMap<PressureSignal, Shortage>;
 
 /// Checks the host periodically. Never returns.
 pub(crate) fn task(context: &Arc<EvictionContext>) -> futures::future::BoxFuture<'static, ()> {
@@ -90,10 +78,7 @@ async fn run(context: Arc<EvictionContext>) {
         ticks.tick().await;
         let left_to_pods = memory_limit.enforce(&context).unwrap_or(u64::MAX);
         let checks_disk = checks_disk(context.runtime.images().is_preloading(), started_at.elapsed());
-        let mut sample = sample_now(&context);
-        if checks_disk
-            && sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100))
-        {
+        if checks_disk && is_above_high_threshold(&context) {
             collect_images(&context, image_bytes_to_free(&context)).await;
         }
         if context.runtime.images().is_index_full() {
@@ -101,19 +86,20 @@ async fn run(context: Arc<EvictionContext>) {
         }
         let now = Instant::now();
         let eviction = &context.config.eviction;
-        let memory_available = sample.memory_available.min(left_to_pods);
-        let memory = memory_available < eviction.memory_available;
-        let disk = checks_disk && sample.has_disk_pressure(eviction);
+        let mut low = shortages(&context.eviction_hard, &observe_host(&context, left_to_pods));
+        let disk = checks_disk && low.keys().any(|signal| signal.is_disk());
         if disk {
             // Reclaim unused files before evicting any pod.
             remove_exited_container_files(&context).await;
             collect_images(&context, u64::MAX).await;
-            sample = sample_now(&context);
+            low = shortages(&context.eviction_hard, &observe_host(&context, left_to_pods));
         }
+
+        let memory = low.contains_key(&PressureSignal::Memory);
         let health_now = NodeHealth {
             memory_pressure: last_seen.observe(0, memory, now, eviction.settle),
             disk_pressure: last_seen.observe(1, disk, now, eviction.settle),
-            pid_pressure: last_seen.observe(2, sample.pids_available_percent < 5, now, eviction.settle),
+            pid_pressure: last_seen.observe(2, low.contains_key(&PressureSignal::Pids), now, eviction.settle),
             ..NodeHealth::default()
         };
         context.health.send_if_modified(|health| {
@@ -123,11 +109,10 @@ async fn run(context: Arc<EvictionContext>) {
             *health = next;
             changed
         });
-        if memory {
-            let shortage = Shortage { threshold: eviction.memory_available, available: memory_available };
-            evict(&context, "memory", Some(shortage)).await;
-        } else if disk && sample.has_disk_pressure(eviction) {
-            evict(&context, "ephemeral-storage", disk_shortage(&context)).await;
+
+        low.retain(|signal, _| *signal == PressureSignal::Memory || (disk && signal.is_disk()));
+        if let Some((signal, shortage)) = low.pop_first() {
+            evict(&context, signal, shortage).await;
         }
     }
 }
@@ -149,32 +134,44 @@ impl PressureLastSeen {
         if under_pressure {
             *seen = Some(now);
         }
-        seen.is_some_and(|at| now.duration_since(at) < transition_period)
+        under_pressure || seen.is_some_and(|at| now.duration_since(at) < transition_period)
     }
 }
 
-fn sample_now(context: &EvictionContext) -> ResourceSample {
-    let percent = |part: u64, whole: u64| part.saturating_mul(100).checked_div(whole).unwrap_or(100);
+/// `left_to_pods` is the memory that remains below the limit for all pods.
+fn observe_host(context: &EvictionContext, left_to_pods: u64) -> Vec<Observation> {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let (size, free, inodes, inodes_free) = machine::file_system(&context.config.root).unwrap_or((0, 0, 0, 0));
-    let images = context.runtime.images().fs_usage().ok();
+    let memory_available = meminfo(&memory, "MemAvailable").unwrap_or(u64::MAX).min(left_to_pods);
+    let mut observations = vec![(PressureSignal::Memory, memory_available, context.machine.memory)];
+
+    let images = context.runtime.images().file_system_path();
+    for (path, bytes_signal, inodes_signal) in [
+        (&context.config.root, PressureSignal::NodeFs, PressureSignal::NodeFsInodes),
+        (&images, PressureSignal::ImageFs, PressureSignal::ImageFsInodes),
+    ] {
+        if let Some((size, free, inodes, inodes_free)) = machine::file_system(path) {
+            observations.extend([(bytes_signal, free, size), (inodes_signal, inodes_free, inodes)]);
+        }
+    }
+
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let running = load.split(['/', ' ']).nth(4).and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
-    let max = context.machine.max_pids;
-    ResourceSample {
-        memory_available: meminfo(&memory, "MemAvailable").unwrap_or(u64::MAX),
-        nodefs_available_percent: percent(free, size),
-        inodes_free_percent: percent(inodes_free, inodes),
-        imagefs_available_percent: images.map_or(100, |(_, available, capacity)| percent(available, capacity)),
-        pids_available_percent: percent(max.saturating_sub(running), max),
-    }
+    let max_pids = context.machine.max_pids;
+    observations.push((PressureSignal::Pids, max_pids.saturating_sub(running), max_pids));
+    observations
 }
 
-/// `None` unless the pods' file system is short of bytes.
-fn disk_shortage(context: &EvictionContext) -> Option<Shortage> {
-    let (size, available, ..) = machine::file_system(&context.config.root)?;
-    let threshold = size / 100 * u64::from(context.config.eviction.nodefs_available_percent);
-    (available < threshold).then_some(Shortage { threshold, available })
+fn shortages(thresholds: &EvictionThresholds, observations: &[Observation]) -> Shortages {
+    let low = observations.iter().filter_map(|&(signal, available, capacity)| {
+        let threshold = thresholds.amount(signal, capacity);
+        (available < threshold).then_some((signal, Shortage { threshold, available }))
+    });
+    low.collect()
+}
+
+fn is_above_high_threshold(context: &EvictionContext) -> bool {
+    let (_, available, capacity) = context.runtime.images().fs_usage().unwrap_or_default();
+    bytes_above_threshold(context.config.image_gc.high_percent, available, capacity) > 0
 }
 
 /// The bytes to free on the image file system to reach the low threshold.
@@ -183,8 +180,8 @@ fn image_bytes_to_free(context: &EvictionContext) -> u64 {
     bytes_above_threshold(context.config.image_gc.low_percent, available, capacity)
 }
 
-fn bytes_above_threshold(low_percent: u8, available: u64, capacity: u64) -> u64 {
-    (capacity / 100).saturating_mul(100 - u64::from(low_percent.min(100))).saturating_sub(available)
+fn bytes_above_threshold(percent: u8, available: u64, capacity: u64) -> u64 {
+    (capacity / 100).saturating_mul(100 - u64::from(percent.min(100))).saturating_sub(available)
 }
 
 /// The IDs of the images that are in use, or too new to be removed.
@@ -259,7 +256,8 @@ async fn remove_exited_container_files(context: &EvictionContext) {
 
 /// Evicts the highest-ranked pod; the next check shows whether that was enough. Under disk pressure, all pods that
 /// exceed their own limits are evicted first.
-async fn evict(context: &Arc<EvictionContext>, resource: &'static str, shortage: Option<Shortage>) {
+async fn evict(context: &Arc<EvictionContext>, signal: PressureSignal, shortage: Shortage) {
+    let resource = signal.resource();
     context.node_event(EventType::Warning, "EvictionThresholdMet", format!("Attempting to reclaim {resource}"));
     let mut pods = context.pods.list();
     pods.retain(|pod| context.is_bound_here(pod) && is_active(pod));
@@ -270,7 +268,8 @@ async fn evict(context: &Arc<EvictionContext>, resource: &'static str, shortage:
         let (usage, containers) = match on_disk.get(at) {
             Some(usage) => {
                 offenders += usize::from(ephemeral_storage::enforce(context, pod, usage));
-                (usage.total(), usage.containers.clone())
+                let total = if resource == "inodes" { usage.inodes } else { usage.total() };
+                (total, usage.containers.clone())
             }
             None => memory_usage(context, pod),
         };
@@ -280,7 +279,7 @@ async fn evict(context: &Arc<EvictionContext>, resource: &'static str, shortage:
     }
     ranked.sort_by_key(|(rank, ..)| *rank);
     if let Some((_, pod, usage, containers)) = ranked.last().filter(|_| offenders == 0) {
-        let signal = if resource == "memory" { EvictionSignal::Memory } else { EvictionSignal::Disk };
+        let signal = EvictionSignal::Pressure(signal);
         evict_pod(context, pod, signal, message::evicted(pod, resource, shortage, *usage, containers));
     }
 }
@@ -422,5 +421,22 @@ mod tests {
         assert!(last_seen.observe(0, true, start, transition_period));
         assert!(last_seen.observe(0, false, start + Duration::from_secs(5), transition_period));
         assert!(!last_seen.observe(0, false, start + Duration::from_secs(11), transition_period));
+        assert!(last_seen.observe(1, true, start, Duration::ZERO));
+    }
+
+    #[test]
+    fn a_shortage_names_the_resource_that_is_low() {
+        let thresholds = PressureSignal::ALL.map(|signal| (signal, crate::EvictionThreshold::Quantity(10)));
+        let observations = [
+            (PressureSignal::NodeFsInodes, 9, 100),
+            (PressureSignal::NodeFs, 10, 100),
+            // This file system does not count inodes.
+            (PressureSignal::ImageFsInodes, 0, 0),
+            (PressureSignal::Memory, 0, 100),
+        ];
+
+        let low = shortages(&EvictionThresholds(thresholds.into()), &observations);
+        let resources: Vec<_> = low.into_keys().map(PressureSignal::resource).collect();
+        assert_eq!(resources, ["memory", "inodes"]);
     }
 }

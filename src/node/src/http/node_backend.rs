@@ -88,12 +88,7 @@ impl Host for Node {
             "imageGCLowThresholdPercent": config.image_gc.low_percent,
             "imageMinimumGCAge": format!("{}s", config.image_gc.minimum_age.as_secs()),
             "systemReserved": config.reserved,
-            "evictionHard": {
-                "memory.available": config.eviction.memory_available.to_string(),
-                "nodefs.available": format!("{}%", config.eviction.nodefs_available_percent),
-                "imagefs.available": format!("{}%", config.eviction.imagefs_available_percent),
-                "nodefs.inodesFree": format!("{}%", config.eviction.inodes_free_percent),
-            },
+            "evictionHard": self.context.eviction_hard.by_name(),
         }})
     }
 

@@ -8,21 +8,24 @@ use client::histogram::{HistogramFamily, LatencyHistogram};
 use exposition::{Exposition, labels};
 use jiff::Timestamp;
 
+use crate::eviction::thresholds::PressureSignal;
 use crate::pods::probes::metrics::ProbeMetrics;
 
 /// Why a pod is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EvictionSignal {
-    Memory,
-    Disk,
+    Pressure(PressureSignal),
     /// The pod exceeds its ephemeral storage limit.
     Limit,
 }
 
 /// The kubelet's names for the eviction signals.
-const SIGNALS: [(EvictionSignal, &str); 3] = [
-    (EvictionSignal::Memory, "memory.available"),
-    (EvictionSignal::Disk, "nodefs.available"),
+const SIGNALS: [(EvictionSignal, &str); 6] = [
+    (EvictionSignal::Pressure(PressureSignal::Memory), PressureSignal::Memory.name()),
+    (EvictionSignal::Pressure(PressureSignal::NodeFs), PressureSignal::NodeFs.name()),
+    (EvictionSignal::Pressure(PressureSignal::ImageFs), PressureSignal::ImageFs.name()),
+    (EvictionSignal::Pressure(PressureSignal::NodeFsInodes), PressureSignal::NodeFsInodes.name()),
+    (EvictionSignal::Pressure(PressureSignal::ImageFsInodes), PressureSignal::ImageFsInodes.name()),
     (EvictionSignal::Limit, "ephemeralpodfs.limit"),
 ];
 
@@ -217,7 +220,7 @@ mod tests {
         metrics.pod_sync_duration.observe(Duration::from_millis(5));
         metrics.pod_sync_duration.observe(Duration::from_secs(2));
         metrics.pod_sync_duration.observe(Duration::from_secs(3600));
-        metrics.record_eviction(EvictionSignal::Disk);
+        metrics.record_eviction(EvictionSignal::Pressure(PressureSignal::NodeFs));
         metrics.preemptions.observe("cpu".to_owned(), Duration::ZERO);
         for (what, own, succeeded) in [("pod", false, true), ("pod", true, true), ("container", true, false)] {
             metrics.record_start(what, own, succeeded);

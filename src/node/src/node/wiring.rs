@@ -16,6 +16,7 @@ use crate::context::{Context, Ipv6State};
 use crate::devices::dra::DraManager;
 use crate::devices::{DeviceContext, DeviceManager};
 use crate::eviction::node_pressure::EvictionContext;
+use crate::eviction::thresholds::EvictionThresholds;
 use crate::http::cpu_rates::CpuMeter;
 use crate::http::kubelet_port::PortContext;
 use crate::images::{ImageContext, ImagePuller};
@@ -72,7 +73,7 @@ pub(crate) struct Subsystems {
 
 impl Subsystems {
     pub(super) fn new(
-        (config, runtime_handler_aliases): (NodeConfig, Vec<String>),
+        (mut config, runtime_handler_aliases, eviction_hard): (NodeConfig, Vec<String>, EvictionThresholds),
         client: kube::Client,
         informers: Informers,
         runtime: Runtime,
@@ -92,6 +93,7 @@ impl Subsystems {
             tasks: TaskTracker::new(),
             usable_memory,
             runtime_handlers: runtime_class::handlers(runtime_handler_aliases),
+            eviction_hard: resolve_thresholds(eviction_hard, &mut config),
             config,
             client,
             informers,
@@ -171,6 +173,11 @@ impl Subsystems {
             network,
         }
     }
+}
+
+fn resolve_thresholds(thresholds: EvictionThresholds, config: &mut NodeConfig) -> EvictionThresholds {
+    let disk = machine::file_system(&config.root).map_or(0, |(size, ..)| size);
+    thresholds.resolve(&mut config.eviction, MachineInfo::probe(None).memory, disk)
 }
 
 fn device_context(base: &Arc<Context>) -> Arc<DeviceContext> {

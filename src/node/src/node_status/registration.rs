@@ -18,6 +18,7 @@ use serde_json::json;
 
 use crate::config::NodeConfig;
 use crate::eviction::reserved_memory;
+use crate::eviction::thresholds::{EvictionThresholds, PressureSignal};
 use crate::node_status::NodeStatusContext;
 use crate::node_status::machine::{self, MachineInfo};
 use crate::spec::quantities;
@@ -222,7 +223,7 @@ pub(crate) fn node_info(config: &NodeConfig, machine: &MachineInfo) -> k8s_opena
 }
 
 /// A status with capacity, allocatable and the kubelet port.
-pub(crate) fn resources(config: &NodeConfig, machine: &MachineInfo) -> NodeStatus {
+pub(crate) fn resources(config: &NodeConfig, thresholds: &EvictionThresholds, machine: &MachineInfo) -> NodeStatus {
     let mut capacity = BTreeMap::from([
         ("cpu".to_owned(), Quantity(machine.cpus.to_string())),
         ("memory".to_owned(), quantities::bytes(machine.memory)),
@@ -241,7 +242,7 @@ pub(crate) fn resources(config: &NodeConfig, machine: &MachineInfo) -> NodeStatu
     allocatable.insert("memory".to_owned(), quantities::bytes(reserved_memory::allocatable_memory(config, machine)));
     // The eviction threshold is not allocatable.
     if let Some(disk) = capacity.get("ephemeral-storage").and_then(quantities::whole) {
-        let kept = disk / 100 * i64::from(config.eviction.nodefs_available_percent);
+        let kept = i64::try_from(thresholds.amount(PressureSignal::NodeFs, disk.unsigned_abs())).unwrap_or(disk);
         let left = allocatable.get("ephemeral-storage").and_then(quantities::whole).unwrap_or(0) - kept;
         allocatable.insert("ephemeral-storage".to_owned(), Quantity(left.max(0).to_string()));
     }

@@ -195,6 +195,7 @@ impl TestHost {
         let own_pods = informers.scoped::<Pod>(Scope::fields(format!("spec.nodeName={NODE}")));
         let launcher = Launcher::sandboxed(self.sandboxes()).unwrap();
         let options = LaunchOptions {
+            eviction_hard: Default::default(),
             is_upgrade_trial: false,
             network_external_ip: false,
             launcher,

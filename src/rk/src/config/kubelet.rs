@@ -1,17 +1,21 @@
 //! `--kubelet-arg`: node settings under the kubelet's flag names, as in k3s. All unsupported settings are reported
 //! together, with advice.
 
+mod eviction;
 mod file;
 
+pub(crate) use eviction::EvictionSettings;
 pub(crate) use file::expanded;
 
 use super::tls;
-use anyhow::{Context, anyhow, bail, ensure};
-use node::{Eviction, ImageGc, NodeConfig, TopologyPolicy};
+use anyhow::{Context, anyhow, ensure};
+use node::{ImageGc, NodeConfig, TopologyPolicy};
 use objects::quantity::Quantity;
 
 const SUPPORTED_FLAGS: &str = "allowed-unsafe-sysctls, cloud-provider, container-log-max-files, container-log-max-size, eviction-hard, \
+                     eviction-pressure-transition-period, \
                      image-gc-high-threshold, image-gc-low-threshold, kube-reserved, max-parallel-image-pulls, max-pods, \
+                     merge-default-eviction-settings, minimum-image-ttl-duration, \
                      pod-manifest-path, pod-max-pids, port, provider-id, resolv-conf, serialize-image-pulls, system-reserved, \
                      tls-cipher-suites, tls-min-version, topology-manager-policy and topology-manager-scope";
 
@@ -32,6 +36,7 @@ const IGNORED_FLAGS: &[(&str, &[&str], &str)] = &[
     ("kube-api-burst", &[], ""),
     ("kube-api-qps", &[], ""),
     ("make-iptables-util-chains", &[], ""),
+    ("memory-swap", &["", "swapBehavior=", "swapBehavior=NoSwap"], "pods cannot use swap: set swapBehavior to NoSwap"),
     ("protect-kernel-defaults", &[], ""),
     ("read-only-port", &["0"], "there is no read-only port: remove it"),
     ("registry-burst", &[], ""),
@@ -58,9 +63,6 @@ const BY_FILES: &str =
 const UNSUPPORTED_FLAGS: &[(&str, &str)] = &[
     ("cluster-dns", "set --cluster-dns on the servers"),
     ("cluster-domain", "set --cluster-domain on the servers"),
-    ("eviction-minimum-reclaim", "only eviction-hard is supported: remove it"),
-    ("eviction-soft", "only eviction-hard is supported: remove it"),
-    ("eviction-soft-grace-period", "only eviction-hard is supported: remove it"),
     ("feature-gates", "all implemented features are always enabled: remove it"),
     ("hostname-override", "use --node-name"),
     ("manifest-url", BY_FILES),
@@ -75,12 +77,13 @@ const UNSUPPORTED_FLAGS: &[(&str, &str)] = &[
     ("v", "use --verbose"),
 ];
 
-/// Applies the `name=value` arguments to the node's settings.
-pub(crate) fn apply(arguments: &[String], to: &mut NodeConfig) -> anyhow::Result<()> {
+/// Applies the `name=value` arguments to the node's settings. Returns the eviction settings that `to` cannot hold.
+pub(crate) fn apply(arguments: &[String], to: &mut NodeConfig) -> anyhow::Result<EvictionSettings> {
+    let mut eviction = EvictionSettings::default();
     let mut refused = Vec::new();
     for argument in arguments {
         let outcome = match argument.trim_start_matches('-').split_once('=') {
-            Some((name, value)) => set(name.trim(), value.trim(), to),
+            Some((name, value)) => set(name.trim(), value.trim(), to, &mut eviction),
             None => Err(anyhow!("it must look like max-pods=200")),
         };
         refused.extend(outcome.err().map(|error| format!("--kubelet-arg {argument:?}: {error:#}")));
@@ -88,10 +91,10 @@ pub(crate) fn apply(arguments: &[String], to: &mut NodeConfig) -> anyhow::Result
     ensure!(refused.is_empty(), refused.join("\n"));
     let ImageGc { high_percent: high, low_percent: low, .. } = to.image_gc;
     ensure!(low < high, "--kubelet-arg image-gc-high-threshold={high} must be above image-gc-low-threshold={low}");
-    Ok(())
+    Ok(eviction)
 }
 
-fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
+fn set(name: &str, value: &str, to: &mut NodeConfig, eviction: &mut EvictionSettings) -> anyhow::Result<()> {
     match name {
         "allowed-unsafe-sysctls" => to.allowed_sysctls.extend(value.split(',').map(|name| name.trim().to_owned())),
         // As upstream: nodes register with a taint that the cloud controller manager removes.
@@ -104,7 +107,12 @@ fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
             ensure!(to.log_limits.max_files > 1, "it must be at least 2");
         }
         "container-log-max-size" => to.log_limits.max_bytes = bytes(value)?,
-        "eviction-hard" => value.split(',').try_for_each(|limit| evict(limit.trim(), &mut to.eviction))?,
+        "eviction-hard" => eviction.add_hard(value)?,
+        "eviction-max-pod-grace-period"
+        | "eviction-minimum-reclaim"
+        | "eviction-soft"
+        | "eviction-soft-grace-period" => eviction.ignore(name, value),
+        "eviction-pressure-transition-period" => to.eviction.settle = host::duration::parse(value)?,
         "image-gc-high-threshold" => to.image_gc.high_percent = percent(value)?,
         "image-gc-low-threshold" => to.image_gc.low_percent = percent(value)?,
         "kube-reserved" | "system-reserved" => {
@@ -117,6 +125,8 @@ fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
             ensure!(to.parallel_pulls > 0, "it must be at least 1");
         }
         "max-pods" => to.max_pods = value.parse()?,
+        "merge-default-eviction-settings" => eviction.merges_defaults = Some(value.parse()?),
+        "minimum-image-ttl-duration" => to.image_gc.minimum_age = host::duration::parse(value)?,
         "pod-manifest-path" => {
             ensure!(
                 value.is_empty() || value.starts_with('/'),
@@ -160,23 +170,6 @@ fn check_ignored(name: &str, value: &str) -> anyhow::Result<()> {
     ))
 }
 
-/// Parses an eviction threshold such as `memory.available<100Mi`.
-fn evict(limit: &str, eviction: &mut Eviction) -> anyhow::Result<()> {
-    let pair = limit.split_once('<');
-    let (signal, value) = pair.with_context(|| format!("{limit:?} must look like memory.available<100Mi"))?;
-    match signal.trim() {
-        "memory.available" => eviction.memory_available = bytes(value.trim())?,
-        "nodefs.available" => eviction.nodefs_available_percent = percent(value.trim())?,
-        "imagefs.available" => eviction.imagefs_available_percent = percent(value.trim())?,
-        "nodefs.inodesFree" => eviction.inodes_free_percent = percent(value.trim())?,
-        other => bail!(
-            "unsupported eviction signal {other}: use memory.available, nodefs.available, imagefs.available or \
-             nodefs.inodesFree"
-        ),
-    }
-    Ok(())
-}
-
 fn bytes(text: &str) -> anyhow::Result<u64> {
     let amount = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.value()).ok());
     amount.filter(|amount| *amount > 0).with_context(|| format!("{text:?} must be a quantity such as 100Mi"))
@@ -194,7 +187,7 @@ mod tests {
     fn applied(arguments: &[&str]) -> anyhow::Result<NodeConfig> {
         let mut config = NodeConfig::default();
         let arguments: Vec<_> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        apply(&arguments, &mut config).map(|()| config)
+        apply(&arguments, &mut config).map(|_| config)
     }
 
     #[test]
@@ -205,7 +198,6 @@ mod tests {
         let config =
             applied(&["eviction-hard=memory.available<200Mi,nodefs.available<10%", "--max-pods=250", "port=0"]);
         let config = config.unwrap();
-        assert_eq!((config.eviction.memory_available, config.eviction.nodefs_available_percent), (200 << 20, 10));
         assert_eq!((config.max_pods, config.kubelet_port), (250, 0));
         let config = applied(&["image-gc-high-threshold=70", "image-gc-low-threshold=60"]).unwrap();
         assert_eq!((config.image_gc.high_percent, config.image_gc.low_percent), (70, 60));
@@ -244,8 +236,10 @@ mod tests {
             ("topology-manager-scope=pod", "the only supported scope is container"),
             ("tls-min-version=VersionTLS14", "unknown TLS version"),
             ("tls-cipher-suites=AES", "not supported or doesn't exist"),
-            ("eviction-hard=pid.available<10%", "unsupported eviction signal pid.available"),
-            ("eviction-hard=nodefs.available<1Gi", "must be a percentage"),
+            ("eviction-hard=mem.available<10%", "unsupported eviction signal mem.available"),
+            ("memory-swap=swapBehavior=LimitedSwap", "pods cannot use swap"),
+            ("eviction-pressure-transition-period=-1s", "must not be negative"),
+            ("eviction-hard=nodefs.available<101%", "must be a percentage"),
         ] {
             let error = format!("{:#}", applied(&[wrong]).unwrap_err());
             assert!(error.contains(words) && error.contains(wrong), "{error}");

@@ -106,9 +106,14 @@ fn pods_cgroup_parent(config: &NodeConfig, runtime: &Runtime) -> String {
     }
 }
 
-fn launch_options(config: &NodeConfig) -> anyhow::Result<node::LaunchOptions> {
+fn launch_options(config: &NodeConfig, eviction: &kubelet::EvictionSettings) -> anyhow::Result<node::LaunchOptions> {
+    for detail in eviction.warnings() {
+        tracing::warn!(detail, "an eviction setting is not enforced as in the kubelet");
+    }
+
     let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
     Ok(node::LaunchOptions {
+        eviction_hard: eviction.thresholds(),
         launcher: launcher.context("cannot prepare the data plane processes")?,
         runtime_handler_aliases: config.runtime_handler_aliases.clone(),
         usage_sample_interval: config.timings.usage_sample,
@@ -220,9 +225,10 @@ pub(crate) async fn start(
         port_owner: |port| startup_requirements::port_owner(port, startup_requirements::Protocol::Tcp),
         ..node::NodeConfig::default()
     };
-    kubelet::apply(&config.kubelet_args, &mut settings)?;
+    let eviction = kubelet::apply(&config.kubelet_args, &mut settings)?;
     record_data_plane_owner(&config.data_dir, &config.state_dir)?;
-    let node = Node::launch(settings, client, informers, runtime.clone(), net, launch_options(config)?, stop);
+    let node =
+        Node::launch(settings, client, informers, runtime.clone(), net, launch_options(config, &eviction)?, stop);
     let node = node.await.context("cannot start the node")?;
     node.serve_cri(config.state_dir.join("cri.sock"));
     running.node.get_or_init(|| node.clone());

@@ -107,7 +107,7 @@ mod tests {
 
     fn usage(volumes: &[(&str, u64)], containers: &[(&str, u64)]) -> StorageUsage {
         let bytes = |list: &[(&str, u64)]| list.iter().map(|(name, mib)| ((*name).to_owned(), mib << 20)).collect();
-        StorageUsage { volumes: bytes(volumes), containers: bytes(containers), shared_files: 0 }
+        StorageUsage { volumes: bytes(volumes), containers: bytes(containers), ..StorageUsage::default() }
     }
 
     #[test]

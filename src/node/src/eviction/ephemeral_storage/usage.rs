@@ -22,6 +22,8 @@ pub(crate) struct StorageUsage {
     pub(crate) containers: BTreeMap<String, u64>,
     /// The files that all containers share, such as `/etc/hosts`.
     pub(super) shared_files: u64,
+    /// The number of inodes in the writable layers, logs and volumes.
+    pub(crate) inodes: u64,
 }
 
 impl StorageUsage {
@@ -42,9 +44,14 @@ pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<D
         containers.iter().map(|c| (c.spec.name.clone(), context.runtime.ephemeral_dirs(&c.id))).collect();
     let walk = move || {
         let end = time_limit.map(|time_limit| Instant::now() + time_limit);
-        let disk = |path: &Path| match end {
-            Some(end) => runtime::disk_usage_until(path, end).used_bytes,
-            None => runtime::disk_usage(path).used_bytes,
+        let mut inodes = 0;
+        let mut disk = |path: &Path| {
+            let usage = match end {
+                Some(end) => runtime::disk_usage_until(path, end),
+                None => runtime::disk_usage(path),
+            };
+            inodes += usage.inodes_used;
+            usage.used_bytes
         };
         let files = bound_files::measure(&root);
         let mut containers = files.termination_logs;
@@ -53,7 +60,7 @@ pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<D
             *containers.entry(name).or_default() += bytes;
         }
         let volumes = on_disk(&root.join("volumes")).into_iter().map(|(name, path)| (name, disk(&path))).collect();
-        StorageUsage { volumes, containers, shared_files: files.shared }
+        StorageUsage { volumes, containers, shared_files: files.shared, inodes }
     };
     tokio::task::spawn_blocking(walk)
 }

@@ -8,7 +8,7 @@ use objects::quantity::{Format, Quantity};
 
 use crate::status::conditions::NODE_WAS_LOW;
 
-/// The eviction threshold and the available bytes.
+/// The eviction threshold and the available amount, in bytes or inodes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shortage {
     pub(super) threshold: u64,
@@ -19,14 +19,18 @@ pub(super) struct Shortage {
 pub(super) fn evicted(
     pod: &Pod,
     resource: &str,
-    shortage: Option<Shortage>,
+    shortage: Shortage,
     whole: u64,
     used: &BTreeMap<String, u64>,
 ) -> String {
     let mut message = format!("{NODE_WAS_LOW}{resource}. ");
-    if let Some(Shortage { threshold, available }) = shortage {
-        message += &format!("Threshold quantity: {}, available: {}. ", bytes(threshold), bytes(available));
+    let Shortage { threshold, available } = shortage;
+    if resource == "inodes" {
+        // Containers cannot request inodes, so none is listed.
+        return format!("{message}Threshold quantity: {threshold}, available: {available}. ");
     }
+
+    message += &format!("Threshold quantity: {}, available: {}. ", bytes(threshold), bytes(available));
     let shared = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get(resource));
     if let Some(requested) = shared.filter(|_| resource == "memory") {
         let (name, used) = (pod.metadata.name.as_deref().unwrap_or_default(), bytes(whole));
@@ -66,18 +70,21 @@ mod tests {
         let used = [("modest".to_owned(), 32 << 20), ("greedy".to_owned(), 96 << 20)].into();
         let shortage = Shortage { threshold: 100 << 20, available: 52 << 20 };
         assert_eq!(
-            evicted(&pod, "memory", Some(shortage), 128 << 20, &used),
+            evicted(&pod, "memory", shortage, 128 << 20, &used),
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 52Mi. \
              Container greedy was using 96Mi, request is 64Mi, has larger consumption of memory. "
         );
-        assert_eq!(evicted(&pod, "memory", None, 0, &BTreeMap::new()), "The node was low on resource: memory. ");
+        assert_eq!(
+            evicted(&pod, "inodes", Shortage { threshold: 2048, available: 7 }, 9, &used),
+            "The node was low on resource: inodes. Threshold quantity: 2048, available: 7. "
+        );
         let mut shares = pod;
         shares.metadata.name = Some("p".to_owned());
         let whole = serde_json::json!({"requests": {"memory": "64Mi"}});
         shares.spec.as_mut().unwrap().resources = serde_json::from_value(whole).unwrap();
         assert_eq!(
-            evicted(&shares, "memory", None, 128 << 20, &BTreeMap::new()),
-            "The node was low on resource: memory. \
+            evicted(&shares, "memory", shortage, 128 << 20, &BTreeMap::new()),
+            "The node was low on resource: memory. Threshold quantity: 100Mi, available: 52Mi. \
              Pod p was using 128Mi, request is 64Mi, has larger consumption of memory. "
         );
     }

@@ -11,6 +11,7 @@ const IRREGULAR_FIELDS: &[(&str, &str)] = &[
     ("eventRecordQPS", "event-qps"),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
+    ("imageMinimumGCAge", "minimum-image-ttl-duration"),
     ("kubeAPIQPS", "kube-api-qps"),
     ("makeIPTablesUtilChains", "make-iptables-util-chains"),
     ("podPidsLimit", "pod-max-pids"),
@@ -100,12 +101,14 @@ fn is_unset(value: &Value) -> bool {
 /// Formats a field as a flag value. Lists and maps of scalars are joined with commas.
 fn text(field: &str, value: &Value) -> Option<String> {
     let is_plain = |value: &Value| !value.is_object() && !value.is_array();
-    let sign = if field.starts_with("eviction") { "<" } else { "=" };
+    let sign = if matches!(field, "evictionHard" | "evictionSoft") { "<" } else { "=" };
     let parts: Vec<String> = match value {
         Value::Array(items) if items.iter().all(is_plain) => items.iter().map(plain).collect(),
-        Value::Object(members) if members.values().all(is_plain) => {
-            members.iter().map(|(name, value)| format!("{name}{sign}{}", plain(value))).collect()
-        }
+        Value::Object(members) if members.values().all(is_plain) => members
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(name, value)| format!("{name}{sign}{}", plain(value)))
+            .collect(),
         Value::Array(_) | Value::Object(_) => return None,
         single => vec![plain(single)],
     };
@@ -157,6 +160,23 @@ mod tests {
         assert!(arguments_of(&json!({"kind": "Pod"})).is_err());
         let nested = json!({"kind": "KubeletConfiguration", "logging": {"options": {"json": {}}}});
         assert!(arguments_of(&nested).unwrap_err().to_string().starts_with("logging: "));
+    }
+
+    #[test]
+    fn accepts_eviction_and_swap_fields() {
+        for swap in [json!({}), json!({"swapBehavior": null}), json!({"swapBehavior": "NoSwap"})] {
+            let file = json!({"kind": "KubeletConfiguration", "memorySwap": swap, "imageMinimumGCAge": "1h0m0s",
+                "evictionHard": {"nodefs.available": "1Gi"}, "mergeDefaultEvictionSettings": false,
+                "evictionSoft": {"memory.available": "10%"}, "evictionSoftGracePeriod": {"memory.available": "1m"},
+                "evictionMaxPodGracePeriod": 0, "evictionPressureTransitionPeriod": "1m30s"});
+            let mut config = node::NodeConfig::default();
+
+            let eviction = crate::config::kubelet::apply(&arguments_of(&file).unwrap(), &mut config).unwrap();
+
+            assert_eq!(eviction.warnings().len(), 2);
+            assert_eq!(config.eviction.settle.as_secs(), 90);
+            assert_eq!(config.image_gc.minimum_age.as_secs(), 3600);
+        }
     }
 
     #[test]
