@@ -1,9 +1,10 @@
 //! Opens connections to registries, over plain TCP or over TLS with the host's CA certificates. Names are resolved
 //! without NSS.
 
+use super::endpoint::{Endpoint, split_port};
 use super::{Identity, ImageError, RegistriesConfig, registries};
 use egress::tls::{Exemption, Verifier};
-use egress::{AddressPolicy, DialError, Proxies, Route};
+use egress::{DialError, Proxies, Route};
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -55,15 +56,17 @@ impl Dialer {
         self.proxies.route(security != TransportSecurity::Plain, host, port).map_err(barred)
     }
 
+    /// Connects to `endpoint`, or to a token server or redirect target that it named.
     pub(super) async fn dial(
         &self,
         route: &Route,
         host: &str,
         port: u16,
         security: TransportSecurity,
-        policy: AddressPolicy,
+        endpoint: &Endpoint,
     ) -> Result<Box<dyn Io>, ImageError> {
         let unreachable = |reason: String| ImageError::Unreachable { host: format!("{host}:{port}"), reason };
+        let policy = endpoint.address_policy(host, port);
         let dialing = async {
             let barred = |reason: String| ImageError::Barred { host: format!("{host}:{port}"), reason };
             let line = route.dial(policy).await.map_err(|error| match error {
@@ -81,23 +84,29 @@ impl Dialer {
                 return Ok(Box::new(line) as Box<dyn Io>);
             }
             let name = ServerName::try_from(bare(host).to_owned()).map_err(|e| unreachable(e.to_string()))?;
-            let connector = TlsConnector::from(Arc::new(self.tls(host, port, security)?));
+            let connector = TlsConnector::from(Arc::new(self.tls(endpoint, host, port, security)?));
             let tls = connector.connect(name, line).await.map_err(|e| unreachable(format!("TLS: {e}")))?;
             Ok(Box::new(tls) as Box<dyn Io>)
         };
         tokio::time::timeout(CONNECT_TIMEOUT, dialing).await.unwrap_or_else(|_| Err(unreachable("timed out".into())))
     }
 
-    fn tls(&self, host: &str, port: u16, security: TransportSecurity) -> Result<ClientConfig, ImageError> {
+    fn tls(
+        &self,
+        endpoint: &Endpoint,
+        host: &str,
+        port: u16,
+        security: TransportSecurity,
+    ) -> Result<ClientConfig, ImageError> {
         let verifier = if security == TransportSecurity::Unverified {
             Verifier::any_certificate()
         } else {
-            self.verifier(host, port)?
+            self.verifier(endpoint, host, port)?
         };
         let builder = verifier
             .into_builder(rustls::DEFAULT_VERSIONS)
             .map_err(|e| ImageError::Unsupported(format!("TLS: {e}")))?;
-        let mut config = match setting(&self.identities, host, port) {
+        let mut config = match settings(&self.identities, endpoint, host, port).first() {
             Some(identity) => with_identity(builder, identity)?,
             None => builder.with_no_client_auth(),
         };
@@ -106,8 +115,12 @@ impl Dialer {
     }
 
     /// The system CAs plus the registry's own. They are reloaded each time, so that changes apply without a restart.
-    fn verifier(&self, host: &str, port: u16) -> Result<Verifier, ImageError> {
-        let own = setting(&self.ca_files, host, port).map_or_else(|| Ok(Vec::new()), |file| certificates(file))?;
+    fn verifier(&self, endpoint: &Endpoint, host: &str, port: u16) -> Result<Verifier, ImageError> {
+        let mut own = Vec::new();
+        for file in settings(&self.ca_files, endpoint, host, port) {
+            own.extend(certificates(file)?);
+        }
+
         let mut roots = egress::system_roots();
         roots.add_parsable_certificates(own.iter().cloned());
         if roots.is_empty() {
@@ -117,6 +130,23 @@ impl Dialer {
         }
         Ok(Verifier::new(roots).with_pinned(own, Exemption::Issuer))
     }
+}
+
+/// The TLS settings for a connection, most specific first. As in containerd, the settings of an endpoint also apply to
+/// its token server and its redirect targets.
+fn settings<'t, T: PartialEq>(
+    table: &'t BTreeMap<String, T>,
+    endpoint: &Endpoint,
+    host: &str,
+    port: u16,
+) -> Vec<&'t T> {
+    let (endpoint_host, endpoint_port) = split_port(&endpoint.authority);
+    let inherited = setting(table, endpoint_host, endpoint_port.unwrap_or(443));
+
+    let mut found: Vec<&T> = setting(table, host, port).into_iter().chain(inherited).collect();
+    found.dedup();
+    found.sort_by_key(|value| table.get(registries::ANY) == Some(*value));
+    found
 }
 
 /// Looks up a setting by `host:port`, then by host, by Docker Hub's aliases, and by the wildcard.
@@ -170,5 +200,18 @@ mod tests {
             assert!(is_loopback(host), "{host}");
         }
         assert!(!is_loopback("registry.example"));
+    }
+
+    #[test]
+    fn a_token_server_inherits_only_the_settings_of_its_registry() {
+        let table: BTreeMap<String, u8> = [("*".into(), 0), ("git.lab:5050".into(), 1), ("own.lab".into(), 2)].into();
+        let found = |registry: &str, host: &str| {
+            let endpoint = Endpoint::of_registry(registry, &RegistriesConfig::default());
+            settings(&table, &endpoint, host, 443).into_iter().copied().collect::<Vec<u8>>()
+        };
+
+        assert_eq!(found("git.lab:5050", "git.lab"), [1, 0]);
+        assert_eq!(found("git.lab:5050", "own.lab"), [2, 1]);
+        assert_eq!(found("other.lab", "git.lab"), [0]);
     }
 }

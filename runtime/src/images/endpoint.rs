@@ -58,6 +58,11 @@ impl Endpoint {
         Self { authority, security, root, namespace, insecure: false, origin: EndpointOrigin::ImageName }
     }
 
+    /// The transport of `https://` URLs, including those of the endpoint's token server and redirect targets.
+    pub(super) fn https_security(&self) -> TransportSecurity {
+        if self.insecure { TransportSecurity::Unverified } else { TransportSecurity::Verified }
+    }
+
     pub(super) fn is_peers(&self) -> bool {
         self.authority == PEERS && self.root == PEERS_PATH
     }

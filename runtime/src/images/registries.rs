@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// The wildcard entry, for hosts without their own.
-const ANY: &str = "*";
+pub(super) const ANY: &str = "*";
 /// Docker Hub's real host, its name in image references, and its name in old config files.
 const HUB: [&str; 3] = ["registry-1.docker.io", "docker.io", "index.docker.io"];
 

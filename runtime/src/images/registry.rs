@@ -3,9 +3,11 @@
 pub(crate) mod fuzz;
 
 mod auth;
+mod location;
 mod retry;
 
 use self::auth::Challenge;
+use self::location::Location;
 use self::retry::{response_error, retry_delay};
 use super::connect::{Dialer, Io, TransportSecurity};
 use super::digest::Digest;
@@ -13,8 +15,8 @@ use super::endpoint::{Endpoint, PEERS, split_port};
 use super::peer_registry::{ARCHITECTURE_HEADER, MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HOST, LOCATION, RANGE, USER_AGENT, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, HOST, RANGE, USER_AGENT, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -86,7 +88,7 @@ impl Client {
         let port = port.unwrap_or(if security == TransportSecurity::Plain { 80 } else { 443 });
         let route = self.dialer.route(host, port, security)?;
         route.adapt(request);
-        self.dialer.dial(&route, host, port, security, endpoint.address_policy(host, port)).await
+        self.dialer.dial(&route, host, port, security, endpoint).await
     }
 
     /// Like [`Client::send`], but detects the endpoint's scheme if necessary: TLS first, then plain HTTP.
@@ -102,9 +104,8 @@ impl Client {
         if let Some(security) = known {
             return Ok((self.send(endpoint, &endpoint.authority, security, request.clone()).await?, security));
         }
-        let first = if endpoint.insecure { TransportSecurity::Unverified } else { TransportSecurity::Verified };
         let mut outcome = Err(ImageError::Unsupported("a connection without any usable transport".into()));
-        for security in [first, TransportSecurity::Plain] {
+        for security in [endpoint.https_security(), TransportSecurity::Plain] {
             outcome = self.send(endpoint, &endpoint.authority, security, request.clone()).await.map(|a| (a, security));
             if outcome.is_ok() {
                 self.security.lock().insert(endpoint.authority.clone(), security);
@@ -239,36 +240,26 @@ impl Session<'_> {
         &self,
         mut response: Response<Incoming>,
         template: &RequestTemplate,
-        mut security: TransportSecurity,
+        security: TransportSecurity,
     ) -> Result<Response<Incoming>, ImageError> {
-        let original_security = security;
-        let mut authority = self.endpoint.authority.clone();
-        let mut current_target = template.target.clone();
+        let mut location =
+            Location { security, authority: self.endpoint.authority.clone(), target: template.target.clone() };
+        let origin = location.clone();
+
         for _ in 0..MAX_REDIRECTS {
             if !response.status().is_redirection() {
                 return Ok(response);
             }
-            let location = response.headers().get(LOCATION).and_then(|l| l.to_str().ok()).unwrap_or_default();
-            let uri: Uri = location.parse().map_err(|_| ImageError::Malformed {
-                what: format!("redirect from {authority}{current_target}"),
-                reason: "its Location is not a valid URL".to_owned(),
-            })?;
-            if let Some(other) = uri.authority() {
-                security = match uri.scheme_str() {
-                    Some("http") => TransportSecurity::Plain,
-                    _ if security == TransportSecurity::Unverified && other.as_str() == authority => security,
-                    _ => TransportSecurity::Verified,
-                };
-                authority = other.to_string();
-            }
-            current_target = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
+
+            location = location.redirected(response.headers(), &self.endpoint)?;
+            let authority = location.authority.clone();
+            let security = location.security;
             let send = async |authorization: Option<HeaderValue>| {
-                let mut next = template.at(&current_target)?;
+                let mut next = template.at(&location.target)?;
                 next.headers_mut().extend(authorization.map(|value| (AUTHORIZATION, value)));
                 self.client.send(&self.endpoint, &authority, security, next).await
             };
-            let is_own = authority == self.endpoint.authority
-                && (security == original_security || security == TransportSecurity::Verified);
+            let is_own = location.may_get_credentials_of(&origin);
             let own_authorization = || self.authorization.lock().clone().filter(|_| is_own);
             response = send(own_authorization()).await?;
             if response.status() == StatusCode::UNAUTHORIZED {
@@ -300,8 +291,8 @@ impl Session<'_> {
 }
 
 fn challenges(response: &Response<Incoming>) -> Vec<Challenge> {
-    let values = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-    values.filter_map(Challenge::parse).collect()
+    let values = response.headers().get_all(WWW_AUTHENTICATE).iter();
+    values.filter_map(|value| Challenge::parse(&String::from_utf8_lossy(value.as_bytes()))).collect()
 }
 
 fn request(method: Method, target: &str, headers: &HeaderMap) -> Result<Request<Full<Bytes>>, ImageError> {

@@ -51,6 +51,10 @@ struct Registry {
     token_server: Option<String>,
     /// The address to which blob requests are redirected.
     blob_server: Option<String>,
+    /// The address to which token requests are redirected.
+    token_redirect: Option<String>,
+    /// Whether token requests must use POST.
+    requires_oauth: bool,
 }
 
 impl Registry {
@@ -148,6 +152,14 @@ impl Registry {
             self.leaked_credentials.lock().push(shown.to_owned());
         }
         if path == "/token" {
+            if let Some(server) = &self.token_redirect {
+                return redirect(server, request);
+            }
+            if self.requires_oauth {
+                let status = if request.method() == "POST" { StatusCode::OK } else { StatusCode::METHOD_NOT_ALLOWED };
+                return reply(status, br#"{"access_token":"t0ken"} ignored"#);
+            }
+
             let asked = request.uri().query().unwrap_or_default();
             let expected = if self.gate == AuthMode::AnonymousBearer { "" } else { good };
             let right = shown == expected && asked.contains("scope=repository%3Ateam%2Fapp%3Apull");
@@ -161,8 +173,8 @@ impl Registry {
             AuthMode::Open => ("", String::new()),
             AuthMode::Basic => (good, "Basic realm=\"r\"".to_owned()),
             AuthMode::Bearer | AuthMode::AnonymousBearer => {
-                let server = self.token_server.as_ref().unwrap_or(&self.address);
-                ("Bearer t0ken", format!("Bearer realm=\"http://{server}/token\",service=\"s\""))
+                let server = base_url(self.token_server.as_ref().unwrap_or(&self.address));
+                ("Bearer t0ken", format!("Bearer realm=\"{server}/token\",service=\"s\""))
             }
         };
         if shown != wanted {
@@ -207,11 +219,16 @@ impl Registry {
     }
 }
 
-/// Redirects to the same path at `address`, over plain HTTP.
+/// An address without a scheme uses plain HTTP.
+fn base_url(address: &str) -> String {
+    if address.contains("://") { address.to_owned() } else { format!("http://{address}") }
+}
+
+/// Redirects to the same path and query at `address`.
 fn redirect(address: &str, request: &Request<Incoming>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    let location = format!("http://{address}{}", request.uri().path());
+    let location = format!("{}{}", base_url(address), request.uri().path_and_query().unwrap());
     response.headers_mut().insert("location", location.parse().unwrap());
     response
 }
@@ -517,5 +534,52 @@ async fn tls_is_verified_against_configured_ca() {
     drop(runtime);
     let insecure = RegistriesConfig { insecure: vec![registry.address.clone()], ..RegistriesConfig::default() };
     fresh(&host, insecure).await.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap();
+    host.close().await;
+}
+
+/// Makes `url` the only mirror of `domain`.
+fn mirrored(domain: &str, url: String) -> RegistriesConfig {
+    RegistriesConfig { mirrors: [(domain.to_owned(), vec![url])].into(), ..RegistriesConfig::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_settings_cover_the_token_server_and_the_blob_store() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let (ca_file, tls) = certified(&host);
+    let other = Registry::new(AuthMode::Open).listen(Some(tls.clone())).await;
+    let url = Some(format!("https://{}", other.address));
+    let registry = Registry { token_server: url.clone(), blob_server: url, ..Registry::new(AuthMode::Bearer) };
+    let registry = registry.listen(Some(tls)).await;
+
+    let base = mirrored(&registry.address, format!("https://{}", registry.address));
+    let trusting = RegistriesConfig { ca_files: [(registry.address.clone(), ca_file)].into(), ..base.clone() };
+    let insecure = RegistriesConfig { insecure: vec![registry.address.clone()], ..base };
+    for config in [trusting, insecure] {
+        let runtime = fresh(&host, config).await;
+        let image = runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap();
+        runtime.images().remove(&image.id).unwrap();
+    }
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_server_may_redirect_or_require_oauth() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let other = Registry::new(AuthMode::AnonymousBearer).listen(None).await;
+    let redirecting = Registry { token_redirect: Some(other.address.clone()), ..Registry::new(AuthMode::Bearer) };
+    let oauth = Registry { requires_oauth: true, ..Registry::new(AuthMode::Bearer) };
+
+    for registry in [redirecting, oauth] {
+        let registry = registry.listen(None).await;
+        let runtime = fresh(&host, mirrored(&registry.address, base_url(&registry.address))).await;
+        runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap();
+    }
+    assert!(other.leaked_credentials.lock().is_empty());
     host.close().await;
 }

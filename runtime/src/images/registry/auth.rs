@@ -1,16 +1,18 @@
 //! Registry authentication: parses `WWW-Authenticate` challenges and fetches bearer tokens.
 
+use super::location::Location;
 use super::retry::response_error;
-use super::{Session, read_body, request};
+use super::{MAX_REDIRECTS, Session, headers, read_body, request};
 use crate::images::connect::TransportSecurity;
 use crate::images::{Auth, ImageError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::Full;
+use hyper::body::Incoming;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
+use serde_json::{Map, Value};
 use std::collections::HashMap;
 
 const MAX_TOKEN: usize = 1 << 20;
@@ -66,48 +68,18 @@ impl Session<'_> {
             what: format!("authentication challenge of {}", self.endpoint.authority),
             reason: reason.to_owned(),
         };
-        let realm: Uri = challenge.get("realm").parse().map_err(|_| malformed("its realm is not a valid URL"))?;
-        let authority = realm.authority().ok_or_else(|| malformed("its realm has no host"))?.to_string();
-        let security = match realm.scheme_str() {
-            Some("http")
-                if security != TransportSecurity::Plain && *auth != Auth::Anonymous && !self.endpoint.insecure =>
-            {
-                return Err(malformed("it requests credentials over plain HTTP, although the registry uses TLS"));
-            }
-            Some("http") => TransportSecurity::Plain,
-            _ if security == TransportSecurity::Unverified && authority == self.endpoint.authority => security,
-            _ => TransportSecurity::Verified,
-        };
-        let scope = match challenge.get("scope") {
-            "" => format!("repository:{}:pull", self.repository),
-            scope => scope.to_owned(),
-        };
-        let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let query = format!("service={}&scope={}", encode(challenge.get("service")), encode(&scope));
-        let response = match auth {
-            Auth::IdentityToken(token) => {
-                let form = format!("grant_type=refresh_token&client_id=rk&refresh_token={}&{query}", encode(token));
-                let mut request = request(Method::POST, realm.path(), &HeaderMap::new())?;
-                *request.body_mut() = Full::from(form);
-                let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
-                request.headers_mut().insert(http::header::CONTENT_TYPE, kind);
-                self.client.send(&self.endpoint, &authority, security, request).await?
-            }
-            other => {
-                let own = realm.query().map_or(String::new(), |q| format!("{q}&"));
-                let target = format!("{}?{own}{query}", realm.path());
-                let mut request = request(Method::GET, &target, &HeaderMap::new())?;
-                if let Auth::Basic { username, password } = other
-                    && let Ok(value) = HeaderValue::from_str(&basic(username, password))
-                {
-                    request.headers_mut().insert(AUTHORIZATION, value);
-                }
-                self.client.send(&self.endpoint, &authority, security, request).await?
-            }
-        };
+        let realm = Location::parse(challenge.get("realm"), &self.endpoint);
+        let realm = realm.ok_or_else(|| malformed("its realm is not a valid URL"))?;
+        let is_downgrade = realm.security == TransportSecurity::Plain && security != TransportSecurity::Plain;
+        if is_downgrade && *auth != Auth::Anonymous && !self.endpoint.insecure {
+            return Err(malformed("it requests credentials over plain HTTP, although the registry uses TLS"));
+        }
+
+        // The box keeps this future out of the future of every request.
+        let response = Box::pin(self.request_token(auth, challenge, &realm)).await?;
         let status = response.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(response_error(response, &authority, realm.path()).await);
+            return Err(response_error(response, &realm.authority, realm.path()).await);
         }
         if !status.is_success() {
             return Err(ImageError::Unauthorized(format!("{}/{}", self.endpoint.authority, self.repository)));
@@ -115,17 +87,118 @@ impl Session<'_> {
         let body = read_body(response, MAX_TOKEN).await?;
         let body = body.ok_or_else(|| malformed("the response of the token service is larger than 1 MiB"))?;
 
-        // Do not include serde's message, which could quote the token.
-        let token = serde_json::from_slice(&body);
-        let token: Token = token.map_err(|_| malformed("the token service returned an invalid response"))?;
-        token.token.or(token.access_token).ok_or_else(|| malformed("the token service returned no token"))
+        // Do not include serde's message, which could quote the token. Like Go, ignore what follows the first value.
+        let fields = serde_json::Deserializer::from_slice(&body).into_iter::<Map<String, Value>>().next();
+        let fields =
+            fields.and_then(Result::ok).ok_or_else(|| malformed("the token service returned an invalid response"))?;
+        find_token(&fields).map(str::to_owned).ok_or_else(|| malformed("the token service returned no token"))
+    }
+
+    /// Uses Docker's GET request. Identity tokens, and servers that refuse that request, need OAuth's POST request.
+    async fn request_token(
+        &self,
+        auth: &Auth,
+        challenge: &Challenge,
+        realm: &Location,
+    ) -> Result<Response<Incoming>, ImageError> {
+        let own_scope = format!("repository:{}:pull", self.repository);
+        let mut scopes: Vec<&str> = challenge.get("scope").split_whitespace().collect();
+        if !scopes.contains(&own_scope.as_str()) {
+            scopes.push(&own_scope);
+        }
+
+        let service = challenge.get("service");
+        let with_query = with_token_query(realm, service, &scopes);
+        let grant = match auth {
+            Auth::IdentityToken(token) => format!("refresh_token&refresh_token={}", encode(token)),
+            Auth::Basic { username, password } => {
+                let credentials = headers(&[(AUTHORIZATION, basic(username, password).as_str())]);
+                let response = self.send_to_realm(with_query, credentials, None).await?;
+                if !matches!(response.status().as_u16(), 400 | 401 | 403 | 404 | 405 | 501) {
+                    return Ok(response);
+                }
+                format!("password&username={}&password={}", encode(username), encode(password))
+            }
+            Auth::Anonymous | Auth::Bearer(_) => return self.send_to_realm(with_query, HeaderMap::new(), None).await,
+        };
+
+        let scope = encode(&scopes.join(" "));
+        let form = format!("grant_type={grant}&client_id=rk&service={}&scope={scope}", encode(service));
+        let content_type = headers(&[(CONTENT_TYPE, "application/x-www-form-urlencoded")]);
+        let response = self.send_to_realm(realm.clone(), content_type, Some(form)).await?;
+
+        // A server without OAuth support must not turn a wrong password into an error that is retried.
+        if matches!(auth, Auth::Basic { .. }) && response.status() == StatusCode::NOT_IMPLEMENTED {
+            return Err(ImageError::Unauthorized(format!("{}/{}", self.endpoint.authority, self.repository)));
+        }
+        Ok(response)
+    }
+
+    /// Sends a token request and follows its redirects. Other hosts get neither the headers nor the form.
+    async fn send_to_realm(
+        &self,
+        mut location: Location,
+        mut headers: HeaderMap,
+        mut form: Option<String>,
+    ) -> Result<Response<Incoming>, ImageError> {
+        for _ in 0..MAX_REDIRECTS {
+            let method = if form.is_some() { Method::POST } else { Method::GET };
+            let mut request = request(method, &location.target, &headers)?;
+            *request.body_mut() = Full::from(form.clone().unwrap_or_default());
+
+            let response = self.client.send(&self.endpoint, &location.authority, location.security, request).await?;
+            if !response.status().is_redirection() {
+                return Ok(response);
+            }
+
+            let next = location.redirected(response.headers(), &self.endpoint)?;
+            if !next.may_get_credentials_of(&location) {
+                headers.clear();
+                form = None;
+            }
+            if !matches!(response.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
+                form = None;
+            }
+            location = next;
+        }
+        Err(ImageError::Unsupported(format!("more than {MAX_REDIRECTS} redirects from {}", location.authority)))
     }
 }
 
-#[derive(Deserialize)]
-struct Token {
-    token: Option<String>,
-    access_token: Option<String>,
+fn with_token_query(realm: &Location, service: &str, scopes: &[&str]) -> Location {
+    let mut parameters = Vec::new();
+    if !service.is_empty() {
+        parameters.push(format!("service={}", encode(service)));
+    }
+    parameters.extend(scopes.iter().map(|scope| format!("scope={}", encode(scope))));
+
+    let separator = if realm.target.contains('?') { '&' } else { '?' };
+    Location { target: format!("{}{separator}{}", realm.target, parameters.join("&")), ..realm.clone() }
+}
+
+/// As in containerd, `access_token` comes first, an empty token is absent, and the case of a key does not matter.
+fn find_token(fields: &Map<String, Value>) -> Option<&str> {
+    ["access_token", "token"].into_iter().find_map(|name| {
+        let mut matching = fields.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+        matching.find_map(|(_, value)| value.as_str().filter(|token| !token.is_empty()))
+    })
+}
+
+fn encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// Splits the text after an opening quote into the unescaped value and the rest.
+fn unquote(text: &str) -> Option<(String, &str)> {
+    let mut value = String::new();
+    let mut characters = text.chars();
+    loop {
+        match characters.next()? {
+            '"' => return Some((value, characters.as_str())),
+            '\\' => value.push(characters.next()?),
+            other => value.push(other),
+        }
+    }
 }
 
 fn basic(username: &str, password: &str) -> String {
@@ -141,15 +214,18 @@ pub(super) struct Challenge {
 
 impl Challenge {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let (scheme, mut rest) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
+        let (scheme, mut rest) = text.trim().split_once([' ', '\t']).unwrap_or((text.trim(), ""));
         let mut parameters = HashMap::new();
         while let Some((name, tail)) = rest.split_once('=') {
-            let name = name.trim_start_matches([',', ' ']).to_ascii_lowercase();
+            let name = name.trim_start_matches([',', ' ', '\t']).to_ascii_lowercase();
             let (value, after) = match tail.strip_prefix('"') {
-                Some(quoted) => quoted.split_once('"')?,
-                None => tail.split_once(',').unwrap_or((tail, "")),
+                Some(quoted) => unquote(quoted).unwrap_or_default(),
+                None => {
+                    let (value, after) = tail.split_once(',').unwrap_or((tail, ""));
+                    (value.trim().to_owned(), after)
+                }
             };
-            parameters.insert(name, value.to_owned());
+            parameters.insert(name, value);
             rest = after;
         }
         (!scheme.is_empty()).then(|| Self { scheme: scheme.to_ascii_lowercase(), parameters })
@@ -173,5 +249,32 @@ mod tests {
         assert_eq!(challenge.get("service"), "r.io");
         assert_eq!(Challenge::parse("Basic realm=x").unwrap().get("realm"), "x");
         assert_eq!(Challenge::parse(""), None);
+    }
+
+    #[test]
+    fn parses_escapes_and_white_space_in_challenges() {
+        let challenge = Challenge::parse("BEARER\terror=\"a \\\"b\\\"\",\tService=s , realm=\"r\",x=\"").unwrap();
+
+        assert_eq!(challenge.scheme, "bearer");
+        assert_eq!(["error", "service", "realm"].map(|name| challenge.get(name)), ["a \"b\"", "s", "r"]);
+    }
+
+    #[test]
+    fn finds_the_token_that_containerd_uses() {
+        for (json, expected) in [
+            (r#"{"token": "", "access_token": "a"}"#, Some("a")),
+            (r#"{"token": "t", "access_token": "a"}"#, Some("a")),
+            (r#"{"Token": "t", "access_token": null}"#, Some("t")),
+            (r#"{"token": ""}"#, None),
+        ] {
+            let fields: Map<String, Value> = serde_json::from_str(json).unwrap();
+            assert_eq!(find_token(&fields), expected, "{json}");
+        }
+    }
+
+    #[test]
+    fn each_scope_is_a_parameter_of_its_own() {
+        let realm = Location { security: TransportSecurity::Plain, authority: "a".into(), target: "/t?x=1".into() };
+        assert_eq!(with_token_query(&realm, "", &["a", "b"]).target, "/t?x=1&scope=a&scope=b");
     }
 }

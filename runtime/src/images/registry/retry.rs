@@ -40,7 +40,7 @@ fn parse_retry_after(value: &str, now: Timestamp) -> Option<u64> {
 pub(super) fn retry_delay(error: &ImageError, attempt: u32, attempts: u32) -> Option<Duration> {
     let may_pass = match error {
         ImageError::Unreachable { .. } | ImageError::TooManyRequests { .. } => true,
-        ImageError::Status { status, .. } => *status >= 500,
+        ImageError::Status { status, .. } => *status >= 500 || *status == StatusCode::REQUEST_TIMEOUT.as_u16(),
         _ => false,
     };
     let pause = error.retry_after().unwrap_or(Duration::from_millis(250 << attempt));
@@ -104,5 +104,11 @@ mod tests {
         assert_eq!(explanation(b"<html>hush</html>"), "17 bytes that are not a registry error response");
         let long = format!(r#"{{"errors":[{{"message":"{}"}}]}}"#, "x".repeat(9000));
         assert_eq!(explanation(long.as_bytes()).len(), MAX_REPORTED_CHARS);
+    }
+
+    #[test]
+    fn retries_a_request_timeout() {
+        let error = ImageError::Status { url: String::new(), status: 408, body: String::new(), retry_after: None };
+        assert!(retry_delay(&error, 1, 2).is_some());
     }
 }
