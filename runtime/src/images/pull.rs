@@ -225,8 +225,8 @@ impl Puller {
             })
     }
 
-    /// A mirror gets the node's credentials for it. If the entry is the registry itself, the pod's credentials are
-    /// tried first, as they would be without an entry.
+    /// Tries the pod's credentials, as containerd does, and then the node's credentials for the mirror. An
+    /// administrator's credentials go only to the registry itself, because a CRI request can restrict them to one host.
     async fn pull_from_mirror(
         &self,
         pull: &Pull<'_>,
@@ -235,13 +235,25 @@ impl Puller {
     ) -> Result<ImageRecord, ImageError> {
         let known = self.config.auth_of(&endpoint.authority);
         let itself = endpoint.authority == Endpoint::of_registry(pull.name.domain(), &self.config).authority;
-        if itself && *pull.auth != Auth::Anonymous && *pull.auth != known {
-            let pulled = self.pull_from_endpoint(pull, endpoint.clone(), repository, pull.auth.clone()).await;
-            if !matches!(pulled, Err(ImageError::Unauthorized(_))) {
-                return pulled;
+        let is_pod = !pull.requester.marks.is_empty();
+        let gets_credentials = itself || (is_pod && self.config.mirrors_get_credentials(pull.name.domain()));
+
+        let mut first_error = None;
+        if gets_credentials && *pull.auth != Auth::Anonymous && *pull.auth != known {
+            match self.pull_from_endpoint(pull, endpoint.clone(), repository, pull.auth.clone()).await {
+                Err(ImageError::Unauthorized(_)) => {}
+                // A mirror can refuse another registry's credentials in these ways too.
+                Err(error @ (ImageError::NotFound(_) | ImageError::Malformed { .. } | ImageError::Status { .. }))
+                    if !itself =>
+                {
+                    first_error = Some(error)
+                }
+                result => return result,
             }
         }
-        self.pull_from_endpoint(pull, endpoint, repository, known).await
+
+        let pulled = self.pull_from_endpoint(pull, endpoint, repository, known).await;
+        pulled.map_err(|error| first_error.filter(|_| error.is_unauthorized()).unwrap_or(error))
     }
 
     async fn pull_from_endpoint(

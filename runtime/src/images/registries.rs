@@ -79,6 +79,15 @@ impl RegistriesConfig {
         (self.mirrors.get(key).map(Vec::as_slice).unwrap_or_default(), repository)
     }
 
+    /// Whether the registry's mirrors may get a pod's credentials. containerd does not apply its default hosts to a
+    /// registry that has a configuration of its own, so wildcard mirrors get no credentials of such a registry.
+    pub(super) fn mirrors_get_credentials(&self, domain: &str) -> bool {
+        let own_names = || names(domain).filter(|name| *name != ANY);
+        let is_configured = self.has_settings(domain) || own_names().any(|name| self.shared.contains(name));
+
+        !is_configured || own_names().any(|name| self.mirrors.contains_key(name))
+    }
+
     pub(super) fn is_insecure(&self, host: &str) -> bool {
         names(host).any(|name| self.insecure.iter().any(|known| known == name))
     }
@@ -164,5 +173,17 @@ mod tests {
         };
         assert_eq!(old.mirrors_of("docker.io", "a").0, ["m"], "Docker Hub has several names");
         assert_eq!(config.mirrors_of("quay.io", "rancher/a"), (&["all".to_owned()][..], "rancher/a".to_owned()));
+    }
+
+    #[test]
+    fn wildcard_mirrors_get_no_credentials_of_a_configured_registry() {
+        let config = RegistriesConfig {
+            mirrors: ["*", "mirrored.lab"].map(|name| (name.to_owned(), vec!["m".to_owned()])).into(),
+            insecure: vec!["mirrored.lab".to_owned(), "private.lab".to_owned()],
+            ..RegistriesConfig::default()
+        };
+
+        assert!(config.mirrors_get_credentials("mirrored.lab") && config.mirrors_get_credentials("other.lab"));
+        assert!(!config.mirrors_get_credentials("private.lab"));
     }
 }

@@ -583,3 +583,24 @@ async fn a_token_server_may_redirect_or_require_oauth() {
     assert!(other.leaked_credentials.lock().is_empty());
     host.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_gets_the_credentials_of_a_pod_and_then_its_own() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let mirror = Registry::new(AuthMode::Basic).listen(None).await;
+    let name: ImageRef = "127.0.0.1:1/team/app:1".parse().unwrap();
+    let config = RegistriesConfig { only_mirrors: true, ..mirrored(name.domain(), base_url(&mirror.address)) };
+    let marks = ["pod".to_owned()];
+
+    let runtime = fresh(&host, config.clone()).await;
+    runtime.images().pull(&name, &me(), |_| ()).await.unwrap_err();
+    runtime.images().pull_for(&marks, &name, &me(), |_| ()).await.unwrap();
+    drop(runtime);
+
+    let runtime = fresh(&host, RegistriesConfig { auth: [(mirror.address.clone(), me())].into(), ..config }).await;
+    runtime.images().pull_for(&marks, &name, &Auth::Bearer("wrong".into()), |_| ()).await.unwrap();
+    host.close().await;
+}
