@@ -6,6 +6,7 @@ mod resolve;
 
 use self::layers::LayerFetcher;
 use self::resolve::{ResolvedImage, resolve};
+use super::connect::TransportSecurity;
 use super::digest::Digest;
 use super::endpoint::Endpoint;
 use super::manifest::MEDIA_TYPES;
@@ -67,15 +68,31 @@ struct EndpointErrors {
     mirrors: Vec<String>,
     /// The registry's own error, if a mirror entry names the registry. It is then not tried again in another way.
     registry_error: Option<ImageError>,
+    /// The error of the registry's own host over plain HTTP, with its index in `mirrors`.
+    plain_error: Option<(usize, ImageError)>,
 }
 
 impl EndpointErrors {
-    fn record(&mut self, name: &ImageRef, place: &str, error: ImageError, itself: bool) {
+    fn record(&mut self, name: &ImageRef, place: &str, error: ImageError, itself: bool, is_plain_registry: bool) {
         tracing::info!(image = %name, place, %error, "cannot pull image from mirror; trying the next endpoint");
         if itself && error.is_registry_response() {
             self.registry_error = Some(error);
         } else {
             self.mirrors.push(format!("{place}: {error}"));
+            if is_plain_registry && (itself || !matches!(error, ImageError::Unreachable { .. })) {
+                self.plain_error = Some((self.mirrors.len() - 1, error));
+            }
+        }
+    }
+
+    /// A registry that uses plain HTTP is expected to fail over TLS, so that failure would only hide the cause.
+    fn relevant_error(&mut self, last: ImageError) -> ImageError {
+        match self.plain_error.take() {
+            Some((index, error)) if matches!(last, ImageError::Unreachable { .. }) => {
+                self.mirrors.remove(index);
+                error
+            }
+            _ => last,
         }
     }
 }
@@ -190,6 +207,8 @@ impl Puller {
             };
             for endpoint in endpoints {
                 let itself = endpoint.same_location(&registry) && repository == name.path();
+                let is_plain_registry =
+                    endpoint.authority == registry.authority && endpoint.security == Some(TransportSecurity::Plain);
                 let place = format!("{url} ({})", endpoint.root);
                 match self.pull_from_mirror(pull, endpoint, &repository).await {
                     Ok(record) => return Ok(record),
@@ -197,7 +216,7 @@ impl Puller {
                     Err(error) if error.is_local() => return Err(error),
                     Err(error) => {
                         let elsewhere = !matches!(error, ImageError::NotFound(_));
-                        refused.record(name, &place, error, itself);
+                        refused.record(name, &place, error, itself, is_plain_registry);
                         if elsewhere {
                             break;
                         }
@@ -205,7 +224,7 @@ impl Puller {
                 }
             }
         }
-        let pulled = match refused.registry_error {
+        let pulled = match refused.registry_error.take() {
             Some(error) => Err(error),
             None if self.config.only_mirrors && !mirrors.is_empty() => Err(ImageError::NotFound(name.to_string())),
             None => {
@@ -214,7 +233,7 @@ impl Puller {
             }
         };
         pulled
-            .map_err(|error| match error {
+            .map_err(|error| match refused.relevant_error(error) {
                 ImageError::NotFound(_) => ImageError::NotFound(name.to_string()),
                 ImageError::Unauthorized(_) => ImageError::Unauthorized(name.to_string()),
                 other => other,
@@ -466,4 +485,22 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(ImageError::Unsupported(format!("unpacking panicked: {error}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tls_error_does_not_hide_the_error_of_a_plain_http_registry() {
+        let name: ImageRef = "r.lab:5000/app:1".parse().unwrap();
+        for is_plain_registry in [true, false] {
+            let mut errors = EndpointErrors::default();
+            errors.record(&name, "mirror", ImageError::Unsupported("schema 1".into()), false, is_plain_registry);
+
+            let error = errors.relevant_error(ImageError::Unreachable { host: "r.lab".into(), reason: "TLS".into() });
+            assert_eq!(matches!(error, ImageError::Unsupported(_)), is_plain_registry);
+            assert_eq!(errors.mirrors.is_empty(), is_plain_registry);
+        }
+    }
 }
