@@ -157,6 +157,17 @@ impl Puller {
             return Err(error);
         }
 
+        // Other nodes may have copies of an earlier import, so only the registry can move an imported tag.
+        if let Some(image) = self.imported_with_tag(name) {
+            if !(pull.requester.may_use)(&image.without_config()) {
+                return Err(error);
+            }
+
+            tracing::info!(image = %name, %error, "cannot pull image from its registry; using the imported image");
+            let store = Arc::clone(&self.store);
+            return blocking(move || store.load(&image)).await;
+        }
+
         match self.pull_from_peers(pull, marks).await {
             Ok(record) => {
                 tracing::info!(image = %name, %error, "cannot pull image from its registry; pulled it from another node");
@@ -164,6 +175,14 @@ impl Puller {
             }
             Err(_) => Err(error),
         }
+    }
+
+    /// The image with this tag, if it was imported or built on this node.
+    fn imported_with_tag(&self, name: &ImageRef) -> Option<Arc<StoredImage>> {
+        let image = self.store.find(&name.to_string())?;
+        let is_imported = image.pinned && image.without_config().is_preloaded_in(&name.repository());
+
+        (is_imported && name.digest().is_none()).then_some(image)
     }
 
     /// Whether the name belongs to a stored image that the requester may not use. The requester must not be able to move

@@ -494,3 +494,36 @@ async fn a_layer_with_a_large_zstd_window_is_unpacked() {
     assert_eq!(pull_as_stranger(runtime.images(), &name).await.unwrap().size, 3);
     host.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_registry_replaces_an_imported_tag() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let runtime = fresh(&host, sharing()).await;
+    let images = runtime.images();
+    let registry = Registry::start().await;
+    let node = Registry::start().await;
+    let address = node.address.clone();
+    images.share_with(Arc::new(move || {
+        let address = address.clone();
+        Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as Box<dyn PeerStream>) })
+    }));
+
+    // The registry responds with 404 for the first repository, and with 401 for the second.
+    node.is_open.store(true, Ordering::Relaxed);
+    for repository in ["app", "private/app"] {
+        let name = format!("{}/{repository}:1", registry.address);
+        node.push(repository, &[layer("old")]);
+        images.import(&docker_archive(&name, &[layer("new")])[..]).unwrap();
+
+        let image = pull_as_stranger(images, &name.parse().unwrap()).await.unwrap();
+        assert_eq!(image.diff_ids, [sha256(&layer("new"))]);
+        assert_eq!(images.get(&name).unwrap().id, image.id);
+    }
+
+    let image = pull_as_stranger(images, &registry.push("app", &[layer("pushed")])).await.unwrap();
+    assert_eq!(image.diff_ids, [sha256(&layer("pushed"))]);
+    host.close().await;
+}
