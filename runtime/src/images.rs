@@ -240,7 +240,8 @@ impl ImageError {
     }
 
     /// Whether the registry denied access.
-    fn is_unauthorized(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_unauthorized(&self) -> bool {
         match self {
             Self::Unauthorized(_) => true,
             Self::Everywhere { last, .. } => last.is_unauthorized(),

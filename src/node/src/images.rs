@@ -222,7 +222,7 @@ pub(crate) async fn ensure(
         event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
         return Err(no_image("ErrImageNeverPull", message, 10));
     }
-    pull(context, pod, container, &reference, &credentials).await
+    pull(context, pod, container, &reference, &credentials, pull_secrets).await
 }
 
 /// The pod worker holds the record while it waits for other images.
@@ -270,6 +270,7 @@ async fn pull(
     container: &Container,
     reference: &ImageRef,
     credentials: &[Credential],
+    pull_secrets: &[Arc<Secret>],
 ) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
@@ -305,6 +306,12 @@ async fn pull(
             Ok(record)
         }
         Err(error) => {
+            let unusable = secrets::unusable(pull_secrets).join(", ");
+            if !unusable.is_empty() {
+                let message = format!("Some image pull secrets ({unusable}) contain no valid registry credentials.");
+                event(EventType::Warning, "FailedToRetrieveImagePullSecret", message);
+            }
+
             let now = Timestamp::now();
             let failing = PullFailure::new(known.as_ref(), &error, now);
             let (until, error) = (failing.until(now).unwrap_or(now), failing.error.clone());
@@ -334,6 +341,8 @@ async fn try_credentials(
         let pull = context.runtime.images().pull_as(requester, reference, auth);
         match context.metrics.runtime_operation("pull_image", pull).await {
             Ok(record) => return Ok(without_metadata(record)),
+            // A refusal of later credentials must not hide why the pull failed with accepted ones.
+            Err(error) if last.is_some() && error.is_unauthorized() => {}
             Err(error) => last = Some(error),
         }
     }

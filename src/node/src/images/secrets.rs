@@ -1,61 +1,80 @@
-//! Registry credentials from a pod's `imagePullSecrets`. Pure.
+//! Registry credentials from a pod's `imagePullSecrets` and from Docker configuration files. Pure.
+//!
+//! As in Go, the case of a field's name does not matter, and a null field is absent.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
 use runtime::Auth;
-use serde::Deserialize;
+use serde_json::{Map, Value};
 
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: BTreeMap<String, DockerAuthEntry>,
-}
+/// The name of the old format, which has no `auths` object around its entries.
+pub(super) const LEGACY_NAME: &str = ".dockercfg";
 
-#[derive(Deserialize)]
-struct DockerAuthEntry {
-    #[serde(default)]
-    username: String,
-    #[serde(default)]
-    password: String,
-    /// base64 of `user:password`.
-    #[serde(default)]
-    auth: String,
-    #[serde(default, rename = "identitytoken")]
-    identity_token: String,
-}
+/// Credentials, each with its registry key.
+pub(super) type Keyring = Vec<(String, Auth)>;
 
 /// Returns the credentials that match `image` (a canonical name), each with its Secret, most specific first.
 pub(super) fn matching<'a>(image: &str, secrets: &'a [Arc<Secret>]) -> Vec<(Auth, &'a Secret)> {
-    let mut found: Vec<(usize, Auth, &Secret)> = Vec::new();
-    for secret in secrets {
-        for (registry, entry) in entries(secret) {
-            if let (Some(weight), Some(auth)) = (match_specificity(&registry, image), auth(&entry)) {
-                found.push((weight, auth, secret));
-            }
+    let entries = secrets
+        .iter()
+        .flat_map(|secret| keyring(secret).into_iter().map(move |(registry, auth)| (registry, (auth, &**secret))));
+    select(image, entries)
+}
+
+/// Returns the values whose registry key matches `image`, most specific first.
+pub(super) fn select<T>(image: &str, entries: impl IntoIterator<Item = (String, T)>) -> Vec<T> {
+    let mut found = Vec::new();
+    for (registry, value) in entries {
+        if let Some(weight) = match_specificity(&registry, image) {
+            found.push(((registry.contains('*'), Reverse(weight)), value));
         }
     }
-    found.sort_by_key(|(weight, ..)| std::cmp::Reverse(*weight));
-    found.into_iter().map(|(_, auth, secret)| (auth, secret)).collect()
+
+    found.sort_by_key(|(rank, _)| *rank);
+    found.into_iter().map(|(_, value)| value).collect()
 }
 
-fn entries(secret: &Secret) -> BTreeMap<String, DockerAuthEntry> {
-    let data = |key: &str| secret.data.as_ref().and_then(|d| d.get(key)).map(|b| b.0.as_slice());
-    if let Some(json) = data(".dockerconfigjson") {
-        return serde_json::from_slice::<DockerConfig>(json).map(|c| c.auths).unwrap_or_default();
-    }
-    data(".dockercfg").and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
+/// The names of the Secrets that have no credentials for any registry.
+pub(super) fn unusable(secrets: &[Arc<Secret>]) -> Vec<&str> {
+    let empty = secrets.iter().filter(|secret| keyring(secret).is_empty());
+    empty.map(|secret| secret.metadata.name.as_deref().unwrap_or_default()).collect()
 }
 
-fn auth(entry: &DockerAuthEntry) -> Option<Auth> {
-    if !entry.identity_token.is_empty() {
-        return Some(Auth::IdentityToken(entry.identity_token.clone()));
+fn keyring(secret: &Secret) -> Keyring {
+    let read = |name: &str| parse(name, &secret.data.as_ref()?.get(name)?.0);
+    read(".dockerconfigjson").or_else(|| read(LEGACY_NAME)).unwrap_or_default()
+}
+
+/// Parses the file or Secret key `name`. `None` if it is not a JSON object. An invalid entry does not affect the others.
+pub(super) fn parse(name: &str, json: &[u8]) -> Option<Keyring> {
+    let document: Map<String, Value> = serde_json::from_str(&String::from_utf8_lossy(json)).ok()?;
+    let entries =
+        if name == LEGACY_NAME { Some(&document) } else { fields(&document, "auths").find_map(Value::as_object) };
+
+    let mut keyring = Keyring::new();
+    for (registry, entry) in entries.into_iter().flatten() {
+        let found = entry.as_object().map(credentials).unwrap_or_default();
+        keyring.extend(found.into_iter().map(|auth| (registry.clone(), auth)));
     }
-    if !entry.username.is_empty() {
-        return Some(Auth::Basic { username: entry.username.clone(), password: entry.password.clone() });
-    }
-    Auth::from_docker(&entry.auth)
+    Some(keyring)
+}
+
+fn fields<'a>(object: &'a Map<String, Value>, name: &'static str) -> impl Iterator<Item = &'a Value> {
+    object.iter().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+/// `auth` overrides `username` and `password`. The kubelet ignores `identitytoken`, so the password is tried too.
+fn credentials(entry: &Map<String, Value>) -> Vec<Auth> {
+    let text = |name: &'static str| fields(entry, name).filter_map(Value::as_str).find(|text| !text.is_empty());
+    let token = text("identitytoken").map(|token| Auth::IdentityToken(token.to_owned()));
+    let basic = text("auth").and_then(Auth::from_docker).or_else(|| {
+        let password = text("password").unwrap_or_default().to_owned();
+        Some(Auth::Basic { username: text("username")?.to_owned(), password })
+    });
+
+    token.into_iter().chain(basic).collect()
 }
 
 /// How specifically `registry`, a key of the Docker configuration, matches the image. `None` if it does not match.
@@ -75,25 +94,28 @@ fn match_specificity(registry: &str, image: &str) -> Option<usize> {
         _ => key_path,
     };
     let same_host = (docker(key_host) && docker(host)) || host_matches(key_host, host);
-    let same_path = key_path.is_empty()
-        || path.strip_prefix(key_path).is_some_and(|r| r.is_empty() || r.starts_with(['/', ':', '@']));
+    let is_whole_segment = registry.ends_with('/') && !key_path.is_empty();
+    let same_path =
+        path.strip_prefix(key_path).is_some_and(|rest| !is_whole_segment || rest.starts_with(['/', ':', '@']));
     (same_host && same_path).then_some(key_path.len())
 }
 
+/// A wildcard matches within one label, and never matches the port.
 fn host_matches(pattern: &str, host: &str) -> bool {
-    let (mut patterns, mut labels) = (pattern.split('.'), host.split('.'));
-    loop {
-        match (patterns.next(), labels.next()) {
-            (None, None) => return true,
-            (Some(p), Some(l)) if p == l => {}
-            (Some(p), Some(l)) => match p.split_once('*') {
-                Some((head, tail))
-                    if l.len() >= head.len() + tail.len() && l.starts_with(head) && l.ends_with(tail) => {}
-                _ => return false,
-            },
-            _ => return false,
-        }
-    }
+    let (pattern, pattern_port) = pattern.rsplit_once(':').unwrap_or((pattern, ""));
+    let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
+
+    pattern_port == port
+        && pattern.split('.').count() == host.split('.').count()
+        && pattern.split('.').zip(host.split('.')).all(|(pattern, label)| label_matches(pattern, label))
+}
+
+fn label_matches(pattern: &str, label: &str) -> bool {
+    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == label };
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let Some(inner) = label.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)) else { return false };
+
+    middle.split('*').try_fold(inner, |rest, part| rest.split_once(part).map(|(_, after)| after)).is_some()
 }
 
 #[cfg(test)]
@@ -119,7 +141,7 @@ mod tests {
         let got = found("reg.example:5000/team/app:1", &secrets);
         let basic = |u: &str, p: &str| Auth::Basic { username: u.into(), password: p.into() };
         assert_eq!(got, [basic("b", "y"), basic("a", "x")]);
-        assert_eq!(found("reg.example:5000/teamwork/app:1", &secrets), [basic("a", "x")]);
+        assert_eq!(found("reg.example:5000/other/app:1", &secrets), [basic("a", "x")]);
         assert!(matching("elsewhere/app:1", &secrets).is_empty());
     }
 
@@ -147,5 +169,40 @@ mod tests {
     #[test]
     fn malformed_secrets_yield_no_credentials() {
         assert!(matching("docker.io/library/x:1", &secret("{nonsense")).is_empty());
+        assert_eq!(unusable(&secret("{nonsense")).len(), 1);
+    }
+
+    #[test]
+    fn registry_keys_match_as_in_the_kubelet() {
+        for (registry, image, expected) in [
+            ("reg.*", "reg.lab:5000/app:1", false),
+            ("reg.lab:*", "reg.lab:5000/app:1", false),
+            ("reg.*:5000", "reg.lab:5000/app:1", true),
+            ("*-eu-*.lab", "a-eu-1.lab/app:1", true),
+            ("*-eu-*.lab", "a-us-1.lab/app:1", false),
+            ("*.reg.lab", "reg.lab/app:1", false),
+            ("[::1]:5000", "[::1]:5000/app:1", true),
+            ("reg.lab/team", "reg.lab/teamwork/app:1", true),
+            ("reg.lab/team/", "reg.lab/teamwork/app:1", false),
+        ] {
+            assert_eq!(match_specificity(registry, image).is_some(), expected, "{registry} for {image}");
+        }
+    }
+
+    #[test]
+    fn reads_the_entries_that_the_kubelet_reads() {
+        let expected = Auth::Basic { username: "b".into(), password: "y".into() };
+        for entry in [
+            r#"{"Username": "b", "PASSWORD": "y", "auth": ""}"#,
+            r#"{"auth": "Yjp5", "identitytoken": null, "username": null}"#,
+            r#"{"auth": "Yjp5", "username": "b"}"#,
+            r#"{"auth": "Yjp5", "username": "old", "password": "old"}"#,
+            r#"{"auth": "Yjp5", "identitytoken": "expired"}"#,
+            r#"{"auth": "", "auth": "Yjp5"}"#,
+        ] {
+            let secrets = secret(&format!(r#"{{"Auths": {{"other.lab": null, "reg.lab": {entry}}}}}"#));
+            assert_eq!(found("reg.lab/app:1", &secrets).last(), Some(&expected), "{entry}");
+            assert!(unusable(&secrets).is_empty());
+        }
     }
 }
