@@ -8,6 +8,7 @@
 //! block other namespaces ([`ImagePuller::acquire_permit`]). The runtime deduplicates concurrent pulls of the same
 //! image.
 
+mod node_credentials;
 pub(crate) mod pull_authorization;
 mod secrets;
 
@@ -332,8 +333,11 @@ async fn try_credentials(
     reference: &ImageRef,
     credentials: &[Credential],
 ) -> Result<ImageRecord, ImageError> {
+    let credentials =
+        node_credentials::added_to(credentials, &context.config.kubelet_root, &reference.to_string()).await;
+
     let mut last = None;
-    for (auth, grants) in credentials {
+    for (auth, grants) in &credentials {
         let verification = &context.config.image_verification;
         let may_use = |image: &ImageRecord| pull_authorization::may_use_layers(verification, image, grants);
         let requester = Requester { marks: grants, may_use: &may_use };
