@@ -219,7 +219,7 @@ impl Challenge {
         while let Some((name, tail)) = rest.split_once('=') {
             let name = name.trim_start_matches([',', ' ', '\t']).to_ascii_lowercase();
             let (value, after) = match tail.strip_prefix('"') {
-                Some(quoted) => unquote(quoted).unwrap_or_default(),
+                Some(quoted) => unquote(quoted)?,
                 None => {
                     let (value, after) = tail.split_once(',').unwrap_or((tail, ""));
                     (value.trim().to_owned(), after)
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn parses_escapes_and_white_space_in_challenges() {
-        let challenge = Challenge::parse("BEARER\terror=\"a \\\"b\\\"\",\tService=s , realm=\"r\",x=\"").unwrap();
+        let challenge = Challenge::parse("BEARER\terror=\"a \\\"b\\\"\",\tService=s , realm=\"r\"").unwrap();
 
         assert_eq!(challenge.scheme, "bearer");
         assert_eq!(["error", "service", "realm"].map(|name| challenge.get(name)), ["a \"b\"", "s", "r"]);
