@@ -4,6 +4,7 @@ use crate::error::RuntimeError;
 use crate::protocol::Kind;
 use crate::shim_client::{read_frame, write_frame};
 use crate::spec::TtySize;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -11,6 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The buffer size per stream.
 const WINDOW: usize = 64 << 10;
+/// How long an abandoned session stays open for its killed process. A process in uninterruptible sleep may never exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An exec or attach in progress. The fields are public so that each stream can go to its own task.
 ///
@@ -48,6 +51,26 @@ impl Session {
             sending.abort();
         });
         Self { stdin, stdout, stderr, control: SessionControl { commands }, exit: SessionExit { done } }
+    }
+
+    /// Returns a session whose process is killed if `exit` is dropped before the process has exited.
+    pub(crate) fn kill_on_drop(mut self) -> Self {
+        let (mut sender, done) = oneshot::channel();
+        let exit = std::mem::replace(&mut self.exit, SessionExit { done });
+        let control = self.control.clone();
+
+        tokio::spawn(async move {
+            let mut exited = std::pin::pin!(exit.wait());
+            tokio::select! {
+                result = &mut exited => drop(sender.send(result)),
+                () = sender.closed() => {
+                    // This only queues the signal, so the connection must stay open.
+                    control.kill(libc::SIGKILL).await;
+                    drop(tokio::time::timeout(KILL_TIMEOUT, exited).await);
+                }
+            }
+        });
+        self
     }
 
     /// The exit code of an exec, or of the container for attach, after the outputs have ended.
@@ -171,6 +194,7 @@ impl SessionControl {
     }
 
     /// Signals the process of an exec session. It does not signal the container of an attach session.
+    /// SIGKILL goes to the whole process group.
     pub async fn kill(&self, signal: i32) {
         self.send(Command::Signal(signal)).await;
     }

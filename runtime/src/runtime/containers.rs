@@ -225,6 +225,18 @@ impl Runtime {
         self.session(&pod, Call::Exec(id.clone(), spec), streams).await
     }
 
+    /// Starts a command that is killed when the caller stops waiting for it, by a timeout or by cancellation.
+    #[doc(hidden)]
+    pub async fn exec_kill_on_drop(&self, id: &ContainerId, args: Vec<String>) -> Result<Session> {
+        let runtime = self.clone();
+        let id = id.clone();
+        let spec = ExecSpec { args, ..ExecSpec::default() };
+
+        // If the caller is cancelled while the process starts, the task still gets the session and drops it.
+        let starting = tokio::spawn(async move { runtime.exec(&id, spec).await.map(Session::kill_on_drop) });
+        starting.await.map_err(|error| RuntimeError::Refused(format!("cannot start the command: {error}")))?
+    }
+
     pub async fn attach(&self, id: &ContainerId, spec: AttachSpec) -> Result<Session> {
         let pod = self.inner.owner(id)?;
         let tty = self.container_status(id)?.spec.tty;

@@ -62,7 +62,7 @@ impl Server {
             Kind::Signal => {
                 let signal = std::str::from_utf8(payload).ok().and_then(|text| text.parse().ok());
                 if let (Some(pid), Some(signal)) = (exec.pid, signal)
-                    && let Err(error) = sys::process::send_signal(pid, signal)
+                    && let Err(error) = signal_exec(pid, signal)
                 {
                     eprintln!("cannot send signal {signal} to process {pid}: {error}");
                 }
@@ -177,6 +177,12 @@ impl Server {
             }
         }
     }
+}
+
+/// A shell cannot forward SIGKILL to its children, so that signal goes to the process group, which every exec leads.
+fn signal_exec(pid: i32, signal: i32) -> std::io::Result<()> {
+    let target = if signal == libc::SIGKILL { -pid } else { pid };
+    sys::process::send_signal(target, signal)
 }
 
 fn resize(streams: &mut super::streams::Streams, payload: &[u8]) {

@@ -153,3 +153,29 @@ async fn tty_container_supports_attach_and_logs() {
     assert!(crate::support::log_text(&log).contains("got this"));
     host.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn abandoned_command_is_killed_with_its_children() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let pod = host.pod("abandoned").await;
+    let id = host.start(&pod, long_running("c")).await;
+    let start =
+        async |script: &str| host.runtime.exec_kill_on_drop(&id, command(&["sh", "-c", script]).args).await.unwrap();
+
+    // A command that completes may leave a daemon behind, as postStart hooks do.
+    let (_, daemon, _) = outcome(start("busybox mkfifo /dev/alive; busybox sleep 900 & echo $!").await).await;
+
+    // The reader exits when the shell and its child have both closed the FIFO.
+    let reader = start("cat /dev/alive").await;
+    let mut session = start("exec 3>/dev/alive; busybox sleep 900 & echo started; wait").await;
+    session.stdout.as_mut().unwrap().read_u8().await.unwrap();
+    drop(session);
+    assert_eq!(outcome(reader).await.0, 0);
+
+    let check = format!("test -e /proc/{}/exe", daemon.trim());
+    assert_eq!(outcome(start(&check).await).await.0, 0);
+    host.close().await;
+}

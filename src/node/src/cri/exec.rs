@@ -3,9 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use runtime::{ContainerState, ExecSpec, PodPhase, PodStatus, RuntimeError};
+use runtime::{ContainerState, PodPhase, PodStatus, RuntimeError};
 use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::Cri;
@@ -37,23 +36,19 @@ impl Cri {
     pub(super) async fn exec_sync(&self, request: proto::ExecSyncRequest) -> Result<proto::ExecSyncResponse, Status> {
         require_command(&request.cmd)?;
         let (_, container) = self.find_container(&request.container_id)?;
-        let session = self.runtime.exec(&container.id, ExecSpec { args: request.cmd, ..ExecSpec::default() }).await?;
+        let session = self.runtime.exec_kill_on_drop(&container.id, request.cmd).await?;
         let finished = async {
             let outputs = tokio::try_join!(collect(session.stdout), collect(session.stderr));
             let (stdout, stderr) = outputs.map_err(|error| Status::new(Code::UNKNOWN, error.to_string()))?;
             Ok(proto::ExecSyncResponse { stdout, stderr, exit_code: session.exit.wait().await? })
         };
-        let mut finished = std::pin::pin!(finished);
         if request.timeout <= 0 {
             return finished.await;
         }
         let timeout = Duration::from_secs(request.timeout.unsigned_abs());
-        if let Ok(response) = tokio::time::timeout(timeout, &mut finished).await {
+        if let Ok(response) = tokio::time::timeout(timeout, finished).await {
             return response;
         }
-        session.control.kill(Signal::SIGKILL as i32).await;
-        // The session must stay open until the signal is delivered.
-        drop(tokio::time::timeout(Duration::from_secs(1), finished).await);
         Err(Status::new(Code::DEADLINE_EXCEEDED, format!("the command timed out after {timeout:?}")))
     }
 

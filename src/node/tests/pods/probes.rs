@@ -59,3 +59,19 @@ fn failed_post_start_hook_kills_container() {
         (machine, rk)
     });
 }
+
+#[test]
+fn timed_out_exec_probe_is_killed() {
+    on_test_host(|machine, rk| async move {
+        // The first attempt hangs. A later attempt succeeds only if the first one's child has exited.
+        let script = "if read pid < /child; then test ! -e /proc/$pid/exe; \
+                      else busybox sleep 900 & echo $! > /child; wait; fi";
+        let mut slow = shell("c", SERVE);
+        slow["readinessProbe"] =
+            json!({"exec": {"command": ["sh", "-c", script]}, "periodSeconds": 1, "timeoutSeconds": 1});
+
+        machine.create("slow", json!({"containers": [slow]}));
+        machine.pod("slow", "readiness", is_ready).await;
+        (machine, rk)
+    });
+}

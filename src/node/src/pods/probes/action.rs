@@ -8,7 +8,7 @@ use client::format_error;
 use egress::AddressPolicy;
 use k8s_openapi::api::core::v1::{Container, ExecAction, HTTPGetAction, Pod, Probe, TCPSocketAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use runtime::{ContainerId, ExecSpec, Runtime};
+use runtime::{ContainerId, Runtime};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::http::Purpose;
@@ -19,7 +19,6 @@ use crate::spec::expand::expand;
 
 /// Bytes of output that are kept for the event.
 const MAX_OUTPUT_BYTES: u64 = 10 << 10;
-const SIGKILL: i32 = 9;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ActionError {
@@ -188,13 +187,10 @@ pub(crate) async fn perform(
 }
 
 pub(crate) async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> ProbeOutcome {
-    let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
-    let mut session = match runtime.exec(id, spec).await {
+    let mut session = match runtime.exec_kill_on_drop(id, command.to_vec()).await {
         Ok(session) => session,
         Err(error) => return ProbeOutcome::failed(format_error(&error)),
     };
-    drop(session.stdin.take());
-    let control = session.control.clone();
     let (stdout, stderr) = (session.stdout.take(), session.stderr.take());
     let work = async {
         let (out, err) = tokio::join!(read(stdout), read(stderr));
@@ -210,14 +206,11 @@ pub(crate) async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String]
             ProbeOutcome::failed(output)
         }
         Ok((_, Err(error))) => ProbeOutcome::failed(format_error(&error)),
-        Err(_) => {
-            control.kill(SIGKILL).await;
-            ProbeOutcome::failed(format!(
-                "command timed out: \"{}\" timed out after {}s",
-                command.join(" "),
-                timeout.as_secs()
-            ))
-        }
+        Err(_) => ProbeOutcome::failed(format!(
+            "command timed out: \"{}\" timed out after {}s",
+            command.join(" "),
+            timeout.as_secs()
+        )),
     }
 }
 
