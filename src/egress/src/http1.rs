@@ -1,6 +1,6 @@
 //! The HTTP/1.1 client, on a stream that the caller has connected. Callers set their own timeouts and body size limits.
 
-use http::{Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use hyper::body::{Body, Incoming};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -61,4 +61,25 @@ pub async fn handshake_with<S: Stream, B: RequestBody>(
         result.unwrap_or_else(|error| tracing::debug!(%error, "outbound HTTP connection failed"));
     };
     Ok((sender, futures::FutureExt::map(connection.with_upgrades(), logged)))
+}
+
+/// Appends a header line, with the name capitalized as by Go and Traefik. Many embedded servers compare names exactly.
+#[doc(hidden)]
+pub fn write_header(output: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
+    let mut name = name.as_str();
+    if let Some(rest) = name.strip_prefix("sec-websocket-") {
+        output.extend_from_slice(b"Sec-WebSocket-");
+        name = rest;
+    }
+
+    let mut starts_word = true;
+    output.extend(name.bytes().map(|byte| {
+        let written = if starts_word { byte.to_ascii_uppercase() } else { byte };
+        starts_word = byte == b'-';
+        written
+    }));
+
+    output.extend_from_slice(b": ");
+    output.extend_from_slice(value.as_bytes());
+    output.extend_from_slice(b"\r\n");
 }

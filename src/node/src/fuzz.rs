@@ -8,6 +8,7 @@ use runtime::ContainerSpec;
 use crate::http::streaming::channels::ChannelEncoding;
 use crate::http::streaming::spdy::frame::{self, Frame, SpdyError};
 use crate::http::streaming::spdy::header::{Decoder, Encoder};
+use crate::pods::probes::http_response;
 use crate::spec::env_file;
 use crate::spec::expand::{expand, first_unknown};
 use crate::spec::unexpand::unexpand;
@@ -35,6 +36,15 @@ pub fn environment_file(text: &str) -> bool {
     let quoted = text.replace(['\'', '\r'], "");
     assert_eq!(env_file::value(&format!("B='{quoted}'\nA='{quoted}'"), "A"), Ok(Some(quoted)));
     env_file::value(text, "A").is_ok_and(|value| value.is_some())
+}
+
+/// The response to an HTTP probe must not depend on how it is split into reads.
+pub async fn probe_response(input: &[u8]) -> bool {
+    let (first, second) = input.split_at(input.len() / 2);
+    let whole = http_response::read(input).await.ok();
+
+    assert_eq!(http_response::read(tokio::io::AsyncReadExt::chain(first, second)).await.ok(), whole);
+    whole.is_some()
 }
 
 /// Reads the input as a WebSocket channel message and as SPDY frames. Both must survive a round trip.

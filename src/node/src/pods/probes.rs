@@ -8,6 +8,7 @@ mod dial;
 pub(crate) mod freezes;
 mod grpc;
 pub(crate) mod http;
+pub(crate) mod http_response;
 pub(crate) mod metrics;
 mod request_target;
 

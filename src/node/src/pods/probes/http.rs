@@ -4,22 +4,20 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use bytes::Bytes;
 use egress::AddressPolicy;
-use http::header::LOCATION;
-use http_body_util::{BodyExt, Empty, Limited};
+use http::{HeaderName, HeaderValue, Uri};
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use url::{ParseError, Position, Url};
 
 use super::action::{ProbeOutcome, TargetHost};
 use super::dial::{DialError, connect};
+use super::http_response::{self, ProbeResponse, ResponseError};
 use super::request_target::request_target;
 
-const MAX_BODY_BYTES: usize = 10 << 10;
 const MAX_REDIRECTS: usize = 10;
-/// User headers that are not copied: those about the request body, which is absent, and `TargetHost`, which is handled
+/// User headers that are not copied: those about the request body, which is absent, and `Host`, which is handled
 /// separately.
 const RESERVED_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
 
@@ -42,12 +40,6 @@ pub(crate) struct ProbeRequest {
     fallback: Option<IpAddr>,
 }
 
-struct ProbeResponse {
-    status: u16,
-    location: Option<String>,
-    body: String,
-}
-
 #[derive(Debug, thiserror::Error)]
 enum GetError {
     #[error(transparent)]
@@ -57,7 +49,7 @@ enum GetError {
     #[error("no TLS provider: {0}")]
     Provider(#[from] rustls::Error),
     #[error(transparent)]
-    Http(#[from] hyper::Error),
+    Http(#[from] ResponseError),
     #[error(transparent)]
     ProbeRequest(#[from] http::Error),
     #[error("failed to parse Location header {0:?}: {1}")]
@@ -127,6 +119,10 @@ impl ProbeRequest {
             let value = own(name).unwrap_or_else(|| default.to_owned());
             all.extend((!value.is_empty()).then_some((name, value)));
         }
+        let accepted = self.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("accept"));
+        if own("accept").is_some_and(|first| !first.is_empty()) {
+            all.extend(accepted.skip(1).map(|(_, value)| ("accept", value.clone())));
+        }
         let default = ["user-agent", "accept", "connection"];
         let others = self.headers.iter().filter(|(name, _)| {
             let among = |list: &[&str]| list.iter().any(|one| name.eq_ignore_ascii_case(one));
@@ -134,6 +130,18 @@ impl ProbeRequest {
         });
         all.extend(others.map(|(name, value)| (name.as_str(), value.clone())));
         all
+    }
+
+    /// Fails if the target or a header contains a forbidden byte, such as a line break.
+    fn encode(&self) -> Result<Vec<u8>, http::Error> {
+        let target = Uri::try_from(self.target.as_str())?;
+        let mut output = format!("GET {target} HTTP/1.1\r\n").into_bytes();
+
+        for (name, value) in self.all_headers() {
+            egress::http1::write_header(&mut output, &HeaderName::try_from(name)?, &HeaderValue::try_from(value)?);
+        }
+        output.extend_from_slice(b"\r\n");
+        Ok(output)
     }
 
     /// The request that follows a redirect.
@@ -217,35 +225,24 @@ async fn exchange(request: &ProbeRequest) -> Result<ProbeResponse, GetError> {
     };
     let config = egress::tls::Verifier::no_checks().into_config()?;
     let stream = TlsConnector::from(std::sync::Arc::new(config)).connect(name, stream).await.map_err(GetError::Tls)?;
-    send(request, stream).await
+    send(request, Box::new(stream)).await
 }
 
 async fn send(
     request: &ProbeRequest,
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> Result<ProbeResponse, GetError> {
-    let (mut sender, connection) = egress::http1::handshake(stream, None).await?;
-    // The connection ends with its task; both end with this future.
-    let connection = AbortOnDrop(tokio::spawn(connection));
-    let mut builder = http::Request::get(request.target.as_str());
-    for (name, value) in request.all_headers() {
-        builder = builder.header(name, value);
-    }
-    let response = sender.send_request(builder.body(Empty::<Bytes>::new())?).await?;
-    let status = response.status().as_u16();
-    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
-    let body = body.map(|b| String::from_utf8_lossy(&b.to_bytes()).into_owned()).unwrap_or_default();
-    drop(connection);
-    Ok(ProbeResponse { status, location: location.filter(|to| !to.is_empty()), body })
-}
+    let head = request.encode()?;
 
-struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
+    // A server may respond and close without reading the request, so only the response decides the result.
+    if stream.write_all(&head).await.is_ok() {
+        drop(stream.flush().await);
     }
+    let response = http_response::read(&mut stream).await?;
+
+    // TLS servers log an error if the connection ends without `close_notify`.
+    drop(stream.shutdown().await);
+    Ok(response)
 }
 
 /// Tests of the probe HTTP client against small loopback servers.
@@ -253,7 +250,7 @@ impl<T> Drop for AbortOnDrop<T> {
 mod tests {
     use super::*;
     use std::net::SocketAddr;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
     const TIMEOUT: Duration = Duration::from_secs(5);
@@ -342,6 +339,28 @@ mod tests {
         let wanted =
             [("host", "web.example"), ("user-agent", "kube-probe/1.37"), ("connection", "close"), ("X-A", "b")];
         assert_eq!(headers(&request), wanted.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+
+    #[test]
+    fn headers_are_capitalized_and_validated() {
+        let own = [("accept", "a/b"), ("ACCEPT", "c/d"), ("user-agent", ""), ("x-API-key", "k")];
+        let request = request(SocketAddr::from(([10, 0, 0, 1], 80)), Purpose::Probe)
+            .with_headers(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let wanted = "GET /healthz?a=b HTTP/1.1\r\nHost: 10.0.0.1:80\r\nAccept: a/b\r\nConnection: close\r\n\
+                      Accept: c/d\r\nX-Api-Key: k\r\n\r\n";
+
+        assert_eq!(request.encode().unwrap(), wanted.as_bytes());
+        assert!(request.with_headers([("A".to_owned(), "1\r\nB: 2".to_owned())]).encode().is_err());
+    }
+
+    #[tokio::test]
+    async fn server_may_respond_without_reading_the_request() {
+        let (client, mut server) = tokio::io::duplex(1024);
+        server.write_all(GOOD.as_bytes()).await.unwrap();
+        drop(server);
+
+        let request = request(SocketAddr::from(([127, 0, 0, 1], 1)), Purpose::Probe);
+        assert_eq!(send(&request, client).await.unwrap().status, 200);
     }
 
     #[test]
