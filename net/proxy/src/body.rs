@@ -203,7 +203,7 @@ mod tests {
         let mut client = TcpStream::connect(listener.address()).await.unwrap();
         client.write_all(chunked("1\r\na\r\n0\r\nX-Real-Ip: 192.0.2.1\r\n\r\n").as_bytes()).await.unwrap();
         let mut backend = arrivals.recv().await.unwrap();
-        assert!(!read_head(&mut backend).await.contains("trailer"));
+        assert!(!read_head(&mut backend).await.to_lowercase().contains("trailer"));
         assert_eq!(read_head(&mut backend).await, "1\r\na\r\n0\r\n\r\n");
     }
 

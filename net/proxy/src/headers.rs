@@ -314,7 +314,7 @@ mod tests {
             let mut client = TcpStream::connect(listener.address()).await.unwrap();
             client.write_all(request.as_bytes()).await.unwrap();
             let head = read_head(&mut arrivals.recv().await.unwrap()).await;
-            assert_eq!(head.contains("upgrade: "), is_forwarded, "{protocols}");
+            assert_eq!(head.to_lowercase().contains("upgrade: "), is_forwarded, "{protocols}");
         }
     }
 

@@ -353,13 +353,17 @@ mod tests {
         String::from_utf8(head).unwrap()
     }
 
-    /// A backend that responds with the raw request.
+    /// A backend that responds with the raw request, with the header names in lower case.
     pub(super) async fn reflecting() -> SocketAddr {
         raw(|mut stream| async move {
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.unwrap());
             }
+            for line in request.split_mut(|byte| *byte == b'\n').skip(1) {
+                line.iter_mut().take_while(|byte| **byte != b':').for_each(u8::make_ascii_lowercase);
+            }
+
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", request.len());
             stream.write_all(&[head.as_bytes(), &request].concat()).await.unwrap();
         })

@@ -8,7 +8,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::{self, HeaderName, HeaderValue};
+use egress::http1::write_header;
+use http::header;
 use http::request::Parts;
 use http_body::{Body as _, Frame};
 use parking_lot::Mutex;
@@ -49,12 +50,17 @@ impl RequestWriter {
             output.extend_from_slice(query.as_bytes());
         }
         output.extend_from_slice(b" HTTP/1.1\r\n");
+        // As in Go, `Host` is first. A small server may read only the start of a request.
+        for host in head.headers.get_all(header::HOST) {
+            write_header(output, &header::HOST, host);
+        }
         let (mut has_length, mut has_coding) = (false, false);
         for (name, value) in &head.headers {
             match *name {
                 header::CONTENT_LENGTH => has_length = true,
                 header::TRANSFER_ENCODING => has_coding = true,
-                _ => write_field(output, name, value),
+                header::HOST => {}
+                _ => write_header(output, name, value),
             }
         }
         let length = match body {
@@ -62,9 +68,9 @@ impl RequestWriter {
             None => Some(0),
         };
         match length {
-            Some(length) if has_length => write_field(output, &header::CONTENT_LENGTH, &length.into()),
+            Some(length) if has_length => write_header(output, &header::CONTENT_LENGTH, &length.into()),
             Some(_) => {}
-            None => output.extend_from_slice(b"transfer-encoding: chunked\r\n"),
+            None => output.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
         }
         output.extend_from_slice(b"\r\n");
         let framing = length.map_or(Framing::Chunked, Framing::Length);
@@ -142,13 +148,6 @@ impl Framing {
     }
 }
 
-fn write_field(output: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
-    output.extend_from_slice(name.as_str().as_bytes());
-    output.extend_from_slice(b": ");
-    output.extend_from_slice(value.as_bytes());
-    output.extend_from_slice(b"\r\n");
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
@@ -169,13 +168,19 @@ mod tests {
     }
 
     #[test]
+    fn header_names_are_written_as_by_traefik() {
+        let fields = [("x-api_key", "a"), ("sec-websocket-key", "b"), ("host", "c")];
+        assert_eq!(serialized(&fields, false).unwrap(), "Host: c\r\nX-Api_key: a\r\nSec-WebSocket-Key: b\r\n\r\n");
+    }
+
+    #[test]
     fn framing_headers_describe_the_body() {
         let (length, coding) = (("content-length", "11"), ("transfer-encoding", "chunked"));
-        assert_eq!(serialized(&[("a", "1"), coding], false).unwrap(), "a: 1\r\n\r\n");
-        assert_eq!(serialized(&[length], false).unwrap(), "content-length: 0\r\n\r\n");
-        assert_eq!(serialized(&[length, length], true).unwrap(), "content-length: 11\r\n\r\n0123456789x");
+        assert_eq!(serialized(&[("a", "1"), coding], false).unwrap(), "A: 1\r\n\r\n");
+        assert_eq!(serialized(&[length], false).unwrap(), "Content-Length: 0\r\n\r\n");
+        assert_eq!(serialized(&[length, length], true).unwrap(), "Content-Length: 11\r\n\r\n0123456789x");
         for fields in [&[][..], &[coding], &[length, coding], &[length, ("content-length", "1")]] {
-            let wanted = "transfer-encoding: chunked\r\n\r\nA\r\n0123456789\r\n1\r\nx\r\n0\r\n\r\n";
+            let wanted = "Transfer-Encoding: chunked\r\n\r\nA\r\n0123456789\r\n1\r\nx\r\n0\r\n\r\n";
             assert_eq!(serialized(fields, true).unwrap(), wanted);
         }
         for wrong in ["9", "12"] {

@@ -1,7 +1,8 @@
 //! Reads the head of a backend's response with `httparse`, and determines the framing of its body (RFC 9112). Does no I/O.
 //!
 //! Three obsolete forms are accepted: lines that end without CR, spaces before a header's colon, and folded lines. The
-//! client never sees them, because it gets the parsed headers.
+//! client never sees them, because it gets the parsed headers. As in Traefik, the status line may have repeated spaces,
+//! and a header with a space inside its name is removed.
 
 use std::mem::MaybeUninit;
 
@@ -57,9 +58,35 @@ impl HeadParser {
 
 /// Returns the head and its length, or `None` if it is incomplete.
 fn parse_head(input: &[u8]) -> Result<Option<(response::Parts, usize)>, Http1Error> {
+    match parse_masked_head(input, input) {
+        Err(Http1Error::Header) => parse_masked_head(&mask_spaces_in_names(input), input),
+        parsed => parsed,
+    }
+}
+
+/// Copies the head, with `_` for each space inside a header name, so that `httparse` still checks all other bytes. Its
+/// own option to ignore invalid lines would also ignore a damaged `Content-Length`.
+fn mask_spaces_in_names(input: &[u8]) -> Vec<u8> {
+    let mut masked = Vec::new();
+    for line in input.split_inclusive(|byte| *byte == b'\n') {
+        let has_name = !masked.is_empty() && !matches!(line, [b' ' | b'\t', ..]);
+        let name = line.split(|byte| *byte == b':').next().filter(|_| has_name).unwrap_or_default().trim_ascii_end();
+
+        masked.extend(name.iter().map(|byte| if *byte == b' ' { b'_' } else { *byte }));
+        masked.extend_from_slice(&line[name.len()..]);
+        if matches!(line, b"\n" | b"\r\n") {
+            break;
+        }
+    }
+    masked
+}
+
+/// Omits the headers whose names differ between `input` and `original`.
+fn parse_masked_head(input: &[u8], original: &[u8]) -> Result<Option<(response::Parts, usize)>, Http1Error> {
     let mut fields = [const { MaybeUninit::uninit() }; MAX_HEADER_COUNT];
     let mut response = httparse::Response::new(&mut []);
     let parsed = ParserConfig::default()
+        .allow_multiple_spaces_in_response_status_delimiters(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .parse_response_with_uninit_headers(&mut response, input, &mut fields);
@@ -77,6 +104,11 @@ fn parse_head(input: &[u8]) -> Result<Option<(response::Parts, usize)>, Http1Err
     // All values share one copy of the head.
     let head = Bytes::copy_from_slice(&input[..length]);
     for field in &*response.headers {
+        let name_start = field.name.as_ptr().addr() - input.as_ptr().addr();
+        if !original[name_start..].starts_with(field.name.as_bytes()) {
+            continue;
+        }
+
         let start = field.value.as_ptr().addr() - input.as_ptr().addr();
         let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Http1Error::Header)?;
         let value = HeaderValue::from_maybe_shared(unfold(head.slice(start..start + field.value.len())));
@@ -138,16 +170,45 @@ mod tests {
     }
 
     #[test]
+    fn removes_headers_with_a_space_inside_the_name() {
+        let head = "HTTP/1.1  200  OK\r\nA_b: 1 2\r\nTransfer Encoding: chunked\r\n more\r\nContent-Length : 3\r\n\r\n";
+        let response = format!("{head}a b");
+        for split in 1..head.len() {
+            let (first, second) = response.split_at(split);
+            let mut parser = HeadParser::default();
+            let mut input = BytesMut::from(first);
+            assert!(parser.parse(&mut input, &Method::GET).unwrap().is_none());
+
+            input.extend_from_slice(second.as_bytes());
+            let parsed = parser.parse(&mut input, &Method::GET).unwrap().unwrap();
+            assert_eq!(parsed.parts.headers.len(), 2);
+            assert_eq!(parsed.parts.headers["a_b"], "1 2");
+            assert_eq!(parsed.body.remaining(), Some(3));
+            assert_eq!(input, "a b");
+        }
+    }
+
+    #[test]
     fn rejects_invalid_heads() {
-        for line in
-            ["HTTP/1.2 200 OK", "HTTP/1.1  200", "HTTP/1.1 20", "HTTP/1.1 2000", "HTTP/1.1 099", "HTTP/1.1 200 \rA"]
-        {
+        for line in ["HTTP/1.2 200 OK", "HTTP/1.1 20", "HTTP/1.1 2000", "HTTP/1.1 099", "HTTP/1.1 200 \rA"] {
             assert_eq!(parse(&format!("{line}\r\n\r\n"), &Method::GET).err(), Some(Http1Error::StatusLine), "{line}");
         }
         assert_eq!(parse("SSH", &Method::GET).err(), Some(Http1Error::StatusLine));
-        for field in
-            ["a", ": 1", " a: 1", "a b: 1", "a\r: 1", "a(: 1", "a: 1\rb: 2", "a: 1\r", "a: \0", "a: 1\r\n \x7f", "\r"]
-        {
+        for field in [
+            "a",
+            ": 1",
+            " a: 1",
+            "a b",
+            "a b: \0",
+            "a b: 1\r\nContent-Length\x0b: 1",
+            "a\r: 1",
+            "a(: 1",
+            "a: 1\rb: 2",
+            "a: 1\r",
+            "a: \0",
+            "a: 1\r\n \x7f",
+            "\r",
+        ] {
             assert_eq!(ok(field).err(), Some(Http1Error::Header), "{field:?}");
         }
         for length in ["", "+1", "-1", "0x1", "1 1", "1,", "1, 2", "1\r\nContent-Length: 2", "18446744073709551615"] {
