@@ -1,6 +1,6 @@
 //! The accept rules that rk's traffic needs at each hook of another firewall.
 //!
-//! They only use matches that every recent `iptables` can read back (interfaces, addresses, a port). An unknown
+//! In a chain of `iptables-nft`, they use only expressions that every recent `iptables` can read back. An unknown
 //! expression in its table would make `iptables` fail, and Docker with it.
 
 use std::net::SocketAddr;
@@ -8,13 +8,19 @@ use std::net::SocketAddr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::config::{Backend, NetConfig, Peer};
-use crate::netlink::expression::{Base, Expression, Op, Register, Verdict, meta};
+use crate::netlink::expression::{Base, Expression, Op, Register, Verdict, ct, meta};
 use crate::netlink::nftables::Family;
-use crate::nft::model::{Hook, key};
+use crate::nft::model::{Hook, MASQUERADE_BIT, key};
 
 /// The comment prefix that identifies rk's rules; no other rule is ever removed. The comments are compared with those
 /// that older releases wrote, so they must not change.
 pub(crate) const COMMENT_PREFIX: &str = "made by rk: ";
+
+/// From linux/netfilter/nf_conntrack_common.h and xt_conntrack.h.
+const IPS_SRC_NAT: u32 = 1 << 4;
+const IPS_DST_NAT: u32 = 1 << 5;
+const XT_STATE_SNAT: u16 = 1 << 6;
+const XT_STATE_DNAT: u16 = 1 << 7;
 
 /// A rule that accepts the packets that satisfy all its matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +38,18 @@ pub(crate) enum Match {
     Source(IpNet),
     Destination(IpNet),
     UdpPort(u16),
+    /// rk's Service rules have marked the packet for masquerading.
+    Marked,
+    DestinationTranslated,
+    SourceTranslated,
+}
+
+/// How a rule matches marks and conntrack state in nftables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Native,
+    /// As `iptables-nft` writes them.
+    Xtables,
 }
 
 /// The interfaces, ports and addresses that identify rk's traffic.
@@ -76,7 +94,7 @@ impl TrafficSelectors {
         self.pods.map(IpNet::V4).into_iter().chain(self.pods6.map(IpNet::V6))
     }
 
-    /// The rules needed at a hook of a table. All forwarded pod traffic crosses the node's bridge.
+    /// The rules needed at a hook of a table.
     pub(crate) fn accept_rules(&self, hook: Hook, family: Family) -> Vec<AcceptRule> {
         let first = (family != Family::Ip6 && self.pods.is_some()).then(|| self.ipv4_rules(hook));
         let second = (family != Family::Ip && self.pods6.is_some()).then(|| self.ipv6_rules(hook));
@@ -86,6 +104,7 @@ impl TrafficSelectors {
     fn ipv4_rules(&self, hook: Hook) -> Vec<AcceptRule> {
         let mut passes: Vec<AcceptRule> =
             self.interfaces(hook).into_iter().map(|(what, one)| AcceptRule::new(what, [one])).collect();
+        passes.extend(service_rules(hook, ""));
         passes.extend(self.relayed(hook));
         passes.extend(self.tunnels(hook));
         passes
@@ -143,6 +162,7 @@ impl TrafficSelectors {
             self.relayed(hook).map(|pass| AcceptRule { comment: format!("{} by IPv6", pass.comment), ..pass });
         let tunnels = if self.pods.is_none() { self.tunnels(hook) } else { Vec::new() };
         interfaces
+            .chain(service_rules(hook, "IPv6 "))
             .chain(direct)
             .chain(relayed)
             .chain(tunnels)
@@ -163,6 +183,24 @@ impl TrafficSelectors {
     }
 }
 
+/// Rules for Service connections whose client and endpoint are both outside this node. They do not cross the bridge.
+///
+/// Only the first packet has the mark. A source is translated after the forward hook, so the second rule matches only
+/// connections whose first packet the firewall has accepted.
+fn service_rules(hook: Hook, prefix: &str) -> Vec<AcceptRule> {
+    if hook != Hook::Forward {
+        return Vec::new();
+    }
+
+    vec![
+        AcceptRule::new(format!("{prefix}new Service connections"), [Match::DestinationTranslated, Match::Marked]),
+        AcceptRule::new(
+            format!("{prefix}Service connections"),
+            [Match::DestinationTranslated, Match::SourceTranslated],
+        ),
+    ]
+}
+
 fn other_end(hook: Hook, net: IpNet) -> Match {
     if hook == Hook::Input { Match::Source(net) } else { Match::Destination(net) }
 }
@@ -173,7 +211,7 @@ impl AcceptRule {
     }
 
     /// The rule as nftables expressions.
-    pub(crate) fn expressions(&self, family: Family) -> Vec<Expression> {
+    pub(crate) fn expressions(&self, family: Family, encoding: Encoding) -> Vec<Expression> {
         let mut all = Vec::new();
         if family == Family::Inet {
             const IPV4: u8 = 2;
@@ -186,6 +224,9 @@ impl AcceptRule {
                 Match::To(link) => all.extend([load_meta(meta::OIFNAME), equals(&key::interface(link))]),
                 Match::Source(net) => address(&mut all, if self.is_ipv6 { 8 } else { 12 }, *net),
                 Match::Destination(net) => address(&mut all, if self.is_ipv6 { 24 } else { 16 }, *net),
+                Match::Marked => all.extend(marked(encoding)),
+                Match::DestinationTranslated => all.extend(translated(encoding, IPS_DST_NAT, XT_STATE_DNAT)),
+                Match::SourceTranslated => all.extend(translated(encoding, IPS_SRC_NAT, XT_STATE_SNAT)),
                 Match::UdpPort(port) => {
                     const UDP: u8 = 17;
                     let destination = Expression::payload(Base::Transport, 2, 2, Register::FIRST);
@@ -206,6 +247,9 @@ impl AcceptRule {
             Match::Source(net) => format!("-s {net} "),
             Match::Destination(net) => format!("-d {net} "),
             Match::UdpPort(port) => format!("-p udp --dport {port} "),
+            Match::Marked => format!("-m mark --mark {MASQUERADE_BIT:#x}/{MASQUERADE_BIT:#x} "),
+            Match::DestinationTranslated => "-m conntrack --ctstate DNAT ".to_owned(),
+            Match::SourceTranslated => "-m conntrack --ctstate SNAT ".to_owned(),
         });
         format!("{}-m comment --comment \"{}\" -j ACCEPT", matches.collect::<String>(), self.comment)
     }
@@ -222,10 +266,45 @@ impl std::fmt::Display for AcceptRule {
                 Match::Source(net) => write!(f, "{ip} saddr {net} ")?,
                 Match::Destination(net) => write!(f, "{ip} daddr {net} ")?,
                 Match::UdpPort(port) => write!(f, "udp dport {port} ")?,
+                Match::Marked => write!(f, "meta mark & {MASQUERADE_BIT:#x} != 0 ")?,
+                Match::DestinationTranslated => f.write_str("ct status dnat ")?,
+                Match::SourceTranslated => f.write_str("ct status snat ")?,
             }
         }
         f.write_str("accept")
     }
+}
+
+fn marked(encoding: Encoding) -> Vec<Expression> {
+    if encoding == Encoding::Native {
+        return has_bit(load_meta(meta::MARK), MASQUERADE_BIT);
+    }
+
+    // `struct xt_mark_mtinfo1` has a value, a mask and a flag that inverts the match.
+    let info = [MASQUERADE_BIT, MASQUERADE_BIT, 0].map(u32::to_ne_bytes).concat();
+    vec![Expression::xtables_match("mark", 1, &info)]
+}
+
+fn translated(encoding: Encoding, status: u32, xtables_state: u16) -> Vec<Expression> {
+    // The layout of `struct xt_conntrack_mtinfo3`.
+    const SIZE: usize = 164;
+    const MATCH_FLAGS: usize = 146;
+    const STATE_MASK: usize = 150;
+    const XT_CONNTRACK_STATE: u16 = 1;
+
+    if encoding == Encoding::Native {
+        return has_bit(Expression::ct(ct::STATUS, Register::FIRST), status);
+    }
+
+    let mut info = [0_u8; SIZE];
+    info[MATCH_FLAGS..MATCH_FLAGS + 2].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());
+    info[STATE_MASK..STATE_MASK + 2].copy_from_slice(&xtables_state.to_ne_bytes());
+    vec![Expression::xtables_match("conntrack", 3, &info)]
+}
+
+fn has_bit(load: Expression, bit: u32) -> Vec<Expression> {
+    let mask = Expression::bitwise(Register::FIRST, &bit.to_ne_bytes(), &[0; 4]);
+    vec![load, mask, Expression::compare(Register::FIRST, Op::Unequal, &[0; 4])]
 }
 
 fn load_meta(key: u32) -> Expression {

@@ -135,7 +135,9 @@ mod tests {
         let rule =
             |chain, way, what| format!("-I {chain} 1 {way} -m comment --comment \"made by rk: {what}\" -j ACCEPT\n");
         let forward = format!(
-            "*filter\n-D FORWARD -i rk0 -m comment --comment \"made by rk: from rk0\" -j ACCEPT\n{}{}COMMIT\n",
+            "*filter\n-D FORWARD -i rk0 -m comment --comment \"made by rk: from rk0\" -j ACCEPT\n{}{}{}{}COMMIT\n",
+            rule("FORWARD", "-m conntrack --ctstate DNAT -m conntrack --ctstate SNAT", "Service connections"),
+            rule("FORWARD", "-m conntrack --ctstate DNAT -m mark --mark 0x4000/0x4000", "new Service connections"),
             rule("FORWARD", "-o rk0", "to rk0"),
             rule("FORWARD", "-i rk0", "from rk0")
         );

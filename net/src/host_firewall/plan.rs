@@ -145,11 +145,25 @@ fn describe_chain(family: Family, table: &str, chain: &str) -> String {
 }
 
 impl Change {
+    /// The program that manages the chain, if the table and the chain have the names that `iptables-nft` uses.
+    pub(crate) fn iptables_program(&self) -> Option<&'static str> {
+        let is_built_in = matches!(self.table.as_str(), "filter" | "mangle" | "raw" | "security")
+            && matches!(self.chain.as_str(), "INPUT" | "FORWARD" | "OUTPUT");
+
+        match self.family {
+            Family::Ip if is_built_in => Some("iptables"),
+            Family::Ip6 if is_built_in => Some("ip6tables"),
+            _ => None,
+        }
+    }
+
     /// The conflict to report if the kernel rejects the change.
     pub(crate) fn to_conflict(&self, reason: String) -> FirewallConflict {
         let Self { family, table, chain, .. } = self;
-        let rules =
-            self.insert.iter().map(|pass| format!("nft 'insert rule {} {table} {chain} {pass}'", family.name()));
+        let rules = self.insert.iter().map(|pass| match self.iptables_program() {
+            Some(program) => format!("{program} -t {table} -I {chain} {}", pass.arguments()),
+            None => format!("nft 'insert rule {} {table} {chain} {pass}'", family.name()),
+        });
         FirewallConflict {
             place: describe_chain(*family, table, chain),
             rule: self.rule.clone(),
@@ -253,7 +267,7 @@ mod tests {
         (chain.to_owned(), 0, passes.iter().map(|pass| (*pass).to_owned()).collect())
     }
 
-    const FORWARDED: &[&str] = &["from rk0", "to rk0"];
+    const FORWARDED: &[&str] = &["from rk0", "to rk0", "new Service connections", "Service connections"];
     const RECEIVED: &[&str] = &["from rk0", "from rk-vxlan"];
 
     #[test]
@@ -329,7 +343,7 @@ mod tests {
         let everybody = tables(FIREWALLD)[0].chains["filter_FWD_public"].rules[0].clone();
         done[0].chains.get_mut("FORWARD").unwrap().rules.insert(0, everybody);
         let (chain, gone, new) = changes(&done, Some(&links(&[]))).remove(0);
-        assert_eq!((chain.as_str(), gone, new.len()), ("FORWARD", 2, 2));
+        assert_eq!((chain.as_str(), gone, new.len()), ("FORWARD", 4, 4));
     }
 
     #[test]
@@ -356,12 +370,19 @@ mod tests {
     }
 
     #[test]
-    fn rejected_change_reports_nft_commands() {
+    fn rejected_change_reports_commands() {
+        let changes = plan(&tables(OWN), Some(&links(&[]))).changes;
+        let fix = changes[0].to_conflict(String::new()).fix;
+        assert!(
+            fix.starts_with("nft 'insert rule ") && fix.ends_with("ct status dnat ct status snat accept'"),
+            "{fix}"
+        );
+
         let changes = plan(&tables(DOCKER), Some(&links(&[]))).changes;
         let text = changes[0].to_conflict("Operation not permitted".to_owned()).to_string();
-        let command = "nft 'insert rule ip filter FORWARD iifname rk0 accept' && nft 'insert rule ip filter FORWARD oifname rk0 accept'";
+        let command = " && iptables -t filter -I FORWARD -o rk0 ";
         assert!(
-            text.starts_with("table ip filter, chain FORWARD blocks pod traffic") && text.ends_with(command),
+            text.starts_with("table ip filter, chain FORWARD blocks pod traffic") && text.contains(command),
             "{text}"
         );
     }
@@ -404,7 +425,7 @@ mod tests {
         let inserted = |family, links: &TrafficSelectors| {
             changes(&[refusing(family)], Some(links)).into_iter().flat_map(|(.., rules)| rules)
         };
-        let second = ["IPv6 from rk0", "IPv6 to rk0"];
+        let second = ["IPv6 from rk0", "IPv6 to rk0", "IPv6 new Service connections", "IPv6 Service connections"];
         assert_eq!(inserted(Family::Ip, &both).collect::<Vec<_>>(), FORWARDED);
         assert_eq!(inserted(Family::Ip6, &both).collect::<Vec<_>>(), second);
         assert_eq!(inserted(Family::Inet, &both).collect::<Vec<_>>(), [FORWARDED, &second].concat());

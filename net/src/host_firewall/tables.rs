@@ -1,5 +1,6 @@
 //! Reads other firewalls' nftables tables, and applies changes to rk's rules in them.
 
+use super::accept_rules::Encoding;
 use super::plan::Change;
 use super::ruleset::{Chain, Rule, Table};
 use crate::netlink::nftables::{self, Batch, Family, Hook as WireHook};
@@ -39,13 +40,37 @@ fn base(chain: &nftables::Chain) -> Option<(Hook, bool)> {
 
 /// Applies the change in one transaction, so that no packet is dropped in between.
 pub(super) async fn apply(connection: &Nftables, change: &Change) -> netlink::Result<()> {
+    if change.iptables_program().is_some() {
+        match connection.commit(batch(change, Encoding::Xtables)).await {
+            // The kernel may lack the matches of iptables. The chain then only has the same name as one of iptables.
+            Err(error) if error.is_not_found() && !has_xtables_matches(connection, change).await => {}
+            result => return result,
+        }
+    }
+
+    connection.commit(batch(change, Encoding::Native)).await
+}
+
+/// Tries the rules in a temporary table, because a missing match and a deleted chain cause the same error.
+async fn has_xtables_matches(connection: &Nftables, change: &Change) -> bool {
+    const NAME: &str = "rk-xtables-probe";
+    let family = change.family;
+
+    let mut batch = Batch::new().add_table(family, NAME).add_chain(family, NAME, NAME, None);
+    for rule in &change.insert {
+        batch = batch.add_rule(family, (NAME, NAME), &rule.expressions(family, Encoding::Xtables), None);
+    }
+
+    let result = connection.commit(batch.delete_table(family, NAME)).await;
+    !result.is_err_and(|error| error.is_not_found())
+}
+
+fn batch(change: &Change, encoding: Encoding) -> Batch {
     let Change { family, table, chain, remove, insert, .. } = change;
     let place = (table.as_str(), chain.as_str());
     let batch = remove.iter().fold(Batch::new(), |batch, handle| batch.delete_rule(*family, place, *handle));
     // Each rule is inserted at the top, so reverse the order.
-    let batch = insert
-        .iter()
-        .rev()
-        .fold(batch, |batch, pass| batch.insert_rule(*family, place, &pass.expressions(*family), &pass.comment));
-    connection.commit(batch).await
+    insert.iter().rev().fold(batch, |batch, pass| {
+        batch.insert_rule(*family, place, &pass.expressions(*family, encoding), &pass.comment)
+    })
 }

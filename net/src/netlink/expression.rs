@@ -141,6 +141,11 @@ impl Expression {
         Self::new("ct", Attributes::new().number(2, key).number(1, to.0))
     }
 
+    /// An iptables match, which needs the module `nft_compat`. `info` is its C structure.
+    pub(crate) fn xtables_match(name: &str, revision: u32, info: &[u8]) -> Self {
+        Self::new("match", Attributes::new().text(1, name).number(2, revision).bytes(3, info))
+    }
+
     pub(crate) fn payload(base: Base, offset: u32, length: u32, to: Register) -> Self {
         let place = Attributes::new().number(1, to.0).number(2, base as u32);
         Self::new("payload", place.number(3, offset).number(4, length))

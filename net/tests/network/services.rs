@@ -421,3 +421,32 @@ fn services_and_connections_survive_restart_and_updates() {
     still_connected();
     assert!(client.ns.ask(at(VIP, 80)).is_err());
 }
+
+#[test]
+fn node_port_with_a_remote_endpoint_passes_a_drop_policy() {
+    if !can_run() {
+        return;
+    }
+    let native = "nft 'table inet strict { chain forward { type filter hook forward priority 0; policy drop; }; }'";
+
+    for firewall in ["iptables-nft -P FORWARD DROP", "iptables-legacy -w -P FORWARD DROP", native] {
+        let segment = Segment::new();
+        let mut host = segment.host(1);
+        let other = segment.host(2);
+        let _server = other.ns.serve("remote", 8080);
+        host.ns.sh(firewall);
+        host.start();
+
+        let endpoints = vec![Endpoint { ip: other.ip, port: 8080, local: false }];
+        set(&host, vec![ServicePort { endpoints, ..service("web", Protocol::Tcp, &[]) }]);
+        assert_eq!(segment.ns.ask((host.ip, NODE_PORT)).expect(firewall).0, "remote");
+
+        if firewall.starts_with("iptables-nft") {
+            assert!(host.ns.sh("iptables-nft -S FORWARD").contains("--ctstate SNAT"));
+
+            host.ns.sh("iptables-nft -t nat -A PREROUTING -p tcp --dport 81 -j DNAT --to-destination 192.0.2.2:8080");
+            host.ns.sh("iptables-nft -t nat -A POSTROUTING -j MASQUERADE");
+            assert!(segment.ns.ask((host.ip, 81)).is_err(), "another program's port forwarding stays blocked");
+        }
+    }
+}
