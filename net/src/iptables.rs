@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use self::tool::Tool;
-use self::translate::{Chains, Jump, translate};
+use self::translate::{Chains, DROP_MARK, Jump, translate};
 use crate::links::hash;
 use crate::netlink::nftables::Family;
 use crate::nft::model::Ruleset;
@@ -60,6 +60,31 @@ async fn try_rules(family: Family, rules: &[(&str, &str)]) -> Result<(), String>
         let start = format!("*{table}\n:rk-probe - [0:0]\n");
         let result = tool.restore(&format!("{start}-A rk-probe {rule}\nCOMMIT\n{start}-X rk-probe\nCOMMIT\n")).await;
         result.map_err(|error| format!("cannot add `{rule}` to table {table}: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Replaces the drop mark of earlier releases, which also matched the packets of VPNs. This cannot wait for the first list
+/// of Services, because the node may need the VPN to reach a server.
+pub(crate) async fn replace_old_drop_mark(family: Family, name: &str) -> Result<(), String> {
+    const OLD_MARK: &str = "0x8000/0x8000";
+
+    if !Tool::has_filter_table(family) {
+        return Ok(());
+    }
+    let tool = Tool::find(family).await?;
+    let saved = tool.save().await?;
+    let start = format!("-A {}", prefix(name));
+
+    let mut table = "";
+    for line in saved.lines() {
+        if line.starts_with('*') {
+            table = line;
+        } else if line.starts_with(&start) && line.contains(OLD_MARK) {
+            let delete = line.replacen("-A", "-D", 1);
+            let insert = line.replacen("-A", "-I", 1).replace(OLD_MARK, DROP_MARK);
+            tool.restore(&format!("{table}\n{delete}\n{insert}\nCOMMIT\n")).await?;
+        }
     }
     Ok(())
 }

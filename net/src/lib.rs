@@ -180,6 +180,14 @@ impl Net {
     }
 
     async fn start_with(config: NetConfig, [filter, filter6]: [PacketFilter; 2]) -> Result<Net, NetError> {
+        for (family, filter) in [(Family::Ip, filter), (Family::Ip6, filter6)] {
+            if filter != PacketFilter::Nftables
+                && let Err(error) = iptables::replace_old_drop_mark(family, &config.table).await
+            {
+                tracing::warn!(error, "cannot update the iptables rules of an earlier release");
+            }
+        }
+
         let host = Netns::current()?;
         let opening = || "open a netlink socket".to_owned();
         let route = host.route().doing(opening)?;

@@ -14,8 +14,9 @@ use crate::links::hash;
 use crate::nft::model::{Action, ChainKind, Data, Hook, MASQUERADE_BIT, REJECT_PRIORITY, Rule, Ruleset, SetName};
 use crate::nft::render::endpoint_chain;
 
-/// The `nat` table cannot drop a packet. It sets this bit of the mark, as kube-proxy did, and `filter` drops the packet.
-const DROP_BIT: u32 = 0x8000;
+/// The `nat` table cannot drop a packet. It sets this mark, and `filter` drops the packet. A single bit would also match
+/// other programs' marks, such as wg-quick's 0xca6c. CNI plugins may change the upper half between the two tables.
+pub(super) const DROP_MARK: &str = "0xb26b/0xffff";
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Chains {
@@ -58,7 +59,7 @@ pub(super) fn translate(ruleset: &Ruleset, prefix: &str, extensions: Extensions)
         };
         let to = translation.chain(name, Place { table, protocol: None })?;
         if let Some(rules) = translation.out.rules.get_mut(&(table, to.clone())).filter(|_| table == "filter") {
-            rules.insert(0, format!("-m mark --mark {DROP_BIT:#x}/{DROP_BIT:#x} -j DROP"));
+            rules.insert(0, format!("-m mark --mark {DROP_MARK} -j DROP"));
         }
         translation.out.jumps.push(Jump { table, from: built_in_chain(hook).to_owned(), to });
     }
@@ -185,9 +186,7 @@ impl<'a> Translation<'a> {
         Ok(match data {
             Data::Goto(chain) => format!("-g {}", self.chain(chain, place)?),
             Data::Endpoint(ip, port) => format!("-j DNAT --to-destination {}", SocketAddr::new(*ip, *port)),
-            Data::Drop if place.table == "nat" => {
-                self.helper("drop", &format!("{DROP_BIT:#x}/{DROP_BIT:#x}"), "ACCEPT")
-            }
+            Data::Drop if place.table == "nat" => self.helper("drop", DROP_MARK, "ACCEPT"),
             Data::Drop => "-j DROP".to_owned(),
             Data::None | Data::Through(_) => return Err("a set is used as a map".to_owned()),
         })

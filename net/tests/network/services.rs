@@ -450,3 +450,28 @@ fn node_port_with_a_remote_endpoint_passes_a_drop_policy() {
         }
     }
 }
+
+#[test]
+fn packets_with_the_mark_of_a_vpn_pass_unchanged() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let mut host = segment.host(1);
+    let _server = segment.ns.serve("outside", 82);
+    set(&host, Vec::new());
+
+    if crate::IPTABLES {
+        // The rule of an earlier release.
+        host.ns.sh("iptables-legacy -w -R rk.filter-output 1 -m mark --mark 0x8000/0x8000 -j DROP");
+        host.start();
+    }
+
+    // Masquerading would replace the second address with the first.
+    let source = Ipv4Addr::new(192, 0, 2, 99);
+    host.ns.ip(&["addr", "add", "192.0.2.99/24", "dev", "eth0"]);
+    host.ns.sh("iptables-legacy -w -t mangle -A OUTPUT -j MARK --set-mark 51820");
+
+    let response = host.ns.enter(move || datagram(&UdpSocket::bind((source, 0))?, at(OUTSIDE, 82)));
+    assert_eq!(response.unwrap().1, source);
+}

@@ -91,8 +91,9 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     base("filter-output", ChainKind::Filter(Hook::Output, REJECT_PRIORITY), vec![established, unserved, to_cluster_ip]);
 
     let hairpin = [Match::DestinationTranslated, Match::InSet(Fields::SourceDestination, SetName::Hairpin)];
-    let mut postrouting =
-        vec![Rule::new([Match::InterfaceOut(lo())], Action::Accept), Rule::new([Match::Marked], Masquerade)];
+    // Other programs' marks, such as wg-quick's, may have the same bit.
+    let marked = [Match::Marked, Match::DestinationTranslated];
+    let mut postrouting = vec![Rule::new([Match::InterfaceOut(lo())], Action::Accept), Rule::new(marked, Masquerade)];
     postrouting.extend((!A::IS_IPV6).then(|| Rule::new([Match::Source(LOOPBACK)], Masquerade)));
     postrouting.push(Rule::new(hairpin, Masquerade));
     if let Some(pods) = pods {
