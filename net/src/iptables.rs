@@ -10,7 +10,7 @@ mod translate;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use self::tool::Tool;
+use self::tool::{Tool, is_lock_busy};
 use self::translate::{Chains, DROP_MARK, Jump, translate};
 use crate::links::hash;
 use crate::netlink::nftables::Family;
@@ -19,6 +19,8 @@ use crate::nft::model::Ruleset;
 const TABLES: [&str; 3] = ["mangle", "nat", "filter"];
 /// The kernel's limit.
 const MAX_CHAIN_NAME: usize = 28;
+/// How often a probe waits for the xtables lock. Other programs may hold it for a long time during a boot.
+const LOCK_ATTEMPTS: usize = 12;
 
 /// The optional matches that the kernel has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,13 +31,21 @@ pub(crate) struct Extensions {
 }
 
 impl Extensions {
-    pub(crate) async fn detect(family: Family) -> Self {
-        let has = async |rule| try_rules(family, &[("mangle", rule)]).await.is_ok();
-        Self {
-            owner: has("-m owner --uid-owner 0").await,
-            recent: has("-m recent --name rk-probe --set").await,
-            rpfilter: has("-m rpfilter").await,
-        }
+    pub(crate) async fn detect(family: Family) -> Result<Self, String> {
+        let has = async |rule| is_supported(try_rules(family, &[("mangle", rule)]).await);
+        Ok(Self {
+            owner: has("-m owner --uid-owner 0").await?,
+            recent: has("-m recent --name rk-probe --set").await?,
+            rpfilter: has("-m rpfilter").await?,
+        })
+    }
+}
+
+/// Interprets the result of a probe. A busy lock says nothing about the kernel, so it stays an error.
+fn is_supported(probe: Result<(), String>) -> Result<bool, String> {
+    match probe {
+        Err(error) if is_lock_busy(&error) => Err(error),
+        result => Ok(result.is_ok()),
     }
 }
 
@@ -58,7 +68,15 @@ async fn try_rules(family: Family, rules: &[(&str, &str)]) -> Result<(), String>
     let tool = Tool::find(family).await?;
     for (table, rule) in rules {
         let start = format!("*{table}\n:rk-probe - [0:0]\n");
-        let result = tool.restore(&format!("{start}-A rk-probe {rule}\nCOMMIT\n{start}-X rk-probe\nCOMMIT\n")).await;
+        let script = format!("{start}-A rk-probe {rule}\nCOMMIT\n{start}-X rk-probe\nCOMMIT\n");
+
+        let mut result = Ok(());
+        for _ in 0..LOCK_ATTEMPTS {
+            result = tool.restore(&script).await;
+            if !result.as_ref().is_err_and(|error| is_lock_busy(error)) {
+                break;
+            }
+        }
         result.map_err(|error| format!("cannot add `{rule}` to table {table}: {error}"))?;
     }
     Ok(())
@@ -219,5 +237,14 @@ mod tests {
         let expected = "*nat\n:rk.frontends - [0:0]\n:rk.nat-output - [0:0]\n-D OUTPUT -j rk.nat-output\n\
             -X rk.frontends\n-X rk.nat-output\nCOMMIT\n";
         assert_eq!(changes(&read(saved, &prefix("rk")), &Chains::default()), expected);
+    }
+
+    #[test]
+    fn busy_lock_is_not_a_missing_feature() {
+        let busy = "Another app is currently holding the xtables lock. Stopped waiting after 5s.";
+
+        assert_eq!(is_supported(Err(busy.to_owned())), Err(busy.to_owned()));
+        assert_eq!(is_supported(Err("line 4 failed".to_owned())), Ok(false));
+        assert_eq!(is_supported(Ok(())), Ok(true));
     }
 }

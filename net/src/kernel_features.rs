@@ -45,6 +45,7 @@ pub fn probe() -> Vec<MissingFeature> {
         let (mut missing, mut nftables) = (try_all(FEATURES).await, try_all(NFTABLES).await);
         if !nftables.is_empty()
             && let Err(reason) = iptables::check(Family::Ip).await
+            && !iptables::tool::is_lock_busy(&reason)
         {
             // Without nftables all rules fail, so report only the first.
             if nftables[0].feature == NFTABLES[0].name {
@@ -76,7 +77,9 @@ pub fn probe_optional() -> Vec<MissingFeature> {
         }
         let Ok(connection) = Nftables::open() else { return missing };
         if try_nftables(&connection, Family::Ip).await.is_err() && iptables::check(Family::Ip).await.is_ok() {
-            let Extensions { owner, recent, rpfilter } = Extensions::detect(Family::Ip).await;
+            let Ok(Extensions { owner, recent, rpfilter }) = Extensions::detect(Family::Ip).await else {
+                return missing;
+            };
             if !recent {
                 let effect = "sessionAffinity is ignored";
                 lacks("iptables match `recent`", "xt_recent", "CONFIG_NETFILTER_XT_MATCH_RECENT", effect);

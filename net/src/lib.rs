@@ -166,16 +166,16 @@ impl Net {
     /// bridge, overlay and table. Existing leases and links are adopted.
     pub async fn start(config: NetConfig) -> Result<Net, NetError> {
         let connection = Netns::current()?.nftables().doing(|| "open a netlink socket".to_owned())?;
-        let filter = PacketFilter::detect(&connection, Family::Ip).await;
+        let filter = PacketFilter::detect(&connection, Family::Ip).await?;
         let filter6 =
-            if config.second.is_some() { PacketFilter::detect(&connection, Family::Ip6).await } else { filter };
+            if config.second.is_some() { PacketFilter::detect(&connection, Family::Ip6).await? } else { filter };
         Self::start_with(config, [filter, filter6]).await
     }
 
     /// Like [`Net::start`] on a kernel without nftables NAT. For tests.
     #[doc(hidden)]
     pub async fn start_with_iptables(config: NetConfig) -> Result<Net, NetError> {
-        let filters = [PacketFilter::iptables(Family::Ip).await, PacketFilter::iptables(Family::Ip6).await];
+        let filters = [PacketFilter::iptables(Family::Ip).await?, PacketFilter::iptables(Family::Ip6).await?];
         Self::start_with(config, filters).await
     }
 

@@ -68,6 +68,11 @@ impl Tool {
     }
 }
 
+/// Whether a program failed because another one held the lock. Its exit code, 4, has other causes too.
+pub(crate) fn is_lock_busy(error: &str) -> bool {
+    error.contains("holding the xtables lock")
+}
+
 fn tables(family: Family) -> String {
     let kind = if family == Family::Ip6 { "ip6" } else { "ip" };
     std::fs::read_to_string(format!("/proc/thread-self/net/{kind}_tables_names")).unwrap_or_default()
