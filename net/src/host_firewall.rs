@@ -11,6 +11,7 @@
 
 mod accept_rules;
 pub(crate) mod inbound;
+mod iptables_hint;
 mod iptables_legacy;
 mod plan;
 mod ruleset;
@@ -25,9 +26,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
 
 use self::accept_rules::TrafficSelectors;
+use self::iptables_hint::IptablesHint;
 pub use self::plan::FirewallConflict;
 use self::plan::plan;
 use crate::config::{NetConfig, Peer};
+use crate::iptables::tool::Tool;
 use crate::netlink::nftables::RulesetMonitor;
 use crate::netlink::{self, Nftables};
 use crate::netns::Netns;
@@ -53,6 +56,8 @@ struct State {
     connection: Nftables,
     /// `None` while there is no network; nothing is changed then.
     links: Option<TrafficSelectors>,
+    /// `None` while the hint chain is not maintained.
+    hint: Option<IptablesHint>,
     /// The conflicts in nftables, without those in legacy iptables.
     conflicts: Vec<FirewallConflict>,
 }
@@ -67,7 +72,7 @@ impl HostFirewall {
         let firewall = Arc::new(Self {
             config: config.clone(),
             host: host.clone(),
-            state: Mutex::new(State { connection: host.nftables()?, links: None, conflicts: Vec::new() }),
+            state: Mutex::new(State { connection: host.nftables()?, links: None, hint: None, conflicts: Vec::new() }),
             conflicts: watch::channel(Vec::new()).0,
             changes: Arc::default(),
             uses_iptables,
@@ -93,9 +98,23 @@ impl HostFirewall {
         self.reconcile(true).await;
     }
 
-    /// Stops maintaining the accept rules.
+    /// Starts maintaining the hint chain. Add-ons must use legacy iptables if rk or the host does.
+    pub(crate) async fn add_iptables_hint(&self) {
+        let is_legacy = self.uses_iptables || Tool::is_host_default().await;
+        let hint = if is_legacy { IptablesHint::Legacy } else { IptablesHint::Nftables };
+
+        let mut state = self.state.lock().await;
+        state.hint = Some(hint);
+        if let Err(error) = hint.ensure(&state.connection).await {
+            warn!(%error, "cannot create the chain KUBE-IPTABLES-HINT; add-ons may choose the wrong iptables mode");
+        }
+    }
+
+    /// Stops maintaining the accept rules and the hint chain.
     pub(crate) async fn close(&self) {
-        self.state.lock().await.links = None;
+        let mut state = self.state.lock().await;
+        state.links = None;
+        state.hint = None;
     }
 
     async fn watch_rulesets(&self) {
@@ -141,7 +160,14 @@ impl HostFirewall {
     /// nftables too.
     async fn reconcile(&self, nftables: bool) {
         let mut state = self.state.lock().await;
-        let State { connection, links: Some(links), conflicts } = &mut *state else { return };
+        if let Some(hint) = state.hint
+            && (nftables || hint == IptablesHint::Legacy)
+            && let Err(error) = hint.ensure(&state.connection).await
+        {
+            debug!(%error, "cannot restore the chain KUBE-IPTABLES-HINT");
+        }
+
+        let State { connection, links: Some(links), conflicts, .. } = &mut *state else { return };
         let links = &*links;
         if nftables || !conflicts.is_empty() {
             match reconcile_nftables(connection, &self.config.table, Some(links)).await {
@@ -199,8 +225,14 @@ async fn reconcile_nftables(
     Ok(conflicts)
 }
 
-/// Removes rk's rules from all other firewalls.
+/// Removes rk's rules from all other firewalls, and the hint chain.
 pub(crate) async fn remove(connection: &Nftables, own: &str) -> netlink::Result<Vec<FirewallConflict>> {
+    for hint in [IptablesHint::Nftables, IptablesHint::Legacy] {
+        if let Err(error) = hint.remove(connection).await {
+            warn!(%error, "cannot remove the chain KUBE-IPTABLES-HINT");
+        }
+    }
+
     let mut left = reconcile_nftables(connection, own, None).await?;
     left.extend(iptables_legacy::reconcile(own, None).await);
     Ok(left)

@@ -209,6 +209,7 @@ impl Net {
         let ipv6 = ipv6.transpose()?;
         let pod_cidr = config.pod_cidr;
         let (host_firewall, listening) = HostFirewall::start(&config, &host, uses_iptables).doing(opening)?;
+        host_firewall.add_iptables_hint().await;
         let (rulesets, interfaces, stop) = (host_firewall.changes(), Changes::watch().ok(), CancellationToken::new());
         let net = Net {
             inner: Arc::new(Inner {

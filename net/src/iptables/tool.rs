@@ -42,6 +42,11 @@ impl Tool {
         Err(format!("{} is not installed", names[0]))
     }
 
+    /// Whether the host's `iptables` command is the legacy program.
+    pub(crate) async fn is_host_default() -> bool {
+        run("iptables", &["-V"], "").await.is_ok_and(|version| !version.contains("nf_tables"))
+    }
+
     /// Whether any table is in use in the calling thread's network namespace.
     pub(crate) fn has_tables(family: Family) -> bool {
         !tables(family).is_empty()

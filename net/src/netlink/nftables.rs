@@ -224,6 +224,12 @@ impl Batch {
         self.push(DELETE_TABLE, 0, family, &Attributes::new().text(TABLE, table))
     }
 
+    /// Fails if the table contains anything.
+    pub(crate) fn delete_empty_table(self, family: Family, table: &str) -> Self {
+        const NOT_RECURSIVE: u16 = 0x100;
+        self.push(DELETE_TABLE, NOT_RECURSIVE, family, &Attributes::new().text(TABLE, table))
+    }
+
     /// Without `base`, the chain is a regular chain.
     pub(crate) fn add_chain(self, family: Family, table: &str, chain: &str, base: Option<Base>) -> Self {
         let mut all = Attributes::new().text(TABLE, table).text(3, chain);

@@ -315,7 +315,10 @@ fn teardown_leaves_nothing() {
         (names.len(), ns.ip(&["route"]).lines().count(), ns.rules())
     };
     probe.ns.nft(&["add", "table", "ip", "foreign"]);
+    // The start has already created the hint chain.
+    probe.with(async |net| net.teardown().await).unwrap();
     let before = look(&probe.ns);
+    probe.start();
     let range: ipnet::Ipv4Net = "10.42.9.0/24".parse().unwrap();
     probe.with(async move |net| net.set_pod_cidr(range).await).unwrap();
     let _pod = probe.pod("a");
@@ -512,4 +515,23 @@ fn repair_uses_in_memory_leases() {
     host.with(async |net| net.repair().await).unwrap();
     assert_eq!(segment.ns.ask(at(host.ip, 8080)).unwrap().0, "hp");
     assert_eq!(host.with(async |net| ["hp", "cut"].map(|id| net.address(id).is_some())), [true, false]);
+}
+
+#[test]
+fn keeps_the_iptables_hint_until_teardown() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let program = if crate::IPTABLES { "iptables-legacy" } else { "iptables" };
+    let has_hint = || host.ns.rules().contains("KUBE-IPTABLES-HINT");
+
+    host.ns.sh(&format!("{program} -w -t mangle -X KUBE-IPTABLES-HINT"));
+    host.ns.nft(&["add table ip mangle; add chain ip mangle other"]);
+    eventually_there(&host, "the hint is restored", has_hint);
+
+    host.with(async |net| net.teardown().await).unwrap();
+    assert!(!has_hint());
+    assert!(host.ns.rules().contains("chain other"));
 }
