@@ -729,10 +729,23 @@ print_selinux_module() {
   (filecon "/var/lib/rk/agent/containers/snapshots(/.*)?" any (system_u object_r container_ro_file_t ((s0) (s0))))
   (filecon "/var/lib/rk/agent/containers/containers/[^/]+/.*" any ())
   (filecon "/var/lib/rk/storage/[^/]+(/.*)?" any ()))
-; Red Hat's policy already allows an unconfined service to run containers.
+; Red Hat's policy already allows an unconfined service to run confined containers.
 (optional rk_container_selinux
   (typetransition unconfined_service_t var_log_t dir "pods" container_log_t)
   (typetransition unconfined_service_t var_log_t dir "containers" container_log_t))
+(optional rk_privileged_containers
+  (allow unconfined_service_t spc_t (process (transition)))
+  (allow unconfined_service_t spc_t (process2 (nnp_transition nosuid_transition))))
+; A device plugin connects to rk and creates its own socket. The kubelet directory is var_lib_t until it is relabeled.
+(optional rk_device_plugins
+  (allow container_device_plugin_t unconfined_service_t (unix_stream_socket (connectto)))
+  (allow container_device_plugin_t var_lib_t (dir (add_name getattr open read remove_name search watch write)))
+  (allow container_device_plugin_t var_lib_t (sock_file (create getattr open read setattr unlink watch write)))
+  (allow container_device_plugin_t container_var_lib_t (dir (add_name getattr open read remove_name search watch write)))
+  (allow container_device_plugin_t container_var_lib_t (sock_file (create getattr open read setattr unlink watch write))))
+(optional rk_device_plugins_kubelet_type
+  (allow container_device_plugin_t kubelet_var_lib_t (dir (add_name getattr open read remove_name search watch write)))
+  (allow container_device_plugin_t kubelet_var_lib_t (sock_file (create getattr open read setattr unlink watch write))))
 ; Debian's policy runs the service as initrc_t.
 (optional rk_reference_policy
   (allow initrc_t container_system_domain (process (transition)))
@@ -748,7 +761,11 @@ EOF
 }
 
 load_selinux_module() {
-    [ -e /sys/fs/selinux/enforce ] && command -v semodule >/dev/null 2>&1 || return 0
+    [ -e /sys/fs/selinux/enforce ] || return 0
+    if ! command -v semodule >/dev/null 2>&1; then
+        warn "cannot load the SELinux policy module: semodule is missing. Install policycoreutils, and run this script again"
+        return 0
+    fi
     info "loading the SELinux policy module rk"
     module=$(mktemp -d)
     error=$({ print_selinux_module >"$module/rk.cil" && semodule -i "$module/rk.cil"; } 2>&1) ||

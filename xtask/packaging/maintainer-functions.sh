@@ -33,8 +33,18 @@ change_selinux_policy() { # ARGUMENT...
     semodule "$@" || echo "rk: warning: cannot change the SELinux policy: semodule $* failed" >&2
 }
 
+install_selinux_module() {
+    module=/usr/share/selinux/packages/rk.cil
+    if has_selinux; then
+        change_selinux_policy --install "$module"
+    elif on_running_system && [ -e /sys/fs/selinux/enforce ]; then
+        echo "rk: warning: cannot load the SELinux policy module: semodule is missing or finds no policy." \
+            "Install policycoreutils, then run: semodule --install $module" >&2
+    fi
+}
+
 after_install() {
-    change_selinux_policy --install /usr/share/selinux/packages/rk.cil
+    install_selinux_module
     reload_units
     for service in rk rk-agent; do
         if overridden "$service"; then
@@ -48,7 +58,7 @@ after_install() {
 
 # Containers keep running. Do not wait for the restart, because an agent is ready only when it reaches a server.
 after_upgrade() {
-    change_selinux_policy --install /usr/share/selinux/packages/rk.cil
+    install_selinux_module
     reload_units
     systemd_runs || return 0
     for service in rk rk-agent; do

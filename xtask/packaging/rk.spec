@@ -16,6 +16,8 @@ License: Apache-2.0
 Packager: The rk project
 AutoReqProv: no
 Recommends: container-selinux
+Recommends: policycoreutils
+OrderWithRequires: container-selinux, policycoreutils
 
 %description
 rk contains the Kubernetes control plane, a node agent and a container runtime.

@@ -90,4 +90,13 @@ mod tests {
         let error = Installer("main \"$@\"\nexit\n".into()).services().err().unwrap();
         assert!(error.to_string().contains("last line"));
     }
+
+    #[test]
+    fn selinux_module_covers_privileged_containers_and_device_plugins() {
+        let module = Installer::read(crate::cargo::workspace()).unwrap().selinux_module().unwrap();
+
+        assert!(module.contains("(allow unconfined_service_t spc_t (process (transition)))"));
+        assert!(module.contains("(allow container_device_plugin_t unconfined_service_t "));
+        assert_eq!(module.matches('(').count(), module.matches(')').count());
+    }
 }
