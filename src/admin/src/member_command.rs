@@ -3,11 +3,9 @@
 use crate::ListFormat;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use client::tls;
 use host::startup_requirements;
 use host::terminal::format_table;
 use http::{Method, Request, header};
-use membership::https::HttpsClient;
 use membership::kubeconfig;
 use membership::members::MEMBERS_PATH;
 use membership::members::join_api::{MemberList, MemberRow};
@@ -48,8 +46,8 @@ pub(crate) async fn admin_request<T: DeserializeOwned>(
     method: Method,
     path: &str,
 ) -> anyhow::Result<T> {
-    let config = kubeconfig::read_for_command(kubeconfig)?;
-    let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let config = kubeconfig::load(kubeconfig)?;
+    let https = config.https_client()?;
     let request = Request::builder().method(method).uri(path);
     let response = https.send(request.body(Bytes::new()).context("invalid name in the request path")?).await?;
     serde_json::from_slice(&response).context("cannot parse the server's response")
@@ -57,8 +55,8 @@ pub(crate) async fn admin_request<T: DeserializeOwned>(
 
 /// Posts a JSON body and ignores the response body.
 pub(crate) async fn admin_post(kubeconfig: &Path, path: &str, what: &impl Serialize) -> anyhow::Result<()> {
-    let config = kubeconfig::read(kubeconfig)?;
-    let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let config = kubeconfig::load(kubeconfig)?;
+    let https = config.https_client()?;
     let request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
     https.send(request.body(Bytes::from(serde_json::to_vec(what)?))?).await.map(drop)
 }

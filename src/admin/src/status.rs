@@ -31,7 +31,7 @@ use crate::ListFormat;
 use crate::local_machine::{self, LocalMachine, Role};
 use crate::requests::{Deadline, Failure, Requests};
 use anyhow::{Context, anyhow, ensure};
-use client::{Api, Kubeconfig};
+use client::Api;
 use futures::FutureExt;
 use futures::future::{join, join_all, join3};
 use host::ExitAction;
@@ -83,15 +83,16 @@ pub(crate) async fn collect(options: &StatusOptions) -> anyhow::Result<Report> {
     let (data_dir, owner) = (options.data_dir.clone(), local_machine::socket_owner(&options.state_dir).await);
     let machine = deadline.blocking(move || LocalMachine::find(data_dir, owner)).await;
     let machine = machine.map_err(|failure| anyhow!("cannot read the data directory: {failure}; check its disk"))?;
-    let (scope, remote) = match (kubeconfig::read(&options.kubeconfig), machine.role) {
+    let (scope, remote) = match (kubeconfig::load(&options.kubeconfig), machine.role) {
         (Ok(config), _) => (None, cluster(config, &machine, within, deadline).boxed_local()),
-        (Err(_), Some(role @ (Role::Agent | Role::Witness))) => {
+        (Err(_), Some(role @ (Role::Agent | Role::Witness))) if !kubeconfig::is_configured(&options.kubeconfig) => {
             (Some(role.name()), own_role::checks(&machine, &options.state_dir, within, deadline).boxed_local())
         }
-        (Err(error), Some(Role::Server)) => {
-            let reason = format!("{error:#}; pass --kubeconfig");
+        (Err(error), Some(_)) => {
+            let reason = format!("{error:#}");
             (None, std::future::ready(vec![Check::of("cluster", Err(Failure::new(reason)))]).boxed_local())
         }
+        (Err(error), None) if kubeconfig::is_configured(&options.kubeconfig) => return Err(error),
         (Err(error), None) => {
             return Err(error.context(format!(
                 "found neither an admin kubeconfig nor rk's data in {}: run this command as root on a machine of the \
@@ -117,7 +118,12 @@ fn process(machine: &LocalMachine) -> Option<Check> {
     Some(Check::of("process", Ok(Vec::from_iter(stopped))))
 }
 
-async fn cluster(config: Kubeconfig, machine: &LocalMachine, within: SignedDuration, deadline: Deadline) -> Vec<Check> {
+async fn cluster(
+    config: kubeconfig::Connection,
+    machine: &LocalMachine,
+    within: SignedDuration,
+    deadline: Deadline,
+) -> Vec<Check> {
     let api = &match Requests::new(config.clone().into_https(), deadline) {
         Ok(api) => api,
         Err(failure) => return vec![Check::of("cluster", Err(failure))],

@@ -6,7 +6,7 @@
 use crate::ListFormat;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use client::{Api, tls};
+use client::Api;
 use host::terminal::format_table;
 use http::{Request, header};
 use jiff::{SignedDuration, Timestamp};
@@ -85,7 +85,7 @@ pub fn show_witness(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 fn secrets(kubeconfig: &Path) -> anyhow::Result<Api<Secret>> {
-    let config = membership::kubeconfig::read(kubeconfig)?;
+    let config = membership::kubeconfig::load(kubeconfig)?;
     Ok(Api::namespaced(client::https(config.into_https())?, "kube-system"))
 }
 
@@ -123,8 +123,8 @@ fn table(secrets: &[Secret], now: Timestamp) -> String {
 
 /// Generates the new secrets locally, so that a server never has to return one.
 pub async fn rotate(kubeconfig: &Path, which: Option<TokenRole>, new: Option<&str>) -> anyhow::Result<()> {
-    let config = membership::kubeconfig::read(kubeconfig)?;
-    let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let config = membership::kubeconfig::load(kubeconfig)?;
+    let https = config.https_client()?;
     let ca = fetch_ca(&https).await?;
     let make = |user| match new {
         Some(new) => Ok(JoinToken::new(&ca, user, parse(new.trim(), user, &ca).context("--new-token")?.secret())),
@@ -189,9 +189,8 @@ async fn create(
     end: Option<Timestamp>,
     description: String,
 ) -> anyhow::Result<JoinToken> {
-    let config = membership::kubeconfig::read(kubeconfig)?;
-    let ca =
-        fetch_ca(&HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?)).await?;
+    let config = membership::kubeconfig::load(kubeconfig)?;
+    let ca = fetch_ca(&config.https_client()?).await?;
     let data = [
         ("token-id", id.clone()),
         ("token-secret", secret.clone()),

@@ -86,7 +86,7 @@ pub async fn run(args: TopOptions) -> anyhow::Result<()> {
         let is_name = name.as_deref().is_none_or(|name| dns1123_subdomain(name).is_empty());
         ensure!(is_name, "{flag} {:?} is not a valid name", name.as_deref().unwrap_or_default());
     }
-    let config = kubeconfig::read_for_command(&args.kubeconfig)?;
+    let config = kubeconfig::load(&args.kubeconfig)?;
     let client = client::https(config.into_https())?;
     let node = args.node.as_deref().map(|node| format!("&node={node}")).unwrap_or_default();
     let question = format!("history={}s&points={POINTS}{node}", since.as_secs());

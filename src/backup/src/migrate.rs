@@ -44,6 +44,7 @@ pub async fn run(
     let stop = "k3s or its containers are still running on this host: stop them first (`systemctl disable --now k3s`, \
          then `k3s-killall.sh`)";
     ensure!(args.dry_run || !is_k3s_running(), stop);
+    kubeconfig::ensure_local(&args.kubeconfig, &args.data_dir)?;
     let datastore = source::datastore(&args.from)?;
     let keys = source::encryption(&args.from, args.encryption_provider_config.as_deref())?;
     let found = source::read(&datastore, &keys)?;
@@ -87,7 +88,7 @@ pub async fn run(
         return Ok(());
     }
     // Do this before importing workloads that select nodes by label.
-    let absent = nodes::import(client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?, marked).await?;
+    let absent = nodes::import(client::https(kubeconfig::load(&args.kubeconfig)?.into_https())?, marked).await?;
     if !absent.is_empty() {
         eprintln!(
             "rk: skipped the labels and taints of {}, which have not joined yet: run this command again after \
@@ -105,7 +106,7 @@ pub async fn run(
 
 /// Reports and removes the objects that the cluster would reject. Changes nothing in the cluster.
 async fn validate(args: &K3sOptions, objects: &mut Vec<Value>) -> anyhow::Result<()> {
-    let client = client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?;
+    let client = client::https(kubeconfig::load(&args.kubeconfig)?.into_https())?;
     for (object, why) in Importer::new(client).remove_rejected(objects, cleaned).await? {
         warn(&format!("{object} would be rejected: {why}"));
     }
@@ -129,7 +130,7 @@ fn summary(imported: &[Value], skipped: &BTreeMap<(String, String), usize>) -> S
 }
 
 async fn import_objects(args: &K3sOptions, imported: Vec<Value>) -> anyhow::Result<()> {
-    let config = kubeconfig::read(&args.kubeconfig)?;
+    let config = kubeconfig::load(&args.kubeconfig)?;
     let node = machine_name::for_command(&args.data_dir, None)?;
     let (theirs, ours) = (args.from.join("storage"), args.data_dir.join("storage"));
     let mut parcels = Vec::new();

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use client::{Api, tls};
+use client::Api;
 use http::{StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
@@ -113,8 +113,8 @@ pub struct Cluster {
 impl Cluster {
     /// Must be called inside a tokio runtime, which must keep running while readers and writers are used.
     pub fn connect(kubeconfig: &Path) -> anyhow::Result<Cluster> {
-        let config = membership::kubeconfig::read_for_command(kubeconfig)?;
-        let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+        let config = membership::kubeconfig::load(kubeconfig)?;
+        let https = config.https_client()?;
         let host = config.server.trim_start_matches("https://").to_owned();
         Ok(Cluster { client: client::https(config.into_https())?, https: Arc::new(https), host })
     }
@@ -214,11 +214,13 @@ impl Cluster {
     }
 
     async fn upgrade(&self, node: &str) -> anyhow::Result<hyper::upgrade::Upgraded> {
-        let request = http::Request::post(format!("/api/v1/nodes/{node}/proxy{}", transfer::PATH))
+        let mut request = http::Request::post(format!("/api/v1/nodes/{node}/proxy{}", transfer::PATH))
             .header(header::HOST, &self.host)
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, transfer::PROTOCOL)
             .body(Full::new(Bytes::new()))?;
+        self.https.authorize(request.headers_mut());
+
         let response =
             egress::http1::send(self.https.connect().await?, request).await.context("cannot send the request")?;
         let status = response.status();

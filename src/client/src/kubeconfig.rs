@@ -1,5 +1,8 @@
 //! Reads and writes the kubeconfig that `rk server` generates: one cluster and one user with a client certificate.
 
+#[doc(hidden)]
+pub mod loader;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use objects::kubeconfig::{self, Cluster, User};
@@ -39,7 +42,8 @@ pub enum KubeconfigError {
 }
 
 impl Kubeconfig {
-    /// The first cluster and the first user of a kubeconfig's text.
+    /// The first cluster and the first user of a kubeconfig's text, which is where a server writes its own entries.
+    /// This ignores contexts, so commands use the `loader` module.
     pub fn parse(text: &str) -> Result<Self, KubeconfigError> {
         let document = kubeconfig::document(text.as_bytes()).map_err(serde_yaml_ng::Error::custom)?.unwrap_or_default();
         let missing = serde_yaml_ng::Error::missing_field;

@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use client::Dialer;
 use egress::{OutboundStream, http1};
-use http::{Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
@@ -24,6 +24,7 @@ pub struct HttpsClient {
     dialer: Dialer,
     /// Timeout from the handshake to the response head.
     timeout: Duration,
+    authorization: Option<HeaderValue>,
 }
 
 /// An HTTP error response. `text` is the server's message.
@@ -36,7 +37,27 @@ pub struct ErrorResponse {
 
 impl HttpsClient {
     pub fn new(server: &str, tls: ClientConfig) -> Self {
-        Self { server: server.to_owned(), dialer: Dialer::new(tls).or_by_proxy(), timeout: RESPONSE_TIMEOUT }
+        Self {
+            server: server.to_owned(),
+            dialer: Dialer::new(tls).or_by_proxy(),
+            timeout: RESPONSE_TIMEOUT,
+            authorization: None,
+        }
+    }
+
+    pub(crate) fn with_token(self, token: &str) -> anyhow::Result<Self> {
+        let mut value = HeaderValue::try_from(format!("Bearer {token}")).context("the token has invalid characters")?;
+        value.set_sensitive(true);
+
+        Ok(Self { authorization: Some(value), ..self })
+    }
+
+    /// Adds the bearer token, if any. Callers of [`Self::connect`] must call this for their requests.
+    #[doc(hidden)]
+    pub fn authorize(&self, headers: &mut HeaderMap) {
+        if let Some(value) = &self.authorization {
+            headers.insert(header::AUTHORIZATION, value.clone());
+        }
     }
 
     /// Sets a longer timeout for slow operations.
@@ -94,6 +115,7 @@ impl HttpsClient {
         let stream = self.connect().await?;
         let host = self.server.trim_start_matches("https://").parse().context("cannot build the Host header")?;
         request.headers_mut().insert(header::HOST, host);
+        self.authorize(request.headers_mut());
         let response = async { http1::send(stream, request.map(Full::new)).await.context("cannot send the request") };
         tokio::time::timeout(self.timeout, response).await.context("the server did not respond in time")?
     }

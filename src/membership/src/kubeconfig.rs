@@ -1,5 +1,12 @@
 //! Reads and writes the admin kubeconfig.
 
+mod connection;
+
+#[doc(hidden)]
+pub use connection::{
+    Connection, SERVER_ENTRIES_VARIABLE, ensure_local, is_configured, load, select_context, warn_if_kubectl_differs,
+};
+
 use anyhow::{Context, anyhow, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,8 +30,8 @@ const PKCS8_P256_PREFIX: &[&[u8]] =
 /// The length of the first two fields of a P-256 `ECPrivateKey` (RFC 5915): `version` and `privateKey`.
 const VERSION_AND_PRIVATE_KEY_BYTES: usize = 37;
 
-/// Reads the kubeconfig for rk's own commands. On the server that wrote it, they use that server instead of the virtual
-/// IP, because they must work without quorum.
+/// Reads the entries that a server wrote, whatever the current context is. Commands use `load`. On that server, its own
+/// address replaces the virtual IP, which needs quorum.
 pub fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
     let parse = || anyhow::Ok(Kubeconfig::parse(&objects::yaml::text(&std::fs::read(path)?)?)?);
     let mut config = parse().with_context(|| format!("cannot read {}", path.display()))?;

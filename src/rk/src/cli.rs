@@ -42,7 +42,8 @@ use crate::config::{self, AgentConfig, ServerConfig};
 use crate::process::logging;
 use crate::supervisor;
 use anyhow::Context as _;
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 use host::ExitAction;
 use std::ffi::OsString;
@@ -142,6 +143,9 @@ pub(crate) struct KubeconfigArgs {
     /// Path to the administrator's kubeconfig
     #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
     pub(crate) kubeconfig: PathBuf,
+    /// Kubeconfig context to use [default: the current context]
+    #[arg(id = "context", long = "context", value_name = "NAME")]
+    _context: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -159,7 +163,22 @@ pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
         Ok(matches) => matches,
         Err(error) => hints::replace(Cli::command(), &args, error).exit(),
     };
+    select_cluster(&matches);
+
     Ok(Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command)
+}
+
+/// Applies `--context` for all commands, so that none can accept the flag and ignore it.
+fn select_cluster(matches: &ArgMatches) {
+    if let Some((_, subcommand)) = matches.subcommand() {
+        return select_cluster(subcommand);
+    }
+
+    let Ok(Some(path)) = matches.try_get_one::<PathBuf>("kubeconfig") else { return };
+    membership::kubeconfig::select_context(matches.get_one::<String>("context").cloned());
+    if matches.value_source("kubeconfig") == Some(ValueSource::DefaultValue) {
+        membership::kubeconfig::warn_if_kubectl_differs(path);
+    }
 }
 
 /// Call it with a valid configuration, so that an error in the flags does not count as a crash of a new version.
@@ -262,6 +281,16 @@ mod tests {
         assert_eq!(bucket("rk snapshot save --s3-bucket=typed").as_deref(), Some("typed"));
         assert_eq!(bucket("rk snapshot --s3-bucket=file save --s3-bucket=typed").as_deref(), Some("typed"));
         assert_eq!(bucket("rk snapshot --s3-bucket=file --s3-bucket=typed ls").as_deref(), Some("typed"));
+    }
+
+    #[test]
+    fn every_command_with_a_kubeconfig_accepts_a_context() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            let has = |id: &str| command.get_arguments().any(|flag| flag.get_id() == id);
+            assert_eq!(has("kubeconfig"), has("context"), "{}", command.get_name());
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 
     #[test]

@@ -10,7 +10,6 @@ use membership::kubeconfig;
 use objects::pods::is_terminal;
 use objects::quantity::Quantity;
 use objects::resources::pod_requests;
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Errors here do not fail the command, because the GPU list is already printed.
 pub(super) async fn print_pending_pods(kubeconfig: &Path) {
-    if File::open(kubeconfig).is_err() {
+    if !kubeconfig::is_configured(kubeconfig) {
         return;
     }
     match tokio::time::timeout(QUERY_TIMEOUT, query(kubeconfig)).await {
@@ -30,7 +29,7 @@ pub(super) async fn print_pending_pods(kubeconfig: &Path) {
 }
 
 async fn query(kubeconfig: &Path) -> anyhow::Result<String> {
-    let client = client::https(kubeconfig::read(kubeconfig)?.into_https())?;
+    let client = client::https(kubeconfig::load(kubeconfig)?.into_https())?;
     let pods: Api<Pod> = Api::all(client.clone());
     let pending =
         pods.list(&ListParams::default().fields("status.phase=Pending")).await.context("cannot list the pods")?;

@@ -49,8 +49,8 @@ pub struct TopOptions {
 }
 
 pub async fn run(args: TopOptions) -> anyhow::Result<()> {
-    let source = if args.kubeconfig.exists() {
-        Source::Cluster(client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?)
+    let source = if args.kubeconfig.exists() || kubeconfig::is_configured(&args.kubeconfig) {
+        Source::Cluster(client::https(kubeconfig::load(&args.kubeconfig)?.into_https())?)
     } else {
         Source::LocalSocket(args.state_dir)
     };

@@ -2,10 +2,11 @@
 
 use super::report::{Check, Finding, count};
 use crate::requests::{Failure, Fetched, Requests};
-use client::{HttpsConfig, Kubeconfig};
+use client::HttpsConfig;
 use futures::future::{join, join_all, join3};
 use host::terminal::format_size;
 use jiff::{SignedDuration, Timestamp};
+use membership::kubeconfig::Connection;
 use membership::members::MEMBERS_PATH;
 use membership::members::certificates::CertificateList;
 use membership::members::join_api::{MemberList, MemberRow};
@@ -19,9 +20,9 @@ const UNREACHABLE_AFTER_SECONDS: f64 = 10.0;
 const QUOTA_WARNING_PERCENT: u64 = 75;
 
 /// `is_server`: this machine is a server, so it must be able to reach the virtual IP.
-pub(super) async fn checks(api: &Requests, config: &Kubeconfig, is_server: bool) -> Vec<Check> {
+pub(super) async fn checks(api: &Requests, config: &Connection, is_server: bool) -> Vec<Check> {
     let readyz_of = &async |server: String| -> Fetched<String> {
-        let config = HttpsConfig { by_name: true, ..Kubeconfig { server, ..config.clone() }.into_https() };
+        let config = HttpsConfig { by_name: true, ..Connection { server, ..config.clone() }.into_https() };
         Requests::new(config, api.deadline)?.text(READYZ).await
     };
     let from_members = async {

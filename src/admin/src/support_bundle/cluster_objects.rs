@@ -97,9 +97,10 @@ pub(super) async fn collect(kubeconfig: &Path, machine: &LocalMachine, node: &st
 
 /// A client of a server that responds, and the role whose permissions it has.
 async fn connect(kubeconfig: &Path, machine: &LocalMachine, deadline: Deadline) -> Fetched<(Requests, Role)> {
-    let (configs, role) = match (kubeconfig::read(kubeconfig), machine.credentials().map_err(Failure::of), machine.role)
+    let (configs, role) = match (kubeconfig::load(kubeconfig), machine.credentials().map_err(Failure::of), machine.role)
     {
         (Ok(config), ..) => (vec![config.into_https()], Role::Server),
+        (Err(error), ..) if kubeconfig::is_configured(kubeconfig) => return Err(Failure::of(error)),
         (_, Ok(Some(own)), Some(role)) if !own.servers.is_empty() => {
             (own.servers.iter().map(|server| own.https(server)).collect(), role)
         }

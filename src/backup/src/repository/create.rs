@@ -52,6 +52,7 @@ pub async fn create(options: CreateOptions) -> anyhow::Result<()> {
     let data_dir = host::paths::real_path(&data_dir)?;
     let server = host::machine_name::for_command(&data_dir, node_name)?;
     let token = read_token(&data_dir)?;
+    membership::kubeconfig::ensure_local(&kubeconfig, &data_dir)?;
     let cluster = Cluster::connect(&kubeconfig)?;
     let id = cluster_id(cluster.client()).await.context("a backup needs a running server")?;
     let staging = Staging::create(&data_dir)?;

@@ -124,6 +124,7 @@ impl BackupSchedule {
         let mut environment: Vec<_> =
             environment.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
         environment.push(("RK_BACKUP_VOLUME_TIMEOUT", format!("{}s", volume_timeout.as_secs()).into()));
+        environment.push((membership::kubeconfig::SERVER_ENTRIES_VARIABLE, "1".into()));
         environment.push(("RK_S3_TIMEOUT", s3.s3_timeout.clone().into()));
         Ok(Self { inputs, job: Some(Job { text, schedule, repository, retention, verification: None, environment }) })
     }

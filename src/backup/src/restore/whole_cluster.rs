@@ -36,6 +36,7 @@ pub(super) async fn restore(
     startup_requirements::require_root("rk backup restore")?;
     let (data_dir, kubeconfig) = (options.data_dir.clone(), options.kubeconfig.clone());
     check_role(&data_dir)?;
+    kubeconfig::ensure_local(&kubeconfig, &data_dir)?;
     // A freshly installed server has its own cluster ID, which must not select the backup.
     let backups = Backups::open(repository, options.backup.clone(), None).await?;
     let source = blocking(move || backups.newest()).await?;
@@ -340,7 +341,7 @@ async fn wait_for_server(data_dir: &Path, kubeconfig: &Path) -> anyhow::Result<(
 
 /// Reads the kubeconfig again, because the restored server writes a new one.
 async fn check_api(path: &Path) -> anyhow::Result<()> {
-    let client = client::https(kubeconfig::read(path)?.into_https())?;
+    let client = client::https(kubeconfig::load(path)?.into_https())?;
     let request = http::Request::get("/readyz").body(Vec::new())?;
     tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await??;
     Ok(())

@@ -44,7 +44,7 @@ pub(super) async fn for_command(args: S3Options, kubeconfig: &Path) -> anyhow::R
         None => Ok(None),
         Some(S3Source::Flags(settings)) => Ok(Some(*settings)),
         Some(secret) => {
-            let client = client::https(membership::kubeconfig::read(kubeconfig)?.into_https())?;
+            let client = client::https(membership::kubeconfig::load(kubeconfig)?.into_https())?;
             secret.settings(&client).await.map(Some)
         }
     }
@@ -61,7 +61,7 @@ pub(crate) async fn for_bucket(
         None => S3Settings::resolve_for(args, Some(bucket.to_owned()))?,
         Some(name) => {
             let from_secret = async {
-                let client = client::https(membership::kubeconfig::read(kubeconfig)?.into_https())?;
+                let client = client::https(membership::kubeconfig::load(kubeconfig)?.into_https())?;
                 read(&client, &name, Some(bucket.to_owned())).await
             };
             Box::pin(from_secret).await.with_context(|| {

@@ -4,9 +4,7 @@
 use super::snapshotter::{SavedSnapshot, Snapshotter};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use client::{Kubeconfig, tls};
 use http::{Request, StatusCode, header};
-use membership::https::HttpsClient;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -67,10 +65,9 @@ pub(super) async fn request_snapshot(
     base: &str,
     dir: Option<PathBuf>,
 ) -> anyhow::Result<SavedSnapshot> {
-    let config = membership::kubeconfig::read(kubeconfig)?;
-    let Kubeconfig { server, ca_pem, cert_pem, key_pem } = config;
-    let identity = tls::Identity { cert_pem: &cert_pem, key_pem: &key_pem };
-    let https = HttpsClient::new(&server, tls::trusting(&ca_pem, Some(identity))?).with_timeout(SAVE_TIMEOUT);
+    let config = membership::kubeconfig::load(kubeconfig)?;
+    let https = config.https_client()?.with_timeout(SAVE_TIMEOUT);
+    let server = config.server;
     let body = serde_json::to_vec(&SaveRequest { base: base.to_owned(), dir })?;
     let request = Request::post(PATH).header(header::CONTENT_TYPE, "application/json").body(Bytes::from(body))?;
     let response =

@@ -1,26 +1,23 @@
 //! Loads the cluster address and credentials from the files in `KUBECONFIG`, from `~/.kube/config`, or from the
 //! kubeconfig that the local rk server wrote.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use objects::kubeconfig::{self, Cluster, Context, User};
-use objects::yaml;
+pub(crate) use client::kubeconfig::loader::LISTS;
+use client::kubeconfig::loader::{self, LoadError, empty, word};
+use objects::kubeconfig::{Cluster, User};
 use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 use crate::cli::plugins;
-use crate::error::{Result, local_error};
-use crate::resource::manifests::read_text;
+use crate::error::{Error, Result, local_error};
 use crate::terminal;
 use crate::transport::api::segment;
 
 const RK_KUBECONFIG: &str = "/etc/rk/rk.yaml";
-/// The kubeconfig's lists of named entries.
-pub(crate) const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
 
 /// The merged contents of all kubeconfig files.
 #[derive(Debug)]
@@ -66,20 +63,17 @@ impl Config {
     }
 
     fn from_files(files: Vec<PathBuf>, args: &Args) -> Result<Self> {
-        let mut value = empty();
-        for file in &files {
-            match std::fs::read(file) {
-                Ok(text) => merge(&mut value, read(&text, file)?),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound && files.len() > 1 => {}
-                Err(error) => return Err(local_error(read_error_message(file, &error, is_explicit(args)))),
-            }
-        }
+        let value = loader::load(&files).map_err(|error| match error {
+            LoadError::Read { file, source } => local_error(read_error_message(&file, &source, is_explicit(args))),
+            other => other.into(),
+        })?;
+
         Ok(Self { files, value })
     }
 
     /// An entry of one of the [`LISTS`], by its name.
     pub(crate) fn named(&self, list: &str, name: &str) -> Option<&Value> {
-        self.value[list].as_array()?.iter().find(|entry| entry["name"] == name)
+        loader::named(&self.value, list, name)
     }
 
     pub(crate) fn current<'a>(&'a self, args: &'a Args) -> &'a str {
@@ -87,23 +81,12 @@ impl Config {
     }
 
     pub(crate) fn rest_config(&self, args: &Args) -> Result<RestConfig> {
-        let context: Context = kubeconfig::entry(match self.current(args) {
-            "" => &Value::Null,
-            name => {
-                let missing = || local_error(format!("context was not found for specified context: {name}"));
-                &self.named("contexts", name).ok_or_else(missing)?["context"]
-            }
-        });
-        let part = |list: &str, key: &str, default: &str| -> Result<&Value> {
-            let Some(name) = flag_or(args, key, default) else { return Ok(&Value::Null) };
-            let missing = || match key {
-                "cluster" => local_error(format!("no server found for cluster \"{name}\"")),
-                _ => local_error(format!("auth info \"{name}\" does not exist")),
-            };
-            Ok(&self.named(list, &name).ok_or_else(missing)?[key])
-        };
-        let cluster: Cluster = kubeconfig::entry(part("clusters", "cluster", &context.cluster)?);
-        let user: User = kubeconfig::entry(part("users", "user", &context.user)?);
+        let mut context = loader::context(&self.value, self.current(args))?;
+        context.cluster = flag_or(args, "cluster", &context.cluster).unwrap_or_default();
+        context.user = flag_or(args, "user", &context.user).unwrap_or_default();
+
+        let cluster = loader::cluster(&self.value, &context.cluster)?;
+        let user = loader::user(&self.value, &context.user)?;
         let server = flag_or(args, "server", &cluster.server).ok_or_else(|| {
             local_error(
                 "no cluster is configured: set KUBECONFIG to the cluster's kubeconfig, or use --context or \
@@ -140,13 +123,9 @@ impl RestConfig {
         )?;
         let key = content(user.client_key_data.as_deref(), user.client_key.as_deref(), "client-key", args)?;
         self.identity = certificate.zip(key);
-        let token = match (args.text("token"), non_empty(&user.token), &user.token_file) {
-            (Some(token), ..) => Some(token.to_owned()),
-            (None, _, Some(file)) => {
-                let text = read_text(file).map_err(|error| local_error(format!("read {}: {error}", file.display())))?;
-                Some(text.trim().to_owned())
-            }
-            (None, token, None) => token,
+        let token = match args.text("token") {
+            Some(token) => Some(token.to_owned()),
+            None => loader::token(user)?,
         };
         self.authorization = token.map(|token| format!("Bearer {token}"));
         let own = |flag: &str, field: &str| args.text(flag).map(str::to_owned).or_else(|| non_empty(field));
@@ -254,10 +233,6 @@ fn flag_or(args: &Args, flag: &str, field: &str) -> Option<String> {
     non_empty(args.non_empty(flag).unwrap_or(field))
 }
 
-fn empty() -> Value {
-    json!({"apiVersion": "v1", "kind": "Config", "preferences": {}, "current-context": "", "clusters": [], "contexts": [], "users": []})
-}
-
 fn files(flag: Option<&str>) -> Vec<PathBuf> {
     if let Some(file) = flag {
         return vec![file.into()];
@@ -293,75 +268,25 @@ fn read_error_message(file: &Path, error: &std::io::Error, explicit: bool) -> St
     format!("read {}: {why}{hint}", file.display())
 }
 
-pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
-    let wrong = |error: yaml::Error| local_error(format!("error loading config file \"{}\": {error}", file.display()));
-    let Some(mut value) = kubeconfig::document(text).map_err(wrong)? else { return Ok(Value::Null) };
-    if !value.is_object() {
-        return Err(local_error(format!("error loading config file \"{}\": not a valid kubeconfig", file.display())));
-    }
-    if let Some(version) = value["apiVersion"].as_str().filter(|version| !["", "v1"].contains(version)) {
-        let why = format!("no kind \"Config\" is registered for version \"{version}\"");
-        return Err(local_error(format!("error loading config file \"{}\": {why}", file.display())));
-    }
-    let directory = file.parent().unwrap_or(Path::new(""));
-    for (list, part, keys) in [
-        ("clusters", "cluster", &["certificate-authority"][..]),
-        ("users", "user", &["client-certificate", "client-key", "tokenFile"]),
-    ] {
-        for entry in value.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
-            let Some(part) = entry.get_mut(part).and_then(Value::as_object_mut) else { continue };
-            for key in keys {
-                if let Some(path) = part.get(*key).and_then(Value::as_str) {
-                    let path = directory.join(path).display().to_string();
-                    part.insert((*key).to_owned(), path.into());
-                }
-            }
-        }
-    }
-    Ok(value)
-}
-
-/// Merges another file. The first entry with a given name wins, as does the first current context.
-fn merge(all: &mut Value, mut more: Value) {
-    for list in LISTS {
-        let Some(known) = all[list].as_array_mut() else { continue };
-        let mut names: HashSet<String> = known.iter().filter_map(|entry| word(&entry["name"])).collect();
-        let Value::Array(entries) = more[list].take() else { continue };
-        known.extend(entries.into_iter().filter(|entry| word(&entry["name"]).is_some_and(|name| names.insert(name))));
-    }
-    if all["current-context"] == "" && more["current-context"].is_string() {
-        all["current-context"] = more["current-context"].take();
-    }
-}
-
-/// Reads a string, even if YAML parsed it as a number.
-fn word(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) if !text.is_empty() => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        _ => None,
-    }
-}
-
 /// Reads a value from its flag, its `…-data` field or its file, in that order.
 fn content(data: Option<&str>, file: Option<&Path>, key: &str, args: &Args) -> Result<Option<Vec<u8>>> {
-    let read = |file: &Path| {
-        std::fs::read(file).map(Some).map_err(|error| local_error(format!("read {}: {error}", file.display())))
-    };
-    if let Some(file) = args.text(key) {
-        return read(Path::new(file));
+    Ok(match args.text(key) {
+        Some(file) => loader::content(None, Some(Path::new(file)), key)?,
+        None => loader::content(data, file, key)?,
+    })
+}
+
+impl From<LoadError> for Error {
+    fn from(error: LoadError) -> Self {
+        local_error(client::format_error(&error))
     }
-    if let Some(data) = data {
-        return kubeconfig::decode(data)
-            .map(Some)
-            .map_err(|_| local_error(format!("{key}-data in the kubeconfig is not valid base64")));
-    }
-    file.map_or(Ok(None), read)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use client::kubeconfig::loader::{merge, read};
+    use objects::kubeconfig;
 
     const FILE: &str = "
 clusters:
@@ -387,7 +312,7 @@ current-context: one
     #[test]
     fn rejects_unknown_api_version() {
         let error = read(b"apiVersion: v-1\nkind: Config\n", Path::new("c")).unwrap_err().to_string();
-        assert!(error.starts_with("error: error loading config file \"c\": no kind"), "{error}");
+        assert!(error.starts_with("error loading config file \"c\": no kind"), "{error}");
         assert!(read(b"apiVersion: v1\nkind: Config\n", Path::new("c")).is_ok());
     }
 

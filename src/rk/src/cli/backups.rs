@@ -128,6 +128,9 @@ pub(crate) struct BackupFlags {
     /// Path to the administrator's kubeconfig
     #[arg(long, env = "KUBECONFIG", global = true, default_value = "/etc/rk/rk.yaml")]
     pub(crate) kubeconfig: PathBuf,
+    /// Kubeconfig context to use [default: the current context]
+    #[arg(id = "context", long = "context", value_name = "NAME", global = true)]
+    _context: Option<String>,
     #[command(flatten)]
     s3: S3Args,
 }

@@ -171,7 +171,11 @@ pub(super) async fn secrets_encrypt(command: SecretsEncryptCommand) -> anyhow::R
 }
 
 pub(super) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<()> {
-    let SnapshotArgs { config: _, data_dir, snapshot_dir, node_name, kubeconfig, s3, command } = args;
+    let SnapshotArgs { config: _, data_dir, snapshot_dir, node_name, kubeconfig, context, s3, command } = args;
+    if context.is_some() || matches!(command, SnapshotCommand::Save { .. }) {
+        membership::kubeconfig::ensure_local(&kubeconfig, &data_dir)?;
+    }
+
     let location = snapshot::Location::resolve(&data_dir, snapshot_dir, node_name, kubeconfig, s3.into())?;
     match command {
         SnapshotCommand::Save { name } => snapshot::save(location, name).await,
@@ -193,12 +197,12 @@ pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::Agent => token::show(&args.data_dir, TokenRole::Agent),
         TokenCommand::Server => token::show(&args.data_dir, TokenRole::Server),
         TokenCommand::Witness => token::show_witness(&args.data_dir),
-        TokenCommand::Rotate { which, new_token, kubeconfig, confirmation } => {
+        TokenCommand::Rotate { which, new_token, api, confirmation } => {
             confirmation.confirm(confirmation::token_rotation(which))?;
-            token::rotate(&kubeconfig, which, new_token.as_deref()).await
+            token::rotate(&api.kubeconfig, which, new_token.as_deref()).await
         }
-        TokenCommand::Create { token, ttl, description, kubeconfig } => {
-            token::create_expiring(&kubeconfig, token.as_deref(), &ttl, description).await
+        TokenCommand::Create { token, ttl, description, api } => {
+            token::create_expiring(&api.kubeconfig, token.as_deref(), &ttl, description).await
         }
         TokenCommand::List { api, output } => token::list(&api.kubeconfig, output).await,
         TokenCommand::Delete { api, tokens } => token::delete(&api.kubeconfig, &tokens).await,

@@ -94,6 +94,9 @@ pub(crate) struct SnapshotArgs {
     /// Path to the administrator's kubeconfig, used if the server is running
     #[arg(long, env = "KUBECONFIG", global = true, default_value = "/etc/rk/rk.yaml")]
     pub(crate) kubeconfig: PathBuf,
+    /// Kubeconfig context to use [default: the current context]
+    #[arg(long, value_name = "NAME", global = true)]
+    pub(crate) context: Option<String>,
     #[command(flatten)]
     pub(crate) s3: S3Args,
     #[command(subcommand)]

@@ -33,9 +33,8 @@ pub(crate) enum TokenCommand {
         /// Secret of the new token; prefer RK_NEW_TOKEN [default: a random secret for each token]
         #[arg(long, env = "RK_NEW_TOKEN", hide_env_values = true)]
         new_token: Option<String>,
-        /// Path to the administrator's kubeconfig
-        #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
-        kubeconfig: PathBuf,
+        #[command(flatten)]
+        api: KubeconfigArgs,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -49,9 +48,8 @@ pub(crate) enum TokenCommand {
         /// Description of the token, shown by `rk token list`
         #[arg(long, default_value = "", hide_default_value = true)]
         description: String,
-        /// Path to the administrator's kubeconfig
-        #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
-        kubeconfig: PathBuf,
+        #[command(flatten)]
+        api: KubeconfigArgs,
     },
     /// List bootstrap tokens
     #[command(visible_alias = "ls")]

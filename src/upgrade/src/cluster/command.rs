@@ -12,11 +12,10 @@ use super::release_source::ReleaseSource;
 use super::resources::{MachineUpgrade, PLAN, Phase, PlanSpec, PlanStatus, Role, Source, UpgradePlan};
 use crate::machine::{architecture, checksums_name, executable_name, signature_name};
 use anyhow::{Context, bail, ensure};
-use client::{Api, tls};
+use client::Api;
 use host::ExitAction;
 use host::terminal::{format_table, sanitize_line, sanitize_lines};
 use kube::api::{DeleteParams, ListParams, PostParams};
-use membership::https::HttpsClient;
 use membership::kubeconfig;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -82,9 +81,10 @@ struct Cluster {
 
 impl Cluster {
     fn connect(path: &Path) -> anyhow::Result<Self> {
-        let config = kubeconfig::read_for_command(path)?;
-        let (url, tls) = (config.server.clone(), tls::trusting(&config.ca_pem, Some(config.identity()))?);
-        let uploads = Servers::new(Vec::new, Arc::new(move |server: &str| Ok(HttpsClient::new(server, tls.clone()))));
+        let config = kubeconfig::load(path)?;
+        let url = config.server.clone();
+        let upload_config = config.clone();
+        let uploads = Servers::new(Vec::new, Arc::new(move |_: &str| upload_config.https_client()));
         let client = client::https(config.into_https())?;
         Ok(Self { plans: Api::all(client.clone()), client, url, uploads })
     }

@@ -116,7 +116,9 @@ impl Servers {
         let https = (self.client)(url)?;
         let stream = Box::pin(https.connect()).await?;
         let request = Request::builder().method(method).uri(format!("{PREFIX}{path}"));
-        let request = request.header(header::HOST, url.trim_start_matches("https://")).body(body)?;
+        let mut request = request.header(header::HOST, url.trim_start_matches("https://")).body(body)?;
+        https.authorize(request.headers_mut());
+
         let response =
             Box::pin(http1::send(stream, request)).await.with_context(|| format!("cannot send a request to {url}"))?;
         check_status(response.map(|body| reader(body, stall))).await

@@ -6,13 +6,13 @@ use crate::cli::dashboard::DashboardArgs;
 use crate::manifests;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use client::{Api, tls};
+use client::Api;
 use http::{Request, StatusCode};
 use jiff::SignedDuration;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use membership::https::{ErrorResponse, HttpsClient};
+use membership::https::ErrorResponse;
 use membership::kubeconfig;
 
 /// The ServiceAccount that `embedded::DASHBOARD_ACCOUNT` defines.
@@ -22,8 +22,8 @@ const MIN_TTL: SignedDuration = SignedDuration::from_mins(10);
 
 pub(crate) async fn run(args: DashboardArgs) -> anyhow::Result<()> {
     let life = life(&args.ttl)?;
-    let config = kubeconfig::read(&args.api.kubeconfig)?;
-    let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let config = kubeconfig::load(&args.api.kubeconfig)?;
+    let https = config.https_client()?;
     if let Err(error) = https.send(Request::get(PREFIX).body(Bytes::new())?).await {
         if error.downcast_ref::<ErrorResponse>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND) {
             bail!(
