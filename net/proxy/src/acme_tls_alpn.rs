@@ -29,6 +29,13 @@ pub fn is_acme_challenge_path(path: &PathRule) -> bool {
     }
 }
 
+/// Whether the path is that of one HTTP-01 challenge. Its token is in base64url.
+#[doc(hidden)]
+pub fn is_acme_token_path(path: &str) -> bool {
+    let token = path.strip_prefix(HTTP01_PATH).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
+    !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
 /// `digest` is the base64url SHA-256 of the key authorization.
 pub(crate) fn acceptor(host: &str, digest: &str) -> Result<TlsAcceptor, BoxError> {
     let digest = BASE64_URL_SAFE_NO_PAD.decode(digest)?;

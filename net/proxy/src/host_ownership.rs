@@ -4,8 +4,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-/// The namespace whose routes may serve any host's unmatched requests.
-pub(crate) const ADMIN_NAMESPACE: &str = "kube-system";
+/// The namespace whose routes may serve any host's unmatched requests, and solve its ACME challenges.
+#[doc(hidden)]
+pub const ADMIN_NAMESPACE: &str = "kube-system";
 
 /// An entry in a host's list of owners. With it, a route's own namespace must be in the list. Without it, as in the
 /// tables of earlier releases, the namespace of the route's Gateway is enough.

@@ -6,6 +6,8 @@
 //!
 //! If that route has a Traefik rule, the matching rule of the same namespace with the highest priority wins instead.
 //! But a rule's length alone never disables a route that restricts access.
+//!
+//! A route of `kube-system` for one ACME challenge of the exact host comes before all others.
 
 pub(crate) mod blocking;
 mod compiled_route;
@@ -18,6 +20,7 @@ use std::sync::Arc;
 use self::compiled_route::Canaries;
 pub(crate) use self::compiled_route::CompiledRoute;
 use self::route_list::RouteList;
+use super::acme_tls_alpn::is_acme_token_path;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, ROUTE_NAMESPACES_ONLY};
 use super::match_budget::{self, MatchBudget, TooLong};
 use super::match_conditions::MatchRequest;
@@ -106,6 +109,10 @@ impl Router {
         request: &MatchRequest<'_>,
         work: &mut MatchBudget,
     ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
+        if let Some(solver) = self.find_central_solver(request, work)? {
+            return Ok(Some(solver));
+        }
+
         let holders = self.host_owners.owners(request.host);
         // Lazy, because a route of the host itself usually matches.
         let lists = || {
@@ -132,6 +139,27 @@ impl Router {
             }
         }
         Ok(best)
+    }
+
+    /// The administrator's route for exactly this ACME challenge. A wider route would take the owner's challenges too.
+    fn find_central_solver(
+        &self,
+        request: &MatchRequest<'_>,
+        work: &mut MatchBudget,
+    ) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
+        if !is_acme_token_path(request.path) {
+            return Ok(None);
+        }
+        let Some(routes) = self.named.get(request.host) else { return Ok(None) };
+
+        for entry in routes.allowed_by(&[ADMIN_NAMESPACE, ROUTE_NAMESPACES_ONLY]) {
+            work.charge(0, ROUTE_WEIGHT)?;
+            let (PathRule::Exact(path) | PathRule::Prefix(path)) = &entry.route.path else { continue };
+            if path == request.path && entry.matches(request, work)? {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -495,6 +523,30 @@ mod tests {
             ("nobody.c", "/", "thief"),
         ] {
             assert_eq!(found(&router, host, path), backend, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn central_solver_gets_only_its_own_challenge() {
+        let challenge = |token: &str| format!("/.well-known/acme-challenge/{token}");
+        let solver = |namespace: &str, token: &str| Route {
+            owner: format!("{namespace}/solver"),
+            ..route("a.b", prefix(&challenge(token)), namespace)
+        };
+        let router = Router::new(vec![
+            route("a.b", prefix("/"), "site"),
+            solver("kube-system", ""),
+            solver("kube-system", "central"),
+            solver("shop", "own"),
+            solver("tenant", "foreign"),
+        ]);
+        let owners = HostOwners::new([("a.b".to_owned(), vec!["shop".to_owned()])].into());
+        let router = router.with_host_owners(owners);
+
+        for (token, backend) in
+            [("central", "kube-system"), ("central/x", "site"), ("own", "shop"), ("foreign", "site")]
+        {
+            assert_eq!(found(&router, "a.b", &challenge(token)), backend, "{token}");
         }
     }
 

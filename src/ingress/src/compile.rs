@@ -43,6 +43,7 @@ use self::settings::Settings;
 use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, for_flavor, foreign_annotations};
 use super::classes::Flavor;
 use super::hosts::Hosts;
+use super::hosts::acme_solvers::is_solver_ingress;
 use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
 use super::table_entries::{TableEntries, TableEntry};
 use super::traefik::{Traefik, with_legacy_rewrite};
@@ -156,6 +157,8 @@ struct SourceObject<'a> {
     parsed: ParsedAnnotations,
     /// Whether it requests ACME certificates.
     by_acme: bool,
+    /// Whether it serves only HTTP-01 challenges.
+    is_acme_solver: bool,
 }
 
 impl Compiler<'_> {
@@ -198,6 +201,7 @@ impl Compiler<'_> {
             name: meta.name.as_deref().unwrap_or_default(),
             age,
             parsed,
+            is_acme_solver: is_solver_ingress(spec),
             by_acme: meta.annotations.as_ref().and_then(|all| all.get(TLS_ACME)).is_some_and(|value| value == "true"),
         };
         let foreign = meta.annotations.as_ref().map(|own| foreign_annotations(own, flavor)).unwrap_or_default();
@@ -234,7 +238,8 @@ impl Compiler<'_> {
         host: Option<String>,
         clients: Option<&String>,
     ) -> Vec<Route> {
-        if host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
+        let is_central_solver = subject.is_acme_solver && subject.namespace == proxy::ADMIN_NAMESPACE;
+        if !is_central_solver && host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
             return Vec::new();
         }
         self.set_client_auth(subject, host.as_ref(), clients);

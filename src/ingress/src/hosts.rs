@@ -3,6 +3,7 @@
 //! is read from [`records`], because an object's age says nothing about when a host was added to it. Administrators can
 //! share and assign hosts with IngressClass annotations.
 
+pub(crate) mod acme_solvers;
 mod auth_providers;
 mod gateway_routes;
 pub(crate) mod precedence;
@@ -20,6 +21,7 @@ use objects::traefik::IngressRouteSpec;
 use parking_lot::Mutex;
 use proxy::{Certificate, ROUTE_NAMESPACES_ONLY};
 
+use self::acme_solvers::is_solver_ingress;
 use self::gateway_routes::RouteClaim;
 use self::records::{HostRecords, HostUse};
 use super::annotations::additional_hosts;
@@ -88,6 +90,11 @@ struct UseOrder {
     revision: u64,
     /// Orders the objects of one namespace, and all objects of a cluster that has no records yet.
     age: String,
+}
+
+impl UseOrder {
+    /// Follows the order of every object.
+    const LAST: Self = Self { position: UNRECORDED, revision: u64::MAX, age: String::new() };
 }
 
 struct HostOwner {
@@ -162,7 +169,7 @@ impl Hosts {
         for item in listed(ASSIGNED) {
             let Some((host, namespace)) = item.split_once('=') else { continue };
             // This entry reserves the host until an object of the namespace replaces it.
-            let order = UseOrder { position: UNRECORDED, revision: u64::MAX, age: String::new() };
+            let order = UseOrder::LAST;
             let owner =
                 HostOwner { order, namespace: namespace.to_owned(), usage: Usage::Listens, gateways: BTreeSet::new() };
             all.owners.insert(host.to_owned(), owner);
@@ -170,6 +177,11 @@ impl Hosts {
         }
         all.claim_gateway_hosts(gateways);
         for ingress in ingresses {
+            if ingress.spec.as_ref().is_some_and(is_solver_ingress) {
+                all.charge_hosts(ingress_hosts(ingress), &ingress.metadata);
+                continue;
+            }
+
             all.claim(ingress_hosts(ingress), &ingress.metadata);
             all.use_ports(any_host(ingress), &ingress.metadata);
         }
@@ -185,7 +197,9 @@ impl Hosts {
         if wanted.is_empty() {
             return;
         }
-        let rules = ingresses.iter().filter_map(|ingress| ingress.spec.as_ref()?.rules.as_ref()).flatten();
+        let sites =
+            ingresses.iter().filter_map(|ingress| ingress.spec.as_ref()).filter(|spec| !is_solver_ingress(spec));
+        let rules = sites.flat_map(|spec| spec.rules.iter().flatten());
         let named: BTreeSet<String> = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_ascii_lowercase())).collect();
         for (ingress, mut hosts) in wanted {
             let home = ingress.metadata.namespace.as_deref().unwrap_or_default();
@@ -259,6 +273,12 @@ impl Hosts {
     fn charge(&mut self, namespace: &str, cost: usize) -> bool {
         *self.costs.entry(namespace.to_owned()).or_default() += cost;
         !self.is_over_limit(namespace)
+    }
+
+    /// Counts hosts toward the namespace's limit without claiming them.
+    fn charge_hosts<'h>(&mut self, hosts: impl Iterator<Item = &'h String>, meta: &ObjectMeta) {
+        let cost = hosts.map(|host| host_cost(host)).sum();
+        self.charge(meta.namespace.as_deref().unwrap_or_default(), cost);
     }
 
     /// Whether the namespace names too many hosts. Its routes are then refused.

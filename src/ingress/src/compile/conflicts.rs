@@ -29,6 +29,15 @@ impl Compiler<'_> {
     /// Whether the Ingress's namespace may use the host. Reports an event if not.
     pub(super) fn may_use_host(&mut self, subject: &SourceObject<'_>, host: &str) -> bool {
         let Some(holder) = self.inputs.hosts.conflicting_owner(host, &[subject.namespace]) else { return true };
+        if subject.is_acme_solver {
+            let message = format!(
+                "{host} belongs to namespace {holder}, so this ACME challenge is not served. Delete its Certificate, \
+                 and create it in namespace {holder} or kube-system"
+            );
+            self.report(subject, "HostTaken", message);
+            return false;
+        }
+
         let message = format!(
             "{host} belongs to namespace {holder}, which used this host or its domain first; this object's \
              paths and certificates for it are not served. To share the host, an administrator can annotate \

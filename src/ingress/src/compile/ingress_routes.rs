@@ -45,6 +45,7 @@ impl Compiler<'_> {
             age: &age,
             parsed,
             by_acme: false,
+            is_acme_solver: false,
             flavor: Flavor::Traefik,
         };
         let (mut routes, mut is_open) = (Vec::new(), false);

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::compile::CompileInputs;
 use crate::hosts::Hosts;
+use crate::hosts::acme_solvers::is_solver_route;
 use crate::hosts::precedence::by_precedence;
 use crate::namespace_budgets::TOO_LARGE;
 use crate::table_entries::{TableEntries, TableEntry};
@@ -256,7 +257,8 @@ impl Gateways {
             }
             let [gateway, home] =
                 [&resolved.gateway.metadata, route_view.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
-            if hosts.iter().flatten().any(|host| !taken.may_route(host, home, gateway)) {
+            let is_central_solver = home == proxy::ADMIN_NAMESPACE && is_solver_route(route_view);
+            if !is_central_solver && hosts.iter().flatten().any(|host| !taken.may_route(host, home, gateway)) {
                 refusal = refusal.map(|_| HOST_TAKEN);
                 continue;
             }

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::{Listener, Reference};
+use proxy::ADMIN_NAMESPACE;
 
-use super::{ANY_HOST, HostOwner, Hosts, UNRECORDED, Usage, host_cost, listener_port};
+use super::acme_solvers::is_solver_route;
+use super::{ANY_HOST, HostOwner, Hosts, UNRECORDED, Usage, UseOrder, host_cost, listener_port};
 use crate::gateways::{Gateways, ListenerSetView, RouteView};
 
 /// The prefix of the name that records when a namespace first routed a host, as opposed to listening for it. It
@@ -81,6 +83,7 @@ impl Hosts {
 
     fn claim_route_hosts(&mut self, gateways: &Gateways, route: &RouteView<'_>, listeners: &Listeners<'_>) {
         let home = route.meta.namespace.as_deref().unwrap_or_default();
+        let is_solver = is_solver_route(route);
         let mut through = BTreeSet::new();
         for parent in route.parents {
             let gateway = parent.namespace.as_deref().unwrap_or(home);
@@ -98,7 +101,9 @@ impl Hosts {
                     if !self.charge(home, host_cost(&host) + all.len()) {
                         return;
                     }
-                    if gateway != home || route.has_backends() {
+                    if is_solver {
+                        self.add_solver_claim(&host, home, gateway, ClaimKind::new(route, listener, &host));
+                    } else if gateway != home || route.has_backends() {
                         self.add_route_claim(&host, route.meta, gateway, ClaimKind::new(route, listener, &host));
                     }
                 }
@@ -106,7 +111,9 @@ impl Hosts {
         }
         // A Gateway's redirect from HTTP to HTTPS must not keep the host from the routes of its HTTPS listener.
         let is_redirect = !route.has_backends() && through.iter().all(|gateway| gateway == home);
-        if !through.is_empty() {
+        if is_solver {
+            self.charge_hosts(route.hosts.iter(), route.meta);
+        } else if !through.is_empty() {
             let usage = if is_redirect { Usage::Listens } else { Usage::Serves };
             self.claim_as(usage, route.hosts.iter(), route.meta, &through);
         }
@@ -117,6 +124,16 @@ impl Hosts {
         if let Some(namespace) = meta.namespace.as_ref().filter(|own| self.gateway_namespaces.contains(*own)) {
             self.add_route_claim(host, meta, namespace, ClaimKind::Exclusive);
         }
+    }
+
+    /// Lets a tenant's solver use a listener's host while no other route does. The claim is never recorded.
+    fn add_solver_claim(&mut self, host: &str, namespace: &str, gateway: &str, kind: ClaimKind) {
+        if namespace == gateway || namespace == ADMIN_NAMESPACE || self.is_shared(host) {
+            return;
+        }
+
+        let claim = RouteClaim { gateway: gateway.to_owned(), namespace: namespace.to_owned(), kind };
+        self.route_claims.entry(host.to_owned()).or_default().entry(claim).or_insert(UseOrder::LAST);
     }
 
     fn add_route_claim(&mut self, host: &str, meta: &ObjectMeta, gateway: &str, kind: ClaimKind) {
