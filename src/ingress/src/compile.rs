@@ -32,7 +32,7 @@ use proxy::internal::{Options, Route};
 use proxy::{Conditions, PathRule, Protocol, Proxies, UrlRedirect, is_acme_challenge_path};
 use serde::Serialize;
 
-use self::acme_requests::{ACME_DIRECTORY, TLS_ACME, acme_issuer};
+use self::acme_requests::{ACME_DIRECTORY, CERT_MANAGER_ISSUERS, TLS_ACME, acme_issuer};
 pub use self::acme_requests::{AcmeCertificate, AcmeIssuer, ISSUED};
 use self::conflicts::PathOwners;
 use self::nginx::SharedHostSettings;
@@ -157,6 +157,8 @@ struct SourceObject<'a> {
     parsed: ParsedAnnotations,
     /// Whether it requests ACME certificates.
     by_acme: bool,
+    /// Whether it names an issuer of cert-manager.
+    uses_cert_manager: bool,
     /// Whether it serves only HTTP-01 challenges.
     is_acme_solver: bool,
 }
@@ -202,6 +204,9 @@ impl Compiler<'_> {
             age,
             parsed,
             is_acme_solver: is_solver_ingress(spec),
+            uses_cert_manager: CERT_MANAGER_ISSUERS
+                .iter()
+                .any(|key| meta.annotations.as_ref().is_some_and(|all| all.contains_key(*key))),
             by_acme: meta.annotations.as_ref().and_then(|all| all.get(TLS_ACME)).is_some_and(|value| value == "true"),
         };
         let foreign = meta.annotations.as_ref().map(|own| foreign_annotations(own, flavor)).unwrap_or_default();
@@ -652,6 +657,21 @@ mod tests {
         assert_eq!((made.problems.len(), made.acme_certificates.len()), (0, 1));
         assert_eq!((made.acme_certificates[0].secret.as_str(), &made.acme_certificates[0].chain), ("cert", &None));
         assert_eq!(made.acme_issuer.unwrap().directory, "https://ca.example/directory");
+    }
+
+    #[test]
+    fn ingresses_of_cert_manager_get_no_events() {
+        let annotations = json!({TLS_ACME: "true", "cert-manager.io/cluster-issuer": "letsencrypt"});
+        let site = ingress("web", 1, annotations, json!({"tls": [{"hosts": ["shop.example"], "secretName": "cert"}]}));
+
+        for class in ["rk", "nginx", "traefik"] {
+            let annotations = json!({"nginx.ingress.kubernetes.io/whitelist-source-range": "0.0.0.0/0,::/0"});
+            let challenge = rule("shop.example", "/.well-known/acme-challenge/x", "web", json!({"number": 80}));
+            let solver = ingress("solver", 2, annotations, json!({"ingressClassName": class, "rules": [challenge]}));
+
+            let problems = compiled(&[Arc::clone(&site), solver]).problems;
+            assert!(problems.is_empty(), "{class}: {problems:?}");
+        }
     }
 
     #[test]

@@ -28,6 +28,12 @@ fn may_restrict_access(key: &str, value: &str) -> bool {
     }
 }
 
+/// Whether the annotation is the allow list for all clients that cert-manager puts on its solvers, in every class.
+fn allows_all_clients(key: &str, value: &str) -> bool {
+    matches!(key.strip_prefix(PREFIX), Some("whitelist-source-range" | "allowlist-source-range"))
+        && ["0.0.0.0/0", "::/0"].iter().all(|all| value.split(',').any(|cidr| cidr.trim() == *all))
+}
+
 /// Removes the annotations that the class ignores.
 pub(crate) fn for_flavor(mut annotations: Cow<'_, Annotations>, flavor: Flavor) -> Cow<'_, Annotations> {
     if annotations.keys().any(|key| is_foreign(key, flavor)) {
@@ -46,5 +52,9 @@ pub(crate) fn foreign_annotations(annotations: &Annotations, flavor: Flavor) -> 
             format!("{key} is ignored, because the Ingress has class {class}")
         }
     };
-    annotations.iter().filter(|(key, _)| is_foreign(key, flavor)).map(message).collect()
+    annotations
+        .iter()
+        .filter(|(key, value)| is_foreign(key, flavor) && !allows_all_clients(key, value))
+        .map(message)
+        .collect()
 }

@@ -13,6 +13,8 @@ const EMAIL: &str = "rk.io/acme-email";
 const CHALLENGE: &str = "rk.io/acme-challenge";
 /// The Ingress annotation that requests ACME certificates.
 pub(super) const TLS_ACME: &str = "kubernetes.io/tls-acme";
+/// The Ingress annotations that request certificates from cert-manager.
+pub(super) const CERT_MANAGER_ISSUERS: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 /// The annotation of a Secret whose certificate was issued through ACME.
 pub const ISSUED: &str = "rk.io/acme-issued";
 

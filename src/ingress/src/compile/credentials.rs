@@ -170,6 +170,10 @@ impl Compiler<'_> {
             return;
         }
         if self.output.acme_issuer.is_none() {
+            if subject.uses_cert_manager {
+                return;
+            }
+
             let message =
                 format!("{TLS_ACME} requires an ACME server: annotate the IngressClass rk with {ACME_DIRECTORY}");
             self.report(subject, "AcmeNotConfigured", message);

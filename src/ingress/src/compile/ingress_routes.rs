@@ -45,6 +45,7 @@ impl Compiler<'_> {
             age: &age,
             parsed,
             by_acme: false,
+            uses_cert_manager: false,
             is_acme_solver: false,
             flavor: Flavor::Traefik,
         };

@@ -147,6 +147,7 @@ impl Compiler<'_> {
                 self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default()),
             ),
             by_acme: false,
+            uses_cert_manager: false,
             is_acme_solver: false,
         };
         let tunnels = match self.streams(&subject, bare, spec, ports) {
