@@ -68,6 +68,8 @@ pub use self_test::container::try_container;
 pub use self_test::{try_cgroup, try_overlay};
 pub use session::{Session, SessionControl, SessionExit};
 pub use spec::{ContainerId, ContainerSpec, ExecSpec, PodId, PodSpec};
+#[doc(hidden)]
+pub use status::CgroupCounters;
 pub use status::{
     ContainerState, ContainerStats, ContainerStatus, Event, GroupMemory, IoStats, PodPhase, PodStats, PodStatus,
 };

@@ -97,6 +97,22 @@ pub struct ContainerStats {
     pub disks: Vec<(String, IoStats)>,
 }
 
+/// The values of a cgroup that only metrics need. A value is `None` if the kernel does not report it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CgroupCounters {
+    /// Without the processes of nested cgroups.
+    pub processes: Option<u64>,
+    pub threads: Option<u64>,
+    /// Zero if there is no limit.
+    pub thread_limit: Option<u64>,
+    /// Only cgroup v2 includes nested cgroups.
+    pub oom_kills: Option<u64>,
+    pub memory_limit_hits: Option<u64>,
+    pub peak_memory_bytes: Option<u64>,
+    pub mapped_file_bytes: Option<u64>,
+}
+
 /// Block I/O in bytes and requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IoStats {

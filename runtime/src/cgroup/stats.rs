@@ -1,7 +1,7 @@
 //! Reads cgroup resource usage and OOM kill counts.
 
 use super::Cgroups;
-use crate::status::{CpuStats, GroupMemory, IoStats, MemoryStats};
+use crate::status::{CgroupCounters, CpuStats, GroupMemory, IoStats, MemoryStats};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -116,11 +116,46 @@ impl Cgroups {
 
     /// The number of the cgroup's processes killed by the OOM killer.
     pub(crate) fn oom_kills(&self, path: &str) -> u64 {
+        self.reported_oom_kills(path).unwrap_or(0)
+    }
+
+    fn reported_oom_kills(&self, path: &str) -> Option<u64> {
         let file = match self {
             Self::V2(_) => "memory.events",
             Self::V1(_) => "memory.oom_control",
         };
-        self.directory("memory", path).map_or(0, |dir| StatFile::read(&dir.join(file)).get("oom_kill"))
+        self.memory_entry(path, file, "oom_kill")
+    }
+
+    pub(crate) fn counters(&self, path: &str) -> CgroupCounters {
+        let members = self.directory("cpu", path).and_then(|dir| fs::read_to_string(dir.join("cgroup.procs")).ok());
+        let threads = self.number("pids", path, "pids.current");
+        let common = CgroupCounters {
+            processes: members.map(|list| list.lines().count() as u64),
+            threads,
+            thread_limit: threads.map(|_| self.number("pids", path, "pids.max").unwrap_or(0)),
+            oom_kills: self.reported_oom_kills(path),
+            ..CgroupCounters::default()
+        };
+
+        match self {
+            Self::V2(_) => CgroupCounters {
+                memory_limit_hits: self.memory_entry(path, "memory.events", "max"),
+                peak_memory_bytes: self.number("memory", path, "memory.peak"),
+                mapped_file_bytes: self.memory_entry(path, "memory.stat", "file_mapped"),
+                ..common
+            },
+            Self::V1(_) => CgroupCounters {
+                memory_limit_hits: self.number("memory", path, "memory.failcnt"),
+                peak_memory_bytes: self.number("memory", path, "memory.max_usage_in_bytes"),
+                mapped_file_bytes: self.memory_entry(path, "memory.stat", "total_mapped_file"),
+                ..common
+            },
+        }
+    }
+
+    fn memory_entry(&self, path: &str, file: &str, name: &str) -> Option<u64> {
+        StatFile::read(&self.directory("memory", path)?.join(file)).find(name)
     }
 
     fn number(&self, controller: &str, path: &str, file: &str) -> Option<u64> {
@@ -188,18 +223,62 @@ impl StatFile {
     }
 
     fn get(&self, name: &str) -> u64 {
+        self.find(name).unwrap_or(0)
+    }
+
+    fn find(&self, name: &str) -> Option<u64> {
         self.0
             .lines()
             .filter_map(|line| line.split_once(' '))
             .find(|(key, _)| *key == name)
             .and_then(|(_, value)| value.trim().parse().ok())
-            .unwrap_or(0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counters_are_read_from_both_cgroup_versions() {
+        let root = tempfile::tempdir().unwrap();
+        let controllers = ["cpu", "memory", "pids"].map(str::to_owned).to_vec();
+        let v1 = Cgroups::V1(vec![crate::cgroup::Hierarchy { controllers, mount: root.path().join("v1") }]);
+        let v2 = Cgroups::V2(root.path().join("v2"));
+
+        let common = [("cgroup.procs", "10\n11\n"), ("pids.current", "7\n"), ("pids.max", "max\n")];
+        let v1_files = vec![
+            ("memory.oom_control", "oom_kill_disable 0\noom_kill 3\n"),
+            ("memory.failcnt", "4\n"),
+            ("memory.max_usage_in_bytes", "5\n"),
+            ("memory.stat", "mapped_file 1\ntotal_mapped_file 6\n"),
+        ];
+        let v2_files = vec![
+            ("memory.events", "max 4\noom 1\noom_kill 3\n"),
+            ("memory.peak", "5\n"),
+            ("memory.stat", "file_mapped 6\n"),
+        ];
+        let expected = CgroupCounters {
+            processes: Some(2),
+            threads: Some(7),
+            thread_limit: Some(0),
+            oom_kills: Some(3),
+            memory_limit_hits: Some(4),
+            peak_memory_bytes: Some(5),
+            mapped_file_bytes: Some(6),
+        };
+
+        for (cgroups, files) in [(v1, v1_files), (v2, v2_files)] {
+            let directory = cgroups.directory("memory", "/pod").unwrap();
+            fs::create_dir_all(&directory).unwrap();
+            assert_eq!(cgroups.counters("/pod"), CgroupCounters::default());
+
+            for (name, text) in files.into_iter().chain(common) {
+                fs::write(directory.join(name), text).unwrap();
+            }
+            assert_eq!(cgroups.counters("/pod"), expected, "{cgroups:?}");
+        }
+    }
 
     #[test]
     fn stat_keys_match_by_full_name() {

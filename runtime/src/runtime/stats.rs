@@ -5,7 +5,7 @@ use crate::dir_tree;
 use crate::error::RuntimeError;
 use crate::records::ContainerRecord;
 use crate::spec::{ContainerId, PodId};
-use crate::status::{ContainerState, ContainerStats, FsStats, IoStats, PodStats};
+use crate::status::{CgroupCounters, ContainerState, ContainerStats, FsStats, IoStats, PodStats};
 use nix::sys::statvfs::fstatvfs;
 use std::collections::HashSet;
 use std::fs::OpenOptions;
@@ -42,6 +42,12 @@ impl Runtime {
             written_bytes: all.written_bytes + one.written_bytes,
         });
         ContainerStats { cpu, memory, pids, pids_limit, io, disks, filesystem: FsStats::default() }
+    }
+
+    /// The counters of a pod's or container's cgroup.
+    #[doc(hidden)]
+    pub fn cgroup_counters(&self, path: &str) -> CgroupCounters {
+        self.inner.cgroups.counters(path)
     }
 
     /// The pod's total CPU time in nanoseconds.

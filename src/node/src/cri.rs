@@ -24,6 +24,7 @@ use futures::FutureExt;
 use jiff::Timestamp;
 use runtime::{Runtime, RuntimeError};
 
+pub(crate) use self::containers::image_name;
 use self::proto::{Empty, EnumValue, RuntimeCondition, StringMap};
 use crate::grpc::server::{self, Methods, Streams, decode_request as decode, encode_response as encode};
 use crate::grpc::{Code, Status};

@@ -42,7 +42,7 @@ fn requested_image(container: &ContainerStatus) -> String {
 }
 
 /// The requested name in its canonical form.
-fn image_name(container: &ContainerStatus) -> String {
+pub(crate) fn image_name(container: &ContainerStatus) -> String {
     let name = requested_image(container).parse::<runtime::ImageRef>();
     name.map_or_else(|_| container.image_id.clone(), |name| name.to_string())
 }

@@ -235,6 +235,12 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// The counters of a pod's or container's cgroup.
+    #[doc(hidden)]
+    fn cgroup_counters(&self, _path: &str) -> runtime::CgroupCounters {
+        runtime::CgroupCounters::default()
+    }
+
     /// The previous CPU samples, from which usage rates are computed.
     fn meter(&self) -> &CpuMeter;
 }

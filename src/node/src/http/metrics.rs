@@ -6,7 +6,10 @@ use std::path::Path;
 
 use exposition::{CONTENT_TYPE, Exposition};
 use http::{Response, StatusCode};
-use runtime::{ContainerState, ContainerStats, ContainerStatus, IoStats, PodStats, PodStatus};
+use runtime::{
+    CgroupCounters, ContainerState, ContainerStats, ContainerStatus, CpuStats, IoStats, MemoryStats, PodStats,
+    PodStatus,
+};
 
 use super::backend::{DiskStats, Host, VolumeStats};
 use super::interface_counters::{self, InterfaceCounters};
@@ -130,70 +133,135 @@ pub(super) async fn resource(host: &dyn Host) -> Response<Body> {
     response(text)
 }
 
-const CADVISOR: &[ContainerMetric] = &[
+/// The cgroup of a pod or container. cAdvisor reports both with the same metrics.
+struct MeasuredCgroup<'a> {
+    pod: &'a PodStatus,
+    /// `None` for the pod's own cgroup.
+    container: Option<&'a MeasuredContainer<'a>>,
+    path: String,
+    image: String,
+    cpu: CpuStats,
+    memory: MemoryStats,
+    counters: CgroupCounters,
+}
+
+impl<'a> MeasuredCgroup<'a> {
+    fn of_pod(host: &dyn Host, pod: &'a PodStatus, stats: &PodStats) -> Self {
+        let path = pod.cgroup_path.clone();
+        let counters = host.cgroup_counters(&path);
+        Self { pod, container: None, path, image: String::new(), cpu: stats.cpu, memory: stats.memory, counters }
+    }
+
+    fn of_container(host: &dyn Host, measured: &'a MeasuredContainer<'a>) -> Self {
+        let MeasuredContainer { pod, container, stats, .. } = *measured;
+        let path = format!("{}/{}", pod.cgroup_path, container.id);
+        let image = crate::cri::image_name(container);
+        let counters = host.cgroup_counters(&path);
+        Self { pod, container: Some(measured), path, image, cpu: stats.cpu, memory: stats.memory, counters }
+    }
+
+    fn labels(&self) -> [(&'static str, &str); 6] {
+        let container = self.container.map(|measured| measured.container);
+        [
+            ("container", container.map_or("", |container| container.spec.name.as_str())),
+            ("id", self.path.as_str()),
+            ("image", self.image.as_str()),
+            ("name", container.map_or("", |container| container.id.as_str())),
+            ("namespace", self.pod.spec.namespace.as_str()),
+            ("pod", self.pod.spec.name.as_str()),
+        ]
+    }
+}
+
+type CgroupMetric = (&'static str, &'static str, &'static str, fn(&MeasuredCgroup<'_>) -> Option<f64>);
+
+const CADVISOR: &[CgroupMetric] = &[
     ("container_cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |m| {
-        Some(seconds(m.stats.cpu.usage_ns))
+        Some(seconds(m.cpu.usage_ns))
     }),
     ("container_cpu_user_seconds_total", "counter", "Cumulative user cpu time consumed in seconds.", |m| {
-        Some(seconds(m.stats.cpu.user_ns))
+        Some(seconds(m.cpu.user_ns))
     }),
     ("container_cpu_system_seconds_total", "counter", "Cumulative system cpu time consumed in seconds.", |m| {
-        Some(seconds(m.stats.cpu.system_ns))
+        Some(seconds(m.cpu.system_ns))
     }),
-    ("container_spec_cpu_period", "gauge", "CPU period of the container.", |m| Some(number(m.stats.cpu.period))),
-    ("container_spec_cpu_quota", "gauge", "CPU quota of the container.", |m| m.stats.cpu.quota.map(number)),
+    ("container_spec_cpu_period", "gauge", "CPU period of the container.", |m| Some(number(m.cpu.period))),
+    ("container_spec_cpu_quota", "gauge", "CPU quota of the container.", |m| m.cpu.quota.map(number)),
     ("container_cpu_cfs_periods_total", "counter", "Number of elapsed enforcement period intervals.", |m| {
-        Some(number(m.stats.cpu.periods))
+        Some(number(m.cpu.periods))
     }),
     ("container_cpu_cfs_throttled_periods_total", "counter", "Number of throttled period intervals.", |m| {
-        Some(number(m.stats.cpu.throttled_periods))
+        Some(number(m.cpu.throttled_periods))
     }),
     (
         "container_cpu_cfs_throttled_seconds_total",
         "counter",
         "Total time duration the container has been throttled.",
-        |m| Some(seconds(m.stats.cpu.throttled_ns)),
+        |m| Some(seconds(m.cpu.throttled_ns)),
     ),
     ("container_memory_usage_bytes", "gauge", "Current memory usage in bytes, including all memory.", |m| {
-        Some(number(m.stats.memory.usage))
+        Some(number(m.memory.usage))
     }),
     ("container_memory_working_set_bytes", "gauge", "Current working set in bytes.", |m| {
-        Some(number(m.stats.memory.working_set))
+        Some(number(m.memory.working_set))
     }),
-    ("container_memory_rss", "gauge", "Size of RSS in bytes.", |m| Some(number(m.stats.memory.rss))),
-    ("container_memory_cache", "gauge", "Number of bytes of page cache memory.", |m| {
-        Some(number(m.stats.memory.cache))
-    }),
-    ("container_memory_swap", "gauge", "Container swap usage in bytes.", |m| Some(number(m.stats.memory.swap))),
+    ("container_memory_rss", "gauge", "Size of RSS in bytes.", |m| Some(number(m.memory.rss))),
+    ("container_memory_cache", "gauge", "Number of bytes of page cache memory.", |m| Some(number(m.memory.cache))),
+    ("container_memory_swap", "gauge", "Container swap usage in bytes.", |m| Some(number(m.memory.swap))),
     ("container_spec_memory_limit_bytes", "gauge", "Memory limit for the container.", |m| {
-        Some(number(m.stats.memory.limit.unwrap_or(0)))
+        Some(number(m.memory.limit.unwrap_or(0)))
     }),
     ("container_fs_usage_bytes", "gauge", "Number of bytes that are consumed by the container.", |m| {
-        Some(number(m.stats.filesystem.used_bytes))
+        Some(number(m.container?.stats.filesystem.used_bytes))
     }),
     (
         "container_fs_limit_bytes",
         "gauge",
         "Number of bytes that can be consumed by the container on this filesystem.",
-        |m| Some(number(m.disk?.capacity)),
+        |m| Some(number(m.container?.disk?.capacity)),
     ),
     ("container_processes", "gauge", "Number of processes running inside the container.", |m| {
-        Some(number(m.stats.pids))
+        m.container.and(m.counters.processes).map(number)
     }),
     ("container_start_time_seconds", "gauge", "Start time of the container since unix epoch in seconds.", |m| {
-        started(m.container)
+        started(m.container?.container)
+    }),
+    ("container_threads", "gauge", "Number of threads in the container.", |m| m.counters.threads.map(number)),
+    ("container_threads_max", "gauge", "Limit on the number of threads, or 0 without a limit.", |m| {
+        m.counters.thread_limit.map(number)
+    }),
+    ("container_oom_events_total", "counter", "Number of processes that the OOM killer ended.", |m| {
+        m.counters.oom_kills.map(number)
+    }),
+    ("container_memory_failcnt", "counter", "Number of times that memory usage reached the limit.", |m| {
+        m.counters.memory_limit_hits.map(number)
+    }),
+    ("container_memory_max_usage_bytes", "gauge", "Peak memory usage in bytes.", |m| {
+        m.counters.peak_memory_bytes.map(number)
+    }),
+    ("container_memory_mapped_file", "gauge", "Size of memory-mapped files in bytes.", |m| {
+        m.counters.mapped_file_bytes.map(number)
+    }),
+    ("container_last_seen", "gauge", "Unix time at which the container was last measured.", |_| {
+        u64::try_from(jiff::Timestamp::now().as_second()).ok().map(number)
     }),
 ];
 
 pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
-    let pods = measure(host).await;
+    response(cadvisor_text(host, &measure(host).await))
+}
+
+fn cadvisor_text(host: &dyn Host, pods: &[(PodStatus, PodStats)]) -> String {
     let machine = host.machine();
-    let containers = containers(&pods, machine.disk);
+    let containers = containers(pods, machine.disk);
+    let mut cgroups: Vec<_> = containers.iter().map(|one| MeasuredCgroup::of_container(host, one)).collect();
+    cgroups.extend(pods.iter().map(|(pod, stats)| MeasuredCgroup::of_pod(host, pod, stats)));
+
     let mut text = String::new();
     for (name, kind, help, value) in CADVISOR {
         text.family(name, kind, help);
-        for m in &containers {
-            value(m).into_iter().for_each(|v| text.sample(name, &labels(m, &id(m)), v));
+        for m in &cgroups {
+            value(m).into_iter().for_each(|v| text.sample(name, &m.labels(), v));
         }
         // Cluster-wide dashboards sum the series of the nodes' root cgroups.
         let whole = match *name {
@@ -205,26 +273,11 @@ pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
         };
         whole.into_iter().for_each(|v| text.sample(name, &[("id", "/")], v));
     }
-    disks(&containers, &mut text);
-    network(&pods, &mut text);
+    disks(&cgroups, &mut text);
+    network(pods, &mut text);
     text.single("machine_cpu_cores", "gauge", "Number of logical CPU cores.", machine.cpus);
     text.single("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.", number(machine.memory));
-    response(text)
-}
-
-fn id(m: &MeasuredContainer<'_>) -> String {
-    format!("{}/{}", m.pod.cgroup_path, m.container.id)
-}
-
-fn labels<'m>(m: &'m MeasuredContainer<'_>, id: &'m str) -> [(&'static str, &'m str); 6] {
-    [
-        ("container", m.container.spec.name.as_str()),
-        ("id", id),
-        ("image", &m.container.image_id),
-        ("name", m.container.id.as_str()),
-        ("namespace", &m.pod.spec.namespace),
-        ("pod", &m.pod.spec.name),
-    ]
+    text
 }
 
 /// Name, help and value.
@@ -238,14 +291,14 @@ const DISK: &[DiskMetric] = &[
 ];
 
 /// One series per device, because dashboards filter out series without a `device` label.
-fn disks(containers: &[MeasuredContainer<'_>], text: &mut String) {
+fn disks(cgroups: &[MeasuredCgroup<'_>], text: &mut String) {
     for (name, help, value) in DISK {
         text.family(name, "counter", help);
-        for m in containers {
-            let id = id(m);
-            for (numbers, io) in &m.stats.disks {
+        for cgroup in cgroups {
+            let Some(container) = cgroup.container else { continue };
+            for (numbers, io) in &container.stats.disks {
                 let device = device(numbers);
-                let labels = [&labels(m, &id)[..], &[("device", device.as_str())]].concat();
+                let labels = [&cgroup.labels()[..], &[("device", device.as_str())]].concat();
                 text.sample(name, &labels, number(value(io)));
             }
         }
@@ -403,7 +456,56 @@ pub(super) async fn kubelet(host: &dyn Host) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use runtime::{ContainerId, ContainerSpec, PodId, PodPhase, PodSpec};
+
     use super::*;
+    use crate::http::testing::FakeNode;
+    use crate::spec::pod::labels;
+
+    fn measured_pod() -> (PodStatus, PodStats) {
+        let annotations = [(labels::IMAGE.to_owned(), "busybox".to_owned())].into();
+        let container = ContainerStatus {
+            id: ContainerId::new("c1"),
+            pod_id: PodId::new("p1"),
+            spec: Arc::new(ContainerSpec { name: "app".to_owned(), annotations, ..ContainerSpec::default() }),
+            image_id: "sha256:1".to_owned(),
+            state: ContainerState::Running,
+            pid: 0,
+            created_at: jiff::Timestamp::UNIX_EPOCH,
+            started_at: None,
+            exit: None,
+        };
+        let stats = PodStats {
+            memory: MemoryStats { working_set: 9, ..MemoryStats::default() },
+            containers: vec![(container.id.clone(), ContainerStats::default())],
+            ..PodStats::default()
+        };
+        let pod = PodStatus {
+            spec: Arc::new(PodSpec { namespace: "shop".to_owned(), name: "web".to_owned(), ..PodSpec::default() }),
+            phase: PodPhase::Ready,
+            netns: "/nonexistent".into(),
+            shim_pid: 0,
+            created_at: jiff::Timestamp::UNIX_EPOCH,
+            cgroup_path: "/p1".to_owned(),
+            containers: vec![container],
+        };
+        (pod, stats)
+    }
+
+    #[tokio::test]
+    async fn cadvisor_names_images_and_reports_pod_cgroups() {
+        let text = cadvisor_text(&*FakeNode::new(), &[measured_pod()]);
+
+        for series in [
+            r#"container_last_seen{container="app",id="/p1/c1",image="docker.io/library/busybox:latest","#,
+            r#"container_memory_working_set_bytes{container="",id="/p1",image="",name="",namespace="shop",pod="web"} 9"#,
+        ] {
+            assert!(text.contains(series), "{series} is missing in {text}");
+        }
+        assert!(!text.contains("container_oom_events_total{"), "an unknown value has no series");
+    }
 
     #[test]
     fn cpu_time_is_parsed_after_any_command_name() {
