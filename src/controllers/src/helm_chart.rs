@@ -112,6 +112,7 @@ impl Reconcile for HelmChartController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(chart) = self.charts.get_key(&key) else {
             self.watch_secrets(&key, BTreeSet::new());
+            self.report_unused_traefik_config(&key);
             return Ok(Next::Done);
         };
         let config = self.configs.get_key(&key);
@@ -149,6 +150,21 @@ impl HelmChartController {
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         Api::namespaced(self.settings.client.clone(), namespace)
+    }
+
+    /// In k3s, this HelmChartConfig configures the packaged Traefik. Any other may just be waiting for its HelmChart.
+    fn report_unused_traefik_config(&self, key: &ObjectKey) {
+        const MESSAGE: &str = "HelmChartConfig kube-system/traefik has no effect, because rk's Ingress controller is not \
+            Traefik. Its access restrictions are not enforced. Set them on each Ingress or IngressRoute, or install \
+            Traefik with a HelmChart of this name";
+
+        if key.namespace != SYSTEM || key.name != "traefik" {
+            return;
+        }
+        let Some(config) = self.configs.get_key(key) else { return };
+
+        tracing::warn!("{MESSAGE}");
+        self.events.event(&*config, EventType::Warning, "HelmChartNotFound", MESSAGE);
     }
 
     async fn act(&self, chart: &HelmChart, step: Step, cluster_wide: bool) -> Result<(), ReconcileError> {
@@ -717,6 +733,23 @@ mod tests {
         fake.wait_for(refused).await.expect("its status says why");
         assert!(fake.get::<ServiceAccount>("kube-system", "helm-web").is_some());
         assert!(fake.get::<Job>("kube-system", "helm-install-web").is_some());
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn traefik_config_without_a_chart_gets_an_event() {
+        let fake = FakeApi::new();
+        let stop = CancellationToken::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
+        start_now(&context, settings(fake.client()));
+
+        let traefik = json!({"metadata": {"name": "traefik", "namespace": "kube-system"}, "spec": {}});
+        fake.put(&serde_json::from_value::<HelmChartConfig>(traefik).unwrap()).unwrap();
+
+        let event = fake.wait_for(|fake| fake.list::<k8s_openapi::api::core::v1::Event>().pop()).await.unwrap();
+        assert_eq!(event.reason.as_deref(), Some("HelmChartNotFound"));
+        assert_eq!(event.involved_object.kind.as_deref(), Some("HelmChartConfig"));
         stop.cancel();
     }
 
