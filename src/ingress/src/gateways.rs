@@ -41,7 +41,7 @@ use self::certificates::certificates;
 use self::gateway_spec::Refusal;
 pub use self::listener_ports::ReservedPorts;
 pub(super) use self::listener_sets::ListenerSetView;
-pub(super) use self::route_view::RouteView;
+pub(super) use self::route_view::{RouteRules, RouteView};
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
 use self::status::{accepted, condition, gateway_status, is_condition_true};

@@ -6,10 +6,8 @@ use std::path::Path;
 
 use exposition::{CONTENT_TYPE, Exposition};
 use http::{Response, StatusCode};
-use runtime::{
-    CgroupCounters, ContainerState, ContainerStats, ContainerStatus, CpuStats, IoStats, MemoryStats, PodStats,
-    PodStatus,
-};
+use runtime::status::{CpuStats, MemoryStats};
+use runtime::{CgroupCounters, ContainerState, ContainerStats, ContainerStatus, IoStats, PodStats, PodStatus};
 
 use super::backend::{DiskStats, Host, VolumeStats};
 use super::interface_counters::{self, InterfaceCounters};
