@@ -10,10 +10,12 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::ListParams;
 use membership::kubeconfig;
 use net::Protocol;
+use node::network::dns::replacement::{MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE};
 use node::network::policies::admin_policies::ClusterPolicy;
 use node::network::policies::model::{ConnectionPeer, Direction, PolicyDecision, PolicyModel};
 use node::network::policies::peer_info::{NodePeerInfo, PodPeerInfo, name_server, proxy_addresses};
 use objects::network_policies::{AdminNetworkPolicy, BaselineAdminNetworkPolicy, ClusterNetworkPolicy, ClusterWide};
+use objects::volumes::annotation;
 use serde::de::DeserializeOwned;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
@@ -24,10 +26,13 @@ use std::time::Duration;
 const SERVICE_ADVICE: &str = "policies apply to the pods behind it, so specify one of those pods and its port";
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prints which policies allow or deny a connection. Fails if the connection is denied.
+/// Prints which policies allow or deny a connection. Fails if the connection is denied, or if rk does not
+/// enforce the policies.
 pub async fn run(kubeconfig: &Path, namespace: &str, from: &str, to: &str) -> anyhow::Result<()> {
     let (place, protocol, port) = target(to)?;
     let cluster = ClusterObjects::read(client::https(kubeconfig::read(kubeconfig)?.into_https())?).await?;
+    check_rk_enforces_policies(&cluster.services)?;
+
     let (senders, receivers) = (cluster.find(namespace, from).await?, cluster.find(namespace, place).await?);
     let (from, to) = same_family_pair(&senders, &receivers)
         .with_context(|| format!("{from} and {place} have no addresses of the same family, IPv4 or IPv6"))?;
@@ -54,6 +59,33 @@ pub async fn run(kubeconfig: &Path, namespace: &str, from: &str, to: &str) -> an
     reasons.iter().for_each(|reason| println!("  {}", terminal::sanitize_line(reason)));
     ensure!(passes, "the network policies do not allow this connection");
     Ok(())
+}
+
+/// Other programs have their own kinds of policies, and do not treat rk's DNS server and Ingress proxy as pods. The
+/// model's verdict could be wrong for them.
+fn check_rk_enforces_policies(services: &[Service]) -> anyhow::Result<()> {
+    let published_by = |name: &str| {
+        let mut all = services.iter().map(|service| &service.metadata);
+        let meta =
+            all.find(|meta| meta.namespace.as_deref() == Some(NAMESPACE) && meta.name.as_deref() == Some(name))?;
+        annotation(meta, POLICIES_ANNOTATION)
+    };
+
+    match published_by(MARKER).or_else(|| published_by(SERVICE)) {
+        Some("rk") => Ok(()),
+        Some("cni") => bail!(
+            "cannot evaluate the connection: with --network cni, only the CNI plugin enforces network policies. Use \
+             the plugin's tools"
+        ),
+        Some("disabled") => bail!(
+            "cannot evaluate the connection: with --disable-network-policy, rk enforces no network policies. If \
+             another controller enforces them, use its tools"
+        ),
+        _ => bail!(
+            "cannot determine whether rk or a plugin enforces network policies: Service {NAMESPACE}/{SERVICE} has no \
+             valid annotation {POLICIES_ANNOTATION}. Upgrade the servers, or restart rk on one of them"
+        ),
+    }
 }
 
 /// The first pair of addresses in the same IP family.
@@ -312,6 +344,22 @@ mod tests {
     use super::*;
     use serde_json::json;
     use std::net::Ipv4Addr;
+
+    #[test]
+    fn evaluates_only_policies_that_rk_enforces() {
+        let service = |namespace: &str, name: &str, enforcer: &str| -> Service {
+            let meta = json!({"namespace": namespace, "name": name, "annotations": {POLICIES_ANNOTATION: enforcer}});
+            serde_json::from_value(json!({"metadata": meta})).unwrap()
+        };
+        let error = |services: &[Service]| check_rk_enforces_policies(services).unwrap_err().to_string();
+
+        check_rk_enforces_policies(&[service(NAMESPACE, SERVICE, "rk")]).unwrap();
+        assert!(error(&[service(NAMESPACE, SERVICE, "cni")]).contains("CNI plugin"));
+        assert!(error(&[service("tenant", SERVICE, "rk")]).contains("cannot determine"));
+
+        let replaced = [service(NAMESPACE, SERVICE, "rk"), service(NAMESPACE, MARKER, "disabled")];
+        assert!(error(&replaced).contains("--disable-network-policy"));
+    }
 
     #[test]
     fn parses_the_target() {

@@ -1,4 +1,7 @@
 //! Creates the `kube-dns` Service of the built-in DNS server, or frees its address for a replacement.
+//!
+//! The Service, or the marker in its place, also publishes what enforces network policies. `rk net why` and the API
+//! server's warning about DNS rules read that.
 
 use crate::manifests;
 use client::Api;
@@ -7,7 +10,8 @@ use client::retry::optional;
 use k8s_openapi::api::core::v1::Service;
 use kube::Client;
 use kube::api::{DeleteParams, Preconditions};
-use node::network::dns::replacement::{ADDRESS_ANNOTATION, MARKER, NAMESPACE, SERVICE};
+use membership::network_settings::PodNetwork;
+use node::network::dns::replacement::{ADDRESS_ANNOTATION, MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE};
 use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,11 +21,26 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const PART: &str = "coredns";
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
+/// The value of [`POLICIES_ANNOTATION`].
+pub(crate) fn policy_enforcer(network: PodNetwork, network_policies: bool) -> &'static str {
+    match network {
+        PodNetwork::Cni => "cni",
+        _ if network_policies => "rk",
+        _ => "disabled",
+    }
+}
+
 /// Applies the setting, retrying until it succeeds.
-pub(crate) async fn ensure(client: Client, enabled: bool, address: IpAddr, stop: CancellationToken) {
+pub(crate) async fn ensure(
+    client: Client,
+    enabled: bool,
+    address: IpAddr,
+    enforcer: &'static str,
+    stop: CancellationToken,
+) {
     let trying = async {
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
-        while let Err(error) = sync(&client, enabled, address).await {
+        while let Err(error) = sync(&client, enabled, address, enforcer).await {
             tracing::warn!(error = format!("{error:#}"), "cannot update the cluster DNS Service; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         }
@@ -29,16 +48,18 @@ pub(crate) async fn ensure(client: Client, enabled: bool, address: IpAddr, stop:
     stop.run_until_cancelled(trying).await;
 }
 
-async fn sync(client: &Client, enabled: bool, address: IpAddr) -> anyhow::Result<()> {
+async fn sync(client: &Client, enabled: bool, address: IpAddr, enforcer: &str) -> anyhow::Result<()> {
     let services: Api<Service> = Api::namespaced(client.clone(), NAMESPACE);
     if enabled {
         optional(services.delete(MARKER, &DeleteParams::default()).await)?;
-        return manifests::apply(client, &embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &address.to_string())).await;
+        return manifests::apply(client, &service_manifest(address, enforcer)).await;
     }
+
+    let annotations = json!({ADDRESS_ANNOTATION: address, POLICIES_ANNOTATION: enforcer});
     let marker = json!({
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": {"namespace": NAMESPACE, "name": MARKER, "annotations": {ADDRESS_ANNOTATION: address}},
+        "metadata": {"namespace": NAMESPACE, "name": MARKER, "annotations": annotations},
         "spec": {"clusterIP": "None"},
     });
     manifests::apply(client, &marker.to_string()).await?;
@@ -48,6 +69,11 @@ async fn sync(client: &Client, enabled: bool, address: IpAddr) -> anyhow::Result
     }
     tracing::info!(%address, "the built-in DNS server responds until a Service in kube-system has this cluster IP");
     Ok(())
+}
+
+fn service_manifest(address: IpAddr, enforcer: &str) -> String {
+    let metadata = format!("\nmetadata:\n  annotations:\n    {POLICIES_ANNOTATION}: {enforcer}\n");
+    embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &address.to_string()).replace("\nmetadata:\n", &metadata)
 }
 
 /// Whether rk created the Service, and no replacement has been applied over it.
@@ -60,6 +86,19 @@ fn is_built_in(service: &Service) -> bool {
 mod tests {
     use super::*;
     use serde_json::Value;
+
+    #[test]
+    fn the_service_publishes_what_enforces_policies() {
+        for (network, enabled, expected) in [
+            (PodNetwork::Wireguard, true, "rk"),
+            (PodNetwork::Rk, false, "disabled"),
+            (PodNetwork::Cni, true, "cni"),
+            (PodNetwork::Cni, false, "cni"),
+        ] {
+            let manifest = service_manifest([10, 43, 0, 10].into(), policy_enforcer(network, enabled));
+            assert!(manifest.contains(&format!("    rk.io/network-policies: {expected}\n  name:")), "{manifest}");
+        }
+    }
 
     #[test]
     fn a_replacement_is_not_taken_for_the_built_in_service() {

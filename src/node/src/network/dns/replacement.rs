@@ -19,6 +19,10 @@ pub const NAMESPACE: &str = "kube-system";
 pub const MARKER: &str = "rk-coredns-disabled";
 /// The marker's annotation with the cluster DNS address.
 pub const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
+/// The annotation of the marker, or else of [`SERVICE`], that says what enforces network policies: `rk`, `cni` or
+/// `disabled`.
+#[doc(hidden)]
+pub const POLICIES_ANNOTATION: &str = "rk.io/network-policies";
 /// The usual name of the cluster DNS Service.
 pub const SERVICE: &str = "kube-dns";
 

@@ -48,6 +48,7 @@ impl Server {
         let admin = self.manifests_client();
         let directory = config.data_dir.join("server/manifests");
         let has_dns = addons::is_enabled(&config.disable, cluster_dns::PART);
+        let enforcer = cluster_dns::policy_enforcer(config.network.pods, config.network_policies);
         let classes = addons::gpu_classes(&config.disable);
         let own = admin.clone();
         let (ingresses, policies, reporter) = (self.ingresses.clone(), self.policies.clone(), admin.clone());
@@ -107,7 +108,7 @@ impl Server {
             tokio::spawn(self.registration.clone().keep_state_saved(stop.clone())),
             tokio::spawn(data_formats::watch_witness(self.store.clone(), config.data_dir.clone(), stop.clone())),
             tokio::spawn(heap_trim::trim_after_startup(stop.clone())),
-            tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, stop.clone())),
+            tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, enforcer, stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
             tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),
             tokio::spawn(manifests::create_missing_with_retry(
