@@ -10,6 +10,7 @@ mod compiled_cache;
 mod conversion_ca_bundle;
 mod defaults;
 mod device_admin_access;
+mod dns_egress_warning;
 mod escalation;
 pub(crate) mod external_addresses;
 mod finalizer_warnings;

@@ -11,8 +11,8 @@ use objects::{status::Status, volumes::annotation};
 use super::{AdmissionContext, name_of};
 
 /// The Service that publishes the flag, and its annotation with the address. Nodes read the same names.
-const NAMESPACE: &str = "kube-system";
-const MARKER: &str = "rk-coredns-disabled";
+pub(super) const NAMESPACE: &str = "kube-system";
+pub(super) const MARKER: &str = "rk-coredns-disabled";
 const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
 
 /// Rejects a Service in another namespace that newly has the address.

@@ -5,7 +5,7 @@
 use objects::status::Status;
 use serde_json::Value;
 
-use super::AdmissionContext;
+use super::{AdmissionContext, dns_egress_warning};
 
 /// Returns the warnings for the Ingress controller annotations of an object. It gets the resource (`ingresses` or
 /// `services`), the object and all IngressClasses, and must not block.
@@ -27,6 +27,7 @@ const TABLE: &[UnsupportedFeature] = &[
             Ok(classes.list("", |_| true).entries.is_empty())
         },
     ),
+    row("networking.k8s.io", "networkpolicies", dns_egress_warning::TEXT).when(dns_egress_warning::applies),
     row(
         "node.k8s.io",
         "runtimeclasses",

@@ -293,6 +293,26 @@ async fn invalid_pod_security_level_is_rejected_or_enforced_as_restricted() {
 }
 
 #[tokio::test]
+async fn warns_about_dns_selectors_only_with_a_cni_plugin() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
+    let policy = json!({"metadata": {"generateName": "dns-"},
+        "spec": {"podSelector": {}, "egress": [{"to": [{"namespaceSelector": system}]}]}});
+    assert_eq!(send_for_messages(&admin, Method::POST, policies, &policy, 201).await, [""; 0]);
+
+    for (name, expected) in [("kube-dns", true), ("rk-coredns-disabled", false)] {
+        let service = json!({"metadata": {"name": name, "annotations": {"rk.io/network-policies": "cni"}},
+            "spec": {"clusterIP": "None"}});
+        send_for_messages(&admin, Method::POST, "/api/v1/namespaces/kube-system/services", &service, 201).await;
+
+        let warnings = send_for_messages(&admin, Method::POST, policies, &policy, 201).await;
+        assert_eq!(warnings.concat().contains("169.254.20.10/32"), expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn warns_only_about_unsupported_features() {
     let server = Server::start().await;
     let admin = server.admin();
