@@ -341,6 +341,17 @@ async fn list_directories(kubeconfig: &Path, nodes: BTreeSet<String>, places: &B
     directories
 }
 
+/// Whether a volume or snapshot on `node` has a directory of the same name that is missing, or that leads to `path`.
+fn is_moved(owned: &[VolumeRow], node: &str, path: &Path, directories: &Directories) -> bool {
+    let find = |path: &Path| directories.get(node)?.iter().find(|listed| listed.directory.path == path);
+    let identity = find(path).and_then(|listed| listed.identity.as_deref());
+
+    owned
+        .iter()
+        .filter(|row| row.node == node && !row.is_replica && row.folder.file_name() == path.file_name())
+        .any(|row| find(&row.folder).is_none_or(|old| identity.is_some() && old.identity.as_deref() == identity))
+}
+
 /// Joins the nodes' directories with the API objects. A volume that is on all nodes has no node.
 fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow> {
     for row in owned.iter_mut().filter(|row| !row.is_replica) {
@@ -353,6 +364,7 @@ fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow>
     let all = directories.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, &kept.directory)));
     let left = all.filter_map(|(node, kept)| {
         let state = match user(&owned, node, &kept.path, directories) {
+            None if is_moved(&owned, node, &kept.path, directories) => "Moved",
             None => "Leftover",
             Some((Relation::Unknown, _)) => "Possibly shared",
             Some(_) => return None,
@@ -416,6 +428,19 @@ mod tests {
         assert_eq!(on_old_node(&row, &[("old", None), ("new", Some("1"))]).unwrap(), "Possibly shared");
         assert_eq!(on_old_node(&row, &[("old", Some("1"))]).unwrap(), "Possibly shared");
         assert!(!in_use_message(Relation::Unknown, &row).contains("delete"));
+    }
+
+    #[test]
+    fn a_moved_directory_is_not_a_leftover() {
+        let row = VolumeRow { node: "n1".into(), folder: "/old/pvc-1".into(), ..VolumeRow::default() };
+
+        for (old_identity, expected) in [(None, "Moved"), (Some("1"), "Moved"), (Some("2"), "Leftover")] {
+            let mut found = vec![listed("/new/pvc-1", Some("1"))];
+            found.extend(old_identity.map(|identity| listed("/old/pvc-1", Some(identity))));
+
+            let rows = merge(vec![row.clone()], &BTreeMap::from([("n1".to_owned(), found)]));
+            assert!(rows.iter().any(|row| row.state == expected), "{old_identity:?}");
+        }
     }
 
     #[test]

@@ -49,11 +49,18 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocalVolumeError {
     #[error(
-        "directory {} of volume {volume} is missing: check that its disk is mounted, and look for a Leftover with \
-         `rk volume ls`; then restore the directory or delete the claim",
+        "directory {} of volume {volume} is missing: check that its disk is mounted, and look for the data with \
+         `rk volume ls`; then move the directory back, link to it, or restore it from a backup",
         path.display()
     )]
     Gone { path: PathBuf, volume: String },
+    #[error(
+        "the directory of volume {volume} is missing from {old}, but exists in {new}: keep the PVC, and if you \
+         changed --data-dir, make {old} a symbolic link to {new}"
+    )]
+    Moved { volume: String, old: String, new: String },
+    #[error("refusing to remove {}: it may be the only copy of {}, which is missing", path.display(), missing.display())]
+    OnlyCopy { path: PathBuf, missing: PathBuf },
     #[error(
         "shared directory {}, which node {maker} creates, does not exist on this node: check that the share is \
          mounted on both nodes",
@@ -285,7 +292,12 @@ pub(crate) async fn prepare(
         source,
         min_free_percent: context.config.eviction.nodefs_available_percent,
     };
-    let (dir_lock, notes) = in_background(&dir, move || Ok((dir_lock, directory::ensure(&order)?))).await?;
+    let storage_dir = context.config.root.with_file_name("storage");
+    let (dir_lock, notes) = in_background(&dir, move || {
+        directory::check_not_moved(&order, &storage_dir)?;
+        Ok((dir_lock, directory::ensure(&order)?))
+    })
+    .await?;
     // The offline cache may date from before the size was recorded, and no server is reachable to record it now.
     if !context.is_offline()
         && non_empty_value(&volume.metadata, NODE) == Some(context.config.name.as_str())

@@ -75,6 +75,26 @@ pub(super) fn ensure(spec: &DirectorySpec) -> Result<Vec<VolumeWarning>, LocalVo
     Ok(warnings.into_iter().flatten().collect())
 }
 
+/// Fails if the directory is missing because it seems to have moved to `storage_dir` with the data directory. The node
+/// does not use it there by itself: it could be an outdated copy of a volume whose disk is not mounted.
+pub(super) fn check_not_moved(spec: &DirectorySpec, storage_dir: &Path) -> Result<(), LocalVolumeError> {
+    if !spec.was_created || spec.path.exists() {
+        return Ok(());
+    }
+
+    let has_moved = |old: &&Path| {
+        old.file_name() == storage_dir.file_name()
+            && spec.path.strip_prefix(old).is_ok_and(|relative| storage_dir.join(relative).is_dir())
+    };
+    let Some(old) = spec.path.ancestors().skip(1).find(has_moved) else { return Ok(()) };
+
+    Err(LocalVolumeError::Moved {
+        volume: spec.volume.clone(),
+        old: old.display().to_string(),
+        new: storage_dir.display().to_string(),
+    })
+}
+
 /// A restore of the datastore can undo an expansion. The old quota would then fail every write.
 fn has_outgrown(used: u64, bytes: u64) -> bool {
     bytes > 0 && used > with_slack(bytes)
@@ -296,6 +316,23 @@ mod tests {
             source: None,
             min_free_percent: 0,
         }
+    }
+
+    #[test]
+    fn a_moved_data_directory_is_reported_and_works_through_a_link() {
+        let top = tempfile::tempdir().unwrap();
+        let old = top.path().join("storage");
+        let new = top.path().join("new/storage");
+        let spec = DirectorySpec { was_created: true, ..spec_for(old.join("shop/data")) };
+        check_not_moved(&spec, &new).unwrap();
+
+        fs::create_dir_all(new.join("shop/data")).unwrap();
+        let error = check_not_moved(&spec, &new).unwrap_err().to_string();
+        assert!(error.ends_with(&format!("make {} a symbolic link to {}", old.display(), new.display())), "{error}");
+
+        symlink(&new, &old).unwrap();
+        check_not_moved(&spec, &new).unwrap();
+        ensure(&spec).unwrap();
     }
 
     #[test]

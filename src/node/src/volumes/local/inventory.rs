@@ -127,6 +127,12 @@ fn remove_unknown(path: &Path, known: &HashSet<PathBuf>) -> Result<(), LocalVolu
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         real => real.map_err(io_error(path))?,
     };
+
+    // Volumes and snapshots keep their old paths when the data directory moves.
+    if let Some(missing) = known.iter().find(|known| known.file_name() == real.file_name() && !known.exists()) {
+        return Err(LocalVolumeError::OnlyCopy { path: real, missing: missing.clone() });
+    }
+
     let mut known = known.iter().filter_map(|known| known.canonicalize().ok());
     if known.any(|known| known.starts_with(&real) || real.starts_with(&known)) {
         return Err(LocalVolumeError::Refused(real));
@@ -137,6 +143,20 @@ fn remove_unknown(path: &Path, known: &HashSet<PathBuf>) -> Result<(), LocalVolu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_only_copy_of_a_moved_volume_is_not_removed() {
+        let top = tempfile::tempdir().unwrap();
+        let old = top.path().join("old/pvc-1");
+        let new = top.path().join("new/pvc-1");
+        let known = HashSet::from([old.clone()]);
+
+        fs::create_dir_all(&new).unwrap();
+        assert!(matches!(remove_unknown(&new, &known), Err(LocalVolumeError::OnlyCopy { .. })));
+
+        fs::create_dir_all(&old).unwrap();
+        remove_unknown(&new, &known).unwrap();
+    }
 
     #[test]
     fn known_volume_is_recognized_through_symlinks() {
