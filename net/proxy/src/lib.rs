@@ -81,12 +81,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 pub use acme_tls_alpn::is_acme_challenge_path;
+#[doc(hidden)]
+pub use acme_tls_alpn::is_acme_token_path;
 pub use budget::MEMORY_BUDGET;
 pub use ca_bundle::has_ca_certificate;
 pub use certificates::CertificateError;
 pub use compat::{Options, Route, Table, patterns_of};
 #[doc(hidden)]
-pub use host_ownership::ROUTE_NAMESPACES_ONLY;
+pub use host_ownership::{ADMIN_NAMESPACE, ROUTE_NAMESPACES_ONLY};
 pub use htpasswd::is_supported_password_hash;
 pub use listener::ProxyListener;
 pub use match_conditions::{CLIENT, HOST};

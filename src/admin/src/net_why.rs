@@ -30,7 +30,7 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// enforce the policies.
 pub async fn run(kubeconfig: &Path, namespace: &str, from: &str, to: &str) -> anyhow::Result<()> {
     let (place, protocol, port) = target(to)?;
-    let cluster = ClusterObjects::read(client::https(kubeconfig::read(kubeconfig)?.into_https())?).await?;
+    let cluster = ClusterObjects::read(client::https(kubeconfig::load(kubeconfig)?.into_https())?).await?;
     check_rk_enforces_policies(&cluster.services)?;
 
     let (senders, receivers) = (cluster.find(namespace, from).await?, cluster.find(namespace, place).await?);

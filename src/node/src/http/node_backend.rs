@@ -268,6 +268,10 @@ impl Host for Node {
         self.runtime().pod_usage(&PodId::new(uid)).ok()
     }
 
+    fn cgroup_counters(&self, path: &str) -> runtime::CgroupCounters {
+        self.runtime().cgroup_counters(path)
+    }
+
     fn meter(&self) -> &CpuMeter {
         &self.subsystems.meter
     }
