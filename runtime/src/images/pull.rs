@@ -281,11 +281,12 @@ impl Puller {
             match self.pull_from_endpoint(pull, endpoint.clone(), repository, pull.auth.clone()).await {
                 Err(ImageError::Unauthorized(_)) => {}
                 // A mirror can refuse another registry's credentials in these ways too.
-                Err(error @ (ImageError::NotFound(_) | ImageError::Malformed { .. } | ImageError::Status { .. }))
-                    if !itself =>
-                {
-                    first_error = Some(error)
-                }
+                Err(
+                    error @ (ImageError::NotFound(_)
+                    | ImageError::Malformed { .. }
+                    | ImageError::Status { .. }
+                    | ImageError::TooManyRequests { .. }),
+                ) if !itself => first_error = Some(error),
                 result => return result,
             }
         }

@@ -55,6 +55,8 @@ struct Registry {
     token_redirect: Option<String>,
     /// Whether token requests must use POST.
     requires_oauth: bool,
+    /// Whether a wrong password gets 429, with a `Retry-After` of two hours.
+    throttles_failed_logins: bool,
 }
 
 impl Registry {
@@ -150,6 +152,11 @@ impl Registry {
         let good = "Basic bWU6c2VjcmV0"; // me:secret
         if self.gate == AuthMode::AnonymousBearer && shown == good {
             self.leaked_credentials.lock().push(shown.to_owned());
+        }
+        if self.throttles_failed_logins && shown.starts_with("Basic ") && shown != good {
+            let mut response = reply(StatusCode::TOO_MANY_REQUESTS, b"");
+            response.headers_mut().insert("retry-after", "7200".parse().unwrap());
+            return response;
         }
         if path == "/token" {
             if let Some(server) = &self.token_redirect {
@@ -590,7 +597,7 @@ async fn a_mirror_gets_the_credentials_of_a_pod_and_then_its_own() {
         return;
     }
     let host = Host::new().await;
-    let mirror = Registry::new(AuthMode::Basic).listen(None).await;
+    let mirror = Registry { throttles_failed_logins: true, ..Registry::new(AuthMode::Basic) }.listen(None).await;
     let name: ImageRef = "127.0.0.1:1/team/app:1".parse().unwrap();
     let config = RegistriesConfig { only_mirrors: true, ..mirrored(name.domain(), base_url(&mirror.address)) };
     let marks = ["pod".to_owned()];
@@ -602,5 +609,8 @@ async fn a_mirror_gets_the_credentials_of_a_pod_and_then_its_own() {
 
     let runtime = fresh(&host, RegistriesConfig { auth: [(mirror.address.clone(), me())].into(), ..config }).await;
     runtime.images().pull_for(&marks, &name, &Auth::Bearer("wrong".into()), |_| ()).await.unwrap();
+
+    let throttled = Auth::Basic { username: "pod".into(), password: "wrong".into() };
+    runtime.images().pull_for(&marks, &name, &throttled, |_| ()).await.unwrap();
     host.close().await;
 }
