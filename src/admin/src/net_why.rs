@@ -81,10 +81,14 @@ fn check_rk_enforces_policies(services: &[Service]) -> anyhow::Result<()> {
             "cannot evaluate the connection: with --disable-network-policy, rk enforces no network policies. If \
              another controller enforces them, use its tools"
         ),
-        _ => bail!(
-            "cannot determine whether rk or a plugin enforces network policies: Service {NAMESPACE}/{SERVICE} has no \
-             valid annotation {POLICIES_ANNOTATION}. Upgrade the servers, or restart rk on one of them"
-        ),
+        // Servers of earlier releases do not set the annotation.
+        _ => {
+            eprintln!(
+                "rk: warning: the servers do not report what enforces network policies. The result does not apply \
+                 with --network cni or --disable-network-policy"
+            );
+            Ok(())
+        }
     }
 }
 
@@ -355,7 +359,8 @@ mod tests {
 
         check_rk_enforces_policies(&[service(NAMESPACE, SERVICE, "rk")]).unwrap();
         assert!(error(&[service(NAMESPACE, SERVICE, "cni")]).contains("CNI plugin"));
-        assert!(error(&[service("tenant", SERVICE, "rk")]).contains("cannot determine"));
+        check_rk_enforces_policies(&[service("tenant", SERVICE, "cni")]).unwrap();
+        check_rk_enforces_policies(&[]).unwrap();
 
         let replaced = [service(NAMESPACE, SERVICE, "rk"), service(NAMESPACE, MARKER, "disabled")];
         assert!(error(&replaced).contains("--disable-network-policy"));
