@@ -736,11 +736,11 @@ print_selinux_module() {
 (optional rk_privileged_containers
   (allow unconfined_service_t spc_t (process (transition)))
   (allow unconfined_service_t spc_t (process2 (nnp_transition nosuid_transition))))
-; A device plugin connects to rk and creates its own socket. The kubelet directory is var_lib_t until it is relabeled.
+; A device plugin connects to rk and creates its own socket. Do not allow var_lib_t: other services' sockets have that type.
 (optional rk_device_plugins
   (allow container_device_plugin_t unconfined_service_t (unix_stream_socket (connectto)))
-  (allow container_device_plugin_t var_lib_t (dir (add_name getattr open read remove_name search watch write)))
-  (allow container_device_plugin_t var_lib_t (sock_file (create getattr open read setattr unlink watch write)))
+  (typetransition unconfined_service_t var_lib_t dir "device-plugins" container_var_lib_t)
+  (typetransition unconfined_service_t var_lib_t dir "plugins_registry" container_var_lib_t)
   (allow container_device_plugin_t container_var_lib_t (dir (add_name getattr open read remove_name search watch write)))
   (allow container_device_plugin_t container_var_lib_t (sock_file (create getattr open read setattr unlink watch write))))
 (optional rk_device_plugins_kubelet_type

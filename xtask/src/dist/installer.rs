@@ -97,6 +97,7 @@ mod tests {
 
         assert!(module.contains("(allow unconfined_service_t spc_t (process (transition)))"));
         assert!(module.contains("(allow container_device_plugin_t unconfined_service_t "));
+        assert!(!module.contains("(allow container_device_plugin_t var_lib_t "));
         assert_eq!(module.matches('(').count(), module.matches(')').count());
     }
 }
