@@ -44,6 +44,9 @@ pub(super) async fn run(
     } else {
         return Err(HookError::Invalid);
     };
-    let outcome = action::perform(context, id, &action, MAX_HOOK_DURATION).await;
+    let outcome = match &action {
+        ProbeAction::Exec(command) => action::exec_lifecycle_hook(context, id, command, MAX_HOOK_DURATION).await,
+        _ => action::perform(context, id, &action, MAX_HOOK_DURATION).await,
+    };
     if outcome.success { Ok(()) } else { Err(HookError::Failed(outcome.output)) }
 }

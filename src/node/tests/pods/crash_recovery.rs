@@ -55,7 +55,10 @@ fn unreported_addresses_are_reported_after_restart() {
 fn container_with_interrupted_hook_becomes_ready() {
     on_test_host(|machine, rk| async move {
         let mut hooked = shell("c", SERVE);
-        let hook = "echo > /begun; busybox tail -f /dev/null";
+        let hook = "echo $$ > /begun; busybox tail -f /dev/null";
+        // The container becomes ready only if its hook survives the restart.
+        let hook_runs = "read pid < /begun && test -e /proc/$pid/exe";
+        hooked["readinessProbe"] = json!({"exec": {"command": ["sh", "-c", hook_runs]}, "periodSeconds": 1});
         hooked["lifecycle"] = json!({"postStart": {"exec": {"command": ["sh", "-c", hook]}}});
         machine.create("hooked", json!({"containers": [hooked]}));
         let containers = machine.path("runtime/containers");

@@ -8,7 +8,7 @@ use client::format_error;
 use egress::AddressPolicy;
 use k8s_openapi::api::core::v1::{Container, ExecAction, HTTPGetAction, Pod, Probe, TCPSocketAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use runtime::{ContainerId, Runtime};
+use runtime::{ContainerId, ExecSpec, Runtime, RuntimeError, Session};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::http::Purpose;
@@ -187,7 +187,29 @@ pub(crate) async fn perform(
 }
 
 pub(crate) async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> ProbeOutcome {
-    let mut session = match runtime.exec_kill_on_drop(id, command.to_vec()).await {
+    let session = runtime.exec_kill_on_drop(id, command.to_vec()).await;
+    exec_outcome(session, command, timeout).await
+}
+
+/// Unlike [`exec`], this never kills the command. A lifecycle hook must continue when rk stops, because the next start
+/// does not repeat a postStart hook. It ends with its container at the latest.
+pub(crate) async fn exec_lifecycle_hook(
+    context: &ProbeContext,
+    id: &ContainerId,
+    command: &[String],
+    timeout: Duration,
+) -> ProbeOutcome {
+    let started_at = Instant::now();
+    let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
+    let session = context.runtime.exec(id, spec).await;
+
+    let outcome = exec_outcome(session, command, timeout).await;
+    context.metrics.runtime.observe(("exec_sync", outcome.success), started_at.elapsed());
+    outcome
+}
+
+async fn exec_outcome(session: Result<Session, RuntimeError>, command: &[String], timeout: Duration) -> ProbeOutcome {
+    let mut session = match session {
         Ok(session) => session,
         Err(error) => return ProbeOutcome::failed(format_error(&error)),
     };
