@@ -17,6 +17,10 @@ use std::sync::OnceLock;
 /// A server sets this variable for the commands that it starts. They then use the entries that the server wrote,
 /// because `--write-kubeconfig` may name a file in which a user switches contexts.
 pub const SERVER_ENTRIES_VARIABLE: &str = "RK_INTERNAL_SERVER_KUBECONFIG";
+/// The cluster's CA, relative to a server's data directory.
+const SERVER_CA: &str = "server/tls/ca.crt";
+/// The names that a server may give its cluster and user.
+const SERVER_ENTRY_NAMES: [&str; 2] = ["default", "rk"];
 
 /// The state of the one command that this process runs. It is global because the released functions take only a path.
 static COMMAND: OnceLock<CommandState> = OnceLock::new();
@@ -114,7 +118,8 @@ pub fn load(path: &Path) -> anyhow::Result<Connection> {
         .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
 
     let selected = if is_started_by_server() {
-        Ok(first_entries(&config))
+        let data_dir = PathBuf::from(std::env::var_os("RK_DATA_DIR").unwrap_or_default());
+        server_entries(&config, &data_dir)
     } else {
         select(&config, context_name(&config), files.len())
     };
@@ -132,6 +137,21 @@ pub fn load(path: &Path) -> anyhow::Result<Connection> {
     }
 
     Ok(connection)
+}
+
+/// Finds the entries that the server wrote. They may no longer be the first, because kubectl sorts a file that it edits.
+fn server_entries(config: &Value, data_dir: &Path) -> anyhow::Result<(Cluster, User)> {
+    let path = data_dir.join(SERVER_CA);
+    let local_ca = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+
+    let named = SERVER_ENTRY_NAMES
+        .into_iter()
+        .filter_map(|name| loader::cluster(config, name).ok().zip(loader::user(config, name).ok()));
+
+    named
+        .chain([first_entries(config)])
+        .find(|(cluster, _)| matches!(ca_of(cluster), Ok(Some(ca)) if share_a_certificate(&local_ca, &ca)))
+        .context("this server's cluster is missing: restart rk to write it again")
 }
 
 fn first_entries(config: &Value) -> (Cluster, User) {
@@ -245,7 +265,7 @@ pub fn ensure_local(path: &Path, data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let Ok(local_ca) = std::fs::read(data_dir.join("server/tls/ca.crt")) else { return Ok(()) };
+    let Ok(local_ca) = std::fs::read(data_dir.join(SERVER_CA)) else { return Ok(()) };
     let name = context_name(&config);
     ensure!(
         name.is_empty() || share_a_certificate(&local_ca, &ca_of_context(&config, name)?),
@@ -353,6 +373,25 @@ contexts:
         for path in [directory.0.join("config"), directory.list("a")] {
             assert_eq!(load(&path).unwrap().server, "https://a:1");
         }
+    }
+
+    #[test]
+    fn a_server_finds_its_entries_in_a_sorted_file() {
+        let directory = Directory::new("sorted");
+        let text = b"
+clusters:
+- {name: default, cluster: {server: other, certificate-authority-data: Y2E=}}
+- {name: rk, cluster: {server: own, certificate-authority: ca.crt}}
+users: [{name: default, user: {token: other}}, {name: rk, user: {token: own}}]
+";
+        let config = loader::read(text, &directory.0.join("config")).unwrap();
+
+        std::fs::write(directory.0.join(SERVER_CA), certificate("AAAA")).unwrap();
+        let (cluster, user) = server_entries(&config, &directory.0).unwrap();
+        assert_eq!([cluster.server, user.token], ["own", "own"]);
+
+        std::fs::write(directory.0.join(SERVER_CA), certificate("BBBB")).unwrap();
+        assert!(server_entries(&config, &directory.0).is_err());
     }
 
     #[test]
