@@ -171,11 +171,11 @@ pub(super) async fn secrets_encrypt(command: SecretsEncryptCommand) -> anyhow::R
 }
 
 pub(super) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<()> {
-    let SnapshotArgs { config: _, data_dir, snapshot_dir, node_name, kubeconfig, context, s3, command } = args;
-    if context.is_some() || matches!(command, SnapshotCommand::Save { .. }) {
-        membership::kubeconfig::ensure_local(&kubeconfig, &data_dir)?;
+    if args.needs_local_context() {
+        membership::kubeconfig::ensure_local(&args.kubeconfig, &args.data_dir)?;
     }
 
+    let SnapshotArgs { config: _, data_dir, snapshot_dir, node_name, kubeconfig, context: _, s3, command } = args;
     let location = snapshot::Location::resolve(&data_dir, snapshot_dir, node_name, kubeconfig, s3.into())?;
     match command {
         SnapshotCommand::Save { name } => snapshot::save(location, name).await,

@@ -103,6 +103,21 @@ pub(crate) struct SnapshotArgs {
     pub(crate) command: SnapshotCommand,
 }
 
+impl SnapshotArgs {
+    /// Whether the kubeconfig must select this host's cluster. With another cluster's S3 Secret, a command would delete
+    /// both this host's files and that cluster's uploads.
+    pub(super) fn needs_local_context(&self) -> bool {
+        let reads_secret = self.s3.s3 && self.s3.s3_config_secret.is_some() && self.s3.s3_bucket.is_none();
+        let uses_cluster = match self.command {
+            SnapshotCommand::Save { .. } => true,
+            SnapshotCommand::Restore { .. } => false,
+            SnapshotCommand::Ls { .. } | SnapshotCommand::Prune { .. } | SnapshotCommand::Delete { .. } => reads_secret,
+        };
+
+        uses_cluster || self.context.is_some()
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Save a snapshot of a running or stopped server
@@ -150,4 +165,23 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::cli::{Cli, Command};
+    use clap::Parser;
+
+    #[test]
+    fn the_s3_secret_must_come_from_the_local_cluster() {
+        for (line, expected) in [
+            ("rk snapshot delete a", false),
+            ("rk snapshot delete a --s3 --s3-config-secret=s", true),
+            ("rk snapshot delete a --s3 --s3-config-secret=s --s3-bucket=b", false),
+        ] {
+            let parsed = Cli::try_parse_from(line.split(' ')).unwrap();
+            let Command::Snapshot(args) = parsed.command else { panic!("another command") };
+            assert_eq!(args.needs_local_context(), expected, "{line}");
+        }
+    }
 }
