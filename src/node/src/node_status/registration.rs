@@ -93,7 +93,7 @@ async fn register_with_retry(context: &Arc<NodeStatusContext>, mut logged: bool)
 
 async fn attempt(context: &NodeStatusContext) -> Result<(), kube::Error> {
     let api: Api<NodeObject> = Api::all(context.client.clone());
-    let node = initial_node(&context.config, &context.ips(), &context.machine);
+    let node = initial_node(&context.config, &context.eviction_hard, &context.ips(), &context.machine);
     match api.create(&PostParams::default(), &node).await {
         Ok(_) => {
             tracing::info!(node = %context.config.name, "node registered");
@@ -138,12 +138,17 @@ fn missing_taints(config: &NodeConfig, node: &NodeObject) -> Vec<String> {
     config.taints.iter().filter(is_missing).map(shown).collect()
 }
 
-fn initial_node(config: &NodeConfig, ips: &[IpAddr], machine: &MachineInfo) -> NodeObject {
+fn initial_node(
+    config: &NodeConfig,
+    thresholds: &EvictionThresholds,
+    ips: &[IpAddr],
+    machine: &MachineInfo,
+) -> NodeObject {
     let status = NodeStatus {
         addresses: Some(addresses(config, ips, machine)),
         node_info: Some(node_info(config, machine)),
         conditions: Some(vec![not_ready_condition(Time(Timestamp::now()))]),
-        ..resources(config, machine)
+        ..resources(config, thresholds, machine)
     };
     let mut annotations =
         BTreeMap::from([("volumes.kubernetes.io/controller-managed-attach-detach".to_owned(), "true".to_owned())]);
@@ -280,7 +285,8 @@ mod tests {
     fn the_object_has_the_well_known_labels() {
         let config = NodeConfig { name: "n1".into(), hostname: Some("Box".into()), ..NodeConfig::default() };
         let ips: [IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap());
-        let node = initial_node(&config, &ips, &MachineInfo::probe(config.hostname.clone()));
+        let node =
+            initial_node(&config, &EvictionThresholds::default(), &ips, &MachineInfo::probe(config.hostname.clone()));
         let labels = node.metadata.labels.unwrap();
         assert_eq!(labels["kubernetes.io/hostname"], "box");
         assert_eq!(labels["kubernetes.io/os"], "linux");
@@ -320,7 +326,7 @@ mod tests {
     fn cloud_node_waits_for_its_controller_and_keeps_its_addresses() {
         let config = NodeConfig { name: "n1".into(), cloud: true, ..NodeConfig::default() };
         let ips: [IpAddr; 1] = ["192.0.2.1".parse().unwrap()];
-        let node = initial_node(&config, &ips, &MachineInfo::probe(Some("box".into())));
+        let node = initial_node(&config, &EvictionThresholds::default(), &ips, &MachineInfo::probe(Some("box".into())));
         assert_eq!(node.metadata.annotations.unwrap()["alpha.kubernetes.io/provided-node-ip"], "192.0.2.1");
         assert_eq!(node.spec.unwrap().taints.unwrap()[0].key, "node.cloudprovider.kubernetes.io/uninitialized");
         let external = NodeAddress { type_: "ExternalIP".into(), address: "203.0.113.1".into() };
