@@ -25,21 +25,8 @@ impl Server {
         stop: &CancellationToken,
     ) -> Vec<JoinHandle<()>> {
         let controllers = self.client(&Identity::new("system:kube-controller-manager", &[]));
-        let mut settings = controllers::Config::new(self.ca.cert_pem().to_owned(), config.network.cluster_cidr);
-        settings.second_cidr = config.network.second.map(|second| second.cluster_cidr);
-        settings.node_grace = config.waits.node_monitor_grace_period;
-        settings.fast_failover = config.waits.fast_failover();
-        settings.signer = Some(self.ca.clone());
-        settings.api_addresses = self.serving.names().iter().filter_map(|name| name.parse().ok()).collect();
-        settings.local_storage.clone_from(&config.local_storage);
+        let settings = self.controller_settings(config);
         let has_storage_path = config.has_storage_path;
-        settings.load_balancers.clone_from(&config.load_balancers);
-        settings.helm_charts = config.helm_image.clone().map(|image| controllers::HelmCharts {
-            client: self.client(&Identity::new("system:rk:helm", &[])),
-            image,
-            environment: helm_charts::proxies(helm_charts::environment(), &config.network),
-            without_services: config.network.no_kube_proxy.then(|| helm_charts::local_api_address(config.listen)),
-        });
         self.api.extend_metrics(|registry| settings.metrics.register(registry));
         let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
         let scheduling = scheduler::Config::default();
@@ -127,6 +114,24 @@ impl Server {
             tokio::spawn(helm_charts::define(own.clone(), config.helm_image.is_some(), stop.clone())),
             tokio::spawn(manifests::apply_with_retry(own, classes, "the GPU DeviceClasses", stop.clone())),
         ]
+    }
+
+    fn controller_settings(&self, config: &ServerConfig) -> controllers::Config {
+        let mut settings = controllers::Config::new(self.ca.cert_pem().to_owned(), config.network.cluster_cidr);
+        settings.second_cidr = config.network.second.map(|second| second.cluster_cidr);
+        settings.node_grace = config.waits.node_monitor_grace_period;
+        settings.fast_failover = config.waits.fast_failover();
+        settings.signer = Some(self.ca.clone());
+        settings.api_addresses = self.serving.names().iter().filter_map(|name| name.parse().ok()).collect();
+        settings.local_storage.clone_from(&config.local_storage);
+        settings.load_balancers.clone_from(&config.load_balancers);
+        settings.helm_charts = config.helm_image.clone().map(|image| controllers::HelmCharts {
+            client: self.client(&Identity::new("system:rk:helm", &[])),
+            image,
+            environment: helm_charts::proxies(helm_charts::environment(), &config.network),
+            without_services: config.network.no_kube_proxy.then(|| helm_charts::local_api_address(config.listen)),
+        });
+        settings
     }
 }
 
