@@ -211,14 +211,29 @@ async fn reconcile_nftables(
     own: &str,
     links: Option<&TrafficSelectors>,
 ) -> netlink::Result<Vec<FirewallConflict>> {
-    let plan = plan(&tables::read(connection, own).await?, links);
-    let mut conflicts = plan.conflicts;
-    for change in &plan.changes {
+    let planned = plan(&tables::read(connection, own).await?, links);
+    let mut conflicts = planned.conflicts;
+    for change in &planned.changes {
         let (table, chain, rules) = (&change.table, &change.chain, change.insert.len());
         match tables::apply(connection, change).await {
             Ok(()) => info!(%table, %chain, rules, "updated the rules that allow pod traffic in a host firewall chain"),
-            // The firewall is being reloaded; another notification will follow.
-            Err(error) if error.is_not_found() => debug!(%table, %chain, "the firewall chain or rule no longer exists"),
+            Err(error) if error.is_not_found() => {
+                let is_still_needed = plan(&tables::read(connection, own).await?, links).changes.contains(change);
+                if !is_still_needed {
+                    // The firewall is being reloaded; another notification will follow.
+                    debug!(%table, %chain, "the firewall chain or rule no longer exists");
+                    continue;
+                }
+
+                // The kernel returns the same error for a match that it lacks. The other rules need no such match.
+                let reason = format!("the kernel may lack nft_compat, xt_conntrack or xt_mark: {error}");
+                conflicts.push(change.to_conflict(reason));
+                if let Some(fallback) = change.without_service_rules()
+                    && let Err(error) = tables::apply(connection, &fallback).await
+                {
+                    debug!(%table, %chain, %error, "cannot add the rules for pods");
+                }
+            }
             Err(error) => conflicts.push(change.to_conflict(error.to_string())),
         }
     }

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::accept_rules::{AcceptRule, TrafficSelectors};
+use super::accept_rules::{AcceptRule, Match, TrafficSelectors};
 use super::ruleset::{Chain, DefaultDeny, Rule, Table};
 use crate::netlink::nftables::Family;
 use crate::nft::model::{Hook, key};
@@ -145,6 +145,15 @@ fn describe_chain(family: Family, table: &str, chain: &str) -> String {
 }
 
 impl Change {
+    /// The part of the change that needs no conntrack match. `None` if the chain has rk's rules already: replacing them
+    /// would cause a notification, and with it the next attempt.
+    pub(crate) fn without_service_rules(&self) -> Option<Self> {
+        let mut fallback = self.clone();
+        fallback.insert.retain(|rule| !rule.matches.contains(&Match::DestinationTranslated));
+
+        self.remove.is_empty().then_some(fallback)
+    }
+
     /// The program that manages the chain, if the table and the chain have the names that `iptables-nft` uses.
     pub(crate) fn iptables_program(&self) -> Option<&'static str> {
         let is_built_in = matches!(self.table.as_str(), "filter" | "mangle" | "raw" | "security")
@@ -183,8 +192,8 @@ mod tests {
     use ipnet::{Ipv4Net, Ipv6Net};
 
     use super::*;
+    use crate::Peer;
     use crate::config::{Backend, Ipv6Cidrs, NetConfig};
-    use crate::{Peer, host_firewall::accept_rules::Match};
 
     const DOCKER: &str = include_str!("fixtures/docker.txt");
     const UFW: &str = include_str!("fixtures/ufw.txt");
@@ -434,5 +443,22 @@ mod tests {
         let direct = TrafficSelectors { direct: true, ..both };
         let last = direct.accept_rules(Hook::Input, Family::Ip6).pop().unwrap();
         assert_eq!(last.to_string(), "ip6 saddr fd42:0:0:7::/64 accept");
+    }
+
+    #[test]
+    fn the_rules_for_pods_are_added_once_if_the_service_rules_fail() {
+        let rule = |only| AcceptRule { comment: String::new(), is_ipv6: false, matches: vec![only] };
+        let mut change = Change {
+            family: Family::Ip,
+            table: "filter".to_owned(),
+            chain: "FORWARD".to_owned(),
+            remove: Vec::new(),
+            insert: vec![rule(Match::UdpPort(8472)), rule(Match::DestinationTranslated)],
+            rule: String::new(),
+        };
+        assert_eq!(change.without_service_rules().unwrap().insert, change.insert[..1]);
+
+        change.remove.push(7);
+        assert_eq!(change.without_service_rules(), None);
     }
 }
