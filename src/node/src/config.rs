@@ -1,5 +1,7 @@
 //! The node agent's configuration.
 
+pub(crate) mod eviction_thresholds;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;

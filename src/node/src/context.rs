@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
-use crate::eviction::thresholds::EvictionThresholds;
+use crate::config::eviction_thresholds::EvictionThresholds;
 
 /// Makes a subsystem's context dereference to its `base` field, so that it can be used wherever a [`Context`] is
 /// expected.

@@ -3,4 +3,3 @@
 pub(crate) mod ephemeral_storage;
 pub(crate) mod node_pressure;
 pub(crate) mod reserved_memory;
-pub(crate) mod thresholds;

@@ -49,12 +49,12 @@ pub mod status;
 mod volumes;
 
 pub use compat::root::*;
+#[doc(hidden)]
+pub use config::eviction_thresholds::{EvictionThreshold, EvictionThresholds, PressureSignal};
 pub use config::{Eviction, ImageGc, ImageVerification, NodeConfig, Timing};
 pub use devices::gpu_sharing_config::FILE as GPU_CONFIG;
 pub use devices::gpu_usage::{GpuHolder, GpuProcess, GpuUse};
 pub use devices::topology::TopologyPolicy;
-#[doc(hidden)]
-pub use eviction::thresholds::{EvictionThreshold, EvictionThresholds, PressureSignal};
 pub use images::pull_authorization::proof as image_proof;
 pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
 pub use network::dual_stack::lasting as lasting_ipv6;

@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::Pod;
 use runtime::{ContainerId, PodId, Runtime};
 use tokio::sync::watch;
 
+use crate::config::eviction_thresholds::{EvictionThresholds, PressureSignal};
 use crate::context::{Context, deref_to_base};
 use crate::eviction::ephemeral_storage;
 use crate::eviction::reserved_memory::PodsMemoryLimit;
-use crate::eviction::thresholds::{EvictionThresholds, PressureSignal};
 use crate::images::ImagePuller;
 use crate::metrics::kubelet_metrics::{EvictionSignal, KubeletMetrics};
 use crate::node_status::health::NodeHealth;

@@ -8,7 +8,7 @@ use client::histogram::{HistogramFamily, LatencyHistogram};
 use exposition::{Exposition, labels};
 use jiff::Timestamp;
 
-use crate::eviction::thresholds::PressureSignal;
+use crate::config::eviction_thresholds::PressureSignal;
 use crate::pods::probes::metrics::ProbeMetrics;
 
 /// Why a pod is evicted.

@@ -12,11 +12,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
+use crate::config::eviction_thresholds::EvictionThresholds;
 use crate::context::{Context, Ipv6State};
 use crate::devices::dra::DraManager;
 use crate::devices::{DeviceContext, DeviceManager};
 use crate::eviction::node_pressure::EvictionContext;
-use crate::eviction::thresholds::EvictionThresholds;
 use crate::http::cpu_rates::CpuMeter;
 use crate::http::kubelet_port::PortContext;
 use crate::images::{ImageContext, ImagePuller};

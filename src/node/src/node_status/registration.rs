@@ -17,8 +17,8 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use crate::config::NodeConfig;
+use crate::config::eviction_thresholds::{EvictionThresholds, PressureSignal};
 use crate::eviction::reserved_memory;
-use crate::eviction::thresholds::{EvictionThresholds, PressureSignal};
 use crate::node_status::NodeStatusContext;
 use crate::node_status::machine::{self, MachineInfo};
 use crate::spec::quantities;
