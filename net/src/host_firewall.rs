@@ -28,7 +28,7 @@ use tracing::{debug, info, warn};
 use self::accept_rules::TrafficSelectors;
 use self::iptables_hint::IptablesHint;
 pub use self::plan::FirewallConflict;
-use self::plan::plan;
+use self::plan::{Change, plan};
 use crate::config::{NetConfig, Peer};
 use crate::iptables::tool::Tool;
 use crate::netlink::nftables::RulesetMonitor;
@@ -225,19 +225,24 @@ async fn reconcile_nftables(
                     continue;
                 }
 
-                // The kernel returns the same error for a match that it lacks. The other rules need no such match.
+                // The kernel returns the same error for a match that it lacks.
                 let reason = format!("the kernel may lack nft_compat, xt_conntrack or xt_mark: {error}");
                 conflicts.push(change.to_conflict(reason));
-                if let Some(fallback) = change.without_service_rules()
-                    && let Err(error) = tables::apply(connection, &fallback).await
-                {
-                    debug!(%table, %chain, %error, "cannot add the rules for pods");
-                }
+                add_pod_rules(connection, change).await;
             }
             Err(error) => conflicts.push(change.to_conflict(error.to_string())),
         }
     }
     Ok(conflicts)
+}
+
+/// Applies the part of a failed change that needs no optional kernel module.
+async fn add_pod_rules(connection: &Nftables, failed: &Change) {
+    if let Some(change) = failed.without_service_rules()
+        && let Err(error) = tables::apply(connection, &change).await
+    {
+        debug!(table = %change.table, chain = %change.chain, %error, "cannot add the rules for pods");
+    }
 }
 
 /// Removes rk's rules from all other firewalls, and the hint chain.
