@@ -27,8 +27,8 @@ pub const TARGETS: &[(&str, Harness)] = &[
         let [keys, header, payload, signature] = fields(input);
         apiserver::fuzz::oidc_token(keys, [header, payload, signature])
     }),
-    ("exec_streams", |input| RUNTIME.block_on(node::fuzz::exec_streams(input))),
     ("probe_response", |input| RUNTIME.block_on(node::fuzz::probe_response(input))),
+    ("exec_streams", |input| RUNTIME.block_on(node::fuzz::exec_streams(input))),
     ("variables", |input| with_text(input, |[text, value]| node::fuzz::variables(text, value))),
     ("env_files", |input| with_text(input, |[text]| node::fuzz::environment_file(text))),
     ("snippets", |input| with_text(input, |[text]| ingress::fuzz::nginx_snippet(text))),
