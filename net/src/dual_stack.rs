@@ -359,6 +359,14 @@ impl Net {
         Ok(())
     }
 
+    /// Makes [`Self::repair6`] rewrite the IPv6 tables, even if they still exist.
+    pub(crate) async fn mark_rules_damaged6(&self) {
+        let Some(second) = &self.inner.ipv6 else { return };
+
+        second.policies.lock().await.mark_damaged();
+        second.rules.lock().await.mark_damaged();
+    }
+
     /// Resets the state after teardown.
     pub(crate) async fn reset6(&self) {
         let Some(second) = &self.inner.ipv6 else { return };

@@ -17,7 +17,9 @@ mod plan;
 mod ruleset;
 mod tables;
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -31,7 +33,7 @@ pub use self::plan::FirewallConflict;
 use self::plan::{Change, plan};
 use crate::config::{NetConfig, Peer};
 use crate::iptables::tool::Tool;
-use crate::netlink::nftables::RulesetMonitor;
+use crate::netlink::nftables::{ChangeKind, RulesetMonitor};
 use crate::netlink::{self, Nftables};
 use crate::netns::Netns;
 use crate::policies;
@@ -48,6 +50,8 @@ pub(crate) struct HostFirewall {
     state: Mutex<State>,
     conflicts: watch::Sender<Vec<FirewallConflict>>,
     changes: Arc<Notify>,
+    /// Whether another program has deleted something from one of rk's tables.
+    is_damaged: AtomicBool,
     /// Whether rk's own rules are in legacy iptables.
     uses_iptables: bool,
 }
@@ -75,6 +79,7 @@ impl HostFirewall {
             state: Mutex::new(State { connection: host.nftables()?, links: None, hint: None, conflicts: Vec::new() }),
             conflicts: watch::channel(Vec::new()).0,
             changes: Arc::default(),
+            is_damaged: AtomicBool::new(false),
             uses_iptables,
         });
         let stop = CancellationToken::new();
@@ -90,6 +95,11 @@ impl HostFirewall {
     /// Notified when tables change, which may have deleted rk's own.
     pub(crate) fn changes(&self) -> Arc<Notify> {
         Arc::clone(&self.changes)
+    }
+
+    /// Whether another program has deleted something from one of rk's tables since the last call.
+    pub(crate) fn take_damage(&self) -> bool {
+        self.is_damaged.swap(false, Ordering::AcqRel)
     }
 
     /// Starts maintaining the accept rules.
@@ -137,10 +147,10 @@ impl HostFirewall {
         self.changes.notify_one();
         self.reconcile(true).await;
         loop {
-            match tokio::time::timeout(LEGACY_POLL_INTERVAL, changed(&mut events, &self.config.table)).await {
+            match tokio::time::timeout(LEGACY_POLL_INTERVAL, self.changed(&mut events)).await {
                 Ok(true) => {
                     self.changes.notify_one();
-                    let more = async { while events.next().await.is_ok() {} };
+                    let more = async { while self.next_changes(&mut events).await.is_ok() {} };
                     tokio::time::timeout(DEBOUNCE_DELAY, more).await.ok();
                     self.changes.notify_one();
                     self.reconcile(true).await;
@@ -154,6 +164,36 @@ impl HostFirewall {
                 }
             }
         }
+    }
+
+    /// Waits for a change that needs a check of the rules. Returns false if the socket has failed.
+    async fn changed(&self, events: &mut RulesetMonitor) -> bool {
+        loop {
+            match self.next_changes(events).await {
+                Ok(true) => return true,
+                Ok(false) => {}
+                // Notifications were lost in an overflow.
+                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return true,
+                Err(_) => return false,
+            }
+        }
+    }
+
+    /// Reads the next notifications, and records damage to rk's tables. Returns whether the rules need a check.
+    async fn next_changes(&self, events: &mut RulesetMonitor) -> io::Result<bool> {
+        let mut needs_check = false;
+
+        for change in events.next().await? {
+            if !policies::is_own(&change.table, &self.config.table) {
+                needs_check |= change.kind != ChangeKind::SetElementDeleted;
+            } else if change.is_made_by_rk {
+                needs_check |= change.kind == ChangeKind::TableDeleted;
+            } else if change.kind != ChangeKind::Added {
+                self.is_damaged.store(true, Ordering::Release);
+                needs_check = true;
+            }
+        }
+        Ok(needs_check)
     }
 
     /// Reconciles the accept rules in the legacy tables and, if `nftables` is set or earlier changes failed, in
@@ -189,20 +229,6 @@ impl HostFirewall {
             *known = now;
             differs
         });
-    }
-}
-
-/// Waits for a change to another program's table, or the deletion of one of rk's. Returns false if the socket has
-/// failed.
-async fn changed(events: &mut RulesetMonitor, own: &str) -> bool {
-    loop {
-        match events.next().await {
-            Ok(all) if all.iter().any(|one| one.is_gone || !policies::is_own(&one.table, own)) => return true,
-            Ok(_) => {}
-            // Notifications were lost in an overflow.
-            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return true,
-            Err(_) => return false,
-        }
     }
 }
 

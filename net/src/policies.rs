@@ -193,6 +193,8 @@ pub(crate) struct Policies<A: Address = Ipv4Addr> {
     backend: PolicyBackend,
     /// Whether the table is known not to exist.
     is_removed: bool,
+    /// Whether another program may have deleted a part of the tables.
+    is_damaged: bool,
     /// Whether this instance manages layer 2 isolation, which is shared by both IP families.
     manages_l2_isolation: bool,
 }
@@ -217,6 +219,7 @@ impl<A: Address> Policies<A> {
             numbers: ChainIds::default(),
             backend,
             is_removed: false,
+            is_damaged: false,
             manages_l2_isolation,
         })
     }
@@ -263,11 +266,19 @@ impl<A: Address> Policies<A> {
     /// Rewrites the rules if another program removed them, and returns whether it did.
     pub(crate) async fn repair(&mut self, attached: &AttachedPods<A>) -> Result<bool, NetError> {
         let is_whole = !self.firewall.wrote() || self.firewall.exists().await.unwrap_or(false);
-        if is_whole && !self.anti_spoofing.is_gone().await {
+        if is_whole && !self.is_damaged && !self.anti_spoofing.is_gone().await {
             return Ok(false);
         }
+
         self.invalidate();
-        self.sync(attached).await.map(|()| true)
+        self.sync(attached).await?;
+        self.is_damaged = false;
+        Ok(true)
+    }
+
+    /// Makes the next repair rewrite the tables.
+    pub(crate) fn mark_damaged(&mut self) {
+        self.is_damaged = true;
     }
 
     /// Makes the next update rewrite the tables. Call after removing them.

@@ -1,6 +1,6 @@
 //! Restores the parts of the pod network that are removed externally. The tables are lost on `flush ruleset`, which
-//! Debian's `nftables.service` runs, and the overlay is lost with its NIC. Both are detected through kernel
-//! notifications. Started by [`crate::Net`].
+//! Debian's `nftables.service` runs, a command such as `nft flush table` empties them, and the overlay is lost with its
+//! NIC. All this is detected through kernel notifications. Started by [`crate::Net`].
 
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -62,6 +62,10 @@ impl Net {
     /// Restores what another program removed, such as a flushed ruleset or a deleted link. Cheap if nothing is missing.
     /// It runs automatically when the kernel reports a change.
     pub async fn repair(&self) -> Result<(), NetError> {
+        if self.inner.host_firewall.take_damage() {
+            self.mark_rules_damaged().await;
+        }
+
         // Restore isolation first.
         let policies = self.repair_policies().await;
         let rules = self.inner.rules.lock().await.repair().await;
@@ -70,6 +74,13 @@ impl Net {
         }
         let interfaces = self.repair_interfaces().await;
         policies.and(rules.map(drop)).and(interfaces).and(self.repair6().await)
+    }
+
+    /// Makes the repair rewrite all tables, even if they still exist.
+    async fn mark_rules_damaged(&self) {
+        self.inner.policies.lock().await.mark_damaged();
+        self.inner.rules.lock().await.mark_damaged();
+        self.mark_rules_damaged6().await;
     }
 
     /// Adds the missing routes to peers.

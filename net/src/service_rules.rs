@@ -39,6 +39,8 @@ pub(crate) struct ServiceRules<A: Address = Ipv4Addr> {
     /// Whether the table only exists while the node has a pod CIDR in this family. Otherwise Services need it even with
     /// a third-party CNI.
     is_optional: bool,
+    /// Whether another program may have deleted a part of the table.
+    is_damaged: bool,
 }
 
 impl<A: Address> ServiceRules<A> {
@@ -63,6 +65,7 @@ impl<A: Address> ServiceRules<A> {
             unreachable,
             services_synced: false,
             is_optional,
+            is_damaged: false,
         }
     }
 
@@ -223,14 +226,22 @@ impl<A: Address> ServiceRules<A> {
     /// Rewrites the table if another program removed it, and returns whether it did.
     pub(crate) async fn repair(&mut self) -> Result<bool, NetError> {
         let is_due = self.inputs.pod_cidr.is_some() || (self.services_synced && !self.is_optional);
-        if !is_due || self.firewall.exists().await.unwrap_or(false) {
+        if !is_due || (!self.is_damaged && self.firewall.exists().await.unwrap_or(false)) {
             return Ok(false);
         }
+
         self.firewall.invalidate();
         self.shared = None;
         // Flows created in the meantime have no NAT.
         self.flows = Flows::default();
-        self.update(|_| ()).await.map(|()| true)
+        self.update(|_| ()).await?;
+        self.is_damaged = false;
+        Ok(true)
+    }
+
+    /// Makes the next repair rewrite the table.
+    pub(crate) fn mark_damaged(&mut self) {
+        self.is_damaged = true;
     }
 
     /// Makes the next update rewrite the table. Call after teardown.

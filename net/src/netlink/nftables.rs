@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use super::Result;
 use super::attributes::{self, Attributes};
 use super::expression::{Expression, Verdict};
-use super::socket::{LIST, NotificationSocket, Request, Socket};
+use super::socket::{LIST, Message, NotificationSocket, Request, Socket};
 
 const SUBSYSTEM: u16 = 10;
 /// The multicast group for ruleset changes.
@@ -476,11 +476,21 @@ impl Nftables {
     }
 }
 
-/// A change to a table, or to its chains or rules.
+/// A change to a table, or to its chains, rules or sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableChange {
     pub(crate) table: String,
-    pub(crate) is_gone: bool,
+    pub(crate) kind: ChangeKind,
+    pub(crate) is_made_by_rk: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChangeKind {
+    /// A table, chain or rule was added or updated.
+    Added,
+    TableDeleted,
+    ChainOrRuleDeleted,
+    SetElementDeleted,
 }
 
 /// A subscription to all ruleset changes.
@@ -503,11 +513,17 @@ impl RulesetMonitor {
     }
 }
 
-fn changed(kind: u16, body: &[u8]) -> Option<TableChange> {
-    let kind = kind.checked_sub(SUBSYSTEM << 8)?;
-    let matters = matches!(kind, NEW_TABLE | DELETE_TABLE | NEW_CHAIN | DELETE_CHAIN | NEW_RULE | DELETE_RULE);
-    let table = text(body.get(4..)?, TABLE).filter(|_| matters)?;
-    Some(TableChange { table, is_gone: kind == DELETE_TABLE })
+fn changed(message: &Message<'_>) -> Option<TableChange> {
+    let kind = match message.kind.checked_sub(SUBSYSTEM << 8)? {
+        NEW_TABLE | NEW_CHAIN | NEW_RULE => ChangeKind::Added,
+        DELETE_TABLE => ChangeKind::TableDeleted,
+        DELETE_CHAIN | DELETE_RULE => ChangeKind::ChainOrRuleDeleted,
+        DELETE_ELEMENTS => ChangeKind::SetElementDeleted,
+        _ => return None,
+    };
+
+    let table = text(message.body.get(4..)?, TABLE)?;
+    Some(TableChange { table, kind, is_made_by_rk: message.is_caused_by_rk() })
 }
 
 /// Tests that the encoded messages are identical to those of `nft`.

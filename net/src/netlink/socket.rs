@@ -26,8 +26,12 @@ use super::{Error, Result};
 const SEND_BUFFER: usize = 64 << 20;
 /// The kernel fills at most half of this per dump message.
 const RECEIVE_BUFFER: usize = 1 << 16;
-/// How often to retry a dump that was interrupted by a change.
+/// How often to retry a dump that was interrupted by a change, or the choice of a port ID that is in use.
 const ATTEMPTS: usize = 10;
+
+/// The high byte of the port IDs of rk's sockets. A notification has the port ID of the socket that made the change, so
+/// this tells rk's changes from those of other programs. The kernel assigns only process IDs and negative numbers.
+const OWN_PORT_PREFIX: u32 = 0x72;
 
 const HEADER: usize = 16;
 /// The size of netfilter's header: family, version and resource ID. Generic netlink has its command in place of the
@@ -91,21 +95,34 @@ impl Request {
 }
 
 /// A message that was received.
-struct Message<'a> {
-    kind: u16,
+pub(super) struct Message<'a> {
+    pub(super) kind: u16,
     flags: u16,
-    body: &'a [u8],
+    port: u32,
+    pub(super) body: &'a [u8],
+}
+
+impl Message<'_> {
+    /// Whether a request of any rk process caused this notification.
+    pub(super) fn is_caused_by_rk(&self) -> bool {
+        self.port >> 24 == OWN_PORT_PREFIX
+    }
 }
 
 /// Splits a datagram into messages. A truncated message keeps the bytes that are present.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let (header, _) = bytes.split_first_chunk::<HEADER>()?;
-        let [a, b, c, d, e, f, g, h, ..] = *header;
+        let [a, b, c, d, e, f, g, h, _, _, _, _, port @ ..] = *header;
         let length = usize::try_from(u32::from_ne_bytes([a, b, c, d])).ok()?;
         let body = bytes.get(HEADER..length.min(bytes.len()))?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind: u16::from_ne_bytes([e, f]), flags: u16::from_ne_bytes([g, h]), body })
+        Some(Message {
+            kind: u16::from_ne_bytes([e, f]),
+            flags: u16::from_ne_bytes([g, h]),
+            port: u32::from_ne_bytes(port),
+            body,
+        })
     })
 }
 
@@ -124,6 +141,7 @@ impl Socket {
 
     fn to(protocol: isize) -> Result<Self> {
         let socket = Netlink::new(protocol)?;
+        bind_own_port(&socket)?;
         socket.set_non_blocking(true)?;
         // Request extended error messages, without a copy of the failed request.
         socket.set_ext_ack(true)?;
@@ -155,6 +173,17 @@ impl Socket {
         });
         asking.await.map_err(io::Error::other)?
     }
+}
+
+fn bind_own_port(socket: &Netlink) -> Result<()> {
+    for _ in 0..ATTEMPTS {
+        let port = (OWN_PORT_PREFIX << 24) | (rand::random::<u32>() >> 8);
+        match bind(socket.as_raw_fd(), &NetlinkAddr::new(port, 0)) {
+            Err(Errno::EADDRINUSE) => {}
+            result => return Ok(result?),
+        }
+    }
+    Err(Errno::EADDRINUSE.into())
 }
 
 /// Returns `None` if the dump was interrupted by a change.
@@ -232,11 +261,11 @@ impl NotificationSocket {
         Ok(Self { socket: UnixDatagram::from_std(socket)?, buffer: vec![0; RECEIVE_BUFFER] })
     }
 
-    /// Waits for notifications and maps each message's type and body through `take`.
-    pub(super) async fn next<T>(&mut self, take: impl Fn(u16, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    /// Waits for notifications and maps each message through `take`.
+    pub(super) async fn next<T>(&mut self, take: impl Fn(&Message<'_>) -> Option<T>) -> io::Result<Vec<T>> {
         let length = self.socket.recv(&mut self.buffer).await?;
         let received = self.buffer.get(..length).unwrap_or_default();
-        Ok(messages(received).filter_map(|message| take(message.kind, message.body)).collect())
+        Ok(messages(received).filter_map(|message| take(&message)).collect())
     }
 }
 

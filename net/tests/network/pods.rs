@@ -429,6 +429,41 @@ fn restores_tables_automatically_after_flush() {
 }
 
 #[test]
+fn restores_tables_that_another_program_has_emptied() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let _a = host.pod("a");
+    let closed = PodRules { ingress: Some(Arc::default()), egress: None };
+    let policies = PolicyTable { pods: [("a".to_owned(), closed)].into(), ..PolicyTable::default() };
+    host.with(async move |net| net.set_policies(policies).await).unwrap();
+    host.with(async |net| net.set_services(ServiceTable::default()).await).unwrap();
+
+    let mut commands = vec!["flush table bridge rk-sources", "flush set bridge rk-sources addresses"];
+    if !crate::IPTABLES {
+        commands.extend([
+            "flush table ip rk",
+            "flush chain ip rk-policies forward",
+            "flush map ip rk-policies ingress-pods",
+        ]);
+    }
+
+    // A rewritten table is listed last.
+    let sorted_rules = || {
+        let mut lines: Vec<String> = host.ns.rules().lines().map(str::to_owned).collect();
+        lines.sort();
+        lines
+    };
+    let before = sorted_rules();
+    for command in commands {
+        host.ns.nft(&[command]);
+        eventually_there(&host, command, || sorted_rules() == before);
+    }
+}
+
+#[test]
 fn restores_services_after_flush_with_third_party_cni() {
     if !can_run() {
         return;
