@@ -4,18 +4,25 @@
 //!
 //! Lines longer than [`CHUNK`] are split into partial entries. A file that reaches its size limit is renamed with a
 //! timestamp, and the oldest files are removed.
+//!
+//! Administrators and logrotate delete, truncate and rename log files. So a file stays open only for [`OPEN_TIME`], and
+//! the next write opens the path again.
 
 use crate::spec::LogLimits;
 use jiff::Timestamp;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// The mode of log files.
 const MODE: u32 = 0o640;
+const DIRECTORY_MODE: u32 = 0o750;
 /// The maximum text length of one log entry.
 const CHUNK: usize = 16 << 10;
+/// How long a log file stays open.
+const OPEN_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stream {
@@ -37,6 +44,7 @@ pub(super) struct Log {
     path: PathBuf,
     limits: LogLimits,
     file: Option<File>,
+    opened_at: Instant,
     size: u64,
     /// Text of the current line, per stream.
     pending: [Vec<u8>; 2],
@@ -46,13 +54,11 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn open(path: &Path, limits: LogLimits) -> io::Result<Self> {
-        if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)?;
-        }
         let mut log = Self {
             path: path.to_path_buf(),
             limits,
             file: None,
+            opened_at: Instant::now(),
             size: 0,
             pending: [Vec::new(), Vec::new()],
             failing: false,
@@ -63,10 +69,26 @@ impl Log {
 
     /// Reopens the file at the log path.
     pub(super) fn reopen(&mut self) -> io::Result<()> {
+        if let Some(dir) = self.path.parent() {
+            fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)?;
+        }
+
         let file = fs::OpenOptions::new().create(true).append(true).mode(MODE).open(&self.path)?;
         self.size = file.metadata()?.len();
         self.file = Some(file);
+        self.opened_at = Instant::now();
         Ok(())
+    }
+
+    /// When [`Log::close_if_due`] will close the file, if it is open.
+    pub(super) fn closes_at(&self) -> Option<Instant> {
+        self.file.as_ref().map(|_| self.opened_at + OPEN_TIME)
+    }
+
+    pub(super) fn close_if_due(&mut self, now: Instant) {
+        if self.closes_at().is_some_and(|due| due <= now) {
+            self.file = None;
+        }
     }
 
     pub(super) fn write(&mut self, stream: Stream, mut data: &[u8]) {
@@ -123,6 +145,10 @@ impl Log {
     }
 
     fn try_append(&mut self, mut entries: &[u8]) -> io::Result<()> {
+        if self.file.is_none() {
+            self.reopen()?;
+        }
+
         while !entries.is_empty() {
             let remaining = usize::try_from(self.limits.max_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
             let fitting = match entries.get(..remaining) {
@@ -138,9 +164,6 @@ impl Log {
                 }
                 fitting => fitting,
             };
-            if self.file.is_none() {
-                self.reopen()?;
-            }
             let (now, later) = entries.split_at(take);
             if let Some(file) = &mut self.file {
                 file.write_all(now)?;
@@ -262,6 +285,30 @@ mod tests {
         assert!(without_times(&path).last().unwrap().contains("number 9"));
         let kept = log.rotated().unwrap().iter().flat_map(|file| without_times(file)).collect::<String>();
         assert!(kept.find("number 7") < kept.find("number 8") && kept.contains("number 7"), "{kept}");
+    }
+
+    #[test]
+    fn recreates_a_deleted_log_with_its_directory() {
+        let (dir, path, mut log) = log(LogLimits::default());
+        log.write(Stream::Stdout, b"old\n");
+        fs::remove_dir_all(dir.path()).unwrap();
+
+        log.close_if_due(log.closes_at().unwrap());
+        assert_eq!(log.closes_at(), None);
+
+        log.write(Stream::Stdout, b"new\n");
+        assert_eq!(without_times(&path), ["stdout F new"]);
+    }
+
+    #[test]
+    fn continues_after_the_rotation_of_a_deleted_log_has_failed() {
+        let (_dir, path, mut log) = log(LogLimits { max_bytes: 60, max_files: 3 });
+        log.write(Stream::Stdout, b"old\n");
+        fs::remove_file(&path).unwrap();
+
+        log.write(Stream::Stdout, b"lost\n");
+        log.write(Stream::Stdout, b"new\n");
+        assert_eq!(without_times(&path), ["stdout F new"]);
     }
 
     #[test]

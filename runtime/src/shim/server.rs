@@ -3,7 +3,7 @@
 use super::connection::Connection;
 use super::container::{Caller, Client, Container, Exec, Role};
 use super::fork_job::Job;
-use super::log::Stream;
+use super::log::{Log, Stream};
 use super::user_namespace::UserNamespace;
 use crate::cgroup::Cgroups;
 use crate::records::{PodDir, PodRecord};
@@ -118,6 +118,7 @@ impl Server {
                 self.handle(source, &mut buffer);
             }
             self.drop_closed();
+            self.close_logs();
             self.check_host_shutdown();
         }
         // Flush pending responses before exiting.
@@ -237,9 +238,20 @@ impl Server {
     }
 
     fn poll_timeout(&self) -> PollTimeout {
-        let left =
-            self.shutdown_deadline.map(|end| end.saturating_duration_since(Instant::now()) + Duration::from_millis(1));
-        left.map_or(PollTimeout::NONE, |left| PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX))
+        let logs = self.containers.values().filter_map(|container| container.log.as_ref());
+        let Some(deadline) = logs.filter_map(Log::closes_at).chain(self.shutdown_deadline).min() else {
+            return PollTimeout::NONE;
+        };
+
+        let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+        PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+    }
+
+    fn close_logs(&mut self) {
+        let now = Instant::now();
+        for log in self.containers.values_mut().filter_map(|container| container.log.as_mut()) {
+            log.close_if_due(now);
+        }
     }
 
     /// During host shutdown, exits with the last container or at the deadline. The host waits for the shim, and an init

@@ -486,7 +486,9 @@ fn link_log(dir: &Path, pod: &Pod, container: &str, id: &str, log: Option<&Path>
     let Some(log) = log else { return };
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let name = format!("{}_{}_{container}-{id}.log", text(&pod.metadata.name), text(&pod.metadata.namespace));
-    if let Err(error) = symlink(log, dir.join(name)) {
+
+    // An administrator may have deleted the directory to free disk space.
+    if let Err(error) = fs::create_dir_all(dir).and_then(|()| symlink(log, dir.join(name))) {
         tracing::debug!(error = %error, "cannot link a container's log");
     }
 }
