@@ -134,7 +134,12 @@ impl Cgroups {
     /// Moves the calling process into the cgroup.
     pub(crate) fn join(&self, path: &str) -> io::Result<()> {
         // "0" means the writing process, in any PID namespace.
-        self.directories(path).iter().try_for_each(|dir| fs::write(dir.join("cgroup.procs"), "0"))
+        self.move_process(path, 0)
+    }
+
+    /// Moves a process of the caller's PID namespace into the cgroup.
+    pub(crate) fn move_process(&self, path: &str, pid: i32) -> io::Result<()> {
+        self.directories(path).iter().try_for_each(|dir| fs::write(dir.join("cgroup.procs"), pid.to_string()))
     }
 
     /// Like [`Cgroups::join`], for only the v1 hierarchies without a controller, such as systemd's. libcontainer skips them.

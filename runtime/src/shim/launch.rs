@@ -83,6 +83,13 @@ fn serve(mut server: Server) -> i32 {
     eprintln!("{SERVING}");
     // Moving a process between cgroups is slow, so do it while the runtime sets up the pod's network.
     let moved = server.cgroups.join(&server.record.shim_cgroup);
+    // The pause process would otherwise stay in rk's own cgroup, and a signal to rk's service would end the pod.
+    if let Some(pause) = server.pause_pid
+        && let Err(error) = server.cgroups.move_process(&server.record.shim_cgroup, pause.as_raw())
+    {
+        eprintln!("cannot move the pause process to the shims' cgroup: {error}");
+    }
+
     match moved.and_then(|()| server.run()) {
         Ok(()) => 0,
         Err(error) => {
