@@ -117,12 +117,22 @@ impl Store {
 
         let names: Vec<String> = record.names.iter().chain(&record.repo_digests).take(5).cloned().collect();
         match self.validate_record(path, record) {
+            // Without its record, the image is pulled or imported again.
+            Ok(image) if self.has_lost_a_layer(&image) => {
+                tracing::warn!(?path, ?names, "removing image whose layers were deleted");
+                discard(path);
+            }
             Ok(image) => self.state.lock().insert(image),
             Err(error) => {
                 tracing::warn!(?path, ?names, %error, "removing invalid image; it may have been an attack on this node");
                 discard(path);
             }
         }
+    }
+
+    fn has_lost_a_layer(&self, image: &StoredImage) -> bool {
+        let is_missing = |layer: &LayerId| matches!(self.layer_dir(&layer.name()).try_exists(), Ok(false));
+        LayerId::of_image(&image.diff_ids).iter().any(is_missing)
     }
 
     fn validate_record(&self, path: &Path, record: ImageRecord) -> Result<StoredImage, ImageError> {
@@ -491,6 +501,18 @@ mod tests {
 
         add(&images, "app:1", &ImageConfig::default());
         assert_eq!(images.get("app:1"), Some(image));
+    }
+
+    #[test]
+    fn an_image_whose_layer_was_deleted_is_missing_after_a_start() {
+        let root = tempfile::tempdir().unwrap();
+        let images = open(root.path());
+        let intact = add(&images, "intact:1", &ImageConfig::default());
+        let damaged = add(&images, "damaged:1", &ImageConfig::default());
+
+        let layer = LayerId::of_image(&[damaged.diff_ids[0].parse().unwrap()])[0];
+        fs::remove_dir_all(images.store.layer_dir(&layer.name())).unwrap();
+        assert_eq!(open(root.path()).list(), [intact]);
     }
 
     #[test]
