@@ -1,10 +1,13 @@
 //! A test cluster of real rk processes: a server, further servers and agents, each with its own host and directories.
 
+use crate::disk::Disk;
+use crate::effects;
 use crate::host::{Host, Network};
 use crate::kubectl::Kubectl;
 use crate::process::Background;
 use nix::sys::signal::Signal;
 use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -23,11 +26,16 @@ pub struct Machine {
     /// `None` while stopped.
     pub process: Option<Background>,
     arguments: Vec<String>,
+    disk: Option<Disk>,
+    /// Why the final audit does not compare this machine with the API.
+    audit_exemption: Option<&'static str>,
 }
 
 /// A server machine.
 pub type Server = Machine;
 
+/// Dropping the cluster runs the [audit of effects](crate::effects), unless the test has already failed.
+///
 /// Fields are declared in drop order: processes, then directories, then the network.
 #[derive(Debug)]
 pub struct Cluster {
@@ -43,7 +51,7 @@ impl Machine {
     fn new(host: Host, folder: PathBuf, arguments: Vec<String>) -> Self {
         std::fs::create_dir_all(&folder).expect("make the machine's folder");
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Self { name, host, folder, process: None, arguments }
+        Self { name, host, folder, process: None, arguments, disk: None, audit_exemption: None }
     }
 
     /// kubectl on this machine, against its own server.
@@ -142,6 +150,22 @@ impl Machine {
         self.arguments.push(flag.to_owned());
     }
 
+    /// The last value of a flag that was given as `--name=value`.
+    pub(crate) fn flag(&self, name: &str) -> Option<&str> {
+        let prefix = format!("--{name}=");
+        self.arguments.iter().rev().find_map(|flag| flag.strip_prefix(&prefix))
+    }
+
+    /// Keeps the final audit from comparing this machine with the API. Use it only if the test ends in a state in which
+    /// they must differ.
+    pub fn exempt_from_audit(&mut self, reason: &'static str) {
+        self.audit_exemption = Some(reason);
+    }
+
+    pub(crate) fn audit_exemption(&self) -> Option<&'static str> {
+        self.audit_exemption
+    }
+
     pub fn stop(&mut self, signal: Signal) {
         if let Some(mut process) = self.process.take() {
             process.end(signal);
@@ -178,6 +202,28 @@ impl Machine {
         let images = self.data_dir().join("agent/images");
         std::fs::create_dir_all(&images).expect("make the images folder");
         crate::image::busybox(&images.join("busybox.tar"), crate::image::NAME);
+    }
+
+    /// Puts the data directory on a disk of its own. Call it before the first start.
+    pub fn use_own_disk(&mut self) {
+        self.disk = Some(Disk::new(&self.data_dir()));
+    }
+
+    /// Kills rk and its pods, and drops all unwritten data and the state directory.
+    ///
+    /// # Panics
+    /// Without [`Machine::use_own_disk`].
+    pub fn cut_power(&mut self) {
+        self.stop(Signal::SIGKILL);
+
+        let disk = self.disk.as_ref().expect("the machine has its own disk");
+        disk.lose_unwritten_data(&mut self.kill_all());
+
+        // The directory does not exist if rk has not run since the last power failure.
+        let state = self.folder.join("run");
+        if state.exists() {
+            std::fs::remove_dir_all(state).expect("delete the state directory");
+        }
     }
 
     /// Removes every pod, container, mount, link and cgroup this machine still has.
@@ -298,6 +344,11 @@ impl Cluster {
         std::iter::once(&mut self.server).chain(&mut self.servers)
     }
 
+    /// All servers and agents.
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        std::iter::once(&self.server).chain(&self.servers).chain(&self.agents)
+    }
+
     /// Starts an agent named `name` on its own host, with the server's token.
     pub fn agent(&mut self, name: &str, extra: &[&str]) -> &mut Machine {
         self.agent_with(name, extra, |_| {})
@@ -356,8 +407,22 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // Benchmarks and fault-injection runs have their own checks.
+        let is_audited = !std::thread::panicking() && crate::is_test();
+        let audit = is_audited.then(|| catch_unwind(AssertUnwindSafe(|| effects::audit(self))));
+
+        if matches!(audit, Some(Err(_))) {
+            self.machines().filter_map(|machine| machine.process.as_ref()).for_each(Background::tell_log);
+        }
+
         self.agents.iter_mut().for_each(Machine::clear);
         self.servers.iter_mut().for_each(Machine::clear);
         self.server.clear();
+
+        match audit {
+            Some(Ok(())) => self.machines().for_each(effects::assert_nothing_is_left),
+            Some(Err(panic)) => resume_unwind(panic),
+            None => {}
+        }
     }
 }

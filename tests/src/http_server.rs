@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The responses, by path.
 #[derive(Debug, Default, Clone)]
@@ -58,6 +61,10 @@ impl Site {
 }
 
 fn answer(mut stream: &TcpStream, pages: &Pages, record: &Mutex<Vec<String>>) -> std::io::Result<()> {
+    // A client whose host has lost its power or its link must not block the others.
+    stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+    stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+
     let mut lines = BufReader::new(stream).lines();
     let request = lines.next().transpose()?.unwrap_or_default();
     let mut words = request.split(' ');

@@ -5,6 +5,8 @@
 
 pub mod cluster;
 pub mod data_plane;
+pub mod disk;
+pub mod effects;
 pub mod guest;
 pub mod host;
 pub mod http_server;
@@ -45,6 +47,11 @@ pub fn is_long_form() -> bool {
 /// When it is already set.
 pub fn set_rk(path: PathBuf) {
     EXECUTABLE.set(path).expect("the executable is set once");
+}
+
+/// Whether the harness runs in a test, and not in a program that has called [`set_rk`].
+pub(crate) fn is_test() -> bool {
+    EXECUTABLE.get().is_none()
 }
 
 /// The executable under test. By default, the same `cargo test` builds it, two directories above the test executable.

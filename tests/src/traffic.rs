@@ -136,7 +136,8 @@ impl Drop for Traffic {
 }
 
 impl Ask {
-    fn once(&self) -> std::io::Result<String> {
+    /// Sends one request from the calling thread's network namespace, and returns the response.
+    pub fn once(&self) -> std::io::Result<String> {
         match self {
             Self::Page(address) => page(*address),
             Self::Name { servers, name } => lookup(servers, name).map(|ip| ip.to_string()),

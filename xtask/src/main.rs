@@ -37,6 +37,8 @@ enum Task {
     Compat,
     /// Run the high availability tests with more failures and rounds than CI uses.
     Failover,
+    /// Run the seeded model of features and ordinary events, with more seeds and steps than CI uses.
+    Effects,
     /// Fuzz the parsers of untrusted input, with limits on time and memory.
     Fuzz(fuzz::Args),
     /// Rebuild embedded/tables from published API descriptions.
@@ -73,6 +75,7 @@ fn main() -> anyhow::Result<()> {
         Task::CheckRelease(args) => check_release::run(&args),
         Task::Compat => long_form::run(long_form::COMPAT),
         Task::Failover => long_form::run(long_form::FAILOVER),
+        Task::Effects => long_form::run(long_form::EFFECTS),
         Task::Fuzz(args) => fuzz::run(&args),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),

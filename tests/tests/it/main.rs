@@ -20,6 +20,7 @@ mod dashboard;
 mod data_plane;
 mod disk_failures;
 mod dual_stack;
+mod effects;
 mod encryption;
 mod etcd;
 mod failover_traffic;

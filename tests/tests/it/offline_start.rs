@@ -1,12 +1,11 @@
 //! A server that boots without quorum serves its applications from the offline cache.
 
-use crate::power_cuts::{self, Disk};
 use nix::sys::signal::Signal;
 use rk_tests::cluster::Machine;
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
 use rk_tests::workload::{self, Web};
-use rk_tests::{Cluster, members, until};
+use rk_tests::{Cluster, disk, members, until};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -97,13 +96,13 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// Waits until the cache has synced a batch that began after this call. The first batch may have begun earlier.
-fn wait_for_cache(cluster: &Cluster) {
-    let cache = cluster.server.data_dir().join("agent/kept");
+/// Waits until the machine's cache has synced a batch that began after this call. The first batch may have begun earlier.
+pub(crate) fn wait_for_cache(cluster: &Cluster, machine: &Machine, service: &str) {
+    let cache = machine.data_dir().join("agent/kept");
     let sequence = || entries(&cache).find_map(|dir| fs::read(dir.join("sequence")).ok());
-    for round in ["round=1", "round=2"] {
+    for round in ["round=1", "round-"] {
         let before = until("the cache exists", TIMEOUT, || sequence().ok_or("no database"));
-        cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "--overwrite", "service", "web", round]));
+        cluster.kubectl(|kubectl| kubectl.ok(&["annotate", "--overwrite", "service", service, round]));
         until("a batch is synced", TIMEOUT, || sequence().filter(|now| *now != before).ok_or("no new batch"));
     }
 }
@@ -115,12 +114,12 @@ fn container_logs(machine: &Machine) -> BTreeSet<PathBuf> {
 
 #[test]
 fn server_without_quorum_serves_its_applications_after_a_power_cut() {
-    let needs = [need::CLUSTER, power_cuts::NEEDS, PROGRAMS].concat();
+    let needs = [need::CLUSTER, disk::NEEDS, PROGRAMS].concat();
     if !need::met("server_without_quorum_serves_its_applications_after_a_power_cut", &needs) {
         return;
     }
     let mut cluster = Cluster::prepare(&[]);
-    let disk = Disk::new(&cluster.server);
+    cluster.server.use_own_disk();
     cluster.server.lay_down_busybox();
     cluster.server.start();
     cluster.api_answers();
@@ -132,12 +131,12 @@ fn server_without_quorum_serves_its_applications_after_a_power_cut() {
     members::all_well(&cluster.server, 2);
     let ids = ["get", "pods", "-o=jsonpath={.items[*].status.containerStatuses[?(@.ready==true)].containerID}"];
     let before = cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &ids, |ids| ids.split(' ').count() == 4));
-    wait_for_cache(&cluster);
+    wait_for_cache(&cluster, &cluster.server, "web");
     cluster.node_ready("second");
     assert!(!cluster.servers[0].data_dir().join("agent/kept").exists(), "--no-offline-start is ignored");
 
     cluster.servers[0].stop(Signal::SIGKILL);
-    disk.cut_power(&mut cluster.server);
+    cluster.server.cut_power();
     fs::remove_file(cluster.server.folder.join("rk.log")).expect("remove the log");
     fs::remove_dir_all(cluster.server.folder.join("log")).expect("remove the container logs");
     cluster.server.start();
