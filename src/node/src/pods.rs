@@ -17,6 +17,7 @@ pub(crate) mod directory;
 mod file_names;
 pub(crate) mod graceful_node_shutdown;
 mod hooks;
+mod log_files;
 mod observe;
 pub(crate) mod probes;
 pub(crate) mod qos_cgroups;

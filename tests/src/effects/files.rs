@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// A node keeps the current and the previous instance of each container.
+const KEPT_INSTANCES: usize = 2;
+
 impl Layout {
     /// The directories that have an entry for each pod, named after its UID.
     pub(super) fn pod_directories(&self) -> [PathBuf; 3] {
@@ -64,21 +67,34 @@ fn check_directories(node: &Node<'_>) -> Vec<String> {
 }
 
 fn check_logs(node: &Node<'_>) -> Vec<String> {
-    let mut found = Vec::new();
-
+    let pods = node.layout.logs.join("pods");
     // The names are `NAMESPACE_POD_UID`.
-    for name in entry_names(&node.layout.logs.join("pods")) {
-        let uid = name.rsplit('_').next().unwrap_or_default();
-        if !node.expected.pods.contains_key(uid) {
+    let is_known = |name: &str| name.rsplit('_').next().is_some_and(|uid| node.expected.pods.contains_key(uid));
+
+    let mut found = Vec::new();
+    for name in entry_names(&pods) {
+        if !is_known(&name) {
             found.push(format!("log directory {name} belongs to no pod"));
+        }
+
+        for container in entry_names(&pods.join(&name)) {
+            let files = entry_names(&pods.join(&name).join(&container));
+            let instances: BTreeSet<_> = files.iter().filter_map(|file| file.split('.').next()).collect();
+            if instances.len() > KEPT_INSTANCES {
+                found.push(format!("log directory {name}/{container} has the logs of old containers: {files:?}"));
+            }
         }
     }
 
-    // The names are `POD_NAMESPACE_CONTAINER-ID.log`.
-    for name in entry_names(&node.layout.logs.join("containers")) {
-        let id = name.trim_end_matches(".log").rsplit('-').next().unwrap_or_default();
-        if node.expected.owner_of(id).is_none() {
-            found.push(format!("log link {name} belongs to no container"));
+    let links = node.layout.logs.join("containers");
+    let mut targets = BTreeSet::new();
+    for name in entry_names(&links) {
+        let Ok(target) = fs::read_link(links.join(&name)) else { continue };
+
+        if !child_name(&target, &pods).is_some_and(is_known) {
+            found.push(format!("log link {name} belongs to no pod"));
+        } else if !targets.insert(target) {
+            found.push(format!("log link {name} has the same target as another link"));
         }
     }
     found

@@ -15,7 +15,7 @@ use objects::pods::is_static_pod_uid;
 use runtime::{ContainerState, PodId, PodStatus, Runtime, block_in_place, dir_tree};
 
 use crate::context::Context;
-use crate::pods::PodContext;
+use crate::pods::{PodContext, log_files};
 use crate::spec::container as container_spec;
 use crate::spec::pod::labels;
 use crate::volumes::tear_down;
@@ -125,8 +125,6 @@ pub(super) async fn remove(context: &PodContext, uid: &str, pod: Option<&Pod>) {
     context.devices.release(uid);
     context.claims.retain(|known| known != uid);
     let records = context.runtime.pod_status(&PodId::new(uid)).map(|s| s.containers).unwrap_or_default();
-    let links = &context.config.container_logs;
-    block_in_place::run(|| records.iter().for_each(|container| unlink_log(links, container.id.as_str())));
     log_cleanup_error(uid, "secondary networks", context.cni_networks.detach(uid).await.err());
     let id = PodId::new(uid);
     let removed = context.metrics.runtime_operation("remove_podsandbox", context.runtime.remove_pod(&id)).await;
@@ -136,9 +134,16 @@ pub(super) async fn remove(context: &PodContext, uid: &str, pod: Option<&Pod>) {
     context.csi.tear_down(uid).await;
     let from_records = || records.iter().find_map(|c| Some(c.spec.log_path.as_ref()?.parent()?.parent()?.to_owned()));
     let logs = pod.map(|p| container_spec::log_directory(&context.config.pod_logs, p)).or_else(from_records);
-    if let Some(logs) = logs.filter(|l| l.starts_with(&context.config.pod_logs))
-        && let Err(error) = block_in_place::run(|| dir_tree::remove(&logs))
-    {
+    if let Some(logs) = logs.filter(|l| l.starts_with(&context.config.pod_logs)) {
+        block_in_place::run(|| remove_logs(context, &logs));
+    }
+}
+
+/// Removes a pod's log directory, and the links into it.
+fn remove_logs(context: &PodContext, logs: &Path) {
+    log_files::unlink(&context.config.container_logs, |target| target.starts_with(logs));
+
+    if let Err(error) = dir_tree::remove(logs) {
         tracing::warn!(path = %logs.display(), error = %error, "cannot remove a pod's logs");
     }
 }
@@ -155,16 +160,6 @@ pub(crate) async fn remove_exited_container_files(runtime: &Runtime, id: &PodId)
     for container in containers.iter().filter(|container| container.state == ContainerState::Exited) {
         if let Err(error) = runtime.remove_writable_layer(&container.id).await {
             tracing::debug!(container = %container.id, error = %format_error(&error), "cannot remove an exited container's files");
-        }
-    }
-}
-
-/// Removes the link of a container's log.
-pub(super) fn unlink_log(dir: &Path, id: &str) {
-    let suffix = format!("-{id}.log");
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().ends_with(&suffix) {
-            drop(fs::remove_file(entry.path()));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The worker's steps for starting one container: image, environment, mounts, create, start, postStart hook.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use runtime::spec::Mount;
 use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
 
 use super::worker::PodWorker;
-use super::{cleanup, hooks};
+use super::{hooks, log_files};
 use crate::devices::gpu_injection::{self, InjectionError};
 use crate::images::{self, ImageUnavailable};
 use crate::plan::WaitingState;
@@ -134,7 +134,6 @@ impl PodWorker {
             let removed =
                 self.context.metrics.runtime_operation("remove_container", self.context.runtime.remove_container(&id));
             removed.await.map_err(|e| fail("CreateContainerError", format_error(&e)))?;
-            block_in_place::run(|| cleanup::unlink_log(&self.context.config.container_logs, half_made));
         }
         if let Some(failed_at) = start.failed_at {
             let entry = self.sync_state.backoff.get(&container.name);
@@ -160,8 +159,10 @@ impl PodWorker {
         };
         self.sync_state.replaced.remove(&container.name);
         // Create the link before the start, because a container that is already running is never linked afterwards.
-        let links = &self.context.config.container_logs;
-        block_in_place::run(|| link_log(links, pod, &container.name, id.as_str(), log.as_deref()));
+        if let Some(log) = &log {
+            let links = &self.context.config.container_logs;
+            block_in_place::run(|| log_files::link(links, pod, &container.name, id.as_str(), log));
+        }
         self.context.container_event(pod, &container.name, EventType::Normal, "Created", "Container created");
         let started =
             self.context.metrics.runtime_operation("start_container", self.context.runtime.start_container(&id)).await;
@@ -170,7 +171,7 @@ impl PodWorker {
         self.sync_state.waiting.remove(&container.name);
         self.sync_state.resize.mark_applied(&container.name);
         self.post_start(pod, container, &id).await;
-        self.prune(&container.name, start.attempt).await;
+        self.prune(pod, &container.name, start.attempt).await;
         Ok(())
     }
 
@@ -447,7 +448,15 @@ impl PodWorker {
     }
 
     /// Removes all but the two newest instances, with their logs.
-    async fn prune(&mut self, name: &str, newest: u32) {
+    async fn prune(&mut self, pod: &Pod, name: &str, newest: u32) {
+        if newest < 2 {
+            return;
+        }
+
+        let config = &self.context.config;
+        let logs = spec::log_directory(&config.pod_logs, pod).join(name);
+        block_in_place::run(|| log_files::remove_before(&config.container_logs, &logs, newest - 1));
+
         let Ok(status) = self.context.runtime.pod_status(&self.pod_id()) else { return };
         for old in status.containers.iter().filter(|c| c.spec.name == name && c.spec.attempt + 1 < newest) {
             let removed = self
@@ -458,14 +467,9 @@ impl PodWorker {
                 tracing::debug!(container = %old.id, error = %format_error(&error), "cannot remove an old container");
                 continue;
             }
-            let files =
-                [old.spec.log_path.as_deref(), old.spec.annotations.get(labels::TERMINATION_LOG).map(Path::new)];
-            block_in_place::run(|| {
-                for file in files.into_iter().flatten() {
-                    drop(fs::remove_file(file));
-                }
-                cleanup::unlink_log(&self.context.config.container_logs, old.id.as_str());
-            });
+            if let Some(file) = old.spec.annotations.get(labels::TERMINATION_LOG) {
+                block_in_place::run(|| drop(fs::remove_file(file)));
+            }
         }
     }
 }
@@ -479,16 +483,4 @@ fn make_file(path: &Path) -> Result<(), ContainerConfigError> {
 fn make_parent(path: &Path) -> Result<(), ContainerConfigError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     fs::create_dir_all(parent).map_err(|source| ContainerConfigError::File { path: parent.to_owned(), source })
-}
-
-/// Creates the link `<pod>_<namespace>_<container>-<id>.log`, which log collectors expect.
-fn link_log(dir: &Path, pod: &Pod, container: &str, id: &str, log: Option<&Path>) {
-    let Some(log) = log else { return };
-    let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let name = format!("{}_{}_{container}-{id}.log", text(&pod.metadata.name), text(&pod.metadata.namespace));
-
-    // An administrator may have deleted the directory to free disk space.
-    if let Err(error) = fs::create_dir_all(dir).and_then(|()| symlink(log, dir.join(name))) {
-        tracing::debug!(error = %error, "cannot link a container's log");
-    }
 }
