@@ -349,6 +349,14 @@ impl Cluster {
         std::iter::once(&self.server).chain(&self.servers).chain(&self.agents)
     }
 
+    /// Runs the final audit now, for a test whose last steps stop the cluster.
+    pub fn audit_early(&mut self) {
+        effects::audit(self);
+
+        let machines = std::iter::once(&mut self.server).chain(&mut self.servers).chain(&mut self.agents);
+        machines.for_each(|machine| machine.exempt_from_audit("it was audited earlier"));
+    }
+
     /// Starts an agent named `name` on its own host, with the server's token.
     pub fn agent(&mut self, name: &str, extra: &[&str]) -> &mut Machine {
         self.agent_with(name, extra, |_| {})

@@ -80,7 +80,7 @@ pub fn audit(cluster: &Cluster) {
     }
 
     machines.retain(|machine| running_pid(machine).is_some());
-    assert!(!machines.is_empty(), "rk is stopped on all nodes: start it again, or call Machine::exempt_from_audit");
+    assert!(!machines.is_empty(), "rk is stopped on all nodes: start it again, or call Cluster::audit_early");
 
     until("the machines match the API", TIMEOUT, || {
         let found = compare(cluster, &machines)?;
@@ -107,7 +107,8 @@ fn compare(cluster: &Cluster, machines: &[&Machine]) -> Result<Vec<String>, Stri
     for machine in machines {
         let layout = Layout::of(machine);
         let pid = running_pid(machine).ok_or_else(|| format!("rk has exited on {}", machine.name))?;
-        let expected = objects.for_node(&node_name(machine, &layout));
+        let mut expected = objects.for_node(&node_name(machine, &layout));
+        expected.add_omitted_containers(&layout);
         let node = Node { machine, layout, pid, processes: &processes, expected };
 
         let checks = [processes::check, files::check, network::check, descriptors::check];

@@ -22,7 +22,7 @@ pub(super) fn check(node: &Node<'_>) -> Vec<String> {
         let targets = open_files(process.pid);
 
         for target in &targets {
-            let problem = if target.ends_with(" (deleted)") && !target.starts_with("/memfd:") {
+            let problem = if is_deleted_from_disk(target) {
                 "a deleted file"
             } else if target.starts_with("net:") && !namespaces.contains(target) {
                 "the network namespace of no pod"
@@ -39,6 +39,11 @@ pub(super) fn check(node: &Node<'_>) -> Vec<String> {
         found.extend(check_sessions(node, process, &targets));
     }
     found
+}
+
+/// The kernel also calls a memfd deleted, and a file of procfs whose directory entry has left the cache.
+fn is_deleted_from_disk(target: &str) -> bool {
+    target.ends_with(" (deleted)") && !target.starts_with("/memfd:") && !target.starts_with("/proc/")
 }
 
 /// Each exec or attach session has its own connection to the shim.

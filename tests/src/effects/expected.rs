@@ -1,5 +1,6 @@
 //! What the API says about a node: its pods, their containers, and the addresses that its rules may name.
 
+use super::{Layout, entry_names};
 use crate::cluster::Cluster;
 use ipnet::IpNet;
 use serde_json::Value;
@@ -26,6 +27,8 @@ pub(super) struct Pod {
     pub(super) addresses: Vec<IpAddr>,
     /// By ID: the current and the previous instance of each container.
     pub(super) containers: BTreeMap<String, Container>,
+    /// While a container waits for its restart, the status omits the older of the two instances that the node keeps.
+    omitted_containers: usize,
 }
 
 #[derive(Debug)]
@@ -97,6 +100,19 @@ impl ApiObjects {
 }
 
 impl Expected<'_> {
+    /// Takes the IDs that the statuses omit from the node's records, unless there are too many.
+    pub(super) fn add_omitted_containers(&mut self, layout: &Layout) {
+        for (uid, pod) in &mut self.pods {
+            let mut ids = entry_names(&layout.state.join("pods").join(uid).join("c"));
+            ids.retain(|id| !pod.containers.contains_key(id));
+
+            if ids.len() <= pod.omitted_containers {
+                let exited = || Container { name: String::new(), is_running: false, exec_probes: 0 };
+                pod.containers.extend(ids.into_iter().map(|id| (id, exited())));
+            }
+        }
+    }
+
     pub(super) fn is_active(&self, uid: &str) -> bool {
         self.pods.get(uid).is_some_and(|pod| !pod.is_finished)
     }
@@ -113,11 +129,13 @@ impl Pod {
         let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
 
         let mut containers = BTreeMap::new();
+        let mut omitted_containers = 0;
         for container in lists.iter().flat_map(|list| items(&status[list])) {
             let name = text(&container["name"]);
             let exec_probes = count_exec_probes(&pod["spec"], name);
             let previous = (&container["lastState"]["terminated"]["containerID"], false);
             let current = (&container["containerID"], container["state"]["running"].is_object());
+            omitted_containers += usize::from(previous.0.is_string() && previous.0 == current.0);
 
             for (id, is_running) in [previous, current] {
                 if let Some(id) = text(id).strip_prefix("rk://") {
@@ -132,6 +150,7 @@ impl Pod {
             is_on_host_network: pod["spec"]["hostNetwork"] == true,
             addresses: items(&status["podIPs"]).filter_map(|entry| text(&entry["ip"]).parse().ok()).collect(),
             containers,
+            omitted_containers,
         }
     }
 

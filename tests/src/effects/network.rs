@@ -87,7 +87,9 @@ fn is_node_address(cidr: &IpNet, address: &IpAddr) -> bool {
 
 /// The single addresses in a listing of rules, without the CIDRs of larger networks.
 fn host_addresses(rules: &str) -> BTreeSet<IpAddr> {
-    let words = rules.split([' ', '\t', '\n', ',', '{', '}', '[', ']', '"']);
+    // Session affinity remembers a client until its entry expires.
+    let lasting = rules.lines().filter(|line| !line.contains(" expires "));
+    let words = lasting.flat_map(|line| line.split([' ', '\t', ',', '{', '}', '[', ']', '"']));
 
     let parse = |word: &str| {
         let host = word.parse::<IpNet>().ok().filter(|cidr| cidr.prefix_len() == cidr.max_prefix_len());

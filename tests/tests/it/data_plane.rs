@@ -269,6 +269,7 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &events, |text| PROCESSES.iter().all(|name| text.contains(name))));
     assert_requests_wait_for_replacements(&cluster, &clients.outside, proxy).expect("the requests get responses");
 
+    cluster.audit_early();
     cluster.server.stop(Signal::SIGKILL);
     check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");
     assert!(PROCESSES.iter().all(|name| processes(&host, name).is_empty()));

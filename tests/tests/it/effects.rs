@@ -26,20 +26,20 @@ fn applications_survive_ordinary_events() {
         return;
     }
 
-    let (last_seed, rounds) = if is_long_form() { (8, 3) } else { (1, 1) };
+    let last_seed = if is_long_form() { 8 } else { 1 };
     let chosen = std::env::var("RK_SEED").ok().map(|seed| seed.parse().expect("RK_SEED is a number"));
 
     for seed in chosen.map_or(1..=last_seed, |seed| seed..=seed) {
-        run(seed, rounds);
+        run(seed);
     }
 }
 
-/// Runs each kind of event `rounds` times, in an order and with details that follow from the seed.
-fn run(seed: u64, rounds: usize) {
+/// Runs the events in an order and with details that follow from the seed.
+fn run(seed: u64) {
     let mut random = Random(seed);
     let mut testbed = Testbed::start();
 
-    let mut remaining = Event::ALL.repeat(rounds);
+    let mut remaining = Event::choose(&mut random);
     while !remaining.is_empty() {
         let index = usize::try_from(random.below(remaining.len() as u64)).expect("the index is below the length");
         let event = remaining.swap_remove(index);

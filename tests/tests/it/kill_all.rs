@@ -80,6 +80,8 @@ fn kill_all_leaves_nothing_behind() {
         let made = during.difference(&before).any(|line| line.starts_with(kind));
         assert!(made, "the workload made no {kind}, so the comparison proves nothing: {during:#?}");
     }
+    cluster.audit_early();
+
     // As after a crash.
     cluster.server.stop(Signal::SIGKILL);
     check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");

@@ -242,6 +242,7 @@ fn agent_with_drbd_tools_stops_its_pods_and_exits_at_host_shutdown() {
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/slow", "--timeout=60s"]);
     });
 
+    cluster.agents[0].exempt_from_audit("its host shuts down");
     let signalled = Instant::now();
     let status = cluster.agents[0].process.take().expect("it runs").end(Signal::SIGTERM);
     let log = cluster.agents[0].log();
@@ -266,6 +267,7 @@ fn agent_waiting_for_its_server_stops_on_signal() {
     rk_tests::until("it has its certificates", TIMEOUT, || {
         agent.log().contains("joined").then_some(()).ok_or("not yet")
     });
+    agent.exempt_from_audit("it is stopped while it waits for its server");
     let status = agent.process.take().expect("it runs").end(Signal::SIGTERM);
     assert!(status.success(), "{status}: {}", agent.log());
 }

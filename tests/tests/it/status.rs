@@ -134,6 +134,7 @@ fn names_problems_on_a_server_and_an_agent_and_never_hides_a_skipped_check() {
     assert_eq!(firewall.expect("it is listed")["result"], "not-checked", "{report}");
     assert!(report["well"] == false && frozen.status.code() == Some(1), "{report}");
 
+    cluster.audit_early();
     cluster.server.stop(Signal::SIGKILL);
     status_shows(
         &cluster.server,
@@ -345,6 +346,7 @@ fn support_bundle_has_the_diagnostics_and_no_secrets() {
     );
     has(read("contents.txt"), &["this agent may not read them"]);
 
+    cluster.audit_early();
     cluster.server.stop(Signal::SIGKILL);
     write_file(&etc.join("config.yaml.d/broken.yaml"), "token: [PlantedBroken\n");
     let read = bundle(&cluster.server, "offline", &secrets);

@@ -7,8 +7,8 @@ use crate::offline_start::wait_for_cache;
 use nix::sys::signal::Signal;
 use nix::sys::statvfs::statvfs;
 use rk_tests::cluster::Machine;
-use rk_tests::data_plane;
 use rk_tests::process::{check, output};
+use rk_tests::{data_plane, is_long_form};
 use std::fs;
 use std::process::Command;
 
@@ -50,27 +50,34 @@ pub(super) enum Event {
     FullDisk,
     FirewallReload,
     UnreachableRegistry,
-    NetworkDamage,
+    NetworkDamage(&'static str),
     DeletedLogs,
-    FilesDeletedBeforeRestart,
-    FilesDeletedBeforeReboot,
+    FilesDeletedBeforeRestart(&'static str),
+    FilesDeletedBeforeReboot(&'static str),
     DnsCrash,
 }
 
 impl Event {
-    pub(super) const ALL: [Self; 11] = [
-        Self::Stop,
-        Self::Reboot,
-        Self::OfflineReboot,
-        Self::FullDisk,
-        Self::FirewallReload,
-        Self::UnreachableRegistry,
-        Self::NetworkDamage,
-        Self::DeletedLogs,
-        Self::FilesDeletedBeforeRestart,
-        Self::FilesDeletedBeforeReboot,
-        Self::DnsCrash,
-    ];
+    /// Each kind of event once. In the long form, a kind with several variants occurs with each of them.
+    pub(super) fn choose(random: &mut Random) -> Vec<Self> {
+        let mut variants =
+            |all: &'static [&'static str]| if is_long_form() { all.to_vec() } else { vec![*random.pick(all)] };
+
+        let mut events = vec![
+            Self::Stop,
+            Self::Reboot,
+            Self::OfflineReboot,
+            Self::FullDisk,
+            Self::FirewallReload,
+            Self::UnreachableRegistry,
+            Self::DeletedLogs,
+            Self::DnsCrash,
+        ];
+        events.extend(variants(NETWORK_DAMAGE).into_iter().map(Self::NetworkDamage));
+        events.extend(variants(DELETED_BEFORE_RESTART).into_iter().map(Self::FilesDeletedBeforeRestart));
+        events.extend(variants(DELETED_BEFORE_REBOOT).into_iter().map(Self::FilesDeletedBeforeReboot));
+        events
+    }
 
     /// Runs the event from its start to its end. The change is made during the event, or just before it.
     pub(super) fn happen(self, testbed: &mut Testbed, change: Change, random: &mut Random) {
@@ -83,18 +90,18 @@ impl Event {
             Self::FullDisk => fill_disk_completely(testbed, change),
             Self::UnreachableRegistry => lose_registry(testbed, change),
             Self::FirewallReload => run_after(testbed, change, node, RELOAD_FIREWALL),
-            Self::NetworkDamage => run_after(testbed, change, node, random.pick::<&str>(NETWORK_DAMAGE)),
+            Self::NetworkDamage(script) => run_after(testbed, change, node, script),
             // The command fails if a container writes a new log at the same moment.
             Self::DeletedLogs => run_after(testbed, change, node, "rm -rf log/pods log/containers; true"),
-            Self::FilesDeletedBeforeRestart => {
+            Self::FilesDeletedBeforeRestart(files) => {
                 testbed.apply(change);
                 testbed.machine(node).stop(Signal::SIGTERM);
-                delete_and_start(testbed, node, random.pick::<&str>(DELETED_BEFORE_RESTART));
+                delete_and_start(testbed, node, files);
             }
-            Self::FilesDeletedBeforeReboot => {
+            Self::FilesDeletedBeforeReboot(files) => {
                 testbed.apply(change);
                 power_off(testbed, node);
-                delete_and_start(testbed, node, random.pick::<&str>(DELETED_BEFORE_REBOOT));
+                delete_and_start(testbed, node, files);
             }
             Self::DnsCrash => {
                 testbed.apply(change);

@@ -70,7 +70,8 @@ fn commands_of_the_readme_and_the_demo_work_as_typed() {
     let scripts: Vec<_> = scripts.map(|block| block.text.as_str()).collect();
     let [start, inspect, stop] = <[&str; 3]>::try_from(scripts).expect("blocks that start, inspect and stop the demo");
 
-    let cluster = Cluster::prepare(&[]);
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.server.exempt_from_audit("the README's own commands start and stop rk");
     let server = &cluster.server;
     let variables = variables(server);
     check(Command::new("sh").args(["-ec", INSTALL_PROGRAMS]).current_dir(&server.folder), None).unwrap();
