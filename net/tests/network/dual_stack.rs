@@ -121,6 +121,39 @@ fn pods_reach_local_pods_remote_pods_and_external_hosts() {
     assert_eq!(a.ns.ask((OUTSIDE, 82)).unwrap(), ("outside".to_owned(), node(1).into()), "the node's address is seen");
 }
 
+#[test]
+fn pods_and_node_ports_pass_a_drop_policy() {
+    if !can_run6() {
+        return;
+    }
+    let native = "nft 'table inet strict { chain forward { type filter hook forward priority 0; policy drop; }; }'";
+
+    for firewall in ["ip6tables-nft -P FORWARD DROP", "ip6tables-legacy -w -P FORWARD DROP", native] {
+        let segment = segment();
+        let mut host = host(&segment, 1);
+        let other = self::host(&segment, 2);
+        let _server = other.ns.serve_at("remote", node(2), 8080);
+        host.ns.sh(firewall);
+        host.start();
+        set_policies(&host, &[]);
+        set_range(&host, Some(range(1)));
+
+        let endpoints = vec![Endpoint { ip: node(2), port: 8080, local: false }];
+        set_services(&host, vec![ServicePort { endpoints, ..service(&[]) }]);
+        assert_eq!(segment.ns.ask((node(1), NODE_PORT)).expect(firewall).0, "remote");
+        assert_eq!(host.pod("client").ns.ask((VIP, 80)).expect(firewall).0, "remote");
+
+        if firewall.starts_with("ip6tables-nft") {
+            assert!(host.ns.sh("ip6tables-nft -S FORWARD").contains("--ctstate SNAT"));
+
+            let forwarding = format!("-p tcp --dport 81 -j DNAT --to-destination '[{}]:8080'", node(2));
+            host.ns.sh(&format!("ip6tables-nft -t nat -A PREROUTING {forwarding}"));
+            host.ns.sh("ip6tables-nft -t nat -A POSTROUTING -p tcp -j MASQUERADE");
+            assert!(segment.ns.ask((node(1), 81)).is_err(), "another program's port forwarding stays blocked");
+        }
+    }
+}
+
 /// A host in an IPv6-only cluster.
 fn ipv6_only_host(segment: &Segment, number: u8) -> Host {
     let host = segment.host_with(number, |config| {
