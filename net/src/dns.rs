@@ -83,6 +83,14 @@ impl Dns {
         Ok(Self::spawn(UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?, addr, shared))
     }
 
+    /// Serves another pair of bound, non-blocking sockets, until the guard is dropped.
+    #[doc(hidden)]
+    pub fn also_serve(&self, udp: std::net::UdpSocket, tcp: std::net::TcpListener) -> io::Result<DropGuard> {
+        let stop = self.stop.child_token();
+        server::spawn(UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?, &self.shared, &stop);
+        Ok(stop.drop_guard())
+    }
+
     fn spawn(udp: UdpSocket, tcp: TcpListener, addr: SocketAddr, shared: Shared) -> Dns {
         let shared = Arc::new(shared);
         let stop = CancellationToken::new();

@@ -332,6 +332,12 @@ impl Net {
         self.inner.rules.lock().await.update(|inputs| inputs.dns = redirect).await
     }
 
+    /// Sends the queries of pods to port 53 of this pod, instead of the address of [`Net::set_dns`].
+    #[doc(hidden)]
+    pub async fn set_dns_pod(&self, pod: Option<Ipv4Addr>) -> Result<(), NetError> {
+        self.inner.rules.lock().await.update(|inputs| inputs.dns_pod = pod).await
+    }
+
     #[doc(hidden)]
     pub async fn set_replication_ports(&self, ports: Option<ReplicationPorts>) -> Result<(), NetError> {
         let of = |is_ipv6| ports.clone().filter(|ports| ports.address.is_ipv6() == is_ipv6);

@@ -37,6 +37,8 @@ pub(crate) struct Inputs<A: Address = Ipv4Addr> {
     pub(crate) listeners: Listeners<A>,
     pub(crate) services: ServiceIndex<A>,
     pub(crate) dns: Option<DnsRedirect<A>>,
+    /// The pod on whose address the node's DNS server also listens.
+    pub(crate) dns_pod: Option<A>,
     /// The other nodes' pod gateway addresses.
     pub(crate) neighbours: Vec<A>,
     /// Pod IPs and their host ports in this family.
@@ -57,6 +59,7 @@ impl<A: Address> Inputs<A> {
             listeners: Listeners::default(),
             services: ServiceIndex::default(),
             dns: None,
+            dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
             host_ports: Vec::new(),
@@ -112,15 +115,21 @@ fn empty_ruleset() -> Ruleset {
 /// fallback IP for other nodes' DNS servers. A table with a replacement for that server keeps both IPs.
 pub(crate) fn effective_ports<A: Address>(inputs: &Inputs<A>, guard: &PortArbiter<'_, A>) -> Vec<ServicePort<A>> {
     let services = inputs.services.ports();
-    let is_replaced = services.clone().any(|port| port.name.starts_with(DNS_REPLACEMENT_PREFIX));
-    let dns = inputs.dns.filter(|_| !is_replaced).and_then(|dns| Some((dns, dns.server_endpoint()?)));
+    let dns = effective_dns(inputs).and_then(|dns| Some((dns, dns.server_endpoint()?)));
     let Some((dns, (ip, port))) = dns else { return services.map(|port| guard.service(port)).collect() };
     let taken = |port: &&ServicePort<A>| port.cluster_ip == Some(dns.vip) && port.port == DNS_PORT;
     let mut ports: Vec<_> = services.filter(|port| !taken(port)).map(|port| guard.service(port)).collect();
     let own = Endpoint { ip, port, local: true };
-    ports.extend(dns_ports("dns", dns.vip, &[own]));
+    // The DNS pod has its own rules. It is listed here so that its flows are deleted with it.
+    let pod = Vec::from_iter(inputs.dns_pod.map(|ip| Endpoint { ip, port: DNS_PORT, local: true }));
+    ports.extend(dns_ports("dns", dns.vip, &[own]).map(|port| ServicePort { lasting: pod.clone(), ..port }));
     ports.extend(fallback_dns_ports(dns, &inputs.neighbours));
     ports
+}
+
+/// The redirect to the node's own DNS server, unless a Service replaces that server.
+fn effective_dns<A: Address>(inputs: &Inputs<A>) -> Option<DnsRedirect<A>> {
+    inputs.dns.filter(|_| !inputs.services.ports().any(|port| port.name.starts_with(DNS_REPLACEMENT_PREFIX)))
 }
 
 /// The ports of the fallback IP, which lead to the DNS servers of other nodes.
@@ -180,6 +189,7 @@ mod tests {
             pod_cidr: Some("10.42.0.0/24".parse().unwrap()),
             services: ServiceTable { ports }.into(),
             dns: None,
+            dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
             host_ports: Vec::new(),
@@ -230,9 +240,11 @@ mod tests {
         (dns.name, dns.port) = (format!("{DNS_REPLACEMENT_PREFIX}dns"), 53);
         let mut inputs = inputs(vec![dns]);
         inputs.dns = Some(DnsRedirect { vip: VIP, server: "10.42.0.1:53".parse().unwrap(), elsewhere: None });
+        inputs.dns_pod = Some(A.ip);
         let out = render(&inputs, &mut StableIds::default());
         let servers: Vec<&Data> = out.sets[&SetName::Endpoints].values().collect();
         assert_eq!(servers, [&Data::Endpoint(B.ip.into(), B.port)]);
+        assert_eq!(out.chains["nat-prerouting"].rules, out.chains["nat-output"].rules, "no rule leads to the DNS pod");
     }
 
     #[test]
@@ -438,6 +450,7 @@ mod tests {
             pod_cidr: Some(pods),
             services: ServiceTable { ports: vec![port] }.into(),
             dns: None,
+            dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
             host_ports: vec![(pod, host_port)],

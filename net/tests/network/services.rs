@@ -423,6 +423,32 @@ fn services_and_connections_survive_restart_and_updates() {
 }
 
 #[test]
+fn pods_query_the_dns_pod_and_the_host_queries_its_own_address() {
+    if !can_run() {
+        return;
+    }
+    let segment = Segment::new();
+    let host = segment.host(1);
+    let (client, dns) = (host.pod("client"), host.pod("dns"));
+    let gateway = host.with(async |net| net.gateway()).unwrap();
+    let _servers = [host.ns.serve_at("host", gateway, 53), dns.ns.serve("pod", 53)];
+
+    set(&host, Vec::new());
+    let redirect = DnsRedirect { vip: VIP, server: std::net::SocketAddrV4::new(gateway, 53), elsewhere: None };
+    host.with(async move |net| net.set_dns(Some(redirect)).await).unwrap();
+    let set_pod = |ip| host.with(async move |net| net.set_dns_pod(ip).await).unwrap();
+    set_pod(Some(dns.addr.ip));
+
+    let flow = client.ns.enter(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+    assert_eq!(datagram(&flow, (VIP, 53).into()).unwrap().0, "pod");
+    assert_eq!(client.ns.ask(at(VIP, 53)).unwrap(), ("pod".to_owned(), client.addr.ip.into()));
+    assert_eq!(host.ns.ask(at(VIP, 53)).unwrap().0, "host");
+
+    set_pod(None);
+    assert_eq!(datagram(&flow, (VIP, 53).into()).unwrap().0, "host", "another pod may get the address");
+}
+
+#[test]
 fn node_port_with_a_remote_endpoint_passes_a_drop_policy() {
     if !can_run() {
         return;

@@ -18,7 +18,7 @@ pub enum Config {
         ports: BTreeMap<u16, ListenerMode>,
         system_roots: SystemRoots,
     },
-    /// Needs one UDP and one TCP socket.
+    /// Needs a UDP and a TCP socket on one address. A second pair, whose UDP socket has a `destination`, is optional.
     Dns {
         zone: Zone,
         custom: Custom,

@@ -1,5 +1,6 @@
 //! The sockets that rk opens for workers.
 
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use net::Announcer;
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, setns};
 use nix::unistd::dup3;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockRef, Type};
@@ -35,6 +37,8 @@ pub enum SocketId {
 pub struct Socket {
     pub(crate) id: SocketId,
     pub(crate) fd: Arc<OwnedFd>,
+    /// The socket's network namespace, unless it is rk's own. Only a repair needs it.
+    pub(crate) netns: Option<Arc<File>>,
 }
 
 impl Socket {
@@ -58,7 +62,22 @@ impl Socket {
             SocketId::Arp => Announcer::arp_socket()?,
             SocketId::Ndp => Announcer::ndp_socket()?,
         };
-        Ok(Self { id, fd: Arc::new(fd) })
+        Ok(Self::new(id, fd))
+    }
+
+    pub(crate) fn new(id: SocketId, fd: OwnedFd) -> Self {
+        Self { id, fd: Arc::new(fd), netns: None }
+    }
+
+    /// Opens a socket in another network namespace. `adopted` is used only if the port is taken, because it may belong to
+    /// an earlier namespace that had the same address.
+    pub(crate) fn open_in(netns: File, id: SocketId, adopted: Option<Self>) -> io::Result<Self> {
+        let socket = match in_namespace(&netns, || Self::open(id)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => adopted.ok_or(error)?,
+            opened => opened?,
+        };
+
+        Ok(Self { netns: Some(Arc::new(netns)), ..socket })
     }
 
     /// Accepts a socket from a worker if it is what the worker claims.
@@ -75,12 +94,19 @@ impl Socket {
             }
             SocketId::Arp | SocketId::Ndp => socket.domain().ok()? == Domain::PACKET,
         };
-        (matches && socket.set_nonblocking(true).is_ok()).then(|| Self { id, fd: Arc::new(fd) })
+        (matches && socket.set_nonblocking(true).is_ok()).then(|| Self::new(id, fd))
     }
 
     /// Makes the socket usable again if a failed worker has shut it down or connected it. A working socket keeps its
     /// queue. No worker may have the socket.
     pub(crate) fn repair(&self) -> io::Result<()> {
+        match &self.netns {
+            Some(netns) => in_namespace(netns, || self.repair_in_current_namespace()),
+            None => self.repair_in_current_namespace(),
+        }
+    }
+
+    fn repair_in_current_namespace(&self) -> io::Result<()> {
         let socket = SockRef::from(&*self.fd);
         socket.set_nonblocking(true)?;
         match self.id {
@@ -123,6 +149,18 @@ impl Socket {
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.fd, &other.fd)
     }
+}
+
+/// Runs `work` on a short-lived thread, so that no thread of the async runtime changes its namespace.
+fn in_namespace<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("netns".into()).spawn_scoped(scope, || {
+            setns(netns, CloneFlags::CLONE_NEWNET)?;
+            work()
+        })?;
+
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("the network namespace thread panicked")))
+    })
 }
 
 #[cfg(test)]

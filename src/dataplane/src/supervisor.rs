@@ -2,7 +2,9 @@
 //! versions.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use egress::backoff::Backoff;
@@ -82,6 +84,13 @@ impl Supervisor {
     pub fn open(&self, id: SocketId) -> io::Result<Socket> {
         let adopted = self.adopted.lock().get(&id).cloned();
         adopted.map_or_else(|| Socket::open(id), Ok)
+    }
+
+    /// Like [`Supervisor::open`], in another network namespace.
+    #[doc(hidden)]
+    pub fn open_in(&self, netns: &Path, id: SocketId) -> io::Result<Socket> {
+        let adopted = self.adopted.lock().get(&id).cloned();
+        Socket::open_in(File::open(netns)?, id, adopted)
     }
 
     /// Replaces the worker's configuration and sockets. No worker is started without sockets. Returns whether the

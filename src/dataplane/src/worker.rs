@@ -13,7 +13,6 @@ use std::io;
 use std::num::NonZero;
 use std::os::fd::OwnedFd;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use runtime::sandbox::Sandbox;
@@ -156,7 +155,7 @@ impl Worker {
     ) -> io::Result<()> {
         let Some(service) = &mut self.service else { return Ok(()) };
         match request {
-            Request::Socket(id) => new_sockets.extend(fd.map(|fd| (id, Socket { id, fd: Arc::new(fd) }))),
+            Request::Socket(id) => new_sockets.extend(fd.map(|fd| (id, Socket::new(id, fd)))),
             Request::Configure { config, sockets } => {
                 self.sockets.append(new_sockets);
                 self.sockets.retain(|id: &SocketId, _| sockets.contains(id));

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::{DNS_PORT, Inputs, LINK_LOCAL6};
+use super::{DNS_PORT, Inputs, LINK_LOCAL6, effective_dns};
 use crate::config::{Protocol, ReplicationPorts};
 use crate::family::Address;
 use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, REJECT_PRIORITY, Rule, Ruleset, SetName};
@@ -30,9 +30,10 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         let from_outside = Rule::new([Match::InterfaceInNot(lo()), Match::Destination(LOOPBACK)], Action::Drop);
         base("raw-prerouting", ChainKind::Filter(Hook::Prerouting, -300), vec![from_outside]);
     }
-    for (name, hook) in [("nat-prerouting", Hook::Prerouting), ("nat-output", Hook::Output)] {
-        base(name, ChainKind::Nat(hook, -100), vec![Rule::new([], Jump("frontends".into()))]);
-    }
+    let to_frontends = || Rule::new([], Jump("frontends".into()));
+    let prerouting = dns_pod_rules(inputs).chain([to_frontends()]).collect();
+    base("nat-prerouting", ChainKind::Nat(Hook::Prerouting, -100), prerouting);
+    base("nat-output", ChainKind::Nat(Hook::Output, -100), vec![to_frontends()]);
     let from_outside = [Match::NotSource(cluster), Match::InSet(Fields::Destination, SetName::ClusterIps)];
     let frontends = [
         Rule::new(from_outside, Mark),
@@ -125,6 +126,20 @@ fn dns_rules<A: Address>(inputs: &Inputs<A>) -> impl Iterator<Item = Rule> + use
         [Protocol::Udp, Protocol::Tcp].map(|protocol| {
             let queries = [Match::Destination(ip.into()), Match::Ports(protocol, DNS_PORT, DNS_PORT)];
             Rule::new(queries, Action::TranslateTo(ip, port))
+        })
+    })
+}
+
+/// Sends the queries of pods to the DNS pod. The host's own queries do not pass prerouting, so a CNI plugin's agent can
+/// resolve names while its pod network is down.
+fn dns_pod_rules<A: Address>(inputs: &Inputs<A>) -> impl Iterator<Item = Rule> + use<A> {
+    let addresses = inputs.dns_pod.and_then(|pod| Some((effective_dns(inputs)?.vip, pod)));
+
+    addresses.into_iter().flat_map(|(vip, pod)| {
+        let vip: IpAddr = vip.into();
+        [Protocol::Udp, Protocol::Tcp].map(|protocol| {
+            let queries = [Match::Destination(vip.into()), Match::Ports(protocol, DNS_PORT, DNS_PORT)];
+            Rule::new(queries, Action::TranslateTo(pod.into(), DNS_PORT))
         })
     })
 }

@@ -1,13 +1,14 @@
 //! Runs the DNS server on the sockets that rk passes, and gets the host's DNS servers from rk.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use net::dns::{Custom, Dns, Zone, ZoneDelta};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 
 use super::service::{Sockets, required};
 use crate::protocol::Report;
@@ -19,9 +20,36 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct DnsService {
-    /// The server, with its UDP and TCP socket.
-    running: Option<(Dns, Socket, Socket)>,
+    /// The server, with its sockets on the host.
+    running: Option<(Dns, SocketPair)>,
+    /// The sockets in the DNS pod. They change without a restart of the server.
+    pod: Option<(DropGuard, SocketPair)>,
     resolvers: Arc<Resolvers>,
+}
+
+/// The UDP and the TCP socket of one address.
+struct SocketPair {
+    udp: Socket,
+    tcp: Socket,
+}
+
+impl SocketPair {
+    fn find(sockets: &Sockets, in_pod: bool) -> io::Result<Self> {
+        let udp =
+            required(sockets, |id| matches!(id, SocketId::Udp { destination, .. } if destination.is_some() == in_pod))?;
+        let ip = udp.local_address().map(|address| address.ip());
+        let tcp = required(sockets, |id| matches!(id, SocketId::Tcp(address) if Some(address.ip()) == ip))?;
+
+        Ok(Self { udp: udp.clone(), tcp: tcp.clone() })
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.udp.is_same(&other.udp) && self.tcp.is_same(&other.tcp)
+    }
+
+    fn duplicate(&self) -> io::Result<(UdpSocket, TcpListener)> {
+        Ok((self.udp.fd.try_clone()?.into(), self.tcp.fd.try_clone()?.into()))
+    }
 }
 
 /// The host's DNS servers. They are refreshed on demand, so that an idle server does no work.
@@ -59,27 +87,41 @@ impl Resolvers {
 impl DnsService {
     pub(super) fn new(reports: mpsc::Sender<Report>) -> Self {
         let resolvers = Resolvers { servers: watch::Sender::default(), reports, refresh: Mutex::default() };
-        Self { running: None, resolvers: Arc::new(resolvers) }
+        Self { running: None, pod: None, resolvers: Arc::new(resolvers) }
     }
 
     pub(super) fn configure(&mut self, zone: Zone, custom: Custom, sockets: &Sockets) -> io::Result<()> {
-        let udp = required(sockets, |id| matches!(id, SocketId::Udp { .. }))?;
-        let tcp = required(sockets, |id| matches!(id, SocketId::Tcp(_)))?;
-        if let Some((dns, old_udp, old_tcp)) = &self.running
-            && old_udp.is_same(udp)
-            && old_tcp.is_same(tcp)
-        {
-            dns.set_custom(custom);
-            dns.set_zone(zone);
-            return Ok(());
+        let host = SocketPair::find(sockets, false)?;
+        match &self.running {
+            Some((dns, old)) if old.is_same(&host) => {
+                dns.set_custom(custom);
+                dns.set_zone(zone);
+            }
+            _ => self.start(zone, custom, host)?,
         }
+
+        self.serve_pod(SocketPair::find(sockets, true).ok())
+    }
+
+    fn start(&mut self, zone: Zone, custom: Custom, host: SocketPair) -> io::Result<()> {
         // rk may exit before the first query is forwarded.
         self.resolvers.reports.try_send(Report::NeedResolvers).ok();
         let resolvers = Arc::clone(&self.resolvers);
-        let (udp_copy, tcp_copy) = (udp.fd.try_clone()?.into(), tcp.fd.try_clone()?.into());
-        let dns =
-            Dns::serve(udp_copy, tcp_copy, zone, custom, Box::new(move || Box::pin(resolvers.clone().current())))?;
-        self.running = Some((dns, udp.clone(), tcp.clone()));
+
+        let (udp, tcp) = host.duplicate()?;
+        let dns = Dns::serve(udp, tcp, zone, custom, Box::new(move || Box::pin(resolvers.clone().current())))?;
+        self.running = Some((dns, host));
+        self.pod = None;
+        Ok(())
+    }
+
+    fn serve_pod(&mut self, wanted: Option<SocketPair>) -> io::Result<()> {
+        self.pod.take_if(|(_, old)| !wanted.as_ref().is_some_and(|wanted| wanted.is_same(old)));
+
+        if let (None, Some(wanted), Some((dns, _))) = (&self.pod, wanted, &self.running) {
+            let (udp, tcp) = wanted.duplicate()?;
+            self.pod = Some((dns.also_serve(udp, tcp)?, wanted));
+        }
         Ok(())
     }
 
@@ -98,6 +140,7 @@ impl DnsService {
     }
 
     pub(super) async fn drain(self) {
+        let _pod = self.pod.map(|(serving, _)| serving);
         if let Some(dns) = self.running.map(|(dns, ..)| dns) {
             dns.drain().await;
         }
