@@ -68,6 +68,8 @@ pub use node_status::registration::RegistrationError;
 pub use pods::directory::MARKER as POD_DIRECTORY_MARKER;
 #[doc(hidden)]
 pub use pods::directory::{list as pod_directories, move_back as move_pod_directories_back};
+#[doc(hidden)]
+pub use pods::static_pods::dns_pod::DNS_POD_SUBCOMMAND;
 pub use pods::static_pods::self_test::{InvalidSelfTestPod, SelfTestOutcome};
 pub use volumes::csi::storage_folders;
 #[doc(hidden)]

@@ -33,6 +33,9 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == dataplane::worker::SUBCOMMAND) {
         return dataplane::worker::main(args.into_iter().skip(2));
     }
+    if args.get(1).is_some_and(|arg| arg == node::DNS_POD_SUBCOMMAND) {
+        return process::dns_pod::main();
+    }
     if let Some(begin) = kubectl_arguments(&args) {
         return kubectl::main(args.into_iter().skip(begin));
     }

@@ -1,5 +1,6 @@
 //! Setup of the rk process: logging, async runtimes, startup progress, systemd notification, stops and restarts.
 
+pub(crate) mod dns_pod;
 pub(crate) mod exec;
 pub(crate) mod logging;
 pub(crate) mod notify;

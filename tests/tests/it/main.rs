@@ -12,6 +12,7 @@ mod audit;
 mod backups;
 mod bad_input;
 mod builtin_kubectl;
+mod cni_dns;
 mod compat;
 mod controller_rbac;
 mod core_workloads;

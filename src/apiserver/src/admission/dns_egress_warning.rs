@@ -1,7 +1,7 @@
-//! Warns about a NetworkPolicy that selects the cluster DNS pods while the servers have `--network cni`.
+//! Warns about a NetworkPolicy that selects the cluster DNS pods while the servers have both `--network cni` and
+//! `--disable-kube-proxy`.
 //!
-//! The built-in DNS server listens on an address of the host. rk's own enforcement treats it as a pod, but for a CNI
-//! plugin the selector matches nothing.
+//! Pods then query an address of the host. The nodes run no DNS pods, so the selector matches nothing.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,34 +19,31 @@ use super::{AdmissionContext, typed};
 
 type Labels = BTreeMap<String, String>;
 
-/// Servers set this annotation on the `kube-dns` Service.
-const POLICIES_ANNOTATION: &str = "rk.io/network-policies";
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
+/// With these flags, servers set this annotation on the `kube-dns` Service.
+const HOST_ADDRESS_ANNOTATION: &str = "rk.io/dns-host-address";
 const PORT: i32 = 53;
 
-pub(super) const TEXT: &str = "this policy does not allow DNS: with --network cni, the DNS server is not a pod. Allow \
-    UDP and TCP port 53 with `to: [{ipBlock: {cidr: 169.254.20.10/32}}]`. With Cilium, also allow that port with \
-    `toEntities: [host]` in a CiliumNetworkPolicy";
+pub(super) const TEXT: &str = "this policy does not allow DNS: with --network cni and --disable-kube-proxy, the DNS \
+    server is not a pod. Allow UDP and TCP port 53 with `to: [{ipBlock: {cidr: 169.254.20.10/32}}]`. With Cilium, also \
+    allow that port with `toEntities: [host]` in a CiliumNetworkPolicy";
 
 pub(super) fn applies(review: &AdmissionContext<'_>, object: &Value) -> Result<bool, Status> {
     let services = review.api.watch_cache.kind("services")?;
     let Some(service) = services.get_in(NAMESPACE, "kube-dns") else { return Ok(false) };
     let service: Service = service.typed()?;
 
+    let address = annotation(&service.metadata, HOST_ADDRESS_ANNOTATION).and_then(|address| address.parse().ok());
     // With the marker, the administrator runs a DNS server in real pods.
-    if annotation(&service.metadata, POLICIES_ANNOTATION) != Some("cni") || services.get_in(NAMESPACE, MARKER).is_some()
-    {
-        return Ok(false);
-    }
+    let Some(address) = address.filter(|_| services.get_in(NAMESPACE, MARKER).is_none()) else { return Ok(false) };
 
     let Some(system) = review.api.watch_cache.kind("namespaces")?.get_in("", NAMESPACE) else { return Ok(false) };
     let system: Namespace = system.typed()?;
     let system_labels = system.metadata.labels.unwrap_or_default();
-    Ok(relies_on_dns_pods(&typed(object)?, review.scope.namespace == NAMESPACE, &system_labels))
+    Ok(relies_on_dns_pods(&typed(object)?, address, review.scope.namespace == NAMESPACE, &system_labels))
 }
 
 /// Whether the policy would allow queries to CoreDNS pods, but allows none to the built-in server.
-fn relies_on_dns_pods(policy: &NetworkPolicy, is_in_system: bool, system_labels: &Labels) -> bool {
+fn relies_on_dns_pods(policy: &NetworkPolicy, address: Ipv4Addr, is_in_system: bool, system_labels: &Labels) -> bool {
     let Some(spec) = &policy.spec else { return false };
     if !spec.policy_types.iter().flatten().any(|kind| kind == "Egress") {
         return false;
@@ -57,7 +54,7 @@ fn relies_on_dns_pods(policy: &NetworkPolicy, is_in_system: bool, system_labels:
     let mut peers = dns_rules.flat_map(|rule| rule.to.iter().flatten());
 
     peers.any(|peer| selects_dns_pods(peer, is_in_system, system_labels))
-        && !rules().any(|rule| allows_port(rule, None) && allows_address(rule))
+        && !rules().any(|rule| allows_port(rule, None) && allows_address(rule, address))
 }
 
 /// Whether the rule allows UDP port 53. Only a pod's port has a `name`.
@@ -72,8 +69,8 @@ fn allows_port(rule: &NetworkPolicyEgressRule, name: Option<&str>) -> bool {
     ports.is_empty() || ports.iter().any(|port| port.protocol.as_deref() == Some("UDP") && is_dns(port))
 }
 
-fn allows_address(rule: &NetworkPolicyEgressRule) -> bool {
-    let covers = |cidr: &String| cidr.parse::<Ipv4Net>().is_ok_and(|cidr| cidr.contains(&ADDRESS));
+fn allows_address(rule: &NetworkPolicyEgressRule, address: Ipv4Addr) -> bool {
+    let covers = |cidr: &String| cidr.parse::<Ipv4Net>().is_ok_and(|cidr| cidr.contains(&address));
     let peers = rule.to.as_deref().unwrap_or_default();
     let mut blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
 
@@ -100,6 +97,7 @@ mod tests {
 
     #[test]
     fn warns_only_if_dns_depends_on_a_selector() {
+        let address = Ipv4Addr::new(169, 254, 20, 10);
         let labels = Labels::from([("name".to_owned(), "system".to_owned())]);
         let system = json!({"namespaceSelector": {"matchLabels": {"name": "system"}}});
         let pods = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
@@ -117,7 +115,7 @@ mod tests {
             (json!([]), false),
         ] {
             let policy = json!({"metadata": {}, "spec": {"policyTypes": ["Egress"], "egress": egress}});
-            assert_eq!(relies_on_dns_pods(&typed(&policy).unwrap(), false, &labels), expected, "{egress}");
+            assert_eq!(relies_on_dns_pods(&typed(&policy).unwrap(), address, false, &labels), expected, "{egress}");
         }
     }
 }

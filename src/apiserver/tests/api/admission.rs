@@ -293,7 +293,7 @@ async fn invalid_pod_security_level_is_rejected_or_enforced_as_restricted() {
 }
 
 #[tokio::test]
-async fn warns_about_dns_selectors_only_with_a_cni_plugin() {
+async fn warns_about_dns_selectors_only_if_pods_query_a_host_address() {
     let server = Server::start().await;
     let admin = server.admin();
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
@@ -303,7 +303,7 @@ async fn warns_about_dns_selectors_only_with_a_cni_plugin() {
     assert_eq!(send_for_messages(&admin, Method::POST, policies, &policy, 201).await, [""; 0]);
 
     for (name, expected) in [("kube-dns", true), ("rk-coredns-disabled", false)] {
-        let service = json!({"metadata": {"name": name, "annotations": {"rk.io/network-policies": "cni"}},
+        let service = json!({"metadata": {"name": name, "annotations": {"rk.io/dns-host-address": "169.254.20.10"}},
             "spec": {"clusterIP": "None"}});
         send_for_messages(&admin, Method::POST, "/api/v1/namespaces/kube-system/services", &service, 201).await;
 

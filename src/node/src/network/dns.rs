@@ -1,10 +1,12 @@
 //! Cluster DNS on this node: a server on the pods' gateway address, its zone built from Services and EndpointSlices,
 //! and the redirect from the cluster DNS address to it. Every node serves its own pods from a data plane
-//! process, without a DNS pod. If it does not respond, pods fall back to their second nameserver, on the server nodes.
+//! process. If it does not respond, pods fall back to their second nameserver, on the server nodes. With a CNI plugin,
+//! the process also listens in the node's DNS pod ([`pod_listener`]).
 
 mod coredns_custom;
 mod corefile;
 mod extra_records;
+mod pod_listener;
 pub mod replacement;
 mod service_records;
 pub mod zone;
@@ -17,15 +19,19 @@ use std::time::Duration;
 use client::backoff::Backoff;
 use client::format_error;
 use dataplane::{Config, DataPlane, Socket, SocketId, Supervisor};
+use k8s_openapi::api::core::v1::Pod;
 use net::dns::{Custom, HostResolvers, Zone};
 use net::{DnsRedirect, Net, NetError};
+use runtime::Runtime;
 use tokio::sync::watch;
 
 pub(crate) use self::extra_records::collection;
 use self::extra_records::{ExtraRecords, ExtrasChange};
+use self::pod_listener::PodListener;
 use self::service_records::ServiceRecords;
 pub use crate::compat::dns::*;
 use crate::context::{Context, deref_to_base};
+use crate::network::cni_networks::CniNetworks;
 use crate::network::ip_family::Family;
 use crate::network::service_changes::ServiceInformers;
 use crate::node_status::health::NodeHealth;
@@ -42,6 +48,11 @@ pub(crate) struct DnsContext {
     pub(crate) net: Net,
     pub(crate) health: watch::Sender<NodeHealth>,
     pub(crate) data_plane: Arc<DataPlane>,
+    pub(crate) runtime: Runtime,
+    pub(crate) cni_networks: Arc<CniNetworks>,
+    /// The definition of the DNS pod, if this network mode has one.
+    pub(crate) pod: Option<Arc<Pod>>,
+    pub(crate) pod_listener: watch::Sender<Option<PodListener>>,
 }
 
 deref_to_base!(DnsContext);
@@ -80,7 +91,7 @@ pub(crate) fn spawn(context: &Arc<DnsContext>) {
     let stop = context.stop.clone();
     let task = async move {
         if health.wait_for(|health| health.network_ready).await.is_ok() {
-            run(&context, settings).await;
+            tokio::join!(run(&context, settings), pod_listener::run(&context));
         }
     };
     tasks.spawn(async move { stop.run_until_cancelled(task).await });
@@ -131,6 +142,8 @@ pub(crate) async fn reject_queries_until_started(context: &Context, net: &Net) {
 
 /// Keeps queries going to a DNS process that has outlived rk, from the first time that this rk writes the rules.
 pub(crate) async fn resume(context: &DnsContext) {
+    pod_listener::resume(context).await;
+
     let adopted = context.data_plane.dns.adopted_sockets();
     let server =
         adopted.iter().filter_map(Socket::local_address).find(|at| Some(at.ip()) == server_ip(context, &context.net));
@@ -161,6 +174,7 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     // The supervisor keeps the sockets after a failure, so they could not be bound again.
     let mut sockets = Vec::new();
+    let mut pod_listener = context.pod_listener.subscribe();
     let address = loop {
         records.update(&sources, changes.take().keys);
         match open(context, &settings, &mut sockets, whole_zone(&records, &extras), extras.custom()).await {
@@ -171,8 +185,12 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
     tracing::info!(%address, vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
     loop {
         let mut extras_change = None;
+        let mut has_new_sockets = false;
         let other = async {
-            extras_change = Some(extras.changed().await);
+            tokio::select! {
+                change = extras.changed() => extras_change = Some(change),
+                Ok(()) = pod_listener.changed() => has_new_sockets = true,
+            }
             true
         };
         if !changes.next_or(other).await {
@@ -183,9 +201,9 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
         if let Some(ExtrasChange::Nodes(nodes)) = &extras_change {
             context.data_plane.dns.update_zone(nodes.clone()).await;
         }
-        if matches!(extras_change, Some(ExtrasChange::Config)) {
+        if has_new_sockets || matches!(extras_change, Some(ExtrasChange::Config)) {
             let config = Config::Dns { zone: whole_zone(&records, &extras), custom: extras.custom() };
-            context.data_plane.dns.apply(config, sockets.clone()).await;
+            context.data_plane.dns.apply(config, with_pod_sockets(context, &sockets)).await;
         } else if !delta.is_empty() {
             context.data_plane.dns.update_zone(delta).await;
         }
@@ -196,6 +214,11 @@ async fn wait_before_retry(error: &DnsStartError, backoff: &mut Backoff) {
     let delay = backoff.next_delay();
     tracing::warn!(error = %format_error(error), ?delay, "cannot start the DNS server; retrying");
     tokio::time::sleep(delay).await;
+}
+
+fn with_pod_sockets(context: &DnsContext, host_sockets: &[Socket]) -> Vec<Socket> {
+    let listener = context.pod_listener.borrow();
+    host_sockets.iter().chain(listener.iter().flat_map(|listener| &listener.sockets)).cloned().collect()
 }
 
 fn whole_zone(records: &ServiceRecords, extras: &ExtraRecords<'_>) -> Zone {
@@ -224,7 +247,7 @@ async fn open(
     }
     let address = sockets.iter().find_map(Socket::local_address).ok_or(DnsStartError::NoGateway)?;
     process.set_resolvers(HostResolvers::new(settings.resolv_conf.clone(), SocketAddr::new(own, PORT))).await;
-    if !process.apply(Config::Dns { zone, custom }, sockets.clone()).await {
+    if !process.apply(Config::Dns { zone, custom }, with_pod_sockets(context, sockets)).await {
         return Err(DnsStartError::Process);
     }
     redirect_to_server(&context.net, settings.vip, address, settings.fallback).await?;

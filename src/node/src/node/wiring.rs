@@ -38,7 +38,7 @@ use crate::plugin_watcher::PluginContext;
 use crate::pod_memory::PodMemory;
 use crate::pods::admission::PodAdmission;
 use crate::pods::probes::ProbeContext;
-use crate::pods::static_pods::{PodSources, StaticPodContext};
+use crate::pods::static_pods::{PodSources, StaticPodContext, dns_pod};
 use crate::pods::termination_metrics::TerminationCounter;
 use crate::pods::{PodContext, cleanup, runtime_class};
 use crate::volumes::VolumeContext;
@@ -105,8 +105,8 @@ impl Subsystems {
         let (net, health) = (&network.net, &network.health);
         let (ingresses, lease_fresh) = (Arc::default(), watch::Sender::new(false));
         let peer_liveness = network.peer_liveness.clone();
+        let static_pods = static_pod_context(&pods);
         Self {
-            static_pods: static_pod_context(&pods),
             volumes: pods.volume_context.clone(),
             plugins: Arc::new(PluginContext {
                 base: base.clone(),
@@ -149,12 +149,7 @@ impl Subsystems {
                 data_plane: data_plane.clone(),
                 peer_liveness: peer_liveness.clone(),
             }),
-            dns: Arc::new(DnsContext {
-                base: base.clone(),
-                net: net.clone(),
-                health: health.clone(),
-                data_plane: data_plane.clone(),
-            }),
+            dns: dns_context(&pods, &static_pods, &data_plane),
             kubelet_port: Arc::new(PortContext {
                 base: base.clone(),
                 net: net.clone(),
@@ -169,6 +164,7 @@ impl Subsystems {
             data_plane,
             base,
             pods,
+            static_pods,
             devices,
             network,
         }
@@ -296,6 +292,20 @@ fn static_pod_context(pods: &Arc<PodContext>) -> Arc<StaticPodContext> {
         static_pods: pods.static_pods.clone(),
         workers: pods.workers.clone(),
         end_pods: Box::new(move |matches| cleanup::stop_orphans(&pod_context, matches)),
+        dns_pod: dns_pod::define(&pods.config, pods.net.config()),
+    })
+}
+
+fn dns_context(pods: &PodContext, static_pods: &StaticPodContext, data_plane: &Arc<DataPlane>) -> Arc<DnsContext> {
+    Arc::new(DnsContext {
+        base: pods.base.clone(),
+        net: pods.net.clone(),
+        health: pods.health.clone(),
+        data_plane: data_plane.clone(),
+        runtime: pods.runtime.clone(),
+        cni_networks: pods.cni_networks.clone(),
+        pod: static_pods.dns_pod.clone(),
+        pod_listener: watch::Sender::default(),
     })
 }
 

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
 use super::admission::uid;
 use super::condition_admission;
 use super::critical_pod_preemption::Victims;
+use super::static_pods::dns_pod::is_dns_pod;
 use super::static_pods::self_test::is_self_test;
 use super::worker::{PodWorker, is_final};
 use crate::plan::PodFailure;
@@ -40,7 +41,8 @@ impl PodWorker {
     }
 
     async fn reserve_resources(&self, pod: &Arc<Pod>) -> Result<Victims, PodFailure> {
-        if is_self_test(pod) {
+        // They must not preempt other pods on a full node.
+        if is_self_test(pod) || is_dns_pod(pod) {
             return Ok(Victims::default());
         }
         let (admission, config) = (&self.context.admission, &self.context.config);

@@ -15,6 +15,7 @@ use runtime::selinux::{Labels, Options};
 use runtime::spec::Mount;
 use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
 
+use super::static_pods::dns_pod;
 use super::worker::PodWorker;
 use super::{cleanup, hooks};
 use crate::devices::gpu_injection::{self, InjectionError};
@@ -243,6 +244,13 @@ impl PodWorker {
         pod: &Arc<Pod>,
         container: &Container,
     ) -> Result<ImageRecord, Option<StartFailure>> {
+        if dns_pod::is_dns_pod(pod) {
+            let built = block_in_place::run(|| dns_pod::ensure_image(self.context.runtime.images()));
+            let describe =
+                |error: runtime::ImageError| format!("cannot build the image of the DNS pod: {}", format_error(&error));
+            built.map_err(|error| Some(StartFailure::new("CreateContainerError", describe(error))))?;
+        }
+
         let secrets = self.pull_secrets(pod);
         let context = self.context.clone();
         let mut fetching = pin!(async {

@@ -7,6 +7,7 @@
 //! ```
 //! No state is stored: running pods are found again by their UID, which is derived from the file.
 
+pub(crate) mod dns_pod;
 mod manifest;
 mod manifest_dir;
 pub(crate) mod self_test;
@@ -21,8 +22,10 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use objects::pods::is_static_pod_uid;
+use objects::volumes::annotation;
 use runtime::{Runtime, block_in_place};
 
+use self::dns_pod::DnsPodSource;
 use self::manifest_dir::{ManifestDir, PodsByKey, ProblemReport};
 use self::self_test::SelfTestSource;
 use self::source_merge::PodCandidates;
@@ -33,6 +36,8 @@ use crate::pods::{cleanup, file_names};
 
 /// The source component of events about manifest files. `rk status` selects by it.
 const EVENT_SOURCE: &str = "manifests";
+/// The annotation that names the source of a static pod. A manifest file cannot set it.
+const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 
 /// Stops the pods in the runtime that have no worker and whose UID matches the predicate. Returns their UIDs.
 pub(crate) type EndPods = Box<dyn Fn(&dyn Fn(&str) -> bool) -> BTreeSet<String> + Send + Sync>;
@@ -44,6 +49,7 @@ pub(crate) struct StaticPodContext {
     pub(crate) static_pods: Arc<PodSources>,
     pub(crate) workers: Arc<PodWorkers>,
     pub(crate) end_pods: EndPods,
+    pub(crate) dns_pod: Option<Arc<Pod>>,
 }
 
 deref_to_base!(StaticPodContext);
@@ -74,6 +80,11 @@ pub(crate) fn is_static(pod: &Pod) -> bool {
     pod.metadata.uid.as_deref().is_some_and(is_static_pod_uid)
 }
 
+/// Whether the node itself has defined the pod, under this source name.
+fn is_from_source(pod: &Pod, source: &str) -> bool {
+    is_static(pod) && annotation(&pod.metadata, SOURCE_ANNOTATION) == Some(source)
+}
+
 /// Merges the manifest files with the pods from the API. Never returns.
 pub(crate) fn task(context: &Arc<StaticPodContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
@@ -88,12 +99,14 @@ async fn run(context: Arc<StaticPodContext>) {
     let mut self_test = context.static_pods.self_test.pod.subscribe();
     let mut state = MergeState::default();
     from_api.synced().await;
+    let mut dns_pod = DnsPodSource::open(&context).await;
     let (mut changes, mut ends) = (from_api.subscribe(), context.workers.removals());
     loop {
         // Read this before the pods, so that a later sync is seen in the next iteration.
         let is_live = from_api.is_synced_from_server();
         let mut files = manifest_dir.pods();
         files.extend(self_test.borrow_and_update().clone().map(|pod| (ObjectKey::of(&*pod), pod)));
+        files.extend(dns_pod.as_ref().and_then(DnsPodSource::pod).map(|pod| (ObjectKey::of(&*pod), pod)));
         state.stop_orphans(&context, &manifest_dir, &files);
         state.merge(&context, &files);
         context.static_pods.feed.complete(is_live);
@@ -101,6 +114,7 @@ async fn run(context: Arc<StaticPodContext>) {
             alive = local_pod_changed(&context, &mut changes) => if !alive { return },
             Ok(()) = ends.changed() => {}
             Ok(()) = self_test.changed() => {}
+            Some(()) = async { dns_pod.as_mut()?.changed().await } => {}
             () = from_api.synced_from_server(), if !is_live => {}
             () = manifest_dir.changed() => {
                 report_manifest_problems(&context, &recorder, block_in_place::run(|| manifest_dir.scan(Timestamp::now())));

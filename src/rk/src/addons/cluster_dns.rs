@@ -1,7 +1,7 @@
 //! Creates the `kube-dns` Service of the built-in DNS server, or frees its address for a replacement.
 //!
-//! The Service, or the marker in its place, also publishes what enforces network policies. `rk net why` and the API
-//! server's warning about DNS rules read that.
+//! The Service, or the marker in its place, also publishes what enforces network policies, for `rk net why`. The API
+//! server's warning about DNS rules reads the Service's host address.
 
 use crate::manifests;
 use client::Api;
@@ -10,16 +10,25 @@ use client::retry::optional;
 use k8s_openapi::api::core::v1::Service;
 use kube::Client;
 use kube::api::{DeleteParams, Preconditions};
-use membership::network_settings::PodNetwork;
-use node::network::dns::replacement::{ADDRESS_ANNOTATION, MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE};
+use membership::network_settings::{ClusterNetwork, PodNetwork};
+use node::network::dns::replacement::{
+    ADDRESS_ANNOTATION, HOST_ADDRESS_ANNOTATION, MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE,
+};
 use serde_json::json;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The component name for `--disable`, as in k3s.
 pub(crate) const PART: &str = "coredns";
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The node's DNS address when pods use CNI plugins. NodeLocal DNSCache uses the same one.
+pub(crate) const NODE_LOCAL_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
+
+/// The address that pods query instead of the Service's. A replacement Service proxy has no endpoints for the Service.
+pub(crate) fn host_address(network: &ClusterNetwork) -> Option<IpAddr> {
+    (!network.pods.is_built_in() && network.no_kube_proxy).then_some(NODE_LOCAL_DNS.into())
+}
 
 /// The value of [`POLICIES_ANNOTATION`].
 pub(crate) fn policy_enforcer(network: PodNetwork, network_policies: bool) -> &'static str {
@@ -34,13 +43,13 @@ pub(crate) fn policy_enforcer(network: PodNetwork, network_policies: bool) -> &'
 pub(crate) async fn ensure(
     client: Client,
     enabled: bool,
-    address: IpAddr,
+    network: ClusterNetwork,
     enforcer: &'static str,
     stop: CancellationToken,
 ) {
     let trying = async {
         let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
-        while let Err(error) = sync(&client, enabled, address, enforcer).await {
+        while let Err(error) = sync(&client, enabled, &network, enforcer).await {
             tracing::warn!(error = format!("{error:#}"), "cannot update the cluster DNS Service; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         }
@@ -48,11 +57,12 @@ pub(crate) async fn ensure(
     stop.run_until_cancelled(trying).await;
 }
 
-async fn sync(client: &Client, enabled: bool, address: IpAddr, enforcer: &str) -> anyhow::Result<()> {
+async fn sync(client: &Client, enabled: bool, network: &ClusterNetwork, enforcer: &str) -> anyhow::Result<()> {
+    let address = network.dns;
     let services: Api<Service> = Api::namespaced(client.clone(), NAMESPACE);
     if enabled {
         optional(services.delete(MARKER, &DeleteParams::default()).await)?;
-        return manifests::apply(client, &service_manifest(address, enforcer)).await;
+        return manifests::apply(client, &service_manifest(address, enforcer, host_address(network))).await;
     }
 
     let annotations = json!({ADDRESS_ANNOTATION: address, POLICIES_ANNOTATION: enforcer});
@@ -71,8 +81,10 @@ async fn sync(client: &Client, enabled: bool, address: IpAddr, enforcer: &str) -
     Ok(())
 }
 
-fn service_manifest(address: IpAddr, enforcer: &str) -> String {
-    let metadata = format!("\nmetadata:\n  annotations:\n    {POLICIES_ANNOTATION}: {enforcer}\n");
+fn service_manifest(address: IpAddr, enforcer: &str, host_address: Option<IpAddr>) -> String {
+    let mut metadata = format!("\nmetadata:\n  annotations:\n    {POLICIES_ANNOTATION}: {enforcer}\n");
+    metadata.extend(host_address.map(|ip| format!("    {HOST_ADDRESS_ANNOTATION}: {ip}\n")));
+
     embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &address.to_string()).replace("\nmetadata:\n", &metadata)
 }
 
@@ -95,7 +107,7 @@ mod tests {
             (PodNetwork::Cni, true, "cni"),
             (PodNetwork::Cni, false, "cni"),
         ] {
-            let manifest = service_manifest([10, 43, 0, 10].into(), policy_enforcer(network, enabled));
+            let manifest = service_manifest([10, 43, 0, 10].into(), policy_enforcer(network, enabled), None);
             assert!(manifest.contains(&format!("    rk.io/network-policies: {expected}\n  name:")), "{manifest}");
         }
     }

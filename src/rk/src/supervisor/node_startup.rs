@@ -1,6 +1,7 @@
 //! Starts the node of a server or agent: container runtime, images, pod network, DNS, and then the kubelet.
 
 use super::image_preload;
+use crate::addons::cluster_dns::{self, NODE_LOCAL_DNS};
 use crate::config::{NodeConfig, kubelet};
 use admin::{admin_socket, check, images};
 use anyhow::Context;
@@ -24,8 +25,6 @@ use tokio_util::sync::CancellationToken;
 const REMOTE_DNS_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 20, 11));
 /// The IPv6 equivalent, from the discard prefix (RFC 6666), because pods cannot route to link-local IPv6 addresses.
 const REMOTE_DNS_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0xb));
-/// The node's DNS address when pods use CNI plugins. NodeLocal DNSCache uses the same one.
-const NODE_LOCAL_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 const CNI_BIN_DIRS: [&str; 3] =
     ["/opt/cni/bin", "/var/lib/rancher/k3s/data/cni", "/var/lib/rancher/k3s/data/current/bin"];
 const CNI_CONF_DIR: &str = "/etc/cni/net.d";
@@ -195,8 +194,7 @@ pub(crate) async fn start(
         labels: config.labels.clone(),
         taints: config.taints.clone(),
         cluster_domain: network.domain.clone(),
-        // A replacement Service proxy has no endpoints for the cluster DNS address.
-        cluster_dns: vec![if by_plugins && network.no_kube_proxy { NODE_LOCAL_DNS.into() } else { network.dns }],
+        cluster_dns: vec![cluster_dns::host_address(network).unwrap_or(network.dns)],
         dns_elsewhere: (!by_plugins).then_some(if network.dns.is_ipv4() { REMOTE_DNS_V4 } else { REMOTE_DNS_V6 }),
         ipv6_first: network.is_ipv6_primary(),
         cni: Some(cni.context("cannot load the pods' saved CNI state")?),

@@ -23,6 +23,9 @@ pub const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
 /// `disabled`.
 #[doc(hidden)]
 pub const POLICIES_ANNOTATION: &str = "rk.io/network-policies";
+/// The annotation of [`SERVICE`] with the host address that pods query, if no NetworkPolicy can select the DNS server.
+#[doc(hidden)]
+pub const HOST_ADDRESS_ANNOTATION: &str = "rk.io/dns-host-address";
 /// The usual name of the cluster DNS Service.
 pub const SERVICE: &str = "kube-dns";
 

@@ -16,10 +16,8 @@ use objects::pods::is_terminal;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use super::{StaticPodContext, is_static, manifest};
+use super::{SOURCE_ANNOTATION, StaticPodContext, is_from_source, manifest};
 
-/// The annotation that names the source of a static pod. A manifest file cannot set it.
-const SOURCE: &str = "kubernetes.io/config.source";
 const SELF_TEST: &str = "self-test";
 /// A process that hangs in a driver may never exit.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,8 +45,7 @@ impl SelfTestSource {
 }
 
 pub(crate) fn is_self_test(pod: &Pod) -> bool {
-    let source = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SOURCE));
-    is_static(pod) && source.is_some_and(|source| source == SELF_TEST)
+    is_from_source(pod, SELF_TEST)
 }
 
 /// What a self-test pod did before it ended or was stopped.
@@ -76,7 +73,7 @@ fn parse(manifest: &Value, node: &str, now: Timestamp) -> Result<Pod, InvalidSel
     let path = format!("{SELF_TEST}/{now}");
     let pod = manifest::read(manifest.to_string().as_bytes(), Path::new(&path), node, now);
     let mut pod = pod.map_err(|error| InvalidSelfTestPod(error.to_string()))?;
-    pod.metadata.annotations.get_or_insert_default().insert(SOURCE.to_owned(), SELF_TEST.to_owned());
+    pod.metadata.annotations.get_or_insert_default().insert(SOURCE_ANNOTATION.to_owned(), SELF_TEST.to_owned());
     Ok(pod)
 }
 
@@ -127,7 +124,7 @@ mod tests {
     fn an_annotation_does_not_make_another_pod_a_self_test_pod() {
         let object = json!({
             "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": "test", "annotations": {SOURCE: SELF_TEST}},
+            "metadata": {"name": "test", "annotations": {SOURCE_ANNOTATION: SELF_TEST}},
             "spec": {"containers": [{"name": "main", "image": "test"}]},
         });
         let now = Timestamp::UNIX_EPOCH;

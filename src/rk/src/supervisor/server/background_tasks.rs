@@ -95,7 +95,7 @@ impl Server {
             tokio::spawn(self.registration.clone().keep_state_saved(stop.clone())),
             tokio::spawn(data_formats::watch_witness(self.store.clone(), config.data_dir.clone(), stop.clone())),
             tokio::spawn(heap_trim::trim_after_startup(stop.clone())),
-            tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.dns, enforcer, stop.clone())),
+            tokio::spawn(cluster_dns::ensure(own.clone(), has_dns, config.network.clone(), enforcer, stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
             tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),
             tokio::spawn(manifests::create_missing_with_retry(
