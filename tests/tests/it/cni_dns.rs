@@ -155,5 +155,8 @@ fn a_policy_that_selects_the_dns_pod_allows_dns() {
     server.start_executable(&launcher);
     server.api_answers();
     until_dns_pod_is(server, "");
+    until("the DNS pod's sandbox is removed", TIMEOUT, || {
+        check(server.host.command("ip").args(["link", "show", "pod53"]), None).err().ok_or("it has an interface")
+    });
     until_dns_works("with --disable coredns", &pod);
 }

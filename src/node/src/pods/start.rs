@@ -52,6 +52,8 @@ enum ContainerConfigError {
     File { path: PathBuf, source: io::Error },
     #[error("unable to find target container {0}")]
     Target(String),
+    #[error("cannot find rk's own executable")]
+    Executable(#[source] io::Error),
 }
 
 /// The reason why a container could not be started.
@@ -393,6 +395,9 @@ impl PodWorker {
             seccomp_root: &config.seccomp_root,
             node_memory: self.context.machine.memory,
         })?;
+        if dns_pod::is_dns_pod(pod) {
+            wanted.mounts.push(dns_pod::program_mount().map_err(ContainerConfigError::Executable)?);
+        }
         self.volumes.add_supplemental_groups(&mut wanted.user.supplementary);
         if restart_all::has_rule(pod) {
             wanted.annotations.insert(labels::RUN.to_owned(), self.runs.current.to_string());

@@ -167,7 +167,7 @@ struct MergeState {
     stale_mirrors: BTreeMap<ObjectKey, String>,
     /// The mirror pods that are being deleted.
     deleting_mirrors: BTreeSet<String>,
-    /// The pods being stopped because their manifests were removed before rk started.
+    /// The pods being stopped because their manifests were removed before they had a worker.
     stopping_orphans: BTreeSet<String>,
     orphans_stopped: bool,
     /// The pods from the API that were reported as invalid.
@@ -208,6 +208,10 @@ impl MergeState {
                 name.desired(|| !(is_known && self.stopping_orphans.contains(uid)) && is_name_free(context, key, uid));
             if name.is_orphan() && !context.workers.has_named(key) {
                 self.delete_mirror(context, from_api);
+            }
+            if let Some(removed) = current.filter(|pod| next.is_none() && is_static(pod)) {
+                // Just after rk has started, a running pod may not have the worker yet that would stop it.
+                self.stopping_orphans.extend((context.end_pods)(&|uid| removed.metadata.uid.as_deref() == Some(uid)));
             }
             update_pod(context, key, current, next);
             match former.filter(|_| files.contains_key(key)) {

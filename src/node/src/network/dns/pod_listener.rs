@@ -85,12 +85,11 @@ async fn sync(context: &DnsContext, pod: Option<&Pod>) -> io::Result<()> {
     Ok(())
 }
 
-/// The pod's sandbox, once it has its network.
+/// The pod's sandbox, once it has its network. DNS does not depend on the state of the container.
 fn sandbox_of(context: &DnsContext, pod: &Pod) -> Option<Sandbox> {
     let uid = pod.metadata.uid.as_deref()?;
     let status = context.runtime.pod_status(&uid.into()).ok()?;
-    // Until a container exists, the plugin's result can be that of an earlier sandbox.
-    if status.phase != PodPhase::Ready || status.containers.is_empty() {
+    if status.phase != PodPhase::Ready {
         return None;
     }
 

@@ -3,14 +3,15 @@
 //! Its container only waits. [`crate::network::dns`] serves queries on its address, and finds it by its UID, which no
 //! pod from the API can have.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use client::{Informer, Subscription};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use net::NetConfig;
-use runtime::images::{FileSource, ImageFile};
+use runtime::spec::{Mount, MountKind, Propagation};
 use runtime::{ImageConfig, ImageError, ImageRef, Images};
 use serde_json::{Value, json};
 
@@ -22,7 +23,7 @@ use crate::network::dns::replacement::{self, MARKER, NAMESPACE};
 #[doc(hidden)]
 pub const DNS_POD_SUBCOMMAND: &str = "dns-pod";
 const SOURCE: &str = "dns";
-/// The image outlives upgrades. Change the tag if the container needs a newer executable.
+/// The image is empty. The node mounts rk's executable at [`PROGRAM`].
 const IMAGE: &str = "rk.local/dns-pod:1";
 const PROGRAM: &str = "/rk";
 const NOBODY: u32 = 65534;
@@ -78,16 +79,28 @@ pub(crate) fn is_dns_pod(pod: &Pod) -> bool {
     is_from_source(pod, SOURCE)
 }
 
-/// Builds the image from rk's executable, unless it exists. An image of that name that a pod has pulled is replaced.
-/// Blocks.
+/// Builds the image, unless it exists. An image of that name that a pod has pulled is replaced. Blocks.
 pub(crate) fn ensure_image(images: &Images) -> Result<(), ImageError> {
     let name: ImageRef = IMAGE.parse()?;
     if images.get_without_config(IMAGE).is_some_and(|image| image.is_preloaded_in(&name.repository())) {
         return Ok(());
     }
 
-    let program = ImageFile { path: PROGRAM.into(), mode: 0o755, source: FileSource::Host("/proc/self/exe".into()) };
-    images.add_layer_image(&name, &[program], &ImageConfig::default()).map(drop)
+    images.add_layer_image(&name, &[], &ImageConfig::default()).map(drop)
+}
+
+/// The mount of rk's executable. It is not a `hostPath` volume, which Pod Security admission would reject.
+pub(crate) fn program_mount() -> io::Result<Mount> {
+    let executable = std::env::current_exe()?;
+    // The kernel adds this suffix after an installer has replaced the file.
+    let replaced = executable.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
+
+    Ok(Mount {
+        destination: PROGRAM.into(),
+        kind: MountKind::Bind { source: replaced.unwrap_or(executable), recursive_readonly: false },
+        readonly: true,
+        propagation: Propagation::Private,
+    })
 }
 
 /// Provides the DNS pod, unless the servers have `--disable coredns`. A replacement has the same labels.
