@@ -85,9 +85,14 @@ fn until_dns_works(when: &str, namespace: &File) {
     assert_eq!(until(when, TIMEOUT, || in_namespace(namespace, look_up)), Ipv4Addr::new(10, 43, 0, 1));
 }
 
-/// Waits until the only pod that the usual rule selects has this address and restart count. Without one, the text is empty.
+/// Waits until rk has logged this message so many times.
+fn until_logged(server: &Server, message: &str, times: usize) {
+    until(message, TIMEOUT, || (server.log().matches(message).count() >= times).then_some(()).ok_or("not logged"));
+}
+
+/// Waits until the pods that the usual rule selects have these addresses.
 fn until_dns_pod_is(server: &Server, expected: &str) {
-    let status = "-o=jsonpath={range .items[*]}{.status.podIP}/{.status.containerStatuses[0].restartCount}{end}";
+    let status = "-o=jsonpath={.items[*].status.podIP}";
     let arguments = ["get", "pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns", status];
     server.kubectl(|kubectl| kubectl.until(TIMEOUT, &arguments, |text| text == expected));
 }
@@ -116,6 +121,13 @@ fn a_policy_that_selects_the_dns_pod_allows_dns() {
     let launcher = install_plugin(&server.folder.join("plugin"));
     server.start_executable(&launcher);
     server.api_answers();
+    until_dns_pod_is(server, DNS_POD_IP);
+
+    // After a reboot, a new sandbox gets the existing mirror pod.
+    server.stop(Signal::SIGKILL);
+    check(&mut server.kill_all(), None).expect("stop the pods");
+    server.start_executable(&launcher);
+    server.api_answers();
     allow_only_the_dns_pod(server);
 
     let uid = server.kubectl(|kubectl| {
@@ -125,26 +137,24 @@ fn a_policy_that_selects_the_dns_pod_allows_dns() {
         kubectl.ok(&["get", "pod", "client", "-o=jsonpath={.metadata.uid}"])
     });
     let pod = server.pod_namespace(&uid);
-    until_dns_pod_is(server, &format!("{DNS_POD_IP}/0"));
     until_dns_works("the policy allows DNS", &pod);
 
     // A crash of the DNS process must not lose the sockets that rk has adopted.
+    let starts = server.log().matches("cluster DNS is up").count();
     let traffic = Traffic::start("DNS", &pod, Ask::Name { servers: vec![CLUSTER_DNS], name: NAME.to_owned() });
     server.stop(Signal::SIGKILL);
     traffic.goes_on(2, TIMEOUT);
     server.start_executable(&launcher);
-    until("rk has started", TIMEOUT, || {
-        (server.log().matches("cluster DNS is up").count() == 2).then_some(()).ok_or("DNS is not configured")
-    });
+    until_logged(server, "cluster DNS is up", starts + 1);
     traffic.goes_on(2, TIMEOUT);
     traffic.never_failed("while rk restarts");
     drop(traffic);
     kill_processes(&server.host, DNS);
     until_dns_works("after a crash of the DNS process", &pod);
 
-    server.api_answers();
+    let sandboxes = server.log().matches("listens in the DNS pod").count();
     kill_dns_sandbox(server);
-    until_dns_pod_is(server, &format!("{DNS_POD_IP}/1"));
+    until_logged(server, "listens in the DNS pod", sandboxes + 1);
     until_dns_works("in a new sandbox with the same address", &pod);
     assert!(!server.log().contains("cannot repair a socket"));
 

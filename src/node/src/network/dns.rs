@@ -35,6 +35,7 @@ use crate::network::cni_networks::CniNetworks;
 use crate::network::ip_family::Family;
 use crate::network::service_changes::ServiceInformers;
 use crate::node_status::health::NodeHealth;
+use crate::pods::static_pods::PodSources;
 
 const PORT: u16 = 53;
 /// A port on which nothing listens.
@@ -50,6 +51,7 @@ pub(crate) struct DnsContext {
     pub(crate) data_plane: Arc<DataPlane>,
     pub(crate) runtime: Runtime,
     pub(crate) cni_networks: Arc<CniNetworks>,
+    pub(crate) pod_sources: Arc<PodSources>,
     /// The definition of the DNS pod, if this network mode has one.
     pub(crate) pod: Option<Arc<Pod>>,
     pub(crate) pod_listener: watch::Sender<Option<PodListener>>,

@@ -304,6 +304,7 @@ fn dns_context(pods: &PodContext, static_pods: &StaticPodContext, data_plane: &A
         data_plane: data_plane.clone(),
         runtime: pods.runtime.clone(),
         cni_networks: pods.cni_networks.clone(),
+        pod_sources: pods.static_pods.clone(),
         pod: static_pods.dns_pod.clone(),
         pod_listener: watch::Sender::default(),
     })

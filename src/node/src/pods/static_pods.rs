@@ -69,6 +69,11 @@ impl PodSources {
         (Self { api_pods, feed, self_test: SelfTestSource::default() }, pods)
     }
 
+    /// Subscribes to the pods from the API, which include mirror pods.
+    pub(crate) fn subscribe_to_api(&self) -> Subscription<Pod> {
+        self.api_pods.subscribe()
+    }
+
     /// The API's pod of this name, if it is bound to this node.
     pub(crate) fn api_pod(&self, context: &Context, key: &ObjectKey) -> Option<Arc<Pod>> {
         self.api_pods.get_key(key).filter(|pod| context.is_bound_here(pod))

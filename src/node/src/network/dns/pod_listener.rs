@@ -16,6 +16,7 @@ use tokio::sync::broadcast;
 
 use super::{DnsContext, INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, PORT};
 use crate::network::sleep;
+use crate::pods::static_pods::mirrored;
 
 /// The sockets in one sandbox of the DNS pod.
 pub(crate) struct PodListener {
@@ -48,6 +49,7 @@ pub(super) async fn run(context: &DnsContext) {
 
     context.pods.synced().await;
     let mut changes = context.pods.subscribe();
+    let mut mirror_changes = context.pod_sources.subscribe_to_api();
     let mut events = context.runtime.events();
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
 
@@ -66,6 +68,7 @@ pub(super) async fn run(context: &DnsContext) {
 
         let is_alive = tokio::select! {
             changed = pod_changed(&mut changes, &key) => changed.is_some(),
+            changed = pod_changed(&mut mirror_changes, &key) => changed.is_some(),
             is_alive = sandbox_changed(&mut events, uid) => is_alive,
             () = sleep(retry) => true,
         };
@@ -80,7 +83,7 @@ async fn sync(context: &DnsContext, pod: Option<&Pod>) -> io::Result<()> {
     listen(context, sandbox.as_ref()).await?;
 
     // Some plugins drop all traffic to a pod that is not in the API.
-    let ip = sandbox.map(|sandbox| sandbox.ip).filter(|ip| pod.is_some_and(|pod| is_published(pod, *ip)));
+    let ip = sandbox.map(|sandbox| sandbox.ip).filter(|ip| pod.is_some_and(|pod| is_published(context, pod, *ip)));
     redirect(context, ip).await;
     Ok(())
 }
@@ -97,9 +100,12 @@ fn sandbox_of(context: &DnsContext, pod: &Pod) -> Option<Sandbox> {
     Some(Sandbox { ip, netns: format!("/proc/{}/ns/net", status.shim_pid).into() })
 }
 
-/// Whether the mirror pod has this address. A static pod has the status of its mirror pod.
-fn is_published(pod: &Pod, ip: Ipv4Addr) -> bool {
-    let mut published = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
+/// Whether the mirror pod has this address.
+fn is_published(context: &DnsContext, pod: &Pod, ip: Ipv4Addr) -> bool {
+    let mirror = context.pod_sources.api_pod(context, &ObjectKey::of(pod));
+    let Some(mirror) = mirror.filter(|mirror| mirrored(mirror) == pod.metadata.uid.as_ref()) else { return false };
+
+    let mut published = mirror.status.iter().flat_map(|status| status.pod_ips.iter().flatten());
     published.any(|published| published.ip.parse() == Ok(ip))
 }
 
