@@ -15,6 +15,7 @@ use runtime::selinux::{Labels, Options};
 use runtime::spec::Mount;
 use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
 
+use super::static_pods::dns_pod;
 use super::worker::PodWorker;
 use super::{hooks, log_files};
 use crate::devices::gpu_injection::{self, InjectionError};
@@ -51,6 +52,8 @@ enum ContainerConfigError {
     File { path: PathBuf, source: io::Error },
     #[error("unable to find target container {0}")]
     Target(String),
+    #[error("cannot find rk's own executable")]
+    Executable(#[source] io::Error),
 }
 
 /// The reason why a container could not be started.
@@ -244,6 +247,13 @@ impl PodWorker {
         pod: &Arc<Pod>,
         container: &Container,
     ) -> Result<ImageRecord, Option<StartFailure>> {
+        if dns_pod::is_dns_pod(pod) {
+            let built = block_in_place::run(|| dns_pod::ensure_image(self.context.runtime.images()));
+            let describe =
+                |error: runtime::ImageError| format!("cannot build the image of the DNS pod: {}", format_error(&error));
+            built.map_err(|error| Some(StartFailure::new("CreateContainerError", describe(error))))?;
+        }
+
         let secrets = self.pull_secrets(pod);
         let context = self.context.clone();
         let mut fetching = pin!(async {
@@ -386,6 +396,9 @@ impl PodWorker {
             seccomp_root: &config.seccomp_root,
             node_memory: self.context.machine.memory,
         })?;
+        if dns_pod::is_dns_pod(pod) {
+            wanted.mounts.push(dns_pod::program_mount().map_err(ContainerConfigError::Executable)?);
+        }
         self.volumes.add_supplemental_groups(&mut wanted.user.supplementary);
         if restart_all::has_rule(pod) {
             wanted.annotations.insert(labels::RUN.to_owned(), self.runs.current.to_string());
