@@ -86,6 +86,12 @@ impl ApiObjects {
         self.of_kind("Service").flat_map(|service| parsed(&service["spec"]["clusterIPs"])).collect()
     }
 
+    /// With `--disable coredns`, nodes serve this address until a Service has it.
+    pub(super) fn reserved_dns_address(&self) -> Option<IpAddr> {
+        let mut services = self.of_kind("Service");
+        services.find_map(|service| text(&service["metadata"]["annotations"]["rk.io/cluster-dns"]).parse().ok())
+    }
+
     /// The addresses of all unfinished pods, and of the endpoints that a test has written itself.
     pub(super) fn backend_addresses(&self) -> BTreeSet<IpAddr> {
         let pods = self.of_kind("Pod").map(Pod::from_object).filter(|pod| !pod.is_finished);

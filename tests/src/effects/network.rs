@@ -33,12 +33,15 @@ fn check_namespaces(node: &Node<'_>) -> Vec<String> {
 }
 
 fn check_bridge_ports(node: &Node<'_>) -> Vec<String> {
-    let mut command = node.machine.host.command("ip");
-    command.args(["-brief", "link", "show", "type", "veth", "master", "rk0"]);
+    let links = |filter: &[&str]| run(node.machine.host.command("ip").args(["-brief", "link", "show"]).args(filter), None);
 
-    // With a CNI plugin, rk has no bridge.
-    let Ok(ports) = run(&mut command, None) else { return Vec::new() };
+    // With a CNI plugin, rk0 is not a bridge.
+    let bridges = links(&["type", "bridge"]).unwrap_or_default();
+    if !bridges.lines().any(|line| line.starts_with("rk0 ")) {
+        return Vec::new();
+    }
 
+    let ports = links(&["type", "veth", "master", "rk0"]).unwrap_or_default();
     let pods = namespaces(node).iter().filter(|uid| node.expected.is_active(uid)).count();
     if ports.lines().count() == pods {
         Vec::new()
@@ -68,7 +71,7 @@ fn check_rules(node: &Node<'_>) -> Vec<String> {
         }
 
         let is_service_address = service_cidrs.iter().any(|cidr| cidr.contains(address));
-        if is_service_address && !cluster_ips.contains(address) {
+        if is_service_address && !cluster_ips.contains(address) && objects.reserved_dns_address() != Some(*address) {
             found.push(format!("a rule names {address}, which is the cluster IP of no Service"));
         }
     }
