@@ -21,6 +21,8 @@ mod download;
 mod endpoint;
 mod gc;
 mod import;
+#[doc(hidden)]
+pub mod lenient_json;
 mod manifest;
 mod mount;
 mod peer_registry;

@@ -12,7 +12,8 @@ use super::registry::Session;
 use super::store::Store;
 use super::{ImageError, Progress};
 use crate::dir_tree::discard;
-use http::StatusCode;
+use http::header::CONTENT_RANGE;
+use http::{Response, StatusCode};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -167,7 +168,7 @@ async fn fetch(
     if !complete {
         let from = (done > 0).then_some(done);
         let response = session.get(&format!("blobs/{}", layer.digest), &[], from).await?;
-        if response.status() == StatusCode::RANGE_NOT_SATISFIABLE || (done > 0 && response.status() == StatusCode::OK) {
+        if response.status() == StatusCode::RANGE_NOT_SATISFIABLE || (done > 0 && starts_over(&response)) {
             discard(partial);
             (hasher, done) = (Sha256::new(), 0);
         }
@@ -196,8 +197,17 @@ async fn fetch(
     Ok(())
 }
 
+/// Whether the response to a range request has the blob from its first byte. Some servers send a part with 200, and
+/// some send the whole blob with 206, so `Content-Range` takes precedence.
+fn starts_over<B>(response: &Response<B>) -> bool {
+    let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
+    let first_byte = range.and_then(|range| range.strip_prefix("bytes ")?.split_once('-')?.0.parse::<u64>().ok());
+
+    first_byte.map_or(response.status() == StatusCode::OK, |first_byte| first_byte == 0)
+}
+
 async fn copy(
-    response: http::Response<hyper::body::Incoming>,
+    response: Response<hyper::body::Incoming>,
     (dir, file): (&Path, &mut BufWriter<File>),
     layer: BlobRef,
     hasher: &mut Sha256,
@@ -267,5 +277,15 @@ mod tests {
         let _claim = PartialFileLock::try_acquire(&busy).unwrap();
         remove_stale(dir.path());
         assert!(!old.exists() && new.exists() && busy.exists());
+    }
+
+    #[test]
+    fn content_range_decides_whether_a_download_is_resumed() {
+        for (status, range, expected) in
+            [(200, "", true), (206, "", false), (200, "bytes 5-9/10", false), (206, "bytes 0-9/10", true)]
+        {
+            let response = Response::builder().status(status).header(CONTENT_RANGE, range).body(()).unwrap();
+            assert_eq!(starts_over(&response), expected, "{status} {range}");
+        }
     }
 }

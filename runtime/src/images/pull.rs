@@ -17,6 +17,7 @@ use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig,
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -489,6 +490,7 @@ impl Source {
             authorization: Mutex::new(None),
             marks: self.marks.clone(),
             attempts: self.attempts,
+            has_failed_login: AtomicBool::new(false),
         }
     }
 }

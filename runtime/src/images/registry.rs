@@ -21,6 +21,7 @@ use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MAX_REDIRECTS: usize = 10;
@@ -49,6 +50,8 @@ pub(super) struct Session<'a> {
     pub marks: Option<HeaderValue>,
     /// The maximum attempts per request.
     pub attempts: u32,
+    /// Whether the token service may have refused the password. Requests are then not retried.
+    pub has_failed_login: AtomicBool,
 }
 
 impl Client {
@@ -203,6 +206,10 @@ impl Session<'_> {
         loop {
             attempt += 1;
             let result = self.request_once(template).await;
+            if self.has_failed_login.load(Ordering::Relaxed) {
+                return result;
+            }
+
             let wait = result.as_ref().err().and_then(|error| retry_delay(error, attempt, self.attempts));
             match wait {
                 Some(pause) => tokio::time::sleep(pause).await,

@@ -57,6 +57,8 @@ struct Registry {
     requires_oauth: bool,
     /// Whether a wrong password gets 429, with a `Retry-After` of two hours.
     throttles_failed_logins: bool,
+    /// The status of all token requests.
+    token_status: Option<u16>,
 }
 
 impl Registry {
@@ -159,6 +161,9 @@ impl Registry {
             return response;
         }
         if path == "/token" {
+            if let Some(status) = self.token_status {
+                return reply(StatusCode::from_u16(status).unwrap(), b"");
+            }
             if let Some(server) = &self.token_redirect {
                 return redirect(server, request);
             }
@@ -307,6 +312,22 @@ async fn authenticates_with_basic_and_token_auth() {
         let refused = runtime.images().pull(&registry.name(), &wrong, |_| ()).await.unwrap_err();
         assert!(refused.to_string().contains("unauthorized"), "{refused}");
         runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap();
+    }
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_password_is_sent_only_once() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let runtime = fresh(&host, RegistriesConfig::default()).await;
+
+    for status in [401, 403, 429, 500] {
+        let registry = Registry { token_status: Some(status), ..Registry::new(AuthMode::Bearer) }.listen(None).await;
+        runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap_err();
+        assert_eq!(registry.count("/token"), 1, "{status}");
     }
     host.close().await;
 }

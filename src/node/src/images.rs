@@ -202,7 +202,8 @@ pub(crate) async fn ensure(
         return Err(no_image("InvalidImageName", message, 60));
     };
     let present = context.runtime.images().get_or_await_preload(&reference.to_string()).await.map(without_metadata);
-    let credentials = credentials(&reference, pull_secrets);
+    let secrets::PodCredentials { matching, unusable } = secrets::for_image(&reference.to_string(), pull_secrets);
+    let credentials = with_grants(matching);
     let grants: Vec<String> = credentials.iter().flat_map(|(_, grants)| grants.iter().cloned()).collect();
     let verification = &context.config.image_verification;
     let is_local = reference.domain() == pull_authorization::LOCAL_IMAGE_DOMAIN;
@@ -223,7 +224,7 @@ pub(crate) async fn ensure(
         event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
         return Err(no_image("ErrImageNeverPull", message, 10));
     }
-    pull(context, pod, container, &reference, &credentials, pull_secrets).await
+    pull(context, pod, container, &reference, &credentials, &unusable).await
 }
 
 /// The pod worker holds the record while it waits for other images.
@@ -251,14 +252,13 @@ pub(crate) fn repo_digest(runtime: &Runtime, id: &str, image: &str) -> Option<St
 /// A credential and the grants that a pull with it records.
 type Credential = (Auth, Vec<String>);
 
-/// All credentials that match the registry, or anonymous access if none does.
-fn credentials(reference: &ImageRef, pull_secrets: &[std::sync::Arc<Secret>]) -> Vec<Credential> {
+/// The credentials that match the registry, or anonymous access if none does.
+fn with_grants(matching: Vec<(Auth, &Secret)>) -> Vec<Credential> {
     let marked = |(auth, secret): (Auth, &Secret)| {
         let grants = pull_authorization::grants_for(&auth, Some(secret));
         (auth, grants)
     };
-    let mut found: Vec<Credential> =
-        secrets::matching(&reference.to_string(), pull_secrets).into_iter().map(marked).collect();
+    let mut found: Vec<Credential> = matching.into_iter().map(marked).collect();
     if found.is_empty() {
         found.push((Auth::Anonymous, pull_authorization::grants_for(&Auth::Anonymous, None)));
     }
@@ -271,7 +271,7 @@ async fn pull(
     container: &Container,
     reference: &ImageRef,
     credentials: &[Credential],
-    pull_secrets: &[Arc<Secret>],
+    unusable_secrets: &[&str],
 ) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
@@ -307,7 +307,7 @@ async fn pull(
             Ok(record)
         }
         Err(error) => {
-            let unusable = secrets::unusable(pull_secrets).join(", ");
+            let unusable = unusable_secrets.join(", ");
             if !unusable.is_empty() {
                 let message = format!("Some image pull secrets ({unusable}) contain no valid registry credentials.");
                 event(EventType::Warning, "FailedToRetrieveImagePullSecret", message);

@@ -4,6 +4,7 @@ use super::location::Location;
 use super::retry::response_error;
 use super::{MAX_REDIRECTS, Session, headers, read_body, request};
 use crate::images::connect::TransportSecurity;
+use crate::images::lenient_json::{self, ValueReader};
 use crate::images::{Auth, ImageError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,8 +13,9 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::{Map, Value};
+use serde::de::MapAccess;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 const MAX_TOKEN: usize = 1 << 20;
 
@@ -79,6 +81,11 @@ impl Session<'_> {
         let response = Box::pin(self.request_token(auth, challenge, &realm)).await?;
         let status = response.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            // Some servers respond to a wrong password in these ways, and each retry would count toward a lockout.
+            let may_be_refusal = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::INTERNAL_SERVER_ERROR);
+            if may_be_refusal && matches!(auth, Auth::Basic { .. }) {
+                self.has_failed_login.store(true, Ordering::Relaxed);
+            }
             return Err(response_error(response, &realm.authority, realm.path()).await);
         }
         if !status.is_success() {
@@ -87,14 +94,11 @@ impl Session<'_> {
         let body = read_body(response, MAX_TOKEN).await?;
         let body = body.ok_or_else(|| malformed("the response of the token service is larger than 1 MiB"))?;
 
-        // Do not include serde's message, which could quote the token. Like Go, ignore what follows the first value.
-        let fields = serde_json::Deserializer::from_slice(&body).into_iter::<Map<String, Value>>().next();
-        let fields =
-            fields.and_then(Result::ok).ok_or_else(|| malformed("the token service returned an invalid response"))?;
-        find_token(&fields).map(str::to_owned).ok_or_else(|| malformed("the token service returned no token"))
+        find_token(&body).map_err(malformed)
     }
 
-    /// Uses Docker's GET request. Identity tokens, and servers that refuse that request, need OAuth's POST request.
+    /// Uses Docker's GET request. Identity tokens, and servers that do not support that request, need OAuth's POST
+    /// request. A password that the server has refused is not sent again.
     async fn request_token(
         &self,
         auth: &Auth,
@@ -114,7 +118,7 @@ impl Session<'_> {
             Auth::Basic { username, password } => {
                 let credentials = headers(&[(AUTHORIZATION, basic(username, password).as_str())]);
                 let response = self.send_to_realm(with_query, credentials, None).await?;
-                if !matches!(response.status().as_u16(), 400 | 401 | 403 | 404 | 405 | 501) {
+                if !matches!(response.status().as_u16(), 400 | 404 | 405 | 501) {
                     return Ok(response);
                 }
                 format!("password&username={}&password={}", encode(username), encode(password))
@@ -176,12 +180,32 @@ fn with_token_query(realm: &Location, service: &str, scopes: &[&str]) -> Locatio
     Location { target: format!("{}{separator}{}", realm.target, parameters.join("&")), ..realm.clone() }
 }
 
-/// As in containerd, `access_token` comes first, an empty token is absent, and the case of a key does not matter.
-fn find_token(fields: &Map<String, Value>) -> Option<&str> {
-    ["access_token", "token"].into_iter().find_map(|name| {
-        let mut matching = fields.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
-        matching.find_map(|(_, value)| value.as_str().filter(|token| !token.is_empty()))
-    })
+/// The response of a token service. As in Go, the case of a field's name does not matter.
+#[derive(Default)]
+struct TokenResponse {
+    access_token: String,
+    token: String,
+}
+
+impl ValueReader for TokenResponse {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, object: &mut A) -> Result<(), A::Error> {
+        match name.to_ascii_lowercase().as_str() {
+            "access_token" => lenient_json::read(object, &mut self.access_token),
+            "token" => lenient_json::read(object, &mut self.token),
+            _ => lenient_json::skip(object),
+        }
+    }
+}
+
+/// As in containerd, `access_token` comes first, an empty token is absent, and what follows the object is ignored.
+fn find_token(body: &[u8]) -> Result<String, &'static str> {
+    let mut response = TokenResponse::default();
+    if !lenient_json::read_object(&mut serde_json::Deserializer::from_slice(body), &mut response) {
+        return Err("the token service returned an invalid response");
+    }
+
+    let tokens = [response.access_token, response.token];
+    tokens.into_iter().find(|token| !token.is_empty()).ok_or("the token service returned no token")
 }
 
 fn encode(text: &str) -> String {
@@ -265,10 +289,13 @@ mod tests {
             (r#"{"token": "", "access_token": "a"}"#, Some("a")),
             (r#"{"token": "t", "access_token": "a"}"#, Some("a")),
             (r#"{"Token": "t", "access_token": null}"#, Some("t")),
+            (r#"{"token": "t", "access_token": [{"token": "a"}], "expires_in": "60"} ignored"#, Some("t")),
+            (r#"{"token": "old", "token": "t", "token": null, "token": -1.5, "token": true}"#, Some("t")),
             (r#"{"token": ""}"#, None),
+            (r#"{"token": "t""#, None),
+            (r#""t""#, None),
         ] {
-            let fields: Map<String, Value> = serde_json::from_str(json).unwrap();
-            assert_eq!(find_token(&fields), expected, "{json}");
+            assert_eq!(find_token(json.as_bytes()).ok().as_deref(), expected, "{json}");
         }
     }
 

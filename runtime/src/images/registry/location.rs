@@ -1,4 +1,7 @@
 //! Resolves the URLs of redirects and token servers (RFC 3986, section 5), and decides which may get credentials. Pure.
+//!
+//! The signature of a blob URL covers its exact bytes. The `url` crate is not used, because it escapes `'` in a query,
+//! replaces backslashes in a path, and drops a default port from the `Host` header.
 
 use crate::images::ImageError;
 use crate::images::connect::TransportSecurity;
@@ -117,6 +120,7 @@ mod tests {
             ("/a b//c%2F#part", "r.lab/a%20b//c%2F", true),
             ("//cdn.r.lab/a", "cdn.r.lab/a", false),
             ("HTTPS://r.lab:8443?a", "r.lab:8443/?a", false),
+            ("https://s3.lab:443/a/%2e%2e/b?name=UTF-8''c+%2f", "s3.lab:443/a/%2e%2e/b?name=UTF-8''c+%2f", false),
             ("http://r.lab/a", "r.lab/a", false),
         ] {
             let next = follow(reference).unwrap();

@@ -11,37 +11,46 @@ use super::{Credential, pull_authorization, secrets};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Adds the node's credentials for `image` after those of the pod's Secrets, and before anonymous access.
+/// Adds the node's credentials for `image` after those of the pod's Secrets, and before anonymous access. A repeated
+/// credential is left out, because a wrong password would count as another failed login.
 pub(super) async fn added_to(of_pod: &[Credential], directory: &Path, image: &str) -> Vec<Credential> {
     let mut all = of_pod.to_vec();
-    for auth in secrets::select(image, load(directory).await) {
+    for auth in load(directory, image).await {
         let grants = pull_authorization::grants_for(&auth, None);
         all.push((auth, grants));
     }
 
-    all.sort_by_key(|(auth, _)| *auth == Auth::Anonymous);
-    all
+    let mut distinct: Vec<Credential> = Vec::new();
+    for (auth, grants) in all {
+        if distinct.iter().all(|(earlier, _)| *earlier != auth) {
+            distinct.push((auth, grants));
+        }
+    }
+
+    distinct.sort_by_key(|(auth, _)| *auth == Auth::Anonymous);
+    distinct
 }
 
 /// As in the kubelet, only the first valid file counts.
-async fn load(directory: &Path) -> secrets::Keyring {
+async fn load(directory: &Path, image: &str) -> Vec<Auth> {
     for name in ["config.json", secrets::LEGACY_NAME] {
         let path = directory.join(name);
-        match read(&path, name).await {
-            Ok(keyring) => return keyring,
+        match read(&path, name, image).await {
+            Ok(credentials) => return credentials,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read registry credentials"),
         }
     }
-    secrets::Keyring::new()
+    Vec::new()
 }
 
-async fn read(path: &Path, name: &str) -> io::Result<secrets::Keyring> {
+async fn read(path: &Path, name: &str, image: &str) -> io::Result<Vec<Auth>> {
     let file = tokio::fs::File::open(path).await?;
     let mut json = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut json).await?;
 
-    secrets::parse(name, &json).ok_or_else(|| io::Error::other("the file must be a JSON object of at most 1 MiB"))
+    let credentials = secrets::parse(name, &json, image).map(secrets::Keyring::into_credentials);
+    credentials.ok_or_else(|| io::Error::other("the file must be a JSON object of at most 1 MiB"))
 }
 
 #[cfg(test)]
@@ -65,5 +74,15 @@ mod tests {
             assert_eq!(all[1], (auth, vec![runtime::images::ANONYMOUS_MARK.to_owned()]), "{json}");
             assert_eq!(added_to(&of_pod, directory.path(), "other.lab/app:1").await, of_pod);
         }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_password_is_tried_once() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("config.json"), r#"{"auths": {"reg.lab": {"auth": "Yjp5"}}}"#).unwrap();
+        let auth = Auth::Basic { username: "b".into(), password: "y".into() };
+        let of_pod = ["first", "second"].map(|grant| (auth.clone(), vec![grant.to_owned()]));
+
+        assert_eq!(added_to(&of_pod, directory.path(), "reg.lab/app:1").await, of_pod[..1]);
     }
 }

@@ -1,80 +1,162 @@
 //! Registry credentials from a pod's `imagePullSecrets` and from Docker configuration files. Pure.
 //!
-//! As in Go, the case of a field's name does not matter, and a null field is absent.
+//! As in Go, the case of a field's name does not matter, and a null field is absent. A tenant writes the Secrets, so
+//! the parser keeps only the few entries that a pull will try.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Secret;
 use runtime::Auth;
-use serde_json::{Map, Value};
+use runtime::images::lenient_json::{self, ValueReader};
+use serde::de::MapAccess;
 
 /// The name of the old format, which has no `auths` object around its entries.
 pub(super) const LEGACY_NAME: &str = ".dockercfg";
 
-/// Credentials, each with its registry key.
-pub(super) type Keyring = Vec<(String, Auth)>;
+/// How many credentials one pull takes from the pod's Secrets, and how many from the node's file. A Secret has room for
+/// thousands, and each one costs requests to the registry.
+const MAX_CREDENTIALS: usize = 16;
 
-/// Returns the credentials that match `image` (a canonical name), each with its Secret, most specific first.
-pub(super) fn matching<'a>(image: &str, secrets: &'a [Arc<Secret>]) -> Vec<(Auth, &'a Secret)> {
-    let entries = secrets
-        .iter()
-        .flat_map(|secret| keyring(secret).into_iter().map(move |(registry, auth)| (registry, (auth, &**secret))));
-    select(image, entries)
+/// Credentials with a lower rank are tried first: keys without wildcards, and then longer paths.
+type Rank = (bool, Reverse<usize>);
+
+/// What a pod's Secrets contain for one image.
+pub(super) struct PodCredentials<'a> {
+    /// The matching credentials, each with its Secret, most specific first.
+    pub(super) matching: Vec<(Auth, &'a Secret)>,
+    /// The names of the Secrets that have no credentials for any registry.
+    pub(super) unusable: Vec<&'a str>,
 }
 
-/// Returns the values whose registry key matches `image`, most specific first.
-pub(super) fn select<T>(image: &str, entries: impl IntoIterator<Item = (String, T)>) -> Vec<T> {
-    let mut found = Vec::new();
-    for (registry, value) in entries {
-        if let Some(weight) = match_specificity(&registry, image) {
-            found.push(((registry.contains('*'), Reverse(weight)), value));
+/// Reads each Secret once. `image` is a canonical name.
+pub(super) fn for_image<'a>(image: &str, secrets: &'a [Arc<Secret>]) -> PodCredentials<'a> {
+    let mut best = Vec::new();
+    let mut unusable = Vec::new();
+
+    for secret in secrets {
+        let read = |name: &str| parse(name, &secret.data.as_ref()?.get(name)?.0, image);
+        let keyring = read(".dockerconfigjson").or_else(|| read(LEGACY_NAME));
+
+        match keyring.filter(|keyring| keyring.has_credentials) {
+            Some(keyring) => {
+                for (rank, found) in keyring.best {
+                    insert_ranked(&mut best, rank, (found.auth, &**secret));
+                }
+            }
+            None => unusable.push(secret.metadata.name.as_deref().unwrap_or_default()),
         }
     }
 
-    found.sort_by_key(|(rank, _)| *rank);
-    found.into_iter().map(|(_, value)| value).collect()
+    PodCredentials { matching: best.into_iter().map(|(_, credential)| credential).collect(), unusable }
 }
 
-/// The names of the Secrets that have no credentials for any registry.
-pub(super) fn unusable(secrets: &[Arc<Secret>]) -> Vec<&str> {
-    let empty = secrets.iter().filter(|secret| keyring(secret).is_empty());
-    empty.map(|secret| secret.metadata.name.as_deref().unwrap_or_default()).collect()
-}
-
-fn keyring(secret: &Secret) -> Keyring {
-    let read = |name: &str| parse(name, &secret.data.as_ref()?.get(name)?.0);
-    read(".dockerconfigjson").or_else(|| read(LEGACY_NAME)).unwrap_or_default()
+/// Inserts after the values of the same rank, and keeps the list within [`MAX_CREDENTIALS`].
+fn insert_ranked<T>(best: &mut Vec<(Rank, T)>, rank: Rank, value: T) {
+    let index = best.partition_point(|(other, _)| *other <= rank);
+    best.insert(index, (rank, value));
+    best.truncate(MAX_CREDENTIALS);
 }
 
 /// Parses the file or Secret key `name`. `None` if it is not a JSON object. An invalid entry does not affect the others.
-pub(super) fn parse(name: &str, json: &[u8]) -> Option<Keyring> {
-    let document: Map<String, Value> = serde_json::from_str(&String::from_utf8_lossy(json)).ok()?;
-    let entries =
-        if name == LEGACY_NAME { Some(&document) } else { fields(&document, "auths").find_map(Value::as_object) };
+pub(super) fn parse<'a>(name: &str, json: &[u8], image: &'a str) -> Option<Keyring<'a>> {
+    let text = String::from_utf8_lossy(json);
+    let mut document = serde_json::Deserializer::from_str(&text);
+    let mut keyring = Keyring { image, best: Vec::new(), has_credentials: false };
 
-    let mut keyring = Keyring::new();
-    for (registry, entry) in entries.into_iter().flatten() {
-        let found = entry.as_object().map(credentials).unwrap_or_default();
-        keyring.extend(found.into_iter().map(|auth| (registry.clone(), auth)));
+    let is_object = if name == LEGACY_NAME {
+        lenient_json::read_object(&mut document, &mut keyring)
+    } else {
+        lenient_json::read_object(&mut document, &mut DockerConfig { auths: &mut keyring })
+    };
+    (is_object && document.end().is_ok()).then_some(keyring)
+}
+
+/// The top level of `config.json`.
+struct DockerConfig<'a, 'image> {
+    auths: &'a mut Keyring<'image>,
+}
+
+impl ValueReader for DockerConfig<'_, '_> {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, object: &mut A) -> Result<(), A::Error> {
+        if name.eq_ignore_ascii_case("auths") {
+            lenient_json::read(object, self.auths)
+        } else {
+            lenient_json::skip(object)
+        }
     }
-    Some(keyring)
 }
 
-fn fields<'a>(object: &'a Map<String, Value>, name: &'static str) -> impl Iterator<Item = &'a Value> {
-    object.iter().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+/// The credentials of one file that match an image.
+pub(super) struct Keyring<'a> {
+    image: &'a str,
+    best: Vec<(Rank, KeyringEntry)>,
+    /// Whether the file has credentials for any registry.
+    has_credentials: bool,
 }
 
-/// `auth` overrides `username` and `password`. The kubelet ignores `identitytoken`, so the password is tried too.
-fn credentials(entry: &Map<String, Value>) -> Vec<Auth> {
-    let text = |name: &'static str| fields(entry, name).filter_map(Value::as_str).find(|text| !text.is_empty());
-    let token = text("identitytoken").map(|token| Auth::IdentityToken(token.to_owned()));
-    let basic = text("auth").and_then(Auth::from_docker).or_else(|| {
-        let password = text("password").unwrap_or_default().to_owned();
-        Some(Auth::Basic { username: text("username")?.to_owned(), password })
-    });
+struct KeyringEntry {
+    registry: String,
+    auth: Auth,
+}
 
-    token.into_iter().chain(basic).collect()
+impl Keyring<'_> {
+    /// The most specific credentials come first.
+    pub(super) fn into_credentials(self) -> Vec<Auth> {
+        self.best.into_iter().map(|(_, entry)| entry.auth).collect()
+    }
+}
+
+impl ValueReader for Keyring<'_> {
+    fn member<'de, A: MapAccess<'de>>(&mut self, registry: &str, object: &mut A) -> Result<(), A::Error> {
+        let mut fields = AuthFields::default();
+        lenient_json::read(object, &mut fields)?;
+
+        let credentials = fields.into_credentials();
+        self.has_credentials |= !credentials.is_empty();
+
+        let Some(specificity) = match_specificity(registry, self.image) else { return Ok(()) };
+        let rank = (registry.contains('*'), Reverse(specificity));
+
+        // As in Go, a repeated key replaces the earlier entry.
+        self.best.retain(|(_, entry)| entry.registry != registry);
+        for auth in credentials {
+            insert_ranked(&mut self.best, rank, KeyringEntry { registry: registry.to_owned(), auth });
+        }
+        Ok(())
+    }
+}
+
+/// The fields of one registry's entry. An absent field is empty.
+#[derive(Default)]
+struct AuthFields {
+    auth: String,
+    username: String,
+    password: String,
+    identity_token: String,
+}
+
+impl AuthFields {
+    /// `auth` overrides `username` and `password`. The kubelet ignores `identitytoken`, so the password is tried too.
+    fn into_credentials(self) -> Vec<Auth> {
+        let Self { auth, username, password, identity_token } = self;
+        let token = (!identity_token.is_empty()).then_some(Auth::IdentityToken(identity_token));
+        let separate = (!username.is_empty()).then_some(Auth::Basic { username, password });
+
+        token.into_iter().chain(Auth::from_docker(&auth).or(separate)).collect()
+    }
+}
+
+impl ValueReader for AuthFields {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, object: &mut A) -> Result<(), A::Error> {
+        match name.to_ascii_lowercase().as_str() {
+            "auth" => lenient_json::read(object, &mut self.auth),
+            "username" => lenient_json::read(object, &mut self.username),
+            "password" => lenient_json::read(object, &mut self.password),
+            "identitytoken" => lenient_json::read(object, &mut self.identity_token),
+            _ => lenient_json::skip(object),
+        }
+    }
 }
 
 /// How specifically `registry`, a key of the Docker configuration, matches the image. `None` if it does not match.
@@ -129,7 +211,7 @@ mod tests {
     }
 
     fn found(image: &str, secrets: &[Arc<Secret>]) -> Vec<Auth> {
-        matching(image, secrets).into_iter().map(|(auth, _)| auth).collect()
+        for_image(image, secrets).matching.into_iter().map(|(auth, _)| auth).collect()
     }
 
     #[test]
@@ -142,13 +224,13 @@ mod tests {
         let basic = |u: &str, p: &str| Auth::Basic { username: u.into(), password: p.into() };
         assert_eq!(got, [basic("b", "y"), basic("a", "x")]);
         assert_eq!(found("reg.example:5000/other/app:1", &secrets), [basic("a", "x")]);
-        assert!(matching("elsewhere/app:1", &secrets).is_empty());
+        assert!(found("elsewhere/app:1", &secrets).is_empty());
     }
 
     #[test]
     fn docker_hub_aliases_match() {
         let secrets = secret(r#"{"auths": {"https://index.docker.io/v1/": {"username": "u", "password": "p"}}}"#);
-        assert_eq!(matching("docker.io/library/busybox:latest", &secrets).len(), 1);
+        assert_eq!(found("docker.io/library/busybox:latest", &secrets).len(), 1);
     }
 
     #[test]
@@ -168,8 +250,8 @@ mod tests {
 
     #[test]
     fn malformed_secrets_yield_no_credentials() {
-        assert!(matching("docker.io/library/x:1", &secret("{nonsense")).is_empty());
-        assert_eq!(unusable(&secret("{nonsense")).len(), 1);
+        assert!(found("docker.io/library/x:1", &secret("{nonsense")).is_empty());
+        assert_eq!(for_image("reg.lab/app:1", &secret("{nonsense")).unusable.len(), 1);
     }
 
     #[test]
@@ -199,10 +281,30 @@ mod tests {
             r#"{"auth": "Yjp5", "username": "old", "password": "old"}"#,
             r#"{"auth": "Yjp5", "identitytoken": "expired"}"#,
             r#"{"auth": "", "auth": "Yjp5"}"#,
+            r#"{"auth": "Yjp5", "username": 7, "password": {"auth": "YTp4"}, "email": [false]}"#,
         ] {
             let secrets = secret(&format!(r#"{{"Auths": {{"other.lab": null, "reg.lab": {entry}}}}}"#));
             assert_eq!(found("reg.lab/app:1", &secrets).last(), Some(&expected), "{entry}");
-            assert!(unusable(&secrets).is_empty());
+            assert!(for_image("unknown.lab/app:1", &secrets).unusable.is_empty());
         }
+    }
+
+    #[test]
+    fn a_repeated_registry_key_replaces_the_earlier_entry() {
+        let secrets = secret(r#"{"auths": {"reg.lab": {"auth": "YTp4"}, "reg.lab": {"auth": "Yjp5"}}}"#);
+        assert_eq!(found("reg.lab/app:1", &secrets), [Auth::Basic { username: "b".into(), password: "y".into() }]);
+    }
+
+    #[test]
+    fn only_the_most_specific_credentials_are_kept() {
+        let entry = |stars: usize| format!(r#""reg.{}": {{"username": "wildcard"}}"#, "*".repeat(stars));
+        let wildcards: Vec<_> = (1..100).map(entry).collect();
+        let json = format!(r#"{{"auths": {{{}, "reg.lab": {{"username": "exact"}}}}}}"#, wildcards.join(","));
+        let secrets = [secret(&json), secret(&json)].concat();
+
+        let credentials = found("reg.lab/app:1", &secrets);
+        let exact = Auth::Basic { username: "exact".into(), password: String::new() };
+        assert_eq!(credentials.len(), MAX_CREDENTIALS);
+        assert_eq!(credentials[..2], [exact.clone(), exact]);
     }
 }
