@@ -7,13 +7,17 @@ use std::fs::TryLockError;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{Disk, DiskFile, Files, Mode};
 
 type FlushHook = dyn Fn() -> io::Result<()> + Send + Sync;
 
 #[derive(Clone)]
-pub(crate) struct FaultyDisk(Arc<FlushHook>);
+pub(crate) struct FaultyDisk {
+    flushed: Arc<FlushHook>,
+    simulated_latency: Option<Duration>,
+}
 
 impl fmt::Debug for FaultyDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -24,7 +28,12 @@ impl fmt::Debug for FaultyDisk {
 impl FaultyDisk {
     /// Calls `flushed` in place of every flush of a log segment.
     pub(crate) fn with_flush_hook(flushed: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self(Arc::new(flushed)))
+        Arc::new(Self { flushed: Arc::new(flushed), simulated_latency: None })
+    }
+
+    /// The same disk without threads. Each operation takes `latency` on tokio's clock, which a test can pause.
+    pub(crate) fn with_simulated_latency(&self, latency: Duration) -> Arc<Self> {
+        Arc::new(Self { simulated_latency: Some(latency), ..self.clone() })
     }
 }
 
@@ -66,6 +75,14 @@ impl Disk for FaultyDisk {
     fn boot_id(&self) -> String {
         Files.boot_id()
     }
+
+    fn is_instant(&self) -> bool {
+        self.simulated_latency.is_some()
+    }
+
+    fn pretended(&self) -> Duration {
+        self.simulated_latency.unwrap_or_default()
+    }
 }
 
 #[derive(Debug)]
@@ -92,7 +109,7 @@ impl DiskFile for Segment {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        (self.disk.0)()
+        (self.disk.flushed)()
     }
 
     fn sync_all(&self) -> io::Result<()> {

@@ -548,23 +548,22 @@ mod tests {
     async fn sequential_clients_share_flushes() {
         const CLIENTS: usize = 8;
         const ROUNDS: usize = 40;
+        const FLUSH_TIME: Duration = Duration::from_millis(4);
         let dir = tempfile::tempdir().unwrap();
         let flushes = Arc::new(AtomicUsize::new(0));
         let counted = flushes.clone();
         let flush = move || {
             counted.fetch_add(1, Ordering::SeqCst);
-            // Long enough for other requests to arrive.
-            std::thread::sleep(Duration::from_millis(2));
             Ok(())
         };
-        let store = Store::open(Config { disk: FaultyDisk::with_flush_hook(flush), ..Config::new(dir.path(), 1) })
-            .await
-            .unwrap();
+        let disk = FaultyDisk::with_flush_hook(flush).with_simulated_latency(FLUSH_TIME);
+        let store = Store::open(Config { disk, ..Config::new(dir.path(), 1) }).await.unwrap();
         let before = flushes.load(Ordering::SeqCst);
         let mut clients = tokio::task::JoinSet::new();
         for client in 0..CLIENTS {
             if client == CLIENTS / 2 {
-                until("a flush for the first half", || flushes.load(Ordering::SeqCst) > before).await;
+                // The second half arrives during the first flush.
+                tokio::time::sleep(FLUSH_TIME / 2).await;
             }
             let store = store.clone();
             clients.spawn(async move {
@@ -578,7 +577,7 @@ mod tests {
         }
         let shared = flushes.load(Ordering::SeqCst) - before;
         // If the clients split into two alternating groups, there would be twice as many flushes.
-        assert!((ROUNDS..ROUNDS * 3 / 2).contains(&shared), "{shared}");
+        assert!((ROUNDS..=ROUNDS + 2).contains(&shared), "{shared}");
         store.shutdown().await;
     }
 
