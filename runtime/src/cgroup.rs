@@ -6,7 +6,7 @@
 mod limits;
 mod namespace_root;
 mod nested;
-mod stats;
+pub(crate) mod stats;
 mod v2_devices;
 
 use crate::mountinfo;

@@ -50,9 +50,13 @@ impl Cgroups {
         }
     }
 
-    pub(crate) fn memory_stats(&self, path: &str) -> MemoryStats {
+    /// The kernel computes `memory.stat` for each read, so callers read it once and pass it on.
+    pub(crate) fn read_memory_stat(&self, path: &str) -> StatFile {
+        self.memory_file(path, "memory.stat")
+    }
+
+    pub(crate) fn memory_stats(&self, path: &str, stat: &StatFile) -> MemoryStats {
         let Some(directory) = self.directory("memory", path) else { return MemoryStats::default() };
-        let stat = StatFile::read(&directory.join("memory.stat"));
         let swap = match self {
             Self::V2(_) => read_number(&directory.join("memory.swap.current")).unwrap_or(0),
             Self::V1(_) => stat.get("total_swap"),
@@ -83,13 +87,12 @@ impl Cgroups {
     }
 
     pub(crate) fn group_memory(&self, path: &str) -> GroupMemory {
-        let Some(directory) = self.directory("memory", path) else { return GroupMemory::default() };
-        let stat = StatFile::read(&directory.join("memory.stat"));
+        let stat = self.read_memory_stat(path);
         let files = match self {
             Self::V2(_) => ["inactive_file", "active_file"],
             Self::V1(_) => ["total_inactive_file", "total_active_file"],
         };
-        let all = self.memory_stats(path);
+        let all = self.memory_stats(path, &stat);
         let files = files.iter().map(|name| stat.get(name)).sum();
         GroupMemory { used: all.usage.saturating_sub(files), limit: all.limit }
     }
@@ -124,10 +127,10 @@ impl Cgroups {
             Self::V2(_) => "memory.events",
             Self::V1(_) => "memory.oom_control",
         };
-        self.memory_entry(path, file, "oom_kill")
+        self.memory_file(path, file).find("oom_kill")
     }
 
-    pub(crate) fn counters(&self, path: &str) -> CgroupCounters {
+    pub(crate) fn counters(&self, path: &str, memory_stat: &StatFile) -> CgroupCounters {
         let members = self.directory("cpu", path).and_then(|dir| fs::read_to_string(dir.join("cgroup.procs")).ok());
         let threads = self.number("pids", path, "pids.current");
         let common = CgroupCounters {
@@ -140,22 +143,22 @@ impl Cgroups {
 
         match self {
             Self::V2(_) => CgroupCounters {
-                memory_limit_hits: self.memory_entry(path, "memory.events", "max"),
+                memory_limit_hits: self.memory_file(path, "memory.events").find("max"),
                 peak_memory_bytes: self.number("memory", path, "memory.peak"),
-                mapped_file_bytes: self.memory_entry(path, "memory.stat", "file_mapped"),
+                mapped_file_bytes: memory_stat.find("file_mapped"),
                 ..common
             },
             Self::V1(_) => CgroupCounters {
                 memory_limit_hits: self.number("memory", path, "memory.failcnt"),
                 peak_memory_bytes: self.number("memory", path, "memory.max_usage_in_bytes"),
-                mapped_file_bytes: self.memory_entry(path, "memory.stat", "total_mapped_file"),
+                mapped_file_bytes: memory_stat.find("total_mapped_file"),
                 ..common
             },
         }
     }
 
-    fn memory_entry(&self, path: &str, file: &str, name: &str) -> Option<u64> {
-        StatFile::read(&self.directory("memory", path)?.join(file)).find(name)
+    fn memory_file(&self, path: &str, file: &str) -> StatFile {
+        self.directory("memory", path).map(|directory| StatFile::read(&directory.join(file))).unwrap_or_default()
     }
 
     fn number(&self, controller: &str, path: &str, file: &str) -> Option<u64> {
@@ -215,7 +218,7 @@ fn parse_v1_io(requests: &str, bytes: &str) -> Vec<(String, IoStats)> {
 
 /// A file of `name value` lines.
 #[derive(Default)]
-struct StatFile(String);
+pub(crate) struct StatFile(String);
 
 impl StatFile {
     fn read(file: &Path) -> Self {
@@ -271,12 +274,16 @@ mod tests {
         for (cgroups, files) in [(v1, v1_files), (v2, v2_files)] {
             let directory = cgroups.directory("memory", "/pod").unwrap();
             fs::create_dir_all(&directory).unwrap();
-            assert_eq!(cgroups.counters("/pod"), CgroupCounters::default());
+            assert_eq!(cgroups.counters("/pod", &cgroups.read_memory_stat("/pod")), CgroupCounters::default());
 
             for (name, text) in files.into_iter().chain(common) {
                 fs::write(directory.join(name), text).unwrap();
             }
-            assert_eq!(cgroups.counters("/pod"), expected, "{cgroups:?}");
+
+            // The counters must not read this file a second time.
+            let memory_stat = cgroups.read_memory_stat("/pod");
+            fs::remove_file(directory.join("memory.stat")).unwrap();
+            assert_eq!(cgroups.counters("/pod", &memory_stat), expected, "{cgroups:?}");
         }
     }
 

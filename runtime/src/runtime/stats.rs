@@ -1,21 +1,29 @@
 //! Resource usage of pods and containers, read from cgroups and the writable layer.
 
 use super::{Result, Runtime};
+use crate::cgroup::stats::StatFile;
 use crate::dir_tree;
 use crate::error::RuntimeError;
 use crate::records::ContainerRecord;
 use crate::spec::{ContainerId, PodId};
 use crate::status::{CgroupCounters, ContainerState, ContainerStats, FsStats, IoStats, PodStats};
 use nix::sys::statvfs::fstatvfs;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+/// Returns the statistics of the cgroup with this path.
+type CgroupReader<'a> = dyn FnMut(&str) -> ContainerStats + Send + 'a;
+
 impl Runtime {
     pub async fn stats(&self, id: &ContainerId) -> Result<ContainerStats> {
+        self.container_stats(id, &mut |path| self.cgroup_stats(path)).await
+    }
+
+    async fn container_stats(&self, id: &ContainerId, read_cgroup: &mut CgroupReader<'_>) -> Result<ContainerStats> {
         let pod = self.inner.owner(id)?;
         let record = pod.container_record(id).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))?;
         let (dirs, until) = (written_dirs(&record), Some(Instant::now() + MEASURE_TIMEOUT));
@@ -27,14 +35,20 @@ impl Runtime {
         };
         let measured = tokio::task::spawn_blocking(sum).await;
         let filesystem = measured.unwrap_or_default();
-        Ok(ContainerStats { filesystem, ..self.cgroup_stats(&record.cgroup_path) })
+        Ok(ContainerStats { filesystem, ..read_cgroup(&record.cgroup_path) })
     }
 
     /// All statistics except file system usage.
     fn cgroup_stats(&self, path: &str) -> ContainerStats {
+        self.cgroup_stats_with(path, &self.inner.cgroups.read_memory_stat(path))
+    }
+
+    fn cgroup_stats_with(&self, path: &str, memory_stat: &StatFile) -> ContainerStats {
         let cgroups = &self.inner.cgroups;
         let (pids, pids_limit) = cgroups.pid_stats(path);
-        let (cpu, memory, disks) = (cgroups.cpu_stats(path), cgroups.memory_stats(path), cgroups.io_stats(path));
+        let cpu = cgroups.cpu_stats(path);
+        let memory = cgroups.memory_stats(path, memory_stat);
+        let disks = cgroups.io_stats(path);
         let io = disks.iter().fold(IoStats::default(), |all, (_, one)| IoStats {
             reads: all.reads + one.reads,
             read_bytes: all.read_bytes + one.read_bytes,
@@ -42,12 +56,6 @@ impl Runtime {
             written_bytes: all.written_bytes + one.written_bytes,
         });
         ContainerStats { cpu, memory, pids, pids_limit, io, disks, filesystem: FsStats::default() }
-    }
-
-    /// The counters of a pod's or container's cgroup.
-    #[doc(hidden)]
-    pub fn cgroup_counters(&self, path: &str) -> CgroupCounters {
-        self.inner.cgroups.counters(path)
     }
 
     /// The pod's total CPU time in nanoseconds.
@@ -70,17 +78,36 @@ impl Runtime {
 
     /// The whole pod's usage, and that of its running containers.
     pub async fn pod_stats(&self, id: &PodId) -> Result<PodStats> {
+        self.measure_pod(id, &mut |path| self.cgroup_stats(path)).await
+    }
+
+    /// Like [`Runtime::pod_stats`], with the counters of the pod's and the containers' cgroups by their paths.
+    #[doc(hidden)]
+    pub async fn pod_stats_with_counters(&self, id: &PodId) -> Result<(PodStats, HashMap<String, CgroupCounters>)> {
+        let cgroups = &self.inner.cgroups;
+        let mut counters = HashMap::new();
+        let mut read_cgroup = |path: &str| {
+            let memory_stat = cgroups.read_memory_stat(path);
+            counters.insert(path.to_owned(), cgroups.counters(path, &memory_stat));
+            self.cgroup_stats_with(path, &memory_stat)
+        };
+
+        let stats = self.measure_pod(id, &mut read_cgroup).await?;
+        Ok((stats, counters))
+    }
+
+    async fn measure_pod(&self, id: &PodId, read_cgroup: &mut CgroupReader<'_>) -> Result<PodStats> {
         let pod = self.inner.pod(id)?;
         let status = pod.status();
         let mut containers = Vec::new();
         for container in status.containers.iter().filter(|c| c.state == ContainerState::Running) {
-            match self.stats(&container.id).await {
+            match self.container_stats(&container.id, read_cgroup).await {
                 Ok(stats) => containers.push((container.id.clone(), stats)),
                 Err(RuntimeError::NoSuchContainer(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        let all = self.cgroup_stats(&status.cgroup_path);
+        let all = read_cgroup(&status.cgroup_path);
         Ok(PodStats { cpu: all.cpu, memory: all.memory, pids: all.pids, containers })
     }
 

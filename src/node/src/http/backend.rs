@@ -2,6 +2,7 @@
 //! for tests.
 
 pub use crate::compat::in_http_backend::*;
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use runtime::images::SharedPart;
 use runtime::spec::{AttachSpec, TtySize};
-use runtime::{ContainerId, ExecSpec, PodStats, PodStatus, RuntimeError};
+use runtime::{CgroupCounters, ContainerId, ExecSpec, PodStats, PodStatus, RuntimeError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
@@ -235,10 +236,10 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// The counters of a pod's or container's cgroup.
+    /// Like `pod_stats`, with the counters of the pod's and the containers' cgroups by their paths.
     #[doc(hidden)]
-    fn cgroup_counters(&self, _path: &str) -> runtime::CgroupCounters {
-        runtime::CgroupCounters::default()
+    async fn pod_stats_with_counters(&self, uid: &str) -> Option<(PodStats, HashMap<String, CgroupCounters>)> {
+        Some((self.pod_stats(uid).await?, HashMap::new()))
     }
 
     /// The previous CPU samples, from which usage rates are computed.

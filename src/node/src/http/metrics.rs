@@ -1,7 +1,7 @@
 //! `/metrics` and the paths below it, in the Prometheus text format. Container and host statistics are read on each
 //! scrape; nothing is collected in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use exposition::{CONTENT_TYPE, Exposition};
@@ -131,6 +131,8 @@ pub(super) async fn resource(host: &dyn Host) -> Response<Body> {
     response(text)
 }
 
+type CountersByPath = HashMap<String, CgroupCounters>;
+
 /// The cgroup of a pod or container. cAdvisor reports both with the same metrics.
 struct MeasuredCgroup<'a> {
     pod: &'a PodStatus,
@@ -144,17 +146,17 @@ struct MeasuredCgroup<'a> {
 }
 
 impl<'a> MeasuredCgroup<'a> {
-    fn of_pod(host: &dyn Host, pod: &'a PodStatus, stats: &PodStats) -> Self {
+    fn of_pod(counters: &CountersByPath, pod: &'a PodStatus, stats: &PodStats) -> Self {
         let path = pod.cgroup_path.clone();
-        let counters = host.cgroup_counters(&path);
+        let counters = counters.get(&path).copied().unwrap_or_default();
         Self { pod, container: None, path, image: String::new(), cpu: stats.cpu, memory: stats.memory, counters }
     }
 
-    fn of_container(host: &dyn Host, measured: &'a MeasuredContainer<'a>) -> Self {
+    fn of_container(counters: &CountersByPath, measured: &'a MeasuredContainer<'a>) -> Self {
         let MeasuredContainer { pod, container, stats, .. } = *measured;
         let path = format!("{}/{}", pod.cgroup_path, container.id);
         let image = crate::cri::image_name(container);
-        let counters = host.cgroup_counters(&path);
+        let counters = counters.get(&path).copied().unwrap_or_default();
         Self { pod, container: Some(measured), path, image, cpu: stats.cpu, memory: stats.memory, counters }
     }
 
@@ -246,14 +248,23 @@ const CADVISOR: &[CgroupMetric] = &[
 ];
 
 pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
-    response(cadvisor_text(host, &measure(host).await))
+    let mut pods = Vec::new();
+    let mut counters = CountersByPath::new();
+    for status in host.running() {
+        if let Some((stats, of_pod)) = host.pod_stats_with_counters(status.spec.id.as_str()).await {
+            pods.push((status, stats));
+            counters.extend(of_pod);
+        }
+    }
+
+    response(cadvisor_text(host, &pods, &counters))
 }
 
-fn cadvisor_text(host: &dyn Host, pods: &[(PodStatus, PodStats)]) -> String {
+fn cadvisor_text(host: &dyn Host, pods: &[(PodStatus, PodStats)], counters: &CountersByPath) -> String {
     let machine = host.machine();
     let containers = containers(pods, machine.disk);
-    let mut cgroups: Vec<_> = containers.iter().map(|one| MeasuredCgroup::of_container(host, one)).collect();
-    cgroups.extend(pods.iter().map(|(pod, stats)| MeasuredCgroup::of_pod(host, pod, stats)));
+    let mut cgroups: Vec<_> = containers.iter().map(|one| MeasuredCgroup::of_container(counters, one)).collect();
+    cgroups.extend(pods.iter().map(|(pod, stats)| MeasuredCgroup::of_pod(counters, pod, stats)));
 
     let mut text = String::new();
     for (name, kind, help, value) in CADVISOR {
@@ -494,7 +505,7 @@ mod tests {
 
     #[tokio::test]
     async fn cadvisor_names_images_and_reports_pod_cgroups() {
-        let text = cadvisor_text(&*FakeNode::new(), &[measured_pod()]);
+        let text = cadvisor_text(&*FakeNode::new(), &[measured_pod()], &CountersByPath::new());
 
         for series in [
             r#"container_last_seen{container="app",id="/p1/c1",image="docker.io/library/busybox:latest","#,

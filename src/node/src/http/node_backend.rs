@@ -1,5 +1,6 @@
 //! The implementation of [`Host`] for the real node.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +14,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use runtime::images::SharedPart;
 use runtime::spec::AttachSpec;
-use runtime::{ContainerId, Event, ExecSpec, PodId, PodPhase, PodStats, PodStatus, RuntimeError, Session};
+use runtime::{
+    CgroupCounters, ContainerId, Event, ExecSpec, PodId, PodPhase, PodStats, PodStatus, RuntimeError, Session,
+};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -268,8 +271,8 @@ impl Host for Node {
         self.runtime().pod_usage(&PodId::new(uid)).ok()
     }
 
-    fn cgroup_counters(&self, path: &str) -> runtime::CgroupCounters {
-        self.runtime().cgroup_counters(path)
+    async fn pod_stats_with_counters(&self, uid: &str) -> Option<(PodStats, HashMap<String, CgroupCounters>)> {
+        self.runtime().pod_stats_with_counters(&PodId::new(uid)).await.ok()
     }
 
     fn meter(&self) -> &CpuMeter {
