@@ -34,7 +34,22 @@ pub(crate) fn write(target: &Path, payload: &Payload, group: Option<u32>, stamp:
     }
     let dir = target.join(format!("..{stamp}"));
     fs::create_dir(&dir)?;
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755 | setgid))?;
+    if let Err(error) = write_files(&dir, payload, group, 0o755 | setgid) {
+        // Each retry has a new stamp, so the incomplete directories would pile up.
+        runtime::dir_tree::remove(&dir)?;
+        return Err(error);
+    }
+
+    let new = target.join(DATA_NEW);
+    remove_if_there(&new)?;
+    symlink(dir.file_name().unwrap_or_default(), &new)?;
+    fs::rename(&new, &data)?;
+    update_links(target, payload, &dir)?;
+    Ok(true)
+}
+
+fn write_files(dir: &Path, payload: &Payload, group: Option<u32>, dir_mode: u32) -> io::Result<()> {
+    fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode))?;
     for (path, file) in payload {
         let at = dir.join(path);
         if let Some(parent) = at.parent() {
@@ -48,12 +63,7 @@ pub(crate) fn write(target: &Path, payload: &Payload, group: Option<u32>, stamp:
         }
         fs::set_permissions(&at, fs::Permissions::from_mode(mode))?;
     }
-    let new = target.join(DATA_NEW);
-    remove_if_there(&new)?;
-    symlink(dir.file_name().unwrap_or_default(), &new)?;
-    fs::rename(&new, &data)?;
-    update_links(target, payload, &dir)?;
-    Ok(true)
+    Ok(())
 }
 
 /// Whether the directory has exactly these files and contents.
@@ -171,5 +181,16 @@ mod tests {
         assert!(!write(dir.path(), &files, None, "3").unwrap());
         assert_eq!(names(dir.path()), ["a"]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "the name, ..data and ..1");
+    }
+
+    #[test]
+    fn failed_write_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let too_long = "x".repeat(256);
+
+        for invalid_path in ["a/below-a-file", too_long.as_str()] {
+            write(dir.path(), &payload(&[("a", "1"), (invalid_path, "2")]), None, "1").unwrap_err();
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{invalid_path}");
+        }
     }
 }

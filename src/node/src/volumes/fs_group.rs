@@ -140,6 +140,18 @@ mod tests {
         assert_eq!(mode(&volume.path().join("a/b")) & DIR_MODE_MASK, DIR_MODE_MASK);
     }
 
+    /// The group may now write to the file, so it must not run as its owner.
+    #[test]
+    fn executables_lose_their_setuid_and_setgid_bits() {
+        let volume = tempfile::tempdir().unwrap();
+        let file = volume.path().join("program");
+        fs::write(&file, "").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o6755)).unwrap();
+
+        set_ownership(volume.path(), fs::metadata(volume.path()).unwrap().gid(), false).unwrap();
+        assert_eq!(mode(&file), 0o775);
+    }
+
     #[test]
     fn files_that_cannot_be_changed_are_skipped() {
         if !nix::unistd::geteuid().is_root() {

@@ -303,20 +303,26 @@ fn add(
     mode: i32,
     owner: Option<u32>,
 ) -> Result<(), PayloadError> {
-    let bad = path.is_empty()
-        || path.starts_with('/')
-        || path.starts_with("..")
-        || path.split('/').any(|part| part == ".." || part.is_empty());
-    if bad {
-        return Err(PayloadError::BadPath(path.to_owned()));
-    }
+    let path = clean_path(path).ok_or_else(|| PayloadError::BadPath(path.to_owned()))?;
+
     out.bytes += ENTRY_BYTES + path.len() + content.len();
     if out.bytes > MAX_PAYLOAD_BYTES {
         return Err(PayloadError::TooLarge);
     }
     let mode = u32::try_from(mode).unwrap_or(0o644) & 0o777;
-    out.files.insert(path.to_owned(), PayloadFile { content, mode, owner });
+    out.files.insert(path, PayloadFile { content, mode, owner });
     Ok(())
+}
+
+/// Removes the `.` components and the extra slashes that the API allows. `None` if the path is not that of a visible
+/// file in the volume.
+fn clean_path(path: &str) -> Option<String> {
+    let components: Vec<&str> = path.split('/').filter(|component| !matches!(*component, "" | ".")).collect();
+
+    // The atomic writer reserves the names that start with two dots.
+    let is_reserved = components.first()?.starts_with("..");
+    let leaves_volume = path.starts_with('/') || components.contains(&"..");
+    (!is_reserved && !leaves_volume).then(|| components.join("/"))
 }
 
 #[cfg(test)]
@@ -463,9 +469,17 @@ mod tests {
 
     #[test]
     fn paths_cannot_leave_the_volume() {
-        for path in ["../x", "/x", "a/../b", "..data"] {
+        for path in ["../x", "/x", "a/../b", "..data", "./..data", ".", ""] {
             let volume = json!({"configMap": {"name": "cm", "items": [{"key": "k", "path": path}]}});
             assert!(matches!(files(volume), Err(PayloadError::BadPath(_))), "{path}");
+        }
+    }
+
+    #[test]
+    fn paths_may_have_dots_and_extra_slashes() {
+        for (path, expected) in [("./a", "a"), ("a//b", "a/b"), ("a/./b/", "a/b"), ("a/..b", "a/..b"), (".a", ".a")] {
+            let volume = json!({"configMap": {"name": "cm", "items": [{"key": "k", "path": path}]}});
+            assert_eq!(files(volume).unwrap().keys().collect::<Vec<_>>(), [expected], "{path}");
         }
     }
 }

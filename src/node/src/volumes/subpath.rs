@@ -18,6 +18,9 @@ use runtime::tenant_files::{self, Confine, Handle};
 
 use super::mountinfo;
 
+/// Limits the work for one path with absolute symlinks, and ends their loops.
+const MAX_LOOKUPS: usize = 256;
+
 /// Bind-mounts `sub` of the volume at `root` on `at`, creating missing directories. An existing mount is kept if it is
 /// still the file that `sub` names; after a ConfigMap update, the next container gets the new file.
 #[expect(clippy::disallowed_methods, reason = "the mount point belongs to the node")]
@@ -102,14 +105,14 @@ fn find_or_create(root: &Path, sub: &Path) -> io::Result<Handle> {
         return Ok(top);
     }
     let whole: PathBuf = parts.iter().collect();
-    match find(&top, &whole) {
+    match find_with_absolute_links(&top, root, &whole) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         found => return found,
     }
 
     let mut made = PathBuf::new();
     for part in parts {
-        let parent = find(&top, &made)?;
+        let parent = find_with_absolute_links(&top, root, &made)?;
         made.push(part);
         match mkdirat(Some(parent.as_raw_fd()), part.as_os_str(), Mode::from_bits_truncate(0o750)) {
             // New directories get the same permissions as the volume's root. A link may have replaced this one already.
@@ -119,17 +122,57 @@ fn find_or_create(root: &Path, sub: &Path) -> io::Result<Handle> {
             Err(error) => return Err(error.into()),
         }
     }
-    find(&top, &whole)
+    find_with_absolute_links(&top, root, &whole)
 }
 
 fn find(top: impl AsFd, path: &Path) -> io::Result<Handle> {
     Handle::find(top, path, Confine::Beneath).map_err(|error| match error.kind() {
         // The kernel's own message would be "cross-device link".
-        io::ErrorKind::CrossesDevices => {
-            io::Error::new(io::ErrorKind::InvalidInput, "a symlink in the path points outside the volume")
-        }
+        io::ErrorKind::CrossesDevices => outside_volume(),
         _ => error,
     })
+}
+
+fn outside_volume() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, "a symlink in the path points outside the volume")
+}
+
+/// Like [`find`], but also follows absolute symlinks that start with `root`, the volume's path on the host. The kernel
+/// refuses all absolute links, but they are common in hostPath volumes. Every lookup still starts at `top`.
+#[expect(clippy::disallowed_methods, reason = "the volume's own path belongs to the node")]
+fn find_with_absolute_links(top: &Handle, root: &Path, path: &Path) -> io::Result<Handle> {
+    match Handle::find(top, path, Confine::Beneath) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        found => return found,
+    }
+
+    let real_root = fs::canonicalize(root)?;
+    let mut resolved = PathBuf::new();
+    let mut remaining = path.to_owned();
+
+    for _ in 0..MAX_LOOKUPS {
+        if remaining.is_absolute() {
+            let inside = remaining.strip_prefix(root).or_else(|_| remaining.strip_prefix(&real_root));
+            remaining = inside.map_err(|_| outside_volume())?.to_owned();
+            resolved.clear();
+        }
+
+        let mut components = remaining.components();
+        let Some(component) = components.next() else { return find(top, &resolved) };
+        let mut rest = components.as_path().to_owned();
+
+        match component {
+            Component::Normal(name) => match Handle::find(top, resolved.join(name), Confine::NoLinks)?.link_target()? {
+                Some(target) => rest = target.join(rest),
+                None => resolved.push(name),
+            },
+            Component::ParentDir if resolved.as_os_str().is_empty() => return Err(outside_volume()),
+            Component::ParentDir => _ = resolved.pop(),
+            _ => {}
+        }
+        remaining = rest;
+    }
+    Err(Errno::ELOOP.into())
 }
 
 #[cfg(test)]
@@ -238,5 +281,29 @@ mod tests {
         let volume = tempfile::tempdir().unwrap();
         find_or_create(volume.path(), Path::new("a/b/c")).unwrap();
         assert!(volume.path().join("a/b/c").is_dir());
+    }
+
+    #[test]
+    fn absolute_symlinks_are_followed_only_inside_the_volume() {
+        let host = tempfile::tempdir().unwrap();
+        let volume = host.path().canonicalize().unwrap().join("volume");
+        let alias = host.path().join("alias");
+        fs::create_dir_all(volume.join("releases/1")).unwrap();
+        fs::create_dir(host.path().join("volume2")).unwrap();
+        symlink(&volume, &alias).unwrap();
+
+        symlink(volume.join("releases/latest"), volume.join("current")).unwrap();
+        symlink("../releases/./1", volume.join("releases/latest")).unwrap();
+        for (root, name) in [(&volume, "logs"), (&alias, "cache")] {
+            let found = find_or_create(root, &Path::new("current").join(name)).unwrap();
+            assert_eq!(found.metadata().ino(), fs::metadata(volume.join("releases/1").join(name)).unwrap().ino());
+        }
+
+        for (name, target) in [("sibling", "volume2"), ("up", "volume/releases/../../volume2"), ("loop", "volume/loop")]
+        {
+            symlink(volume.with_file_name(target), volume.join(name)).unwrap();
+            assert!(find_or_create(&volume, &Path::new(name).join("new")).is_err(), "{name}");
+        }
+        assert!(!host.path().join("volume2/new").exists());
     }
 }
