@@ -255,7 +255,7 @@ impl Prober {
             let action = ProbeAction::from_probe(&self.probe, &self.pod, &self.container, &self.ips.borrow());
             let outcome = match action {
                 Ok(action) => Box::pin(action::perform(&self.context, &self.id, &action, timeout)).await,
-                Err(error) => ProbeOutcome::failed(error.to_string()),
+                Err(error) => ProbeOutcome::errored(error.to_string()),
             };
             if !outcome.success {
                 // An exit is for the worker to handle, and is not a probe result.
@@ -266,6 +266,21 @@ impl Prober {
                 if !counts || self.context.freezes.was_frozen_since(uid, started_at.into_std()) {
                     continue;
                 }
+
+                // As in the kubelet, a probe that cannot run has no result, so it never restarts the container.
+                if outcome.is_error {
+                    let text =
+                        format!("{} probe errored and resulted in unknown state: {}", self.kind.name(), outcome.output);
+                    self.context.container_event(
+                        &self.pod,
+                        &self.container.name,
+                        EventType::Warning,
+                        "Unhealthy",
+                        text,
+                    );
+                    continue;
+                }
+
                 self.record_metrics(false, started_at);
                 let text = format!("{} probe failed: {}", self.kind.name(), outcome.output);
                 self.context.container_event(&self.pod, &self.container.name, EventType::Warning, "Unhealthy", text);

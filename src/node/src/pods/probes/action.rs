@@ -59,20 +59,26 @@ pub(crate) struct ProbeOutcome {
     pub(crate) success: bool,
     /// The attempt succeeded, but its output is reported as a warning.
     pub(crate) warning: bool,
+    /// The attempt could not be made, so it says nothing about the container's health.
+    pub(crate) is_error: bool,
     pub(crate) output: String,
 }
 
 impl ProbeOutcome {
     pub(crate) fn succeeded(output: impl Into<String>) -> ProbeOutcome {
-        ProbeOutcome { success: true, warning: false, output: output.into() }
+        ProbeOutcome { success: true, warning: false, is_error: false, output: output.into() }
     }
 
     pub(crate) fn with_warning(output: impl Into<String>) -> ProbeOutcome {
-        ProbeOutcome { success: true, warning: true, output: output.into() }
+        ProbeOutcome { success: true, warning: true, is_error: false, output: output.into() }
+    }
+
+    pub(crate) fn errored(output: impl Into<String>) -> ProbeOutcome {
+        ProbeOutcome { is_error: true, ..ProbeOutcome::failed(output) }
     }
 
     pub(crate) fn failed(output: impl Into<String>) -> ProbeOutcome {
-        ProbeOutcome { success: false, warning: false, output: output.into() }
+        ProbeOutcome { success: false, warning: false, is_error: false, output: output.into() }
     }
 }
 
@@ -211,7 +217,7 @@ pub(crate) async fn exec_lifecycle_hook(
 async fn exec_outcome(session: Result<Session, RuntimeError>, command: &[String], timeout: Duration) -> ProbeOutcome {
     let mut session = match session {
         Ok(session) => session,
-        Err(error) => return ProbeOutcome::failed(format_error(&error)),
+        Err(error) => return ProbeOutcome::errored(format_error(&error)),
     };
     let (stdout, stderr) = (session.stdout.take(), session.stderr.take());
     let work = async {
@@ -227,7 +233,7 @@ async fn exec_outcome(session: Result<Session, RuntimeError>, command: &[String]
             }
             ProbeOutcome::failed(output)
         }
-        Ok((_, Err(error))) => ProbeOutcome::failed(format_error(&error)),
+        Ok((_, Err(error))) => ProbeOutcome::errored(format_error(&error)),
         Err(_) => ProbeOutcome::failed(format!(
             "command timed out: \"{}\" timed out after {}s",
             command.join(" "),
@@ -303,5 +309,13 @@ mod tests {
         let env = json!({"name": "c", "env": [{"name": "PORT", "value": "80"},
             {"name": "FROM", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]});
         assert_eq!(expanded(&exec, &serde_json::from_value(env).unwrap()), ["check", "80//$(NONE)"]);
+    }
+
+    #[tokio::test]
+    async fn command_that_cannot_start_is_an_error_and_not_a_failure() {
+        let session = Err(RuntimeError::CannotRun("executable file not found".to_owned()));
+        let outcome = exec_outcome(session, &[], Duration::from_secs(1)).await;
+
+        assert_eq!(outcome, ProbeOutcome::errored("executable file not found"));
     }
 }
