@@ -18,7 +18,7 @@ use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use url::form_urlencoded::Serializer;
 
@@ -341,30 +341,48 @@ async fn list_directories(kubeconfig: &Path, nodes: BTreeSet<String>, places: &B
     directories
 }
 
-/// Whether a volume or snapshot on `node` has a directory of the same name that is missing, or that leads to `path`.
-fn is_moved(owned: &[VolumeRow], node: &str, path: &Path, directories: &Directories) -> bool {
-    let find = |path: &Path| directories.get(node)?.iter().find(|listed| listed.directory.path == path);
-    let identity = find(path).and_then(|listed| listed.identity.as_deref());
+/// The listed directories by node and path.
+type ListedByPath<'a> = HashMap<(&'a str, &'a Path), &'a ListedDirectory>;
 
-    owned
-        .iter()
-        .filter(|row| row.node == node && !row.is_replica && row.folder.file_name() == path.file_name())
-        .any(|row| find(&row.folder).is_none_or(|old| identity.is_some() && old.identity.as_deref() == identity))
+/// Whether `found` is the directory of `row`, whose recorded path has the same last component, and is missing or leads
+/// to `found`.
+fn is_moved(row: &VolumeRow, found: &ListedDirectory, listed: &ListedByPath<'_>) -> bool {
+    if let Some(old) = listed.get(&(row.node.as_str(), row.folder.as_path())) {
+        return found.identity.is_some() && old.identity == found.identity;
+    }
+
+    // A name from a `pathPattern` need not be unique, so its parent directory must have the same name too.
+    let path = &found.directory.path;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_unique = row.volume.as_deref().is_some_and(|volume| name.contains(volume));
+    is_unique || path.parent().and_then(Path::file_name) == row.folder.parent().and_then(Path::file_name)
 }
 
 /// Joins the nodes' directories with the API objects. A volume that is on all nodes has no node.
 fn merge(mut owned: Vec<VolumeRow>, directories: &Directories) -> Vec<VolumeRow> {
+    let mut listed = ListedByPath::new();
+    for (node, found) in directories {
+        listed.extend(found.iter().map(|one| ((node.as_str(), one.directory.path.as_path()), one)));
+    }
+
     for row in owned.iter_mut().filter(|row| !row.is_replica) {
-        let kept = directories.get(&row.node).into_iter().flatten().find(|kept| kept.directory.path == row.folder);
-        row.used_bytes = kept.map(|kept| kept.directory.used_bytes);
-        if kept.is_none() && directories.contains_key(&row.node) && row.state == "Bound" {
+        row.used_bytes = listed.get(&(row.node.as_str(), row.folder.as_path())).map(|kept| kept.directory.used_bytes);
+        if row.used_bytes.is_none() && directories.contains_key(&row.node) && row.state == "Bound" {
             row.state = if row.was_created { "Bound, data missing" } else { "Bound, no data yet" }.to_owned();
         }
     }
-    let all = directories.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, &kept.directory)));
-    let left = all.filter_map(|(node, kept)| {
+
+    let mut by_name: HashMap<_, Vec<&VolumeRow>> = HashMap::new();
+    for row in owned.iter().filter(|row| !row.is_replica) {
+        by_name.entry((&row.node, row.folder.file_name())).or_default().push(row);
+    }
+
+    let all = directories.iter().flat_map(|(node, kept)| kept.iter().map(move |found| (node, found)));
+    let left = all.filter_map(|(node, found)| {
+        let kept = &found.directory;
+        let mut namesakes = by_name.get(&(node, kept.path.file_name())).into_iter().flatten();
         let state = match user(&owned, node, &kept.path, directories) {
-            None if is_moved(&owned, node, &kept.path, directories) => "Moved",
+            None if namesakes.any(|row| is_moved(row, found, &listed)) => "Moved",
             None => "Leftover",
             Some((Relation::Unknown, _)) => "Possibly shared",
             Some(_) => return None,
@@ -432,7 +450,8 @@ mod tests {
 
     #[test]
     fn a_moved_directory_is_not_a_leftover() {
-        let row = VolumeRow { node: "n1".into(), folder: "/old/pvc-1".into(), ..VolumeRow::default() };
+        let volume = Some("pvc-1".to_owned());
+        let row = VolumeRow { node: "n1".into(), folder: "/old/pvc-1".into(), volume, ..VolumeRow::default() };
 
         for (old_identity, expected) in [(None, "Moved"), (Some("1"), "Moved"), (Some("2"), "Leftover")] {
             let mut found = vec![listed("/new/pvc-1", Some("1"))];
@@ -440,6 +459,17 @@ mod tests {
 
             let rows = merge(vec![row.clone()], &BTreeMap::from([("n1".to_owned(), found)]));
             assert!(rows.iter().any(|row| row.state == expected), "{old_identity:?}");
+        }
+    }
+
+    #[test]
+    fn a_name_from_a_path_pattern_does_not_identify_a_volume() {
+        let volume = Some("pvc-1".to_owned());
+        let row = VolumeRow { node: "n1".into(), folder: "/old/shop/pvc-data".into(), volume, ..VolumeRow::default() };
+
+        for (path, expected) in [("/new/shop/pvc-data", "Moved"), ("/old/blog/pvc-data", "Leftover")] {
+            let rows = merge(vec![row.clone()], &BTreeMap::from([("n1".to_owned(), vec![listed(path, None)])]));
+            assert!(rows.iter().any(|row| row.state == expected), "{path}");
         }
     }
 
