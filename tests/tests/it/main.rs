@@ -30,6 +30,7 @@ mod image_isolation;
 mod images;
 mod install;
 mod kill_all;
+mod kubeconfig_contexts;
 mod kubectl_apply;
 mod kubectl_commands;
 mod kubectl_dry_run;

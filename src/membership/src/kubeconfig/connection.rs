@@ -139,6 +139,16 @@ pub fn load(path: &Path) -> anyhow::Result<Connection> {
     Ok(connection)
 }
 
+/// The client certificate that the server with this data directory wrote to the kubeconfig, whatever the current context
+/// is.
+pub fn certificate_of_server(path: &Path, data_dir: &Path) -> Option<String> {
+    let config = loader::load(&[path.to_owned()]).ok()?;
+    let (_, user) = server_entries(&config, data_dir).ok()?;
+    let pem = objects::kubeconfig::decode(&user.client_certificate_data?).ok()?;
+
+    String::from_utf8(pem).ok()
+}
+
 /// Finds the entries that the server wrote. They may no longer be the first, because kubectl sorts a file that it edits.
 fn server_entries(config: &Value, data_dir: &Path) -> anyhow::Result<(Cluster, User)> {
     let path = data_dir.join(SERVER_CA);

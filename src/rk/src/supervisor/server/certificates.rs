@@ -19,8 +19,9 @@ impl Server {
     ) -> Arc<dyn Fn() -> Vec<CertificateInfo> + Send + Sync> {
         let (ca, serving, name, path) =
             (self.ca.clone(), self.serving.clone(), config.name.clone(), config.kubeconfig.clone());
+        let data_dir = config.data_dir.clone();
         Arc::new(move || {
-            let administrator = kubeconfig::read(&path).ok().and_then(|file| String::from_utf8(file.cert_pem).ok());
+            let administrator = kubeconfig::certificate_of_server(&path, &data_dir);
             let held = [("API", Some(serving.pem())), ("kubeconfig", administrator)].into_iter();
             held.filter_map(|(what, pem)| Some(CertificateInfo::from_pem(format!("server {name}: {what}"), &pem?, &ca)))
                 .collect()
