@@ -187,7 +187,7 @@ fn is_before_year_zero(time: Timestamp) -> bool {
 fn quantity(value: &Value) -> Result<Value, DecodeError> {
     let parsed = match value {
         Value::Null => return Ok(Value::String("0".to_owned())),
-        Value::String(text) => text.parse::<Quantity>(),
+        Value::String(text) => text.trim_matches(' ').parse::<Quantity>(),
         Value::Number(number) => number.to_string().parse(),
         other => return Err(DecodeError::mismatch(other, "resource.Quantity")),
     };

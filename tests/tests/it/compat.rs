@@ -7,6 +7,7 @@ mod cel;
 mod containers;
 mod dns;
 mod http;
+mod manifests;
 mod migration;
 mod nginx;
 mod rbac;

@@ -1,10 +1,10 @@
-//! Compares rk with kube-apiserver: the raw JSON of every kind, and then [`cel`], [`migration`] and [`rbac`] on the
-//! same server.
+//! Compares rk with kube-apiserver: the raw JSON of every kind, and then [`cel`], [`manifests`], [`migration`] and
+//! [`rbac`] on the same server.
 //!
 //! For each resource, `api_shape.json` has a `minimal` object. `zero` is merged into it for a second object with
 //! explicit zero values and empty lists. `status`, if present, is written to the first object.
 
-use super::{cel, migration, rbac};
+use super::{cel, manifests, migration, rbac};
 use rk_tests::upstream::{self, KubeApiserver, RawClient};
 use rk_tests::{Cluster, need};
 use serde_json::{Map, Value, json};
@@ -56,6 +56,8 @@ fn the_api_matches_kube_apiserver() {
     differences.extend(migration::check(&upstream, &clients[0]));
     differences.extend(rbac::compare(&clients));
     differences.extend(cel::compare(&clients));
+    differences
+        .extend(manifests::compare(&upstream.kubectl(manifests::send_all), &cluster.kubectl(manifests::send_all)));
     let requests = [upstream.kubectl(cel::user_info_fields), cluster.kubectl(cel::user_info_fields)];
     if requests[0] != requests[1] {
         differences.push(format!("fields of request.userInfo: upstream {}, rk {}", requests[0], requests[1]));

@@ -1,13 +1,18 @@
 //! Runs the same pods on rk and on upstream's kubelet with containerd and runc, and compares what a probe in each container
-//! reports. docs/reference/containers.md lists the known differences.
+//! reports. The same nodes then run [`probes`] and [`registry`].
+//! docs/reference/containers.md lists the known differences.
 
 mod generate;
+mod peer;
+mod probes;
+mod registry;
 
 use generate::Case;
 use rk_tests::cluster::START;
 use rk_tests::image::{self, Image};
 use rk_tests::kubelet::{self, KubeletNode};
 use rk_tests::process::check;
+use rk_tests::upstream::RawClient;
 use rk_tests::{Cluster, need};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +87,13 @@ fn compare(seed: u64, count: usize) -> String {
             }
         }
     }
+
+    // These inputs do not depend on the seed.
+    if seed == 1 {
+        let client = cluster.kubectl(RawClient::start);
+        differences += &probes::compare(&cluster.server.host, &client);
+        differences += &registry::compare(&cluster.server.host, &client);
+    }
     differences
 }
 
@@ -110,7 +122,7 @@ fn run(cluster: &Cluster, cases: &[Case], is_first: bool) -> BTreeMap<String, Va
     };
     let mut items = Vec::new();
     if is_first {
-        let settings = |kind, field: &str| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "settings"}, field: {"key": "value\n"}});
+        let settings = |kind, field: &str| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "settings"}, field: {"key": "value\n", ".dot": "", "-a..b": "1"}});
         items.extend([settings("ConfigMap", "data"), settings("Secret", "stringData")]);
     }
     items.extend(cases.iter().flat_map(|case| NODES.map(|node| pod(case, node))));

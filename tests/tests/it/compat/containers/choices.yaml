@@ -97,6 +97,33 @@ dimensions:
         - {name: secret, mountPath: /secret}
         - {name: config, mountPath: /etc/passwd.d/key, subPath: key}
       pod: {volumes: [{name: config, configMap: {name: settings}}, {name: secret, secret: {secretName: settings, defaultMode: 256}}]}
+    untidy-paths:
+      paths: /items /items/a /items/trailing /keys /parts
+      container:
+        volumeMounts:
+        - {name: items, mountPath: //items/.}
+        - {name: keys, mountPath: /keys}
+        - {name: items, mountPath: /parts/file, subPath: ./a//b}
+        - {name: items, mountPath: /parts/directory, subPath: a/}
+        - {name: keys, mountPath: /parts/missing, subPath: missing}
+      pod:
+        volumes:
+        - {name: keys, secret: {secretName: settings, defaultMode: 0, items: []}}
+        - name: items
+          projected:
+            defaultMode: 420
+            sources:
+            - configMap:
+                name: settings
+                optional: true
+                items:
+                - {key: key, path: ./dot, mode: 511}
+                - {key: key, path: a//b}
+                - {key: .dot, path: a/./..c d}
+                - {key: key, path: trailing/slash/}
+                - {key: missing, path: missing}
+            - secret: {name: missing, optional: true}
+            - downwardAPI: {items: [{path: ./.labels, fieldRef: {fieldPath: metadata.labels}}]}
     dangling-links:
       paths: /usr/share/zone /data /run/resolve
       layers: [[etc/localtime->/usr/share/zone/UTC, config->/data/config, etc/resolv.conf->../run/resolve/resolv.conf]]
