@@ -317,17 +317,18 @@ async fn authenticates_with_basic_and_token_auth() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_password_is_sent_only_once() {
+async fn a_refused_password_is_sent_once_with_each_method() {
     if !can_run() {
         return;
     }
     let host = Host::new().await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
 
-    for status in [401, 403, 429, 500] {
+    // A server that supports only OAuth refuses the GET request in the same way as a wrong password.
+    for (status, requests) in [(401, 2), (403, 2), (429, 1), (500, 1)] {
         let registry = Registry { token_status: Some(status), ..Registry::new(AuthMode::Bearer) }.listen(None).await;
         runtime.images().pull(&registry.name(), &me(), |_| ()).await.unwrap_err();
-        assert_eq!(registry.count("/token"), 1, "{status}");
+        assert_eq!(registry.count("/token"), requests, "{status}");
     }
     host.close().await;
 }

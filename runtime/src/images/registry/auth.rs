@@ -97,8 +97,7 @@ impl Session<'_> {
         find_token(&body).map_err(malformed)
     }
 
-    /// Uses Docker's GET request. Identity tokens, and servers that do not support that request, need OAuth's POST
-    /// request. A password that the server has refused is not sent again.
+    /// Uses Docker's GET request. Identity tokens, and servers that refuse that request, need OAuth's POST request.
     async fn request_token(
         &self,
         auth: &Auth,
@@ -118,7 +117,7 @@ impl Session<'_> {
             Auth::Basic { username, password } => {
                 let credentials = headers(&[(AUTHORIZATION, basic(username, password).as_str())]);
                 let response = self.send_to_realm(with_query, credentials, None).await?;
-                if !matches!(response.status().as_u16(), 400 | 404 | 405 | 501) {
+                if !matches!(response.status().as_u16(), 400 | 401 | 403 | 404 | 405 | 501) {
                     return Ok(response);
                 }
                 format!("password&username={}&password={}", encode(username), encode(password))

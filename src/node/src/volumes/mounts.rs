@@ -144,7 +144,8 @@ fn make_shared(source: &Path) -> io::Result<()> {
 }
 
 fn sub_path(mount: &VolumeMount, env: &BTreeMap<String, String>) -> Result<Option<String>, VolumeError> {
-    let lookup = |name: &str| env.get(name).map(String::as_str);
+    // As in the kubelet, an empty variable counts as missing. It could otherwise select the whole volume.
+    let lookup = |name: &str| env.get(name).map(String::as_str).filter(|value| !value.is_empty());
     if let Some(expression) = mount.sub_path_expr.as_deref().filter(|e| !e.is_empty()) {
         if let Some(name) = first_unknown(expression, lookup) {
             return Err(VolumeError::SubPathExpr(name));
@@ -182,10 +183,11 @@ mod tests {
 
     #[test]
     fn sub_path_expressions_must_resolve() {
-        let env = BTreeMap::from([("POD".to_owned(), "p1".to_owned())]);
+        let env = BTreeMap::from([("POD".to_owned(), "p1".to_owned()), ("EMPTY".to_owned(), String::new())]);
         let mount = |expr: &str| VolumeMount { sub_path_expr: Some(expr.to_owned()), ..VolumeMount::default() };
         assert_eq!(sub_path(&mount("logs/$(POD)"), &env).unwrap().as_deref(), Some("logs/p1"));
         assert!(matches!(sub_path(&mount("$(NOPE)"), &env), Err(VolumeError::SubPathExpr(name)) if name == "NOPE"));
+        assert!(matches!(sub_path(&mount("$(EMPTY)"), &env), Err(VolumeError::SubPathExpr(name)) if name == "EMPTY"));
     }
 
     #[test]
