@@ -214,11 +214,10 @@ fn class<'a>(view: &SnapshotState<'a>, claim: &str) -> Result<Option<&'a VolumeS
         refuse("SetDefaultSnapshotClassFailed", format!("Failed to set default snapshot class with error {why}"))
     };
     let volume = source(view, claim).map_err(refuse)?;
-    if is_local(volume) {
-        return Ok(None);
-    }
-    let Some(driver) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|source| source.driver.as_str())
-    else {
+    let csi_source = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
+    let csi_driver = csi_source.map(|source| source.driver.as_str());
+    let driver = if is_local(volume) { Some(PROVISIONER) } else { csi_driver };
+    let Some(driver) = driver else {
         let key = client::ObjectKey::of(view.snapshot);
         return Err(refuse(format!("snapshotting non-CSI volumes is not supported, snapshot:{key}")));
     };
@@ -227,8 +226,9 @@ fn class<'a>(view: &SnapshotState<'a>, claim: &str) -> Result<Option<&'a VolumeS
     };
     let defaults: Vec<_> = view.classes.iter().filter(is_default).collect();
     match defaults[..] {
-        [class] => Ok(Some(&**class)),
         [] => Err(refuse("cannot find default snapshot class".to_owned())),
+        _ if is_local(volume) => Ok(None),
+        [class] => Ok(Some(&**class)),
         _ => Err(refuse(format!("{} default snapshot classes were found", defaults.len()))),
     }
 }
@@ -406,6 +406,31 @@ mod tests {
         assert_eq!(decided(&snapshot(json!({})), Some(&local), &[]), Step::Nothing);
         let named = snapshot(json!({"spec": {"volumeSnapshotClassName": "local-path"}}));
         assert_eq!(decided(&named, None, &[class("local-path", PROVISIONER, true)]), Step::Nothing);
+    }
+
+    #[test]
+    fn reports_a_missing_default_class_for_a_local_volume() {
+        let annotations = json!({objects::local_volumes::PROVISIONED_BY: PROVISIONER});
+        let volume = from_value(json!({"metadata": {"name": "pv", "annotations": annotations}})).unwrap();
+        let claim = from_value(json!({"metadata": {"name": "data"}})).unwrap();
+        let snapshot = snapshot(json!({}));
+        let decide_with = |class: Arc<VolumeSnapshotClass>| {
+            decide(&SnapshotState {
+                snapshot: &snapshot,
+                content: None,
+                claim: Some(&claim),
+                volume: Some(&volume),
+                node: None,
+                classes: &[class],
+                is_restoring: false,
+            })
+        };
+
+        assert_eq!(decide_with(class("local-path", PROVISIONER, true)), Step::Nothing);
+
+        let step = decide_with(class("other", "d", true));
+        let text = "Failed to set default snapshot class with error cannot find default snapshot class";
+        assert_eq!(failure(&step), ("SetDefaultSnapshotClassFailed", text, false));
     }
 
     #[test]
