@@ -148,6 +148,18 @@ fn a_custom_teardown_keeps_the_data(kubectl: &Kubectl<'_>) {
     set_teardown("#!/bin/sh\nset -eu\nrm -rf \"${VOL_DIR}\"");
 }
 
+/// `helm uninstall` of a snapshot controller deletes the CRD.
+fn the_snapshot_class_returns_with_its_crd(cluster: &mut Cluster) {
+    cluster.kubectl(|kubectl| kubectl.ok(&["delete", "crd/volumesnapshotclasses.snapshot.storage.k8s.io", WAIT]));
+
+    cluster.server.stop(Signal::SIGKILL);
+    cluster.server.start();
+    cluster.api_answers();
+
+    let get_classes = ["get", "volumesnapshotclasses", "-o=jsonpath={.items[*].driver}"];
+    cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &get_classes, |text| text == "rancher.io/local-path"));
+}
+
 #[test]
 fn data_survives_pod_and_rk_restarts_and_is_deleted_with_its_pvc() {
     if !need::met("data_survives_pod_and_rk_restarts_and_is_deleted_with_its_pvc", need::CLUSTER) {
@@ -191,6 +203,8 @@ fn data_survives_pod_and_rk_restarts_and_is_deleted_with_its_pvc() {
     let left: Vec<_> = names.filter(|name| !name.to_string_lossy().starts_with('.')).collect();
     assert!(left.is_empty(), "{left:?}");
     assert_eq!(read_log(&other_disk), "start\n".repeat(3));
+
+    the_snapshot_class_returns_with_its_crd(&mut cluster);
 }
 
 fn replicated_volume() -> Value {

@@ -2,8 +2,9 @@
 //! It also creates the StorageClass `replicated` at each start.
 //!
 //! Existing objects are not modified. The ConfigMap is created last and marks the setup as done, so a StorageClass that
-//! an administrator deleted is not recreated. Rancher's local-path-provisioner uses the same names, so
-//! `--disable local-storage` deletes only objects that it has not taken over.
+//! an administrator deleted is not recreated. The VolumeSnapshotClass is recreated only if it was lost with its CRD.
+//! Rancher's local-path-provisioner uses the same names, so `--disable local-storage` deletes only objects that it has
+//! not taken over.
 
 use crate::addons::{METRICS_SERVER, RUNTIMES, cluster_dns, helm_charts, load_balancers};
 use crate::manifests;
@@ -13,8 +14,9 @@ use client::Api;
 use client::backoff::Backoff;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
-use kube::api::{DeleteParams, ObjectMeta, Preconditions};
+use kube::api::{DeleteParams, ListParams, ObjectMeta, Preconditions};
 use objects::snapshots::VolumeSnapshotClass;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,6 +35,7 @@ const OTHER_COMPONENTS: [&str; 8] = [
     "traefik",
 ];
 const CLASS: &str = "local-path";
+const SNAPSHOT_CLASS_CRD: &str = "volumesnapshotclasses.snapshot.storage.k8s.io";
 const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
 /// The first attempt runs before the snapshot CRDs are established.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -75,6 +78,11 @@ fn classes_and_config() -> (&'static str, &'static str) {
     embedded::LOCAL_STORAGE.rsplit_once("\n---\n").unwrap_or_default()
 }
 
+fn snapshot_class_manifest() -> &'static str {
+    let (classes, _) = classes_and_config();
+    classes.rsplit_once("\n---\n").unwrap_or_default().1
+}
+
 async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
     manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
     if wanted {
@@ -87,9 +95,26 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
             manifests::create_missing(client, classes).await?;
             manifests::create_missing(client, config).await
         }
-        (true, Some(_)) => Ok(()),
+        (true, Some(config)) => Box::pin(restore_snapshot_class(client, &config)).await,
         (false, config) => Box::pin(remove(client, &configs, config)).await,
     }
+}
+
+/// Recreates the VolumeSnapshotClass after its CRD was deleted, such as by `helm uninstall` of a snapshot controller.
+async fn restore_snapshot_class(client: &Client, config: &ConfigMap) -> anyhow::Result<()> {
+    let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
+    let crd = crds.get(SNAPSHOT_CLASS_CRD).await?;
+    if crd.metadata.creation_timestamp <= config.metadata.creation_timestamp {
+        return Ok(());
+    }
+
+    let snapshot_classes: Api<VolumeSnapshotClass> = Api::all(client.clone());
+    let existing = snapshot_classes.list(&ListParams::default()).await?;
+    if existing.iter().any(is_built_in_snapshot_class) {
+        return Ok(());
+    }
+
+    manifests::create_missing(client, snapshot_class_manifest()).await
 }
 
 async fn remove(client: &Client, configs: &Api<ConfigMap>, config: Option<ConfigMap>) -> anyhow::Result<()> {
