@@ -6,6 +6,7 @@
 //! only the definitions in its own namespace, where no built-in role allows creating them, and in two namespaces that
 //! belong to administrators. The pod workers call this module, and [`net::cni`] runs the plugins.
 
+mod bridge_netfilter;
 mod network_selection;
 pub(crate) mod primary_network;
 

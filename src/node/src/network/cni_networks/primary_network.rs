@@ -11,6 +11,7 @@ use client::format_error;
 use futures::future::BoxFuture;
 use net::cni::{Cni, Network};
 
+use super::bridge_netfilter;
 use crate::http::logs::watch::{self, DirWatch};
 use crate::network::{NetworkContext, sleep};
 
@@ -33,6 +34,7 @@ pub(crate) fn task(context: &Arc<NetworkContext>) -> BoxFuture<'static, ()> {
         if let (Some(cni), Some(dir)) = (&context.cni_networks.cni, &context.cni_networks.config_dir) {
             // The DNS server and the kubelet port do not depend on the pod network.
             context.health.send_modify(|health| health.network_ready = true);
+            bridge_netfilter::ensure(context.net.config().services).await;
             run(&context, cni, dir).await;
         }
     })
