@@ -8,7 +8,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 /// The changes that `status.allocatable` needs. `None` removes a resource.
 pub(crate) fn allocatable_changes(stored: &NodeStatus) -> BTreeMap<String, Option<Quantity>> {
-    let advertised = stored.capacity.iter().flatten().filter(|(name, _)| is_extended(name));
+    // Any domain counts here: node-feature-discovery advertises in `feature.node.kubernetes.io`. Like upstream's
+    // kubelet, the node removes only the resources of other domains.
+    let advertised = stored.capacity.iter().flatten().filter(|(name, _)| name.contains('/'));
     let allocatable = |name: &String| stored.allocatable.as_ref().and_then(|all| all.get(name));
     let mut changes: BTreeMap<_, _> = advertised
         .filter(|(name, amount)| allocatable(name) != Some(*amount))
@@ -47,5 +49,13 @@ mod tests {
             json!({"example.com/a": "5", "example.com/b": null})
         );
         assert_eq!(changes(json!({}), json!({"cpu": "1", "x.kubernetes.io/y": "1"})), json!({}));
+    }
+
+    #[test]
+    fn a_resource_in_a_kubernetes_io_domain_becomes_allocatable() {
+        let advertised = json!({"feature.node.kubernetes.io/dongle": "2"});
+
+        assert_eq!(changes(advertised.clone(), json!({})), advertised);
+        assert_eq!(changes(advertised.clone(), advertised), json!({}));
     }
 }
