@@ -11,6 +11,7 @@ pub(crate) mod documents;
 mod identity_headers;
 pub(crate) mod proxy;
 pub(crate) mod remote;
+mod version_discovery;
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -113,6 +113,9 @@ pub(crate) fn discovered(list: &Value) -> Vec<Resource> {
             found.extend(of_version.map(|row| resource(&group["metadata"]["name"], &version["version"], row)));
         }
     }
+
+    // An entry without a kind only holds subresources, such as the `pods/NAME` metrics of a custom metrics adapter.
+    found.retain(|resource| !resource.kind.is_empty());
     found
 }
 
@@ -187,5 +190,15 @@ mod tests {
             find(&found, "ct").map(|found| found.path(Some("a"))).as_deref(),
             Some("/apis/x.io/v1/namespaces/a/crontabs")
         );
+    }
+
+    #[test]
+    fn an_entry_that_only_holds_subresources_is_not_a_resource() {
+        let row = json!({"resource": "pods", "responseKind": {"group": "", "version": "", "kind": ""},
+            "subresources": [{"subresource": "requests", "responseKind": {"kind": "MetricValueList"}}]});
+        let versions = json!([{"version": "v1beta1", "resources": [row]}]);
+        let list = json!({"items": [{"metadata": {"name": "custom.metrics.k8s.io"}, "versions": versions}]});
+
+        assert!(discovered(&list).is_empty());
     }
 }

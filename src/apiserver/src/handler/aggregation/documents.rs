@@ -1,10 +1,7 @@
 //! Merges the discovery and OpenAPI documents of extension API servers into this server's, by splicing instead of
 //! parsing. An unavailable backend is still listed, as stale, and delays clients by at most a few seconds.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -14,7 +11,8 @@ use serde_json::{Value, json};
 
 use super::{
     proxy,
-    remote::{self, ApiServiceBackend, DiscoveredResources},
+    remote::{self, ApiServiceBackend},
+    version_discovery,
 };
 use crate::{
     handler::{
@@ -99,49 +97,11 @@ async fn group_discovery_entries(remotes: &[Arc<ApiServiceBackend>]) -> Vec<Valu
         let described: Vec<Value> = versions
             .iter()
             .zip(lists.by_ref())
-            .map(|(remote, listed)| version_of(group, &remote.spec.version, &listed))
+            .map(|(remote, listed)| version_discovery::convert(group, &remote.spec.version, &listed))
             .collect();
         more.push(json!({"metadata": {"name": group, "creationTimestamp": null}, "versions": described}));
     }
     more
-}
-
-fn version_of(group: &str, version: &str, listed: &DiscoveredResources) -> Value {
-    let text = |of: &Value, name: &str| of[name].as_str().unwrap_or_default().to_owned();
-    let kind = |of: &Value| {
-        let or = |own: String, default: &str| if own.is_empty() { default.to_owned() } else { own };
-        json!({"group": or(text(of, "group"), group), "version": or(text(of, "version"), version), "kind": text(of, "kind")})
-    };
-    // Subresources are separate entries in the legacy list, but nested in aggregated discovery.
-    let mut parts: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for resource in &listed.resources {
-        if let Some((of, part)) = text(resource, "name").split_once('/') {
-            let described = json!({"subresource": part, "responseKind": kind(resource), "verbs": resource["verbs"]});
-            parts.entry(of.to_owned()).or_default().push(described);
-        }
-    }
-    let mut resources = Vec::new();
-    for resource in listed.resources.iter().filter(|resource| !text(resource, "name").contains('/')) {
-        let name = text(resource, "name");
-        let mut described = json!({
-            "resource": name,
-            "responseKind": kind(resource),
-            "scope": if resource["namespaced"] == true { "Namespaced" } else { "Cluster" },
-            "singularResource": text(resource, "singularName"),
-            "verbs": resource["verbs"],
-        });
-        for field in ["shortNames", "categories"] {
-            if resource[field].is_array() {
-                described[field] = resource[field].clone();
-            }
-        }
-        if let Some(parts) = parts.remove(&name) {
-            described["subresources"] = parts.into();
-        }
-        resources.push(described);
-    }
-    let freshness = if listed.is_current { "Current" } else { "Stale" };
-    json!({"version": version, "resources": resources, "freshness": freshness})
 }
 
 /// Serves `/openapi/...`.
@@ -240,19 +200,5 @@ mod tests {
         let merged: Value = serde_json::from_slice(&merged).unwrap();
         assert_eq!(merged["paths"], json!({"/api/": {}, "/apis/m/v1/pods": {"get": {}}}));
         assert_eq!(merged["definitions"], json!({"a.Meta": {"x": 1}, "m.Pod": {}}));
-    }
-
-    #[test]
-    fn nests_subresources_in_aggregated_discovery() {
-        let resources = json!([
-            {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get"]},
-            {"name": "flunders/status", "kind": "Flunder", "verbs": ["update"]},
-        ]);
-        let listed = DiscoveredResources { resources: resources.as_array().unwrap().clone(), is_current: false };
-        let version = version_of("wardle.example.com", "v1", &listed);
-        assert_eq!((&version["freshness"], version["resources"].as_array().unwrap().len()), (&json!("Stale"), 1));
-        let resource = &version["resources"][0];
-        assert_eq!((&resource["scope"], &resource["responseKind"]["version"]), (&json!("Namespaced"), &json!("v1")));
-        assert_eq!(resource["subresources"][0]["subresource"], "status");
     }
 }
