@@ -45,10 +45,6 @@ pub(super) struct Shared {
     custom: ArcSwap<Custom>,
     metrics: Metrics,
     upstream: Upstream,
-    forwards: Arc<FairLimiter>,
-    connections: Arc<Semaphore>,
-    /// Limits each client's share of the TCP connections.
-    shares: Arc<FairLimiter>,
     tasks: TaskTracker,
     /// Cancelled to stop receiving, while the queries that were received are still answered.
     pub(super) draining: CancellationToken,
@@ -67,9 +63,6 @@ impl Shared {
             custom: ArcSwap::default(),
             metrics: Metrics::default(),
             upstream: Upstream::new(resolvers),
-            forwards: FairLimiter::new(MAX_CONCURRENT_FORWARDS),
-            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
-            shares: FairLimiter::new(MAX_CONNECTIONS),
             tasks: TaskTracker::new(),
             draining: CancellationToken::new(),
         }
@@ -173,7 +166,8 @@ pub(super) async fn bind(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListen
     }
 }
 
-/// Starts both loops; they end with `stop`.
+/// Starts both loops; they end with `stop`. Each socket has its own limits, so the clients of the DNS pod cannot use up
+/// those of the host.
 pub(super) fn spawn(udp: UdpSocket, tcp: TcpListener, shared: &Arc<Shared>, stop: &CancellationToken) {
     let datagrams = serve_udp(Arc::new(udp), Arc::clone(shared), stop.clone());
     let streams = shared.draining.clone().run_until_cancelled_owned(serve_tcp(tcp, Arc::clone(shared), stop.clone()));
@@ -182,6 +176,7 @@ pub(super) fn spawn(udp: UdpSocket, tcp: TcpListener, shared: &Arc<Shared>, stop
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>, stop: CancellationToken) {
+    let forwards = FairLimiter::new(MAX_CONCURRENT_FORWARDS);
     let mut buffer = vec![0; QUERY_SIZE];
     while let Some(received) = shared.draining.run_until_cancelled(socket.recv_from(&mut buffer)).await {
         let (length, from) = match received {
@@ -202,7 +197,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>, stop: Cancellati
             }
             decided => decided,
         };
-        let Some(client_permit) = shared.forwards.try_acquire(from.ip()) else {
+        let Some(client_permit) = forwards.try_acquire(from.ip()) else {
             let reply = empty_reply(&query, ResponseCode::ServFail);
             shared.metrics.count(&query_labels, &reply);
             send(&socket, from, &query, reply).await;
@@ -226,9 +221,12 @@ async fn send(socket: &UdpSocket, to: SocketAddr, query: &Message, reply: Messag
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>, stop: CancellationToken) {
+    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let shares = FairLimiter::new(MAX_CONNECTIONS);
+
     loop {
         // Acquire a permit first, so that excess connections wait in the listen backlog.
-        let Ok(permit) = Arc::clone(&shared.connections).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&connections).acquire_owned().await else { return };
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -238,7 +236,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>, stop: Cancellatio
             }
         };
         // Close the connection at once if the client has reached its share.
-        let Some(client_permit) = shared.shares.try_acquire(from.ip()) else { continue };
+        let Some(client_permit) = shares.try_acquire(from.ip()) else { continue };
         let owner = Arc::clone(&shared);
         shared.tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             if let Err(error) = serve_connection(stream, from.ip(), &owner).await {

@@ -123,6 +123,12 @@ fn a_policy_that_selects_the_dns_pod_allows_dns() {
     server.api_answers();
     until_dns_pod_is(server, DNS_POD_IP);
 
+    // A cluster of an earlier release has no DNS pods until its administrator enables them.
+    for (setting, addresses) in [("rk.io/dns-pod-", ""), ("rk.io/dns-pod=true", DNS_POD_IP)] {
+        server.kubectl(|kubectl| kubectl.ok(&["annotate", "--namespace=kube-system", "service/kube-dns", setting]));
+        until_dns_pod_is(server, addresses);
+    }
+
     // After a reboot, a new sandbox gets the existing mirror pod.
     server.stop(Signal::SIGKILL);
     check(&mut server.kill_all(), None).expect("stop the pods");

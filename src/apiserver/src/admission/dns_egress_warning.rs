@@ -1,7 +1,6 @@
-//! Warns about a NetworkPolicy that selects the cluster DNS pods while the servers have both `--network cni` and
-//! `--disable-kube-proxy`.
+//! Warns about a NetworkPolicy that selects the cluster DNS pods while the cluster has a CNI plugin, but no DNS pods.
 //!
-//! Pods then query an address of the host. The nodes run no DNS pods, so the selector matches nothing.
+//! Queries then go to an address of the host, and the selector matches nothing.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,18 +18,22 @@ use super::{AdmissionContext, typed};
 
 type Labels = BTreeMap<String, String>;
 
-/// With these flags, servers set this annotation on the `kube-dns` Service.
+/// With `--network cni`, servers set these annotations on the `kube-dns` Service.
 const HOST_ADDRESS_ANNOTATION: &str = "rk.io/dns-host-address";
+const DNS_POD_ANNOTATION: &str = "rk.io/dns-pod";
 const PORT: i32 = 53;
 
-pub(super) const TEXT: &str = "this policy does not allow DNS: with --network cni and --disable-kube-proxy, the DNS \
-    server is not a pod. Allow UDP and TCP port 53 with `to: [{ipBlock: {cidr: 169.254.20.10/32}}]`. With Cilium, also \
+pub(super) const TEXT: &str = "this policy does not allow DNS: this cluster has --network cni and runs no \
+    DNS pods. Allow UDP and TCP port 53 with `to: [{ipBlock: {cidr: 169.254.20.10/32}}]`. With Cilium, also \
     allow that port with `toEntities: [host]` in a CiliumNetworkPolicy";
 
 pub(super) fn applies(review: &AdmissionContext<'_>, object: &Value) -> Result<bool, Status> {
     let services = review.api.watch_cache.kind("services")?;
     let Some(service) = services.get_in(NAMESPACE, "kube-dns") else { return Ok(false) };
     let service: Service = service.typed()?;
+    if annotation(&service.metadata, DNS_POD_ANNOTATION) == Some("true") {
+        return Ok(false);
+    }
 
     let address = annotation(&service.metadata, HOST_ADDRESS_ANNOTATION).and_then(|address| address.parse().ok());
     // With the marker, the administrator runs a DNS server in real pods.

@@ -1,7 +1,7 @@
 //! Creates the `kube-dns` Service of the built-in DNS server, or frees its address for a replacement.
 //!
 //! The Service, or the marker in its place, also publishes what enforces network policies, for `rk net why`. The API
-//! server's warning about DNS rules reads the Service's host address.
+//! server's warning about DNS rules reads the Service's host address, and nodes read whether to run DNS pods.
 
 use crate::manifests;
 use client::Api;
@@ -12,8 +12,9 @@ use kube::Client;
 use kube::api::{DeleteParams, Preconditions};
 use membership::network_settings::{ClusterNetwork, PodNetwork};
 use node::network::dns::replacement::{
-    ADDRESS_ANNOTATION, HOST_ADDRESS_ANNOTATION, MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE,
+    ADDRESS_ANNOTATION, DNS_POD_ANNOTATION, HOST_ADDRESS_ANNOTATION, MARKER, NAMESPACE, POLICIES_ANNOTATION, SERVICE,
 };
+use objects::volumes::annotation;
 use serde_json::json;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -62,7 +63,11 @@ async fn sync(client: &Client, enabled: bool, network: &ClusterNetwork, enforcer
     let services: Api<Service> = Api::namespaced(client.clone(), NAMESPACE);
     if enabled {
         optional(services.delete(MARKER, &DeleteParams::default()).await)?;
-        return manifests::apply(client, &service_manifest(address, enforcer, host_address(network))).await;
+
+        let existing = services.get_opt(SERVICE).await?;
+        let dns_pods =
+            (!network.pods.is_built_in()).then(|| !network.no_kube_proxy && wants_dns_pods(existing.as_ref()));
+        return manifests::apply(client, &service_manifest(address, enforcer, dns_pods)).await;
     }
 
     let annotations = json!({ADDRESS_ANNOTATION: address, POLICIES_ANNOTATION: enforcer});
@@ -81,9 +86,19 @@ async fn sync(client: &Client, enabled: bool, network: &ClusterNetwork, enforcer
     Ok(())
 }
 
-fn service_manifest(address: IpAddr, enforcer: &str, host_address: Option<IpAddr>) -> String {
+/// A new cluster gets DNS pods. The policies of an earlier release's cluster may allow only the host address, so its
+/// administrator must enable them.
+fn wants_dns_pods(existing: Option<&Service>) -> bool {
+    existing.is_none_or(|service| annotation(&service.metadata, DNS_POD_ANNOTATION) == Some("true"))
+}
+
+/// `dns_pods` is `None` for rk's own network.
+fn service_manifest(address: IpAddr, enforcer: &str, dns_pods: Option<bool>) -> String {
     let mut metadata = format!("\nmetadata:\n  annotations:\n    {POLICIES_ANNOTATION}: {enforcer}\n");
-    metadata.extend(host_address.map(|ip| format!("    {HOST_ADDRESS_ANNOTATION}: {ip}\n")));
+    if let Some(dns_pods) = dns_pods {
+        metadata +=
+            &format!("    {HOST_ADDRESS_ANNOTATION}: {NODE_LOCAL_DNS}\n    {DNS_POD_ANNOTATION}: \"{dns_pods}\"\n");
+    }
 
     embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &address.to_string()).replace("\nmetadata:\n", &metadata)
 }
@@ -109,6 +124,20 @@ mod tests {
         ] {
             let manifest = service_manifest([10, 43, 0, 10].into(), policy_enforcer(network, enabled), None);
             assert!(manifest.contains(&format!("    rk.io/network-policies: {expected}\n  name:")), "{manifest}");
+        }
+    }
+
+    #[test]
+    fn only_a_new_cluster_gets_dns_pods_by_default() {
+        assert!(wants_dns_pods(None));
+
+        for (annotations, expected) in [
+            (json!({}), false),
+            (json!({DNS_POD_ANNOTATION: "false"}), false),
+            (json!({DNS_POD_ANNOTATION: "true"}), true),
+        ] {
+            let service = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+            assert_eq!(wants_dns_pods(Some(&service)), expected, "{annotations}");
         }
     }
 

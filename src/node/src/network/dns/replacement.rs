@@ -23,7 +23,11 @@ pub const ADDRESS_ANNOTATION: &str = "rk.io/cluster-dns";
 /// `disabled`.
 #[doc(hidden)]
 pub const POLICIES_ANNOTATION: &str = "rk.io/network-policies";
-/// The annotation of [`SERVICE`] with the host address that pods query, if no NetworkPolicy can select the DNS server.
+/// The annotation of [`SERVICE`] that makes nodes with a CNI plugin run DNS pods, if it is `true`.
+#[doc(hidden)]
+pub const DNS_POD_ANNOTATION: &str = "rk.io/dns-pod";
+/// The annotation of [`SERVICE`] with the host address that receives queries without DNS pods. Only clusters with a CNI
+/// plugin have it.
 #[doc(hidden)]
 pub const HOST_ADDRESS_ANNOTATION: &str = "rk.io/dns-host-address";
 /// The usual name of the cluster DNS Service.

@@ -11,13 +11,14 @@ use client::{Informer, Subscription};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use net::NetConfig;
+use objects::volumes::annotation;
 use runtime::spec::{Mount, MountKind, Propagation};
 use runtime::{ImageConfig, ImageError, ImageRef, Images};
 use serde_json::{Value, json};
 
 use super::{SOURCE_ANNOTATION, StaticPodContext, is_from_source, manifest};
 use crate::config::NodeConfig;
-use crate::network::dns::replacement::{self, MARKER, NAMESPACE};
+use crate::network::dns::replacement::{self, DNS_POD_ANNOTATION, MARKER, NAMESPACE, SERVICE};
 
 /// The hidden subcommand of rk that the container runs.
 #[doc(hidden)]
@@ -103,7 +104,8 @@ pub(crate) fn program_mount() -> io::Result<Mount> {
     })
 }
 
-/// Provides the DNS pod, unless the servers have `--disable coredns`. A replacement has the same labels.
+/// Provides the DNS pod while the DNS Service enables it, unless the servers have `--disable coredns`. A replacement has
+/// the same labels.
 pub(super) struct DnsPodSource {
     pod: Arc<Pod>,
     services: Informer<Service>,
@@ -121,13 +123,17 @@ impl DnsPodSource {
     }
 
     pub(super) fn pod(&self) -> Option<Arc<Pod>> {
+        let service = self.services.get(NAMESPACE, SERVICE)?;
+        let is_enabled = annotation(&service.metadata, DNS_POD_ANNOTATION) == Some("true");
+
         let marker = self.services.get(NAMESPACE, MARKER);
-        replacement::expected_address(marker.as_slice()).is_none().then(|| self.pod.clone())
+        let is_replaced = replacement::expected_address(marker.as_slice()).is_some();
+        (is_enabled && !is_replaced).then(|| self.pod.clone())
     }
 
     /// Waits until [`Self::pod`] may have changed. `None` if the informer has stopped.
     pub(super) async fn changed(&mut self) -> Option<()> {
-        while self.changes.next().await?.object().metadata.name.as_deref() != Some(MARKER) {}
+        while !matches!(self.changes.next().await?.object().metadata.name.as_deref(), Some(MARKER | SERVICE)) {}
         Some(())
     }
 }
