@@ -18,19 +18,19 @@ pub(super) fn convert(group: &str, version: &str, listed: &DiscoveredResources) 
         }
     }
 
-    for (parent, children) in subresources {
-        let nested: Value = children.iter().map(|child| subresource_entry(group, version, child)).collect();
-
-        if let Some(entry) = resources.iter_mut().find(|entry| entry["resource"] == parent) {
-            entry["subresources"] = nested;
-            continue;
+    let nested = |children: &[&Value]| children.iter().map(|child| subresource_entry(group, version, child)).collect();
+    for entry in &mut resources {
+        if let Some(children) = subresources.remove(text(entry, "resource")) {
+            entry["subresources"] = nested(&children);
         }
+    }
 
+    for (parent, children) in subresources {
         // A custom metrics adapter lists only subresources, such as `pods/http_requests`. Like upstream, give them a
         // parent without a kind, which clients do not treat as a resource.
         let placeholder = json!({"name": parent, "namespaced": children[0]["namespaced"]});
         let mut entry = resource_entry(group, version, &placeholder);
-        entry["subresources"] = nested;
+        entry["subresources"] = nested(&children);
         resources.push(entry);
     }
 
