@@ -16,8 +16,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;
-use kube::api::{DeleteParams, ListParams, ObjectMeta, Preconditions};
+use kube::api::{DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, Preconditions};
 use objects::snapshots::VolumeSnapshotClass;
+use objects::volumes::annotation;
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +38,8 @@ const OTHER_COMPONENTS: [&str; 8] = [
 ];
 const CLASS: &str = "local-path";
 const SNAPSHOT_CLASS_CRD: &str = "volumesnapshotclasses.snapshot.storage.k8s.io";
+/// The annotation of the ConfigMap with the UID of the last CRD for which the VolumeSnapshotClass was recreated.
+const RESTORED_FOR: &str = "rk.io/snapshot-class-crd";
 const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
 /// The first attempt runs before the snapshot CRDs are established.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -95,26 +99,29 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
             manifests::create_missing(client, classes).await?;
             manifests::create_missing(client, config).await
         }
-        (true, Some(config)) => Box::pin(restore_snapshot_class(client, &config)).await,
+        (true, Some(config)) => Box::pin(restore_snapshot_class(client, &configs, &config)).await,
         (false, config) => Box::pin(remove(client, &configs, config)).await,
     }
 }
 
 /// Recreates the VolumeSnapshotClass after its CRD was deleted, such as by `helm uninstall` of a snapshot controller.
-async fn restore_snapshot_class(client: &Client, config: &ConfigMap) -> anyhow::Result<()> {
+async fn restore_snapshot_class(client: &Client, configs: &Api<ConfigMap>, config: &ConfigMap) -> anyhow::Result<()> {
     let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
     let crd = crds.get(SNAPSHOT_CLASS_CRD).await?;
-    if crd.metadata.creation_timestamp <= config.metadata.creation_timestamp {
+    let is_handled = annotation(&config.metadata, RESTORED_FOR) == crd.metadata.uid.as_deref();
+    if is_handled || crd.metadata.creation_timestamp <= config.metadata.creation_timestamp {
         return Ok(());
     }
 
     let snapshot_classes: Api<VolumeSnapshotClass> = Api::all(client.clone());
     let existing = snapshot_classes.list(&ListParams::default()).await?;
-    if existing.iter().any(is_built_in_snapshot_class) {
-        return Ok(());
+    if !existing.iter().any(is_built_in_snapshot_class) {
+        manifests::create_missing(client, snapshot_class_manifest()).await?;
     }
 
-    manifests::create_missing(client, snapshot_class_manifest()).await
+    let patch = json!({"metadata": {"annotations": {RESTORED_FOR: crd.metadata.uid}}});
+    configs.patch_meta(CONFIG.1, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    Ok(())
 }
 
 async fn remove(client: &Client, configs: &Api<ConfigMap>, config: Option<ConfigMap>) -> anyhow::Result<()> {
