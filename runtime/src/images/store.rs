@@ -117,10 +117,9 @@ impl Store {
 
         let names: Vec<String> = record.names.iter().chain(&record.repo_digests).take(5).cloned().collect();
         match self.validate_record(path, record) {
-            // Without its record, the image is pulled or imported again.
+            // The image is then pulled or imported again. Its record stays, because a disk may only be unmounted.
             Ok(image) if self.has_lost_a_layer(&image) => {
-                tracing::warn!(?path, ?names, "removing image whose layers were deleted");
-                discard(path);
+                tracing::warn!(?path, ?names, "skipping image whose layers are missing");
             }
             Ok(image) => self.state.lock().insert(image),
             Err(error) => {

@@ -138,7 +138,7 @@ pub(crate) enum VolumeError {
     SubPath { volume: String, sub: String, source: io::Error },
     #[error("the image of volume {volume:?} does not contain {sub:?}")]
     NotInImage { volume: String, sub: String },
-    #[error("variable {0} in subPathExpr is not set")]
+    #[error("variable {0} in subPathExpr is not set or is empty")]
     SubPathExpr(String),
 }
 

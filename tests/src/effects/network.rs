@@ -33,7 +33,8 @@ fn check_namespaces(node: &Node<'_>) -> Vec<String> {
 }
 
 fn check_bridge_ports(node: &Node<'_>) -> Vec<String> {
-    let links = |filter: &[&str]| run(node.machine.host.command("ip").args(["-brief", "link", "show"]).args(filter), None);
+    let links =
+        |filter: &[&str]| run(node.machine.host.command("ip").args(["-brief", "link", "show"]).args(filter), None);
 
     // With a CNI plugin, rk0 is not a bridge.
     let bridges = links(&["type", "bridge"]).unwrap_or_default();
