@@ -17,7 +17,7 @@ pub(super) type Sockets = BTreeMap<SocketId, Socket>;
 
 pub(super) enum Service {
     Proxy(ProxyService),
-    Dns(DnsService),
+    Dns(Box<DnsService>),
     Announcer(AnnouncerService),
 }
 
@@ -25,7 +25,7 @@ impl Service {
     pub(super) fn new(kind: Kind, reports: mpsc::Sender<Report>) -> Self {
         match kind {
             Kind::Proxy => Self::Proxy(ProxyService::default()),
-            Kind::Dns => Self::Dns(DnsService::new(reports)),
+            Kind::Dns => Self::Dns(Box::new(DnsService::new(reports))),
             Kind::Announcer => Self::Announcer(AnnouncerService::default()),
         }
     }

@@ -139,7 +139,6 @@ fn outside_volume() -> io::Error {
 
 /// Like [`find`], but also follows absolute symlinks that start with `root`, the volume's path on the host. The kernel
 /// refuses all absolute links, but they are common in hostPath volumes. Every lookup still starts at `top`.
-#[expect(clippy::disallowed_methods, reason = "the volume's own path belongs to the node")]
 fn find_with_absolute_links(top: &Handle, root: &Path, path: &Path) -> io::Result<Handle> {
     match Handle::find(top, path, Confine::Beneath) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}

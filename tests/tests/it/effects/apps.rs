@@ -99,7 +99,8 @@ impl Apps {
         }
         if self.all.len() < MAX_APPS {
             let probe = *random.pick(&[Probe::Http, Probe::Tcp, Probe::Exec, Probe::HangingExec]);
-            changes.push(Change::Create(self.next_number, *random.pick(&NODES), probe));
+            let node = *random.pick(&NODES);
+            changes.push(Change::Create(self.next_number, node, probe));
         }
         *random.pick(&changes)
     }
