@@ -33,16 +33,15 @@ fn check_namespaces(node: &Node<'_>) -> Vec<String> {
 }
 
 fn check_bridge_ports(node: &Node<'_>) -> Vec<String> {
-    let links =
-        |filter: &[&str]| run(node.machine.host.command("ip").args(["-brief", "link", "show"]).args(filter), None);
+    let ip =
+        |arguments: &str| run(node.machine.host.command("ip").args(arguments.split(' ')), None).unwrap_or_default();
 
-    // With a CNI plugin, rk0 is not a bridge.
-    let bridges = links(&["type", "bridge"]).unwrap_or_default();
-    if !bridges.lines().any(|line| line.starts_with("rk0 ")) {
+    // With a CNI plugin, rk0 only holds the address of the DNS server.
+    if ip("-brief address show rk0").contains(" 169.254.20.10/") {
         return Vec::new();
     }
 
-    let ports = links(&["type", "veth", "master", "rk0"]).unwrap_or_default();
+    let ports = ip("-brief link show type veth master rk0");
     let pods = namespaces(node).iter().filter(|uid| node.expected.is_active(uid)).count();
     if ports.lines().count() == pods {
         Vec::new()

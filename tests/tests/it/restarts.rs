@@ -259,6 +259,7 @@ fn agent_waiting_for_its_server_stops_on_signal() {
     let mut cluster = Cluster::ready();
     cluster.agent("edge", &["--no-offline-start"]);
     cluster.node_ready("edge");
+    cluster.audit_early();
     cluster.server.stop(Signal::SIGTERM);
     let agent = &mut cluster.agents[0];
     agent.stop(Signal::SIGTERM);
@@ -267,7 +268,6 @@ fn agent_waiting_for_its_server_stops_on_signal() {
     rk_tests::until("it has its certificates", TIMEOUT, || {
         agent.log().contains("joined").then_some(()).ok_or("not yet")
     });
-    agent.exempt_from_audit("it is stopped while it waits for its server");
     let status = agent.process.take().expect("it runs").end(Signal::SIGTERM);
     assert!(status.success(), "{status}: {}", agent.log());
 }

@@ -184,6 +184,7 @@ fn only_a_healthy_executable_is_installed() {
     // The server has recorded that it encrypts, and does not start with a format of a newer version.
     let formats = site.cluster.server.data_dir().join("server/formats");
     assert!(formats.join("secrets-encryption").exists());
+    site.cluster.audit_early();
     site.cluster.server.stop(Signal::SIGTERM);
     fs::write(formats.join("future"), "Disable the future feature.").expect("record a format");
     let log = site.cluster.server.refused();
