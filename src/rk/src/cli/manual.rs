@@ -19,7 +19,9 @@ const WRITE: &str = "WRITE_MANUAL";
 const OTHERS: &[&str] = &[
     "cgroupns",
     "datastore-endpoint",
+    "default-volumes-to-fs-backup",
     "disable-cloud-controller",
+    "feature-gates",
     "flannel-backend",
     "flannel-external-ip",
     "force-conflicts",
