@@ -406,6 +406,12 @@ fn eventually_there(host: &Host, what: &str, look: impl Fn() -> bool) {
     });
 }
 
+fn deny_ingress(host: &Host, pod: &str) {
+    let closed = PodRules { ingress: Some(Arc::default()), egress: None };
+    let policies = PolicyTable { pods: [(pod.to_owned(), closed)].into(), ..PolicyTable::default() };
+    host.with(async move |net| net.set_policies(policies).await).unwrap();
+}
+
 #[test]
 fn restores_tables_automatically_after_flush() {
     if !can_run() {
@@ -414,9 +420,7 @@ fn restores_tables_automatically_after_flush() {
     let segment = Segment::new();
     let host = segment.host(1);
     let _a = host.pod("a");
-    let closed = PodRules { ingress: Some(Arc::default()), egress: None };
-    let policies = PolicyTable { pods: [("a".to_owned(), closed)].into(), ..PolicyTable::default() };
-    host.with(async move |net| net.set_policies(policies).await).unwrap();
+    deny_ingress(&host, "a");
     for _ in 0..2 {
         // Like a ruleset file loaded at boot: it flushes rk's tables and adds its own.
         // Legacy iptables sends no notification, so rk finds its rules missing when nftables sends one.
@@ -436,9 +440,7 @@ fn restores_tables_that_another_program_has_emptied() {
     let segment = Segment::new();
     let host = segment.host(1);
     let _a = host.pod("a");
-    let closed = PodRules { ingress: Some(Arc::default()), egress: None };
-    let policies = PolicyTable { pods: [("a".to_owned(), closed)].into(), ..PolicyTable::default() };
-    host.with(async move |net| net.set_policies(policies).await).unwrap();
+    deny_ingress(&host, "a");
     host.with(async |net| net.set_services(ServiceTable::default()).await).unwrap();
 
     let mut commands = vec!["flush table bridge rk-sources", "flush set bridge rk-sources addresses"];
