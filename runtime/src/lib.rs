@@ -22,6 +22,8 @@ mod container_path;
 pub mod dir_tree;
 pub mod error;
 mod generated_files;
+#[doc(hidden)]
+pub mod heap;
 pub mod images;
 mod libraries;
 #[doc(hidden)]
@@ -104,12 +106,14 @@ pub fn disk_usage_until(dir: &std::path::Path, end: std::time::Instant) -> statu
     runtime::measure(dir, Some(end))
 }
 
-/// The global allocator that [`bound_heap`] and [`trim_heap`] manage.
+/// A global allocator that [`bound_heap`] and [`trim_heap`] manage.
 pub use mimalloc::MiMalloc as Allocator;
 
 /// Configures the allocator to return memory after load spikes. Call before starting other threads.
 pub fn bound_heap() {
-    sys::process::bound_heap();
+    sys::allocator::tune();
+    // With transparent huge pages always on, the kernel would soon refill the freed pages.
+    sys::process::allow_huge_pages(false);
 }
 
 /// Frees the memory of code that ran only at startup. For a process that uses a small part of the executable: code that
@@ -124,5 +128,5 @@ pub fn unmap_code() {}
 
 /// Returns free heap pages to the kernel. Takes milliseconds; call after freeing a lot of memory.
 pub fn trim_heap() {
-    sys::process::trim_heap();
+    sys::allocator::trim();
 }

@@ -1,5 +1,6 @@
 //! System calls that neither std nor nix offers safely. All unsafe code of the crate is below this module.
 
+pub(crate) mod allocator;
 pub(crate) mod bpf;
 pub(crate) mod caps;
 pub(crate) mod exe;

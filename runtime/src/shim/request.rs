@@ -67,7 +67,7 @@ impl Server {
             Ok(None) => {}
             Err(failure) => self.respond(caller, Err(failure)),
         }
-        sys::process::trim_heap();
+        sys::allocator::trim();
     }
 
     pub(super) fn respond(&mut self, caller: Caller, result: Result<Reply, Failure>) {

@@ -112,7 +112,7 @@ impl Server {
 
     pub(super) fn run(&mut self) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER];
-        sys::process::trim_heap();
+        sys::allocator::trim();
         while !self.ending {
             for source in self.wait()? {
                 self.handle(source, &mut buffer);

@@ -158,13 +158,6 @@ pub(crate) fn set_name(name: &std::ffi::CStr) {
     unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr(), 0, 0, 0) };
 }
 
-/// Returns unused heap memory to the kernel.
-pub(crate) fn trim_heap() {
-    mimalloc::collect(true);
-    // SAFETY: only touches the allocator's free lists.
-    unsafe { libc::malloc_trim(0) };
-}
-
 /// Asks the kernel to evict this executable's code, and to read it back page by page instead of in large blocks.
 pub(crate) fn evict_code() {
     advise_code(libc::MADV_RANDOM);
@@ -180,20 +173,6 @@ fn advise_code(advice: libc::c_int) {
     // SAFETY: the linker defines both symbols. The range between them is a read-only mapping of the file and has no
     // relocations, so no advice changes its content. A kernel that rejects an advice keeps the pages.
     unsafe { libc::madvise(start.cast_mut().cast(), end.addr() - start.addr(), advice) };
-}
-
-/// Tunes the allocators for a multi-threaded process that is idle most of the time.
-pub(crate) fn bound_heap() {
-    const MAX_ARENAS: i32 = 2;
-    // SAFETY: only sets integer options, before other threads exist. A rejected option keeps its old value.
-    unsafe {
-        // A full page that no thread owns is released by the thread that empties it. An idle owner would keep it.
-        mimalloc::sys::mi_option_set_default(mimalloc::sys::mi_option_page_full_retain, 0);
-        // C libraries, such as zstd, use glibc's allocator, which otherwise keeps an arena per thread.
-        libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
-    }
-    // With transparent huge pages always on, the kernel would soon refill the freed pages.
-    allow_huge_pages(false);
 }
 
 /// Enables or disables transparent huge pages for this process and its future children.

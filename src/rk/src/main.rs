@@ -20,7 +20,7 @@ use process::{exec, threads};
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: runtime::Allocator = runtime::Allocator;
+static ALLOCATOR: runtime::heap::Allocator = runtime::heap::Allocator;
 
 /// Exit status of a server that was removed from its cluster.
 const EXIT_REMOVED: u8 = 78;
@@ -30,6 +30,8 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == "shim") {
         runtime::shim::main(args.into_iter().skip(2));
     }
+
+    runtime::heap::prefer_speed();
     if args.get(1).is_some_and(|arg| arg == dataplane::worker::SUBCOMMAND) {
         return dataplane::worker::main(args.into_iter().skip(2));
     }

@@ -117,7 +117,24 @@ fn pod_gets_everything_its_manifest_specifies() {
         assert_eq!(inside(kubectl, "full", "cat /one.txt"), "changed", "a new container has the new file");
         let history = "/apis/metrics.k8s.io/v1beta1/namespaces/full/pods/full?history=1h";
         kubectl.until(TIMEOUT, &["get", "--raw", history], |text| text.contains("cpuNanoCores"));
+        for path in ["/metrics", "/api/v1/nodes/server/proxy/metrics"] {
+            assert_reports_memory(&kubectl.ok(&["get", "--raw", path]));
+        }
     });
+}
+
+/// Every size class of the heap is in use, and the heap is a part of the anonymous memory.
+fn assert_reports_memory(metrics: &str) {
+    let values = |prefix: &str| -> Vec<f64> {
+        let samples = metrics.lines().filter(|line| line.starts_with(prefix));
+        samples.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect()
+    };
+    let size_classes = values("rk_heap_allocated_bytes{");
+    let anonymous = values(r#"rk_resident_memory_bytes{type="anonymous"}"#);
+
+    assert_eq!(size_classes.len(), 5, "{metrics}");
+    assert!(size_classes.iter().all(|bytes| *bytes > 10_000.0), "{size_classes:?}");
+    assert!(size_classes.iter().sum::<f64>() < anonymous[0], "{size_classes:?}, {anonymous:?}");
 }
 
 const SETS: &str = r"

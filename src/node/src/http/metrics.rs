@@ -445,6 +445,12 @@ pub(super) async fn kubelet(host: &dyn Host) -> Response<Body> {
     if let Some(resident) = crate::node_status::machine::meminfo(&status, "VmRSS") {
         text.single("process_resident_memory_bytes", "gauge", "Resident memory size in bytes.", number(resident));
     }
+    for gauges in runtime::heap::metrics() {
+        text.family(gauges.name, "gauge", gauges.help);
+        for (label_value, bytes) in &gauges.samples {
+            text.sample(gauges.name, &[(gauges.label, label_value)], bytes);
+        }
+    }
     if let Some(cpu) = cpu_seconds(&std::fs::read_to_string("/proc/self/stat").unwrap_or_default()) {
         text.single("process_cpu_seconds_total", "counter", "Total user and system CPU time spent in seconds.", cpu);
     }

@@ -2,6 +2,7 @@
 
 mod background_tasks;
 mod certificates;
+mod heap_metrics;
 mod local_node;
 mod node_connection;
 mod open_datastore;

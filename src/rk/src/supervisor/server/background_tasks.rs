@@ -31,6 +31,7 @@ impl Server {
         let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
         let scheduling = scheduler::Config::default();
         self.api.extend_metrics(|registry| scheduling.metrics.register(registry));
+        self.api.extend_metrics(|registry| registry.register_collector(Box::new(super::heap_metrics::HeapMetrics)));
         let (informers, watched) = (self.informers.clone(), self.informers.clone());
         let admin = self.manifests_client();
         let directory = config.data_dir.join("server/manifests");
