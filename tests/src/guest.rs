@@ -4,6 +4,10 @@
 //! comes from the directory in `RK_GUEST_KERNEL`, from `~/.cache/rk/guest-kernel` (`tests/prepare` unpacks Debian's
 //! package there), or from the host's /boot and /lib/modules.
 
+mod script;
+
+pub use script::run_script;
+
 use crate::image;
 use crate::kubectl::Kubectl;
 use crate::process::{Background, check};
@@ -132,11 +136,7 @@ impl Guest {
         // The port is not reserved until QEMU listens; if another test takes it first, this test fails.
         let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("find a free port").port();
         fs::write(folder.path().join("port"), port.to_string()).expect("note the port");
-        let mut command = Command::new("qemu-system-x86_64");
-        let accelerator = std::env::var("RK_GUEST_ACCEL").unwrap_or_else(|_| "tcg,thread=multi".into());
-        command.args(["-accel", &accelerator, "-cpu", "max", "-smp", "2", "-m", "1536"]);
-        command.args(["-nodefaults", "-no-reboot", "-display", "none"]);
-        command.arg("-kernel").arg(&kernel.image).arg("-initrd").arg(&initramfs);
+        let mut command = qemu(&kernel, &initramfs, 1536);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("this machine knows the time").as_secs();
         command.args([
             "-rtc",
@@ -267,16 +267,45 @@ impl Kernel {
     }
 }
 
-fn contents(kernel: &Kernel, folder: &Path) -> Vec<u8> {
-    let read = |path: &Path| fs::read(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
+/// The command for a machine with two CPUs, and without devices.
+fn qemu(kernel: &Kernel, initramfs: &Path, memory_mib: u16) -> Command {
+    let accelerator = std::env::var("RK_GUEST_ACCEL").unwrap_or_else(|_| "tcg,thread=multi".into());
+
+    let mut command = Command::new("qemu-system-x86_64");
+    command.args(["-accel", &accelerator, "-cpu", "max", "-smp", "2", "-m", &memory_mib.to_string()]);
+    command.args(["-nodefaults", "-no-reboot", "-display", "none"]);
+    command.arg("-kernel").arg(&kernel.image).arg("-initrd").arg(initramfs);
+    command
+}
+
+fn read(path: &Path) -> Vec<u8> {
+    fs::read(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
+}
+
+/// An initramfs with busybox and the kernel's modules, which runs `init`.
+fn base_system(kernel: &Kernel, init: &str) -> Archive {
     let mut archive = Archive::default();
     archive.file("init", 0o755, UNPACK.as_bytes());
-    archive.file("sbin/init", 0o755, INIT.as_bytes());
+    archive.file("sbin/init", 0o755, init.as_bytes());
     archive.file("bin/busybox", 0o755, &read(Path::new("/bin/busybox")));
     // The kernel loads modules through /sbin/modprobe.
     archive.link("sbin/modprobe", "/bin/busybox");
     archive.link("bin/sh", "busybox");
     archive.link("bin/mkdir", "busybox");
+    archive.file("etc/hostname", 0o644, b"guest\n");
+    archive.file("etc/passwd", 0o644, b"root:x:0:0:root:/:/bin/sh\n");
+
+    let version = kernel.modules.file_name().and_then(|name| name.to_str()).expect("the folder's name is a version");
+    let tables = ["modules.dep", "modules.alias", "modules.softdep"].map(str::to_owned);
+    for file in kernel.needed().into_iter().chain(tables) {
+        archive.file(&format!("lib/modules/{version}/{file}"), 0o644, &read(&kernel.modules.join(&file)));
+    }
+
+    archive
+}
+
+fn contents(kernel: &Kernel, folder: &Path) -> Vec<u8> {
+    let mut archive = base_system(kernel, INIT);
     archive.file("bin/rk", 0o755, &read(&stripped(folder)));
     if let Some(parser) = &kernel.parser {
         archive.file("sbin/apparmor_parser", 0o755, PARSER.as_bytes());
@@ -285,15 +314,9 @@ fn contents(kernel: &Kernel, folder: &Path) -> Vec<u8> {
             archive.file(name, 0o755, &read(Path::new(library)));
         }
     }
-    archive.file("etc/hostname", 0o644, b"guest\n");
-    archive.file("etc/passwd", 0o644, b"root:x:0:0:root:/:/bin/sh\n");
+
     let images = image::Image::busybox().docker_archive(image::NAME);
     archive.file("var/lib/rk/agent/images/busybox.tar", 0o644, &images);
-    let version = kernel.modules.file_name().and_then(|name| name.to_str()).expect("the folder's name is a version");
-    let tables = ["modules.dep", "modules.alias", "modules.softdep"].map(str::to_owned);
-    for file in kernel.needed().into_iter().chain(tables) {
-        archive.file(&format!("lib/modules/{version}/{file}"), 0o644, &read(&kernel.modules.join(&file)));
-    }
     archive.finish()
 }
 

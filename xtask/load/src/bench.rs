@@ -10,11 +10,13 @@ mod backup;
 mod churn;
 mod cli_latency;
 pub(crate) mod executable;
+mod guest;
 mod history;
 mod http_load;
 mod idle;
 mod ingress;
 mod latency;
+mod limited_server;
 mod load;
 mod machine;
 mod memory_limit;
@@ -26,10 +28,12 @@ mod proxies;
 mod pvcs;
 mod python;
 mod report;
+mod rollouts;
 mod scale;
 pub(crate) mod server;
 mod services;
 mod soak;
+mod soak_limit;
 pub(crate) mod start;
 pub(crate) mod subject;
 mod upstream;
@@ -66,6 +70,8 @@ enum Step {
     MemoryLimit,
     /// Memory retained after thousands of objects are created and deleted
     Churn,
+    /// Memory after six rollouts of 30 pods, with 50 pods, and after they are deleted
+    Rollouts,
     /// Pod startup latency, one pod at a time
     Pods,
     /// Time to start a full node's pods at once
@@ -90,6 +96,10 @@ enum Step {
     Scale,
     /// Memory during eight hours of pod churn, accelerated to eight minutes; not run by default
     Soak,
+    /// The smallest memory limit under which the pod churn, with an Ingress, keeps 90% of its speed; not run by default
+    SoakLimit,
+    /// The change in `MemAvailable` in a virtual machine with 512 MiB; not run by default
+    Guest,
     /// The store alone, compared with etcd if it is installed; not run by default
     Store,
 }
@@ -105,7 +115,7 @@ pub(crate) struct Args {
     /// Directory on the disk to measure; temporary directories in it are removed afterwards
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Only these steps, in their usual order [default: all except scale, soak and store]
+    /// Only these steps, in their usual order [default: all except scale, soak, soak-limit, guest and store]
     #[arg(long, value_enum, value_delimiter = ',')]
     steps: Vec<Step>,
     /// Number of startups to measure
@@ -225,6 +235,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     if wanted(Step::Churn) {
         churn::run(rk, &args.dir, report)?;
     }
+    if wanted(Step::Rollouts) {
+        rollouts::run(rk, &args.dir, report)?;
+    }
     if wanted(Step::Network) {
         network::run(rk, &args.dir, report)?;
     }
@@ -242,6 +255,12 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     if args.steps.contains(&Step::Soak) {
         soak::run(rk, &args.dir, report)?;
+    }
+    if args.steps.contains(&Step::SoakLimit) {
+        soak_limit::run(rk, &args.dir, report)?;
+    }
+    if args.steps.contains(&Step::Guest) {
+        guest::run(rk, report)?;
     }
     if args.steps.contains(&Step::Scale) {
         scale::run(rk, &args.dir, args.peer_apiserver.as_deref(), &args.scale, report)?;

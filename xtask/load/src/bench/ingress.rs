@@ -77,13 +77,29 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib, after_kib })
 }
 
-/// Creates an Ingress, and sends it a thousand requests each over HTTP and HTTPS.
-pub(super) async fn serve_briefly(subject: &Subject) -> anyhow::Result<()> {
-    let (client, ..) = create_ingress(subject, &Load::for_subject(subject)?).await?;
-    for (_, endpoint) in client.open(Ports { plain: 80, tls: 443 }).await? {
-        client.crew.ask(client.crew.connect_clients(&endpoint, 8).await?, 1000).await?;
+/// An Ingress with its backend and clients, for the steps that measure a server that is in use.
+pub(super) struct ServedIngress {
+    client: ProxyClient,
+    endpoints: [(&'static str, ProxyEndpoint); 2],
+}
+
+impl ServedIngress {
+    pub(super) async fn create(subject: &Subject) -> anyhow::Result<Self> {
+        let (client, ..) = create_ingress(subject, &Load::for_subject(subject)?).await?;
+        let endpoints = client.open(Ports { plain: 80, tls: 443 }).await?;
+
+        Ok(Self { client, endpoints })
     }
-    Ok(())
+
+    /// Sends this many requests each over HTTP and HTTPS, on new connections.
+    pub(super) async fn request(&self, requests: usize) -> anyhow::Result<()> {
+        for (_, endpoint) in &self.endpoints {
+            let clients = self.client.crew.connect_clients(endpoint, 8).await?;
+            self.client.crew.ask(clients, requests).await?;
+        }
+
+        Ok(())
+    }
 }
 
 /// Also returns the address of the Ingress's backend, and its certificate.
