@@ -5,6 +5,7 @@
 //! ([`Mvcc::purge_some`]), and never while a snapshot reads them ([`Mvcc::pin`]).
 
 mod compact;
+mod delta;
 mod hash;
 mod history;
 mod index;
@@ -14,152 +15,21 @@ mod model;
 mod range;
 mod size_stats;
 mod txn;
+mod versions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::types::{Event, EventKind, KeyValue, LeaseId, Revision};
+use crate::types::{Event, LeaseId, Revision};
 
 pub(crate) use hash::Hashing;
 use index::Index;
 pub(crate) use lease::Lease;
 pub(crate) use range::{RangeScan, contains};
 use size_stats::SizeStats;
-
-/// One version of a key, without the key itself. A version without a value is a tombstone.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
-    pub(crate) mod_revision: Revision,
-    pub(crate) create_revision: Revision,
-    pub(crate) version: u64,
-    pub(crate) lease: LeaseId,
-    pub(crate) value: Option<Bytes>,
-}
-
-impl Version {
-    fn kv(&self, key: &Bytes) -> Option<KeyValue> {
-        self.value.as_ref().map(|value| KeyValue {
-            key: key.clone(),
-            value: value.clone(),
-            create_revision: self.create_revision,
-            mod_revision: self.mod_revision,
-            version: self.version,
-            lease: self.lease,
-        })
-    }
-
-    fn event(&self, key: &Bytes, prev: Option<KeyValue>) -> Event {
-        let gone = || KeyValue {
-            key: key.clone(),
-            value: Bytes::new(),
-            create_revision: 0,
-            mod_revision: self.mod_revision,
-            version: 0,
-            lease: 0,
-        };
-        let kind = if self.value.is_some() { EventKind::Put } else { EventKind::Delete };
-        Event { kind, kv: self.kv(key).unwrap_or_else(gone), prev }
-    }
-}
-
-/// The versions of one key, oldest first. Most keys have one, which needs no allocation; more grow by exact steps.
-#[derive(Clone, Debug)]
-pub(crate) enum Versions {
-    One(Version),
-    Many(Vec<Version>),
-}
-
-impl Default for Versions {
-    fn default() -> Self {
-        Self::Many(Vec::new())
-    }
-}
-
-impl PartialEq for Versions {
-    fn eq(&self, other: &Self) -> bool {
-        self.all() == other.all()
-    }
-}
-
-impl Eq for Versions {}
-
-impl Versions {
-    pub(crate) fn from_vec(mut versions: Vec<Version>) -> Self {
-        match versions.pop() {
-            Some(only) if versions.is_empty() => Self::One(only),
-            last => {
-                versions.extend(last);
-                Self::Many(versions)
-            }
-        }
-    }
-
-    pub(crate) fn all(&self) -> &[Version] {
-        match self {
-            Self::One(version) => std::slice::from_ref(version),
-            Self::Many(versions) => versions,
-        }
-    }
-
-    /// The versions up to `upto` that are readable after compaction at `compacted`. The result does not depend on what
-    /// has been freed.
-    pub(crate) fn readable(&self, compacted: Revision, upto: Revision) -> &[Version] {
-        let all = self.all();
-        let upto = all.partition_point(|version| version.mod_revision <= upto);
-        let after = all.partition_point(|version| version.mod_revision <= compacted);
-        let kept = after.checked_sub(1).filter(|newest| all[*newest].value.is_some());
-        &all[kept.unwrap_or(after).min(upto)..upto]
-    }
-
-    fn push(&mut self, version: Version) {
-        match self {
-            Self::Many(versions) if versions.is_empty() => *self = Self::One(version),
-            Self::Many(versions) => {
-                if versions.len() == versions.capacity() {
-                    versions.reserve_exact((versions.len() / 2).max(1));
-                }
-                versions.push(version);
-            }
-            Self::One(_) => {
-                if let Self::One(first) = std::mem::take(self) {
-                    *self = Self::Many(vec![first, version]);
-                }
-            }
-        }
-    }
-
-    /// Drops the oldest versions.
-    fn forget(&mut self, oldest: usize) {
-        match self {
-            Self::One(_) if oldest > 0 => *self = Self::default(),
-            Self::One(_) => {}
-            Self::Many(versions) => {
-                versions.drain(..oldest);
-                *self = match std::mem::take(versions) {
-                    versions if versions.len() == 1 => Self::from_vec(versions),
-                    mut versions => {
-                        versions.shrink_to_fit();
-                        Self::Many(versions)
-                    }
-                };
-            }
-        }
-    }
-
-    /// The newest version, unless the key is deleted.
-    fn live(&self) -> Option<&Version> {
-        self.all().last().filter(|version| version.value.is_some())
-    }
-
-    /// The version that was newest at `revision`, unless the key was deleted then.
-    fn at(&self, revision: Revision) -> Option<&Version> {
-        let all = self.all();
-        let after = all.partition_point(|version| version.mod_revision <= revision);
-        all[..after].last().filter(|version| version.value.is_some())
-    }
-}
+pub(crate) use versions::{Stored, Version, Versions};
 
 #[derive(Clone, Debug)]
 struct Change {
@@ -181,6 +51,8 @@ pub(crate) struct Mvcc {
     versions: u64,
     /// Bytes of the keys and values of all versions.
     bytes: u64,
+    /// The memory that the values of superseded versions occupy.
+    superseded_bytes: u64,
 }
 
 impl Mvcc {
@@ -197,6 +69,7 @@ impl Mvcc {
         for (key, versions) in &keys {
             state.versions += versions.all().len() as u64;
             state.bytes += versions.all().iter().map(|version| size(key, version)).sum::<u64>();
+            state.superseded_bytes += memory(versions.superseded());
             if let Some(live) = versions.live() {
                 state.live.add(key, live);
                 if let Some(lease) = state.leases.get_mut(&live.lease) {
@@ -239,6 +112,12 @@ impl Mvcc {
         self.bytes
     }
 
+    /// The memory of everything that compaction can free: superseded values, and the records of past changes.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        let records = (self.versions - self.live.keys) * size_of::<Version>() as u64;
+        self.superseded_bytes + records + (self.history.len() * size_of::<Change>()) as u64
+    }
+
     pub(crate) fn version_count(&self) -> u64 {
         self.versions
     }
@@ -264,7 +143,8 @@ impl Mvcc {
             Some(previous) => (previous.create_revision, previous.version + 1),
             None => (revision, 1),
         };
-        let added = Version { mod_revision: revision, create_revision, version, lease, value };
+        let added =
+            Version { mod_revision: revision, create_revision, version, lease, value: value.map(Stored::Whole) };
         if let Some(previous) = &previous {
             self.live.remove(&shared, previous);
             self.detach(&shared, previous.lease);
@@ -273,18 +153,29 @@ impl Mvcc {
             self.live.add(&shared, &added);
             self.attach(&shared, lease);
         }
-        let event = added.event(&shared, previous.and_then(|version| version.kv(&shared)));
+        let prev = previous.and_then(|version| Some(version.kv(&shared, version.whole_value()?.clone())));
         self.history.push_back(Change { revision, key: shared.clone() });
         self.bytes += size(&shared, &added);
-        match place {
-            Some(place) => self.keys.at_mut(place).push(added),
-            None => self.keys.insert(shared, Versions::One(added)),
-        }
         self.versions += 1;
-        event
+
+        let Some(place) = place else {
+            let versions = Versions::One(added);
+            let event = versions.event(&shared, 0, prev);
+            self.keys.insert(shared, versions);
+            return event;
+        };
+        let versions = self.keys.at_mut(place);
+        versions.push(added);
+        let superseded = versions.superseded();
+        self.superseded_bytes += superseded.last().map_or(0, Version::value_memory) as u64;
+        versions.event(&shared, superseded.len(), prev)
     }
 }
 
 fn size(key: &[u8], version: &Version) -> u64 {
-    (key.len() + version.value.as_ref().map_or(0, Bytes::len)) as u64
+    (key.len() + version.value_len()) as u64
+}
+
+fn memory(versions: &[Version]) -> u64 {
+    versions.iter().map(|version| version.value_memory() as u64).sum()
 }

@@ -5,7 +5,7 @@
 //! place only after it is synced. It is written in steps from pinned state, so writers never wait.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_option, put_u64};
 use crate::disk::{self, Disk, Mode, Sequential};
 use crate::member_types::Member;
-use crate::mvcc::{Mvcc, Version, Versions};
+use crate::mvcc::{Mvcc, Stored, Version, Versions};
 use crate::state::{Applied, Pinned, Shared};
 use crate::types::{LeaseId, Revision};
 
@@ -149,7 +149,7 @@ impl<'a, W: Write> Blocks<'a, W> {
         for (key, versions) in mvcc.keys_from(from) {
             let wanted = versions.all().partition_point(|version| version.mod_revision <= upto);
             if wanted > 0 {
-                self.push(key, &versions.all()[..wanted]);
+                self.push(key, versions, 0..wanted);
             }
             if self.raw.len() >= BLOCK {
                 return Some(key.clone());
@@ -158,16 +158,19 @@ impl<'a, W: Write> Blocks<'a, W> {
         None
     }
 
-    fn push(&mut self, key: &Bytes, versions: &[Version]) {
+    fn push(&mut self, key: &Bytes, versions: &Versions, positions: Range<usize>) {
         self.keys += 1;
         put_bytes(&mut self.raw, key);
-        put_u64(&mut self.raw, versions.len() as u64);
-        versions.iter().for_each(|version| encode(&mut self.raw, version));
+        put_u64(&mut self.raw, positions.len() as u64);
+        for position in positions {
+            encode(&mut self.raw, &versions.all()[position], versions.value(position).as_ref());
+        }
     }
 
-    /// Adds a key with some of its versions; a full block is written.
-    pub(crate) fn add(&mut self, key: &Bytes, versions: &[Version]) -> io::Result<()> {
-        self.push(key, versions);
+    /// Adds a key with its newest version; a full block is written.
+    pub(crate) fn add_newest(&mut self, key: &Bytes, versions: &Versions) -> io::Result<()> {
+        let count = versions.all().len();
+        self.push(key, versions, count.saturating_sub(1)..count);
         if self.raw.len() >= BLOCK { self.end_block() } else { Ok(()) }
     }
 
@@ -200,21 +203,21 @@ fn write_block(out: &mut impl Write, raw: usize, stored: &[u8]) -> io::Result<u6
     Ok(12 + stored.len() as u64)
 }
 
-fn encode(out: &mut Vec<u8>, version: &Version) {
+fn encode(out: &mut Vec<u8>, version: &Version, value: Option<&Bytes>) {
     put_u64(out, version.mod_revision);
     put_u64(out, version.create_revision);
     put_u64(out, version.version);
     put_i64(out, version.lease);
-    put_option(out, version.value.as_ref());
+    put_option(out, value);
 }
 
 fn decode(input: &mut Decoder<'_>) -> Result<(Bytes, Versions), DecodeError> {
     let key = input.bytes()?;
     // Do not preallocate: the count is untrusted, and a version is larger in memory than in the file.
-    let mut versions: Vec<Version> = Vec::new();
+    let mut versions = Versions::default();
     for _ in 0..input.len()? {
         let mod_revision = input.u64()?;
-        if versions.last().is_some_and(|before| before.mod_revision >= mod_revision) {
+        if versions.all().last().is_some_and(|before| before.mod_revision >= mod_revision) {
             return Err(DecodeError("order of versions"));
         }
         versions.push(Version {
@@ -222,10 +225,10 @@ fn decode(input: &mut Decoder<'_>) -> Result<(Bytes, Versions), DecodeError> {
             create_revision: input.u64()?,
             version: input.u64()?,
             lease: input.i64()?,
-            value: input.option()?,
+            value: input.option()?.map(Stored::Whole),
         });
     }
-    Ok((key, Versions::from_vec(versions)))
+    Ok((key, versions))
 }
 
 /// Parses the log index from a snapshot's file name.

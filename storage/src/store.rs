@@ -351,6 +351,12 @@ impl Store {
         self.inner.shared.read().mvcc.live_at(path.as_bytes())
     }
 
+    /// The memory that old revisions occupy until they are compacted.
+    #[doc(hidden)]
+    pub fn history_bytes(&self) -> u64 {
+        self.inner.shared.read().mvcc.history_bytes()
+    }
+
     /// Sizes and counters.
     pub fn stats(&self) -> Stats {
         let Inner { shared, files, .. } = &*self.inner;

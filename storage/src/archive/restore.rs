@@ -109,8 +109,8 @@ fn write_snapshot(
     archive.verify(|keys| {
         for (key, versions) in keys {
             // Older versions and deletions count as compacted.
-            if let Some(newest) = versions.all().split_last().map(|(newest, _)| newest).filter(|v| v.value.is_some()) {
-                blocks.add(key, std::slice::from_ref(newest))?;
+            if versions.live().is_some() {
+                blocks.add_newest(key, versions)?;
             }
         }
         Ok(())

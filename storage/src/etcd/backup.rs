@@ -15,7 +15,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 
-use crate::mvcc::{Mvcc, Version};
+use crate::mvcc::{Mvcc, Versions};
 use crate::state::{Pinned, Shared};
 use crate::store::Store;
 use crate::types::{LeaseId, Revision};
@@ -76,7 +76,10 @@ struct Content {
     compacted: Revision,
     applied: u64,
     leases: Vec<(LeaseId, u64)>,
-    versions: Vec<(Bytes, Version)>,
+    /// In the order of the keys. Old values stay deltas until they are written.
+    keys: Vec<(Bytes, Versions)>,
+    /// The revision of each version, the index of its key, and its position among the key's versions.
+    changes: Vec<(Revision, usize, usize)>,
 }
 
 fn collect(shared: &Shared) -> Content {
@@ -89,7 +92,8 @@ fn collect(shared: &Shared) -> Content {
             compacted: mvcc.compacted(),
             applied: state.last.map_or(0, |last| last.index),
             leases: mvcc.leases().map(|(id, lease)| (id, lease.ttl_secs)).collect(),
-            versions: Vec::new(),
+            keys: Vec::new(),
+            changes: Vec::new(),
         };
         (content, Pinned(shared))
     };
@@ -101,9 +105,7 @@ fn collect(shared: &Shared) -> Content {
         }
     }
     // Changes of one revision in the order of their keys, as watches show them.
-    content.versions.sort_by(|(key, version), (other_key, other)| {
-        version.mod_revision.cmp(&other.mod_revision).then_with(|| key.cmp(other_key))
-    });
+    content.changes.sort_unstable();
     content
 }
 
@@ -111,11 +113,13 @@ impl Content {
     /// Collects the versions of the keys after `after`. Returns the last key, or `None` at the end.
     fn take(&mut self, mvcc: &Mvcc, after: Option<&Bytes>) -> Option<Bytes> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
-        let full = self.versions.len() + STEP;
+        let full = self.changes.len() + STEP;
         for (key, versions) in mvcc.keys_from(from) {
             let kept = versions.readable(self.compacted, self.revision);
-            self.versions.extend(kept.iter().map(|version| (key.clone(), version.clone())));
-            if self.versions.len() >= full {
+            let index = self.keys.len();
+            self.changes.extend(kept.map(|position| (versions.all()[position].mod_revision, index, position)));
+            self.keys.push((key.clone(), versions.clone()));
+            if self.changes.len() >= full {
                 return Some(key.clone());
             }
         }
@@ -161,15 +165,17 @@ fn revision_key(revision: Revision, sub_revision: u64, tombstone: bool) -> Vec<u
 fn write_versions(writer: &mut Writer, content: &Content) -> io::Result<u64> {
     let mut bucket = Bucket::new();
     let (mut revision, mut sub_revision) = (0, 0);
-    for (key, version) in &content.versions {
+    for &(_, index, position) in &content.changes {
+        let (key, versions) = &content.keys[index];
+        let version = &versions.all()[position];
         sub_revision = if version.mod_revision == revision { sub_revision + 1 } else { 0 };
         revision = version.mod_revision;
         let mut kv = wire::KeyValue { key: key.clone(), ..Default::default() };
-        if let Some(value) = &version.value {
+        if let Some(value) = versions.value(position) {
             kv.create_revision = version.create_revision.cast_signed();
             kv.mod_revision = version.mod_revision.cast_signed();
             kv.version = version.version.cast_signed();
-            kv.value = value.clone();
+            kv.value = value;
             kv.lease = version.lease;
         }
         let name = revision_key(revision, sub_revision, version.value.is_none());

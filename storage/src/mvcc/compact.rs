@@ -1,6 +1,6 @@
 //! Compaction. It takes effect for reads immediately, and frees memory in steps.
 
-use super::{Mvcc, size};
+use super::{Mvcc, memory, size};
 use crate::error::StoreError;
 use crate::types::Revision;
 
@@ -59,6 +59,7 @@ impl Mvcc {
         let superseded = if newest_kept { at - 1 } else { at };
         self.versions -= superseded as u64;
         self.bytes -= all[..superseded].iter().map(|version| size(key, version)).sum::<u64>();
+        self.superseded_bytes -= memory(&all[..superseded]);
         if superseded > 0 {
             versions.forget(superseded);
         }

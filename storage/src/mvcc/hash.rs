@@ -34,8 +34,9 @@ impl Hashing {
         let from = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
         let mut taken = 0;
         for (key, versions) in mvcc.keys_from(from) {
-            for version in versions.readable(self.compacted, self.revision) {
-                taken += update(&mut self.hasher, key, version);
+            for position in versions.readable(self.compacted, self.revision) {
+                let value = versions.value(position);
+                taken += update(&mut self.hasher, key, &versions.all()[position], value.as_deref());
             }
             if taken >= bytes {
                 self.after = Some(key.clone());
@@ -48,8 +49,7 @@ impl Hashing {
 }
 
 /// Fields are length-prefixed, so that different states never give the same input.
-fn update(hasher: &mut crc32fast::Hasher, key: &[u8], version: &Version) -> usize {
-    let value = version.value.as_deref();
+fn update(hasher: &mut crc32fast::Hasher, key: &[u8], version: &Version, value: Option<&[u8]>) -> usize {
     for number in [
         key.len() as u64,
         version.mod_revision,

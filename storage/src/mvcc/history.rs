@@ -8,6 +8,9 @@ use super::txn::by_key;
 use crate::error::WatchError;
 use crate::types::{Event, Revision, WatchBatch};
 
+/// A replay ends after this many bytes of values, because old values are rebuilt from deltas and so take new memory.
+const MAX_BYTES: usize = 1 << 20;
+
 /// The matching changes, and the revision at which to continue.
 pub(crate) struct Replay {
     pub(crate) batches: Vec<WatchBatch>,
@@ -20,7 +23,8 @@ fn sorted(mut batches: Vec<WatchBatch>) -> Vec<WatchBatch> {
 }
 
 impl Mvcc {
-    /// Replays changes to `key..end` from revision `from`. Scans at most `limit` changes, in whole revisions.
+    /// Replays changes to `key..end` from revision `from`. Scans at most `limit` changes, in whole revisions, and
+    /// fewer if they are large.
     pub(crate) fn replay(
         &self,
         key: &[u8],
@@ -34,8 +38,9 @@ impl Mvcc {
         let start = self.history.partition_point(|change| change.revision < from);
         let mut batches: Vec<WatchBatch> = Vec::new();
         let mut last = 0;
+        let mut bytes = 0;
         for (seen, change) in self.history.range(start..).enumerate() {
-            if seen >= limit && change.revision != last {
+            if (seen >= limit || bytes >= MAX_BYTES) && change.revision != last {
                 return Ok(Replay { batches: sorted(batches), next: change.revision });
             }
             last = change.revision;
@@ -43,6 +48,7 @@ impl Mvcc {
                 continue;
             }
             let Some(event) = self.event_at(&change.key, change.revision) else { continue };
+            bytes += event.kv.value.len() + event.prev.as_ref().map_or(0, |prev| prev.value.len());
             match batches.last_mut().filter(|batch| batch.revision == change.revision) {
                 Some(batch) => batch.events.push(event),
                 None => batches.push(WatchBatch { revision: change.revision, events: vec![event] }),
@@ -52,9 +58,27 @@ impl Mvcc {
     }
 
     fn event_at(&self, key: &Bytes, revision: Revision) -> Option<Event> {
-        let versions = self.keys.get(key)?.1.all();
-        let index = versions.binary_search_by_key(&revision, |version| version.mod_revision).ok()?;
-        let prev = index.checked_sub(1).and_then(|before| versions[before].kv(key));
-        Some(versions[index].event(key, prev))
+        let (_, versions) = self.keys.get(key)?;
+        let index = versions.all().binary_search_by_key(&revision, |version| version.mod_revision).ok()?;
+        let prev = index.checked_sub(1).and_then(|before| versions.kv(key, before));
+        Some(versions.event(key, index, prev))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replays_large_values_in_small_steps() {
+        let mut mvcc = Mvcc::default();
+        for _ in 0..100 {
+            mvcc.write(&Bytes::from("key"), Some(vec![7; 50_000].into()), 0);
+            mvcc.skip(1);
+        }
+
+        let replay = mvcc.replay(b"key", None, 1, 100).unwrap();
+
+        assert_eq!((replay.batches.len(), replay.next), (11, 12));
     }
 }

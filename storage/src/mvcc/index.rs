@@ -14,7 +14,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::Versions;
+use super::{Version, Versions};
 use positions::Positions;
 
 /// The number of hash table shards.
@@ -33,7 +33,7 @@ impl Slot {
     /// Whether this slot holds `key`. The caller will clone the key and the newest value, so their reference counts are
     /// prefetched here, in parallel with the cache miss on the key's bytes.
     fn is(&self, key: &[u8]) -> bool {
-        let value = self.versions.live().and_then(|version| version.value.as_ref());
+        let value = self.versions.live().and_then(Version::whole_value);
         black_box((self.key.is_unique(), value.is_some_and(Bytes::is_unique)));
         self.key == key
     }

@@ -56,8 +56,10 @@ fn name(key: u8) -> Bytes {
     Bytes::from(vec![b'k', key])
 }
 
+/// Three in four values are long and similar, so that they become deltas.
 fn value(value: u8) -> Bytes {
-    Bytes::from(vec![value])
+    let padding = if value.is_multiple_of(4) { 0 } else { 256 + usize::from(value) };
+    Bytes::from([vec![value], vec![b'x'; padding]].concat())
 }
 
 fn act() -> impl Strategy<Value = Act> {
@@ -333,10 +335,12 @@ fn assert_matches_model(mvcc: &Mvcc, model: &Model) -> Result<(), TestCaseError>
     prop_assert_eq!(mvcc.live(), (model.newest().len() as u64, live as u64));
     prop_assert_eq!(mvcc.live_in(b""), live as u64);
     let kept = mvcc.keys_from(Bound::Unbounded).flat_map(|(key, versions)| {
-        let value = |version: &Version| version.value.as_ref().map_or(0, Bytes::len);
-        versions.all().iter().map(move |version| (key.len() + value(version)) as u64)
+        let value = move |position| versions.value(position).map_or(0, |value| value.len());
+        (0..versions.all().len()).map(move |position| (key.len() + value(position)) as u64)
     });
     prop_assert_eq!(mvcc.bytes(), kept.sum::<u64>());
+    let superseded = mvcc.keys_from(Bound::Unbounded).flat_map(|(_, versions)| versions.superseded());
+    prop_assert_eq!(mvcc.superseded_bytes, superseded.map(Version::value_memory).sum::<usize>() as u64);
     prop_assert!(model.compacted == 0 || mvcc.replay(b"k", Some(b"l"), model.compacted, 9).is_err());
     let mut next = model.compacted + 1;
     let mut seen = Vec::new();

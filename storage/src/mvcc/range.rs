@@ -81,13 +81,12 @@ impl Mvcc {
     pub(super) fn read(&self, request: &RangeRequest, current: Revision) -> RangeResponse {
         let mut response = RangeResponse { revision: current, ..RangeResponse::default() };
         if request.end.is_none() {
-            let found = self.keys.get(&request.key);
-            if let Some((key, version)) =
-                found.and_then(|(key, versions)| Some((key, pick(request.revision, versions)?)))
+            if let Some((key, versions)) = self.keys.get(&request.key)
+                && let Some(position) = versions.position_at(request.revision)
             {
                 response.count = 1;
                 // Allocate for one element; `extend` would allocate for four.
-                response.kvs = answer(request, key, version).map_or_else(Vec::new, |kv| vec![kv]);
+                response.kvs = answer(request, key, versions, position).map_or_else(Vec::new, |kv| vec![kv]);
             }
             return response;
         }
@@ -114,10 +113,10 @@ impl Mvcc {
                 return Some(last?.clone());
             }
             last = Some(key);
-            let Some(version) = pick(at, versions) else { continue };
+            let Some(position) = versions.position_at(at) else { continue };
             response.count += 1;
             if response.kvs.len() < limit {
-                response.kvs.extend(answer(request, key, version));
+                response.kvs.extend(answer(request, key, versions, position));
             }
         }
         response.more = !request.count_only && response.count > response.kvs.len() as u64;
@@ -130,23 +129,14 @@ impl Mvcc {
     }
 }
 
-/// The version at the requested revision, if any.
-fn pick(at: Option<Revision>, versions: &Versions) -> Option<&Version> {
-    match at {
-        None => versions.live(),
-        Some(revision) => versions.at(revision),
-    }
-}
-
-fn answer(request: &RangeRequest, key: &Bytes, version: &Version) -> Option<KeyValue> {
+fn answer(request: &RangeRequest, key: &Bytes, versions: &Versions, position: usize) -> Option<KeyValue> {
     if request.count_only {
         return None;
     }
-    let mut kv = version.kv(key)?;
     if request.keys_only {
-        kv.value = Bytes::new();
+        return Some(versions.all()[position].kv(key, Bytes::new()));
     }
-    Some(kv)
+    versions.kv(key, position)
 }
 
 #[cfg(test)]

@@ -85,6 +85,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::mvcc::Stored;
 
     #[test]
     fn sums_directories_with_the_same_name() {
@@ -93,7 +94,7 @@ mod tests {
             create_revision: 1,
             version: 1,
             lease: 0,
-            value: Some(Bytes::from(value)),
+            value: Some(Stored::Whole(Bytes::from(value))),
         };
         let mut live = SizeStats::default();
         for key in ["/r/pods/blue/a", "/r/apps/sets/blue/b", "/r/pods/red/a", "plain"] {

@@ -122,7 +122,7 @@ impl Mvcc {
             Op::Put { key, value, lease, prev_kv } => self.put(key, value.clone(), *lease, *prev_kv, events),
             Op::Update { key, value, lease, prev_kv } => {
                 let (kept, attached) =
-                    self.newest(key).map_or((None, 0), |version| (version.value.clone(), version.lease));
+                    self.newest(key).map_or((None, 0), |version| (version.whole_value().cloned(), version.lease));
                 let value = value.clone().or(kept).unwrap_or_default();
                 self.put(key, value, lease.unwrap_or(attached), *prev_kv, events)
             }
@@ -186,7 +186,7 @@ fn satisfies(condition: &Compare, stored: Option<&Version>) -> bool {
         Compare::Version { order, version, .. } => relates(*order, &stored.map_or(0, |newest| newest.version), version),
         Compare::Lease { order, lease, .. } => relates(*order, &stored.map_or(0, |version| version.lease), lease),
         Compare::Value { order, value, .. } => {
-            stored.and_then(|version| version.value.as_ref()).is_some_and(|stored| relates(*order, stored, value))
+            stored.and_then(Version::whole_value).is_some_and(|stored| relates(*order, stored, value))
         }
         Compare::All { .. } => false,
     }
